@@ -30,6 +30,7 @@
 //! | `campaign` | Runs scenarios for many seeds as a binary (feature `campaign`) |
 //! | [`cluster`] | [`Simulation`]: full nodes and applications on up to about ten hosts |
 //! | [`Deployment`] | Replicas of an application under a simulated orchestrator |
+//! | [`Workload`] | A reusable load and its checks, which can be combined with others |
 //! | [`net`] | TCP and UDP sockets for applications, with adapters for axum, hyper and tonic |
 //! | [`sans_io`] | An event loop that runs thousands of state machines without sockets |
 //! | [`disk`] | A disk with lost and torn writes, I/O errors, limited space and corruption |
@@ -118,8 +119,8 @@ pub use check::check;
 pub use cluster::net;
 pub use cluster::{
     AppResult, Cause, Control, Deployment, DiskSnapshot, Nat, NotReady, OperationId, Orchestrator,
-    Replica, Report, SimulatedTime, Simulation, SimulationError, WarmStart, operation_enabled,
-    sleep, timeout,
+    Phase, Replica, Report, SimulatedTime, Simulation, SimulationError, WarmStart, Workload,
+    operation_enabled, phase, sleep, timeout, wait_for_phase,
 };
 pub use coverage::{Coverage, reached};
 pub use seeds::{ParseSeedsError, Seeds};

@@ -8,14 +8,12 @@ use smalti_core::buggify::BuggifyPoint;
 use super::current::CurrentRun;
 use super::operations::operation_enabled;
 use super::state::RunState;
-use crate::faults::{Fault, FaultEvent, FaultSchedule};
 use crate::rng::chance;
-use crate::time::SimTime;
 
 /// The state of the points in a run.
 #[derive(Default)]
 pub(super) struct BuggifyState {
-    /// Whether [`Fault::Buggify`] has enabled the points of Smalti.
+    /// Whether [`Fault::Buggify`](crate::faults::Fault::Buggify) has enabled the points of Smalti.
     pub(super) is_enabled: bool,
     /// The random stream of each point that was called, or `None` if the point is inactive in this
     /// run.
@@ -38,16 +36,6 @@ const fn profile(point: BuggifyPoint) -> (&'static str, u32, u32) {
     }
 }
 
-/// Enables the points of Smalti from `from` to `until`. The interval is part of the schedule, so a
-/// replay of the recorded faults does not require the plan.
-pub(super) fn enable_between(schedule: &mut FaultSchedule, from: SimTime, until: SimTime) {
-    for (at, is_enabled) in [(from, true), (until, false)] {
-        let index = schedule.events.partition_point(|event| event.at <= at);
-        let fault = Fault::Buggify(is_enabled);
-        schedule.events.insert(index, FaultEvent { at, fault });
-    }
-}
-
 /// Decides from the seed whether `point` fires. Each firing is recorded as an operation, so that
 /// shrinking can skip it. Changes of the task order are too frequent to be recorded.
 pub(super) fn decide(point: BuggifyPoint) -> bool {
@@ -63,7 +51,7 @@ pub(super) fn decide(point: BuggifyPoint) -> bool {
 }
 
 impl RunState {
-    /// Returns whether `point` fires, which requires [`Fault::Buggify`].
+    /// Returns whether `point` fires, which requires [`Fault::Buggify`](crate::faults::Fault::Buggify).
     pub(super) fn draw_if_enabled(&mut self, point: BuggifyPoint) -> bool {
         let fires = self.buggify.is_enabled && self.draw(point);
         if fires {

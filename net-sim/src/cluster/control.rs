@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::state::Run;
 use crate::NodeIndex;
-use crate::faults::{Fault, LinkFaults};
+use crate::faults::{Fault, FaultEvent, LinkFaults};
 use crate::time::SimTime;
 use crate::trace::{EventKind, digest};
 
@@ -610,6 +610,22 @@ impl Control {
     /// ```
     pub fn inject(&self, fault: Fault) {
         self.enqueue(fault);
+    }
+
+    /// Returns the faults and repairs that the plan and the script have injected so far, except for
+    /// the first `skip`. The first event of a run contains the initial network settings.
+    ///
+    /// A checker can use the faults to decide which losses and outages are permitted.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(control: smalti_sim::Control) {
+    /// let is_undisturbed = !control.injected_faults(0).iter().any(|event| event.is_disruptive());
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn injected_faults(&self, skip: usize) -> Vec<FaultEvent> {
+        self.0.lock().recorded.iter().skip(skip).cloned().collect()
     }
 
     /// Returns whether the host has started and has not crashed since.

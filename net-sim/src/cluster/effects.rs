@@ -63,6 +63,7 @@ impl Effects {
             // These faults have one immediate effect if the node is running.
             Fault::Crash(_)
             | Fault::CrashAfter(..)
+            | Fault::Terminate(_)
             | Fault::Drift(..)
             | Fault::Jump(..)
             | Fault::ForgetMappings(_)

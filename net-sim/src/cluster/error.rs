@@ -4,8 +4,8 @@ use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
 
-use super::Report;
 use super::determinism::{Divergence, explain};
+use super::{Phase, Report};
 
 /// The error for a failed run, with the report of the run up to the failure.
 #[derive(Debug)]
@@ -29,7 +29,7 @@ impl fmt::Display for SimulationError {
 impl std::error::Error for SimulationError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match &self.cause {
-            Cause::App { error, .. } => Some(&**error),
+            Cause::App { error, .. } | Cause::Workload { error, .. } => Some(&**error),
             Cause::Panic { .. }
             | Cause::Timeout { .. }
             | Cause::BusyLoop { .. }
@@ -52,6 +52,16 @@ pub enum Cause {
         /// The error that the application returned.
         error: Box<dyn std::error::Error + Send + Sync>,
     },
+    /// A [workload](super::Workload) returned an error.
+    #[error("workload {name} failed in the {phase} phase: {error}")]
+    Workload {
+        /// The name of the workload.
+        name: String,
+        /// The phase in which the workload failed.
+        phase: Phase,
+        /// The error that the workload returned.
+        error: Box<dyn std::error::Error + Send + Sync>,
+    },
     /// An application, a spawned task, a worker or the script panicked.
     #[error("{} panicked at {location}: {message}", .host.as_deref().unwrap_or("the simulation"))]
     Panic {
@@ -68,8 +78,8 @@ pub enum Cause {
     Timeout {
         /// The time limit, in simulated time.
         limit: Duration,
-        /// The hosts whose applications were still running, and `script` if the script was still
-        /// running.
+        /// The hosts, the workloads and the script that were still running, and the replicas for
+        /// which a workload was waiting.
         running: Vec<String>,
     },
     /// The tasks of a host are in a busy loop, which prevents simulated time from advancing. A

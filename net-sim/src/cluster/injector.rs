@@ -1,4 +1,8 @@
-//! Decides when the scheduled faults of a run are injected, and aims crashes at critical moments.
+//! Selects the victims of the planned faults of a run, and aims crashes at critical moments.
+//!
+//! A plan cannot know which hosts will be running, so the injector selects the victim of a fault
+//! when the fault is due. Otherwise, most faults would hit clients, unused hosts and hosts that are
+//! already down.
 //!
 //! Many bugs require a crash within a few milliseconds of an acknowledgement or an election, and a
 //! crash at a random time rarely hits that window. The injector therefore *aims* each
@@ -7,15 +11,17 @@
 //! crash, so the run has the planned number of crashes and the planned downtime, and crashes still
 //! do not overlap.
 //!
-//! The run records an aimed crash as a plain timed fault, so replay and shrinking need no aiming.
+//! The run records each fault with its time and its victim, so replay and shrinking need no plan.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
 
+use super::deployment::ReplicaState;
+use super::state::{HostState, Run, RunState};
 use crate::NodeIndex;
-use crate::faults::{Fault, FaultEvent, FaultPlan};
+use crate::faults::{Episode, Fault, FaultEvent, FaultPlan, Targets, reset_clocks};
 use crate::rng::{Streams, below, between, chance};
 use crate::time::SimTime;
 
@@ -35,8 +41,17 @@ pub(super) enum Trigger {
 
 /// The faults that have not been injected yet.
 pub(super) struct Injector {
-    /// Sorted by time.
+    /// The default plan if the run has an explicit schedule.
+    plan: FaultPlan,
+    /// The faults whose victims have not been selected yet, sorted by time.
+    planned: VecDeque<Episode>,
+    /// The number of nodes for which the partitions in `planned` were generated.
+    nodes: u32,
+    victims: ChaCha8Rng,
+    /// The faults and repairs whose hosts are known, sorted by time.
     pending: VecDeque<FaultEvent>,
+    /// The clock faults of the plan that have not been undone.
+    clock_faults: Vec<FaultEvent>,
     /// `None` if no crash is aimed.
     aim: Option<Aim>,
 }
@@ -44,8 +59,6 @@ pub(super) struct Injector {
 /// Selects the trigger for the next aimed crash.
 struct Aim {
     rng: ChaCha8Rng,
-    /// The number of hosts that never crash. These are the hosts with the lowest indices.
-    spared: u32,
     /// The time that the cluster has to recover after a restart.
     recovery: Duration,
     /// Triggers before this time are ignored.
@@ -79,41 +92,87 @@ impl Aim {
 }
 
 impl Injector {
-    /// Creates an injector for `events`. Crashes are aimed only if the events come from a `plan`.
-    pub(super) fn new(
-        events: Vec<FaultEvent>,
-        plan: Option<&FaultPlan>,
-        streams: &Streams,
-    ) -> Self {
-        let aim = plan.and_then(|plan| {
+    /// Creates an injector for the faults of `plan`, and for `events`, which are injected exactly
+    /// as given.
+    pub(super) fn new(plan: FaultPlan, mut events: Vec<FaultEvent>, state: &RunState) -> Self {
+        let streams = &state.streams;
+        let aim = plan.crashes.map(|crashes| {
             let mut aim = Aim {
-                recovery: plan.crashes?.every / 2,
+                recovery: crashes.every / 2,
                 rng: streams.stream("fault/aim"),
-                spared: plan.spared,
                 not_before: SimTime::ZERO,
                 skip: 0,
             };
             aim.reset();
-            Some(aim)
+            aim
         });
-        let pending = events.into();
-        Self { pending, aim }
+        let clock_faults = plan.initial_clock_errors(streams, state.hosts_in_use());
+        events.splice(0..0, clock_faults.iter().cloned());
+        Self {
+            plan,
+            planned: VecDeque::new(),
+            nodes: 0,
+            victims: streams.stream("fault/victims"),
+            pending: events.into(),
+            clock_faults,
+            aim,
+        }
     }
 
-    /// Returns the events that have not been injected yet, sorted by time.
+    /// Returns the events whose hosts are known and that have not been injected yet, sorted by time.
     pub(super) fn pending(&self) -> impl Iterator<Item = &FaultEvent> {
         self.pending.iter()
     }
 
-    /// Returns the time of the next fault.
+    /// Plans the faults from now until `until`, by which time all of them are repaired.
+    pub(super) fn plan(&mut self, state: &RunState, streams: &Streams, until: SimTime) {
+        let is_server = |node: &NodeIndex| !state.host(*node).is_client;
+        let servers = state.hosts_in_use().filter(is_server).count() as u32;
+        self.nodes = state.hosts_in_use().count() as u32;
+        let length = until.since(state.now).into();
+        let mut episodes = self.plan.episodes(streams, self.nodes, servers, length);
+        for episode in &mut episodes {
+            for event in [&mut episode.begin].into_iter().chain(&mut episode.repair) {
+                event.at = state.now + event.at.since(SimTime::ZERO);
+            }
+        }
+        episodes.sort_by_key(|episode| episode.begin.at);
+        self.planned = episodes.into();
+        if self.plan.buggify && state.now < until {
+            for (at, is_enabled) in [(state.now, true), (until, false)] {
+                let fault = Fault::Buggify(is_enabled);
+                self.insert(FaultEvent { at, fault });
+            }
+        }
+    }
+
+    /// Undoes the clock faults of the plan.
+    pub(super) fn reset_clocks(&mut self, now: SimTime) {
+        for event in reset_clocks(&std::mem::take(&mut self.clock_faults), now) {
+            self.insert(event);
+        }
+    }
+
+    /// Returns the time of the next fault whose victim is known.
+    ///
+    /// The run ends a step at this time. A planned fault must not shorten a step, because it may
+    /// find no victim, and a replay of the recorded faults would then have other steps.
     pub(super) fn next_at(&self) -> SimTime {
         self.pending.front().map_or(SimTime::NEVER, |next| next.at)
     }
 
     /// Removes and returns the next fault if it is due.
-    pub(super) fn pop_due(&mut self, now: SimTime) -> Option<Fault> {
-        if self.next_at() > now {
-            return None;
+    pub(super) fn pop_due(&mut self, run: &Run) -> Option<Fault> {
+        let state = run.lock();
+        let now = state.now;
+        // Select victims only after all earlier faults have been injected, so that the crashes of a
+        // blackout hit different hosts.
+        while self.next_at() > now {
+            if self.planned.front()?.begin.at > now {
+                return None;
+            }
+            let episode = self.planned.pop_front()?;
+            self.select_victims(&episode, &state);
         }
         let fault = self.pending.pop_front()?.fault;
         if let (Fault::Restart(_), Some(aim)) = (&fault, &mut self.aim) {
@@ -123,70 +182,153 @@ impl Injector {
         Some(fault)
     }
 
+    /// Queues `episode` for the hosts that it should affect now, if there are any.
+    fn select_victims(&mut self, episode: &Episode, state: &RunState) {
+        let is_candidate = |node: &NodeIndex| {
+            node.0 >= self.plan.spared && can_be_victim(state.host(*node), episode)
+        };
+        let mut victims: Vec<_> = state.hosts_in_use().filter(is_candidate).collect();
+        match episode.targets {
+            Targets::Sides => {
+                let nodes = self.nodes;
+                return self.queue(episode, |fault| set_sides(fault, nodes, state));
+            }
+            Targets::DurableServers => {}
+            Targets::Server | Targets::Replica if victims.is_empty() => {}
+            Targets::Server | Targets::Replica => {
+                let index = below(&mut self.victims, victims.len() as u64);
+                victims = vec![victims[index as usize]];
+            }
+        }
+        for victim in victims {
+            self.queue(episode, |fault| set_victim(fault, victim));
+        }
+    }
+
+    /// Queues the fault and the repair of `episode`, after `retarget` has replaced their nodes.
+    fn queue(&mut self, episode: &Episode, retarget: impl Fn(&mut Fault)) {
+        for event in [&episode.begin].into_iter().chain(&episode.repair) {
+            let mut event = event.clone();
+            retarget(&mut event.fault);
+            if let Fault::Jump(..) = event.fault {
+                self.clock_faults.push(event.clone());
+            }
+            self.insert(event);
+        }
+    }
+
     /// Aims the next crash. If one of the `triggers` from the last step is selected, the crash is
     /// moved to just after that trigger, on the trigger's host.
     ///
     /// Only Smalti nodes report triggers, so a client host is never a target.
     pub(super) fn aim(&mut self, now: SimTime, triggers: &[(NodeIndex, Trigger)]) {
-        let Some(aim) = &mut self.aim else {
-            return;
-        };
-        if triggers.is_empty() || now < aim.not_before {
+        if triggers.is_empty() {
             return;
         }
-        let Some((crash, restart)) = next_aimed_crash(&self.pending) else {
+        let (Some(index), Some(aim)) = (self.next_aimed_crash(), &mut self.aim) else {
             return;
         };
-        let spared = aim.spared;
+        if now < aim.not_before {
+            return;
+        }
+        let spared = self.plan.spared;
         let mut candidates = triggers.iter().filter(|(host, _)| host.0 >= spared);
-        let selected = candidates.find_map(|(host, it)| Some((*host, now + aim.select(*it)?)));
-        let scheduled = self.pending[crash].at;
+        let selected =
+            candidates.find_map(|(host, trigger)| Some((*host, now + aim.select(*trigger)?)));
+        let scheduled = self.planned[index].begin.at;
         let Some((host, at)) = selected.filter(|(_, at)| *at < scheduled) else {
             return;
         };
-        let downtime = self.pending[restart].at.since(scheduled);
-        self.pending.remove(restart);
-        self.pending.remove(crash);
-        self.insert(at, Fault::Crash(host));
-        self.insert(at + downtime, Fault::Restart(host));
+        let Some(mut episode) = self.planned.remove(index) else {
+            return;
+        };
+        for event in [&mut episode.begin].into_iter().chain(&mut episode.repair) {
+            event.at = at + event.at.since(scheduled);
+        }
+        self.queue(&episode, |fault| set_victim(fault, host));
     }
 
-    fn insert(&mut self, at: SimTime, fault: Fault) {
-        let index = self.pending.partition_point(|event| event.at <= at);
-        self.pending.insert(index, FaultEvent { at, fault });
+    /// Returns the index in `planned` of the next crash, if that crash may be aimed now.
+    ///
+    /// A crash is not aimed while another crash or restart is scheduled before it. Moving it
+    /// earlier could make two crashes overlap.
+    fn next_aimed_crash(&self) -> Option<usize> {
+        let is_restart = |event: &FaultEvent| matches!(event.fault, Fault::Restart(_));
+        if self.pending.iter().any(is_restart) {
+            return None;
+        }
+        let stops_host = |episode: &Episode| episode.repair.as_ref().is_some_and(is_restart);
+        let index = self.planned.iter().position(stops_host)?;
+        matches!(self.planned[index].begin.fault, Fault::CrashAfter(..)).then_some(index)
+    }
+
+    fn insert(&mut self, event: FaultEvent) {
+        let index = self.pending.partition_point(|other| other.at <= event.at);
+        self.pending.insert(index, event);
     }
 }
 
-/// Returns the indices in `pending` of the next crash and of its restart, if that crash may be
-/// aimed now.
-///
-/// A crash is not aimed while another crash or restart is scheduled before it. Moving it earlier
-/// could make two crashes overlap.
-fn next_aimed_crash(pending: &VecDeque<FaultEvent>) -> Option<(usize, usize)> {
-    let mut faults = pending.iter().map(|event| &event.fault).enumerate();
-    let next = faults.find(|(_, fault)| {
-        matches!(
-            fault,
-            Fault::Crash(_) | Fault::CrashAfter(..) | Fault::Restart(_)
-        )
-    });
-    let (crash, &Fault::CrashAfter(host, _)) = next? else {
-        return None;
-    };
-    let (restart, _) = faults.find(|(_, fault)| **fault == Fault::Restart(host))?;
-    Some((crash, restart))
+/// Returns whether the fault of `episode` would have an effect on `host`.
+fn can_be_victim(host: &HostState, episode: &Episode) -> bool {
+    if host.fenced || host.is_client {
+        return false;
+    }
+    let is_terminating = host.replica.as_ref().map(ReplicaState::is_terminating);
+    match (episode.targets, &episode.begin.fault) {
+        (Targets::DurableServers, _) => host.has_data_dir && is_terminating != Some(true),
+        (Targets::Replica, _) => is_terminating == Some(false),
+        (_, Fault::Pause(_)) => !host.paused,
+        _ => true,
+    }
+}
+
+/// Replaces the nodes of a partition, which was generated for `nodes` nodes, with the hosts that
+/// are in use. If hosts were added since, several hosts take the place of one node.
+fn set_sides(fault: &mut Fault, nodes: u32, state: &RunState) {
+    if let Fault::Partition(left, right)
+    | Fault::EndPartition(left, right)
+    | Fault::PartitionOneWay(left, right)
+    | Fault::EndPartitionOneWay(left, right) = fault
+    {
+        for side in [left, right] {
+            let hosts = (0..nodes).map(NodeIndex).cycle().zip(state.hosts_in_use());
+            let hosts = hosts.filter(|(node, _)| side.contains(node));
+            *side = hosts.map(|(_, host)| host).collect();
+        }
+    }
+}
+
+fn set_victim(fault: &mut Fault, victim: NodeIndex) {
+    if let Fault::Crash(node)
+    | Fault::CrashAfter(node, _)
+    | Fault::Terminate(node)
+    | Fault::Restart(node)
+    | Fault::Pause(node)
+    | Fault::Resume(node)
+    | Fault::SlowNode(node, _)
+    | Fault::Jump(node, _)
+    | Fault::FailSync(node)
+    | Fault::FailWrite(node)
+    | Fault::SlowDisk(node, _)
+    | Fault::FillDisk(node)
+    | Fault::FreeDisk(node) = fault
+    {
+        *node = victim;
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use futures_util::SinkExt;
-    use smalti_core::Network;
     use smalti_core::collections::Map;
     use smalti_core::streams::History;
+    use smalti_core::{Network, NetworkBuilder};
 
     use super::*;
     use crate::faults::Churn;
-    use crate::{AppResult, Report, Simulation, operation_enabled, sleep};
+    use crate::{AppResult, Control, Deployment, Report, Simulation, operation_enabled, sleep};
 
     const SECOND: Duration = Duration::from_secs(1);
     /// With this timing, no crash is scheduled in the first 10 s, so any earlier crash was aimed.
@@ -260,16 +402,13 @@ mod tests {
     #[test]
     fn aimed_crashes_keep_their_number_and_leave_time_to_recover() {
         let plan = FaultPlan::default().with_crashes(CHURN);
-        let (streams, until) = (Streams::new(1), SimTime::from(600 * SECOND));
-        let events = plan.schedule(&streams, 3, until).events;
-        let mut injector = Injector::new(events.clone(), Some(&plan), &streams);
-        let (mut injected, mut now) = (Vec::new(), SimTime::ZERO);
-        while now <= until {
-            injector.aim(now, &[(NodeIndex(2), Trigger::Acknowledged)]);
-            injected.extend(std::iter::from_fn(|| Some((now, injector.pop_due(now)?))));
-            now = now + Duration::from_millis(10);
-        }
-        assert_eq!(injected.len(), events.len());
+        let until = 200 * SECOND;
+        let planned = plan.schedule(&Streams::new(1), 3, until.into()).events;
+        let simulation = senders(1).faults(plan).faults_until(until);
+        let report = simulation.duration(until + SECOND).run().unwrap();
+        let injected = report.fault_schedule().events.into_iter();
+        let injected: Vec<_> = injected.map(|event| (event.at, event.fault)).collect();
+        assert_eq!(injected.len(), planned.len());
         let mut restarted = None;
         for pair in injected.chunks(2) {
             let [(down, Fault::Crash(host)), (up, Fault::Restart(same))] = pair else {
@@ -279,5 +418,57 @@ mod tests {
             assert!(restarted.is_none_or(|at| down.since(at) >= CHURN.every / 2));
             restarted = Some(*up);
         }
+    }
+
+    /// Returns the crashes, pauses and terminations of a run with this plan.
+    fn host_faults(simulation: Simulation, plan: FaultPlan) -> Vec<FaultEvent> {
+        let simulation = simulation.without_tokio_timers().faults(plan);
+        let script = |control: Control| control.sleep(40 * SECOND);
+        let report = simulation.script(script).run().unwrap();
+        let hits_host = |event: &FaultEvent| event.is_disruptive() && event.fault.node().is_some();
+        report.faults.into_iter().filter(hits_host).collect()
+    }
+
+    fn idle_replicas() -> Deployment {
+        Deployment::new("shop", |_, replica| async move {
+            replica.terminated().await;
+            Ok(())
+        })
+    }
+
+    #[test]
+    fn victims_are_running_servers() {
+        let often = Churn {
+            every: 2 * SECOND,
+            lasts: SECOND,
+        };
+        let plan = FaultPlan::default().with_crashes(often).with_pauses(often);
+        let simulation = Simulation::new(1)
+            .client("first", || async { Ok(()) })
+            .deployment(idle_replicas())
+            .client("last", || async { Ok(()) });
+        let faults = host_faults(simulation, plan.with_terminations(often));
+        let victims = faults.iter().filter_map(|event| event.fault.node());
+        assert_eq!(
+            BTreeSet::from_iter(victims),
+            [1, 2, 3].map(NodeIndex).into()
+        );
+        assert!(faults.len() > 30, "{faults:?}");
+    }
+
+    #[test]
+    fn a_full_restart_stops_all_durable_hosts_together() {
+        let mut simulation = Simulation::new(1).service("memory", |_| std::future::pending());
+        for name in ["a", "b"] {
+            let on_disk = |builder: NetworkBuilder| builder.with_data_dir("data");
+            simulation = simulation.service_with(name, on_disk, |_| std::future::pending());
+        }
+        let faults = host_faults(simulation, FaultPlan::default().with_full_restarts(CHURN));
+        let [a, b, ..] = &faults[..] else {
+            panic!("{faults:?}");
+        };
+        assert_eq!(a.at, b.at);
+        let victims = [a, b].map(|event| event.fault.node());
+        assert_eq!(victims, [Some(NodeIndex(1)), Some(NodeIndex(2))]);
     }
 }

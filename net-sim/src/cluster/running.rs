@@ -8,10 +8,11 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use smalti_core::network::Backend;
+use smalti_core::watch;
 use tracing::subscriber::NoSubscriber;
 
 use super::addresses::AddressTable;
-use super::buggify::{self, BuggifyState};
+use super::buggify::BuggifyState;
 use super::control::Control;
 use super::current::CurrentRun;
 use super::deployment::HostAction;
@@ -23,6 +24,7 @@ use super::injector::Injector;
 use super::observations::Observations;
 use super::operations::Operations;
 use super::panics::{PanicReport, PanicWatch, with_advice};
+use super::phases::{Phase, Phases};
 use super::report::Report;
 use super::runtime::{HostTask, SimRuntime};
 use super::simulation::{App, AppResult, LocalFuture, Simulation, StartKey};
@@ -30,7 +32,7 @@ use super::state::{BootId, HostState, Run, RunState};
 use super::warm_start::WarmStart;
 use super::wire::Wire;
 use crate::disk::SimDisk;
-use crate::faults::{Fault, FaultEvent, FaultLayer, FaultSchedule, LinkFaults};
+use crate::faults::{Fault, FaultEvent, FaultLayer, FaultPlan, FaultSchedule, LinkFaults};
 use crate::rng::Streams;
 use crate::time::{SimTime, whole_millis};
 use crate::trace::{EventKind, Trace};
@@ -59,6 +61,7 @@ pub(super) struct ActiveRun<'a> {
     injector: Injector,
     /// The faults that have come from the injector.
     injected: FaultSchedule,
+    phases: Phases<'a>,
     panics: PanicWatch,
     _current: CurrentRun,
 }
@@ -74,20 +77,6 @@ impl<'a> ActiveRun<'a> {
         }
         let panics = PanicWatch::begin();
         let streams = Streams::new(simulation.seed);
-        let hosts = u32::try_from(simulation.hosts.len()).unwrap_or(u32::MAX);
-        let until = simulation.faults_until.unwrap_or(simulation.duration / 2);
-        let schedule = simulation.schedule.clone().unwrap_or_else(|| {
-            let mut schedule = simulation.plan.schedule(&streams, hosts, until.into());
-            let events = &mut schedule.events;
-            events.retain(|event| !simulation.restarts_client(&event.fault));
-            if simulation.plan.buggify {
-                buggify::enable_between(&mut schedule, SimTime::ZERO, until.into());
-            }
-            schedule
-        });
-        // An explicit schedule is injected exactly as given, so that it can replay a run.
-        let plan = simulation.schedule.is_none().then_some(&simulation.plan);
-        let injector = Injector::new(schedule.events, plan, &streams);
         let mut trace = Trace::new();
         trace.record_lines(recorded);
         let mut host_states: Vec<_> = simulation
@@ -95,6 +84,7 @@ impl<'a> ActiveRun<'a> {
             .iter()
             .map(|host| {
                 let mut state = HostState::new(host.name.clone(), host.awaited, &streams);
+                state.is_client = host.is_client;
                 state.retains_key = simulation.has_stable_keys || host.is_listed;
                 state
             })
@@ -124,6 +114,7 @@ impl<'a> ActiveRun<'a> {
             trace,
             hosts: host_states,
             names: BTreeMap::new(),
+            phase: watch::Sender::new(Phase::Ready),
             requested_faults: Vec::new(),
             fleets: BTreeMap::new(),
             actions: Vec::new(),
@@ -151,6 +142,13 @@ impl<'a> ActiveRun<'a> {
             .script
             .as_ref()
             .map(|script| script(Control(run.clone())));
+        // An explicit schedule is injected exactly as given, so that it can replay a run.
+        let (plan, links, events) = match simulation.schedule.clone() {
+            Some(schedule) => (FaultPlan::default(), schedule.links, schedule.events),
+            None => (simulation.plan.clone(), simulation.plan.links, Vec::new()),
+        };
+        let mut injector = Injector::new(plan, events, &run.lock());
+        let phases = Phases::start(simulation, &run, &mut injector);
         let mut running = Self {
             simulation,
             executors,
@@ -158,14 +156,15 @@ impl<'a> ActiveRun<'a> {
             script,
             injector,
             injected: FaultSchedule {
-                links: schedule.links,
+                links,
                 events: Vec::new(),
             },
+            phases,
             panics,
             _current: CurrentRun::begin(&run),
             run,
         };
-        running.inject(&Fault::Links(schedule.links));
+        running.inject(&Fault::Links(links));
         Ok(running)
     }
 
@@ -242,11 +241,15 @@ impl<'a> ActiveRun<'a> {
         let now = self.run.lock().now;
         let triggers = std::mem::take(&mut self.run.lock().observations.triggers);
         self.injector.aim(now, &triggers);
-        while let Some(fault) = self.injector.pop_due(now) {
-            self.inject(&fault);
-            self.injected.events.push(FaultEvent { at: now, fault });
+        self.phases.advance(&mut self.injector);
+        self.inject_due();
+        if self.phases.has_plan_ended(now) {
+            self.injector.reset_clocks(now);
+            self.inject_due();
         }
+        self.run_workloads()?;
         self.run_script()?;
+        self.run.lock().supervise_terminations();
         let actions = std::mem::take(&mut self.run.lock().actions);
         for (node, action) in actions {
             self.execute_action(node, action);
@@ -277,6 +280,19 @@ impl<'a> ActiveRun<'a> {
         Ok(false)
     }
 
+    fn inject_due(&mut self) {
+        while let Some(fault) = self.injector.pop_due(&self.run) {
+            self.inject(&fault);
+            let at = self.run.lock().now;
+            self.injected.events.push(FaultEvent { at, fault });
+        }
+    }
+
+    fn run_workloads(&mut self) -> Result<(), Cause> {
+        let poll = AssertUnwindSafe(|| self.phases.poll_workloads());
+        std::panic::catch_unwind(poll).unwrap_or_else(|_| self.check_failure())
+    }
+
     /// Returns the time until the next fault, rounded up to whole milliseconds.
     fn time_to_next_fault(&self, now: SimTime) -> Duration {
         let next = self.injector.next_at();
@@ -289,14 +305,19 @@ impl<'a> ActiveRun<'a> {
     }
 
     fn has_awaited_work(&self) -> bool {
-        self.simulation.script.is_some() || self.simulation.hosts.iter().any(|host| host.awaited)
+        self.simulation.script.is_some()
+            || !self.simulation.workloads.is_empty()
+            || self.simulation.hosts.iter().any(|host| host.awaited)
     }
 
     fn is_waiting(&self) -> bool {
-        self.script.is_some() || self.run.lock().hosts.iter().any(HostState::is_waited_for)
+        self.script.is_some()
+            || self.phases.has_running_workloads()
+            || self.run.lock().hosts.iter().any(HostState::is_waited_for)
     }
 
     fn still_running(&self) -> Vec<String> {
+        let workloads = self.phases.describe_running();
         let state = self.run.lock();
         let hosts = state.hosts.iter().filter(|host| host.is_waited_for());
         let script = self.script.is_some().then(|| "script".to_owned());
@@ -304,7 +325,7 @@ impl<'a> ActiveRun<'a> {
             true => format!("{} (down)", host.name),
             false => host.name.to_string(),
         };
-        hosts.map(named).chain(script).collect()
+        hosts.map(named).chain(script).chain(workloads).collect()
     }
 
     fn run_script(&mut self) -> Result<(), Cause> {
@@ -386,7 +407,12 @@ impl<'a> ActiveRun<'a> {
         }
         match *fault {
             Fault::Crash(node) | Fault::CrashAfter(node, _) => self.crash(node),
-            Fault::Restart(node) => self.restart(node),
+            Fault::Terminate(node) => self.terminate(node),
+            Fault::Restart(node) => {
+                if self.run.lock().request_restart(node) {
+                    self.restart(node);
+                }
+            }
             Fault::Pause(node) => {
                 let mut state = self.run.lock();
                 let host = state.host_mut(node);
@@ -436,12 +462,7 @@ impl<'a> ActiveRun<'a> {
         tracing::info!("{text}");
         Control(self.run.clone()).note(&text);
         match action {
-            HostAction::Start => {
-                // A fault plan may already have restarted the host without starting its process.
-                // Restarting a host that is up has no effect, so crash it first.
-                self.crash(node);
-                self.restart(node);
-            }
+            HostAction::Start => self.restart(node),
             HostAction::Kill => self.crash(node),
             HostAction::ChangeAddress => self.run.lock().addresses.relocate(node),
             HostAction::WipeDisk => self.run.lock().wipe_disk(node),
@@ -464,8 +485,16 @@ impl<'a> ActiveRun<'a> {
             !std::mem::replace(&mut host.fenced, true)
         };
         if was_up {
+            self.run.lock().record_crash(node);
             self.run.lock().host_mut(node).disk.crash();
             without_logging(|| self.executors.stop(node));
+        }
+    }
+
+    fn terminate(&mut self, node: NodeIndex) {
+        match self.simulation.hosts[node.0 as usize].deployment {
+            Some(_) => self.run.terminate_replica(node),
+            None => self.crash(node),
         }
     }
 

@@ -24,8 +24,9 @@ use super::operations::OperationId;
 use super::report::Report;
 use super::running::ActiveRun;
 use super::warm_start::WarmStart;
+use super::workload::Workloads;
 use super::{determinism, variation};
-use crate::faults::{Fault, FaultPlan, FaultSchedule};
+use crate::faults::{FaultPlan, FaultSchedule};
 use crate::names::HostNameMap;
 use crate::rng::Streams;
 use crate::time::SimTime;
@@ -95,6 +96,8 @@ pub struct Simulation {
     pub(super) hosts: Vec<HostSpec>,
     pub(super) plan: FaultPlan,
     pub(super) faults_until: Option<Duration>,
+    pub(super) faults_for: Option<Duration>,
+    pub(super) workloads: Workloads,
     pub(super) schedule: Option<FaultSchedule>,
     /// The enabled operations, or `None` if all operations are enabled.
     pub(super) operations: Option<BTreeSet<OperationId>>,
@@ -144,6 +147,8 @@ impl Simulation {
             hosts: Vec::new(),
             plan: FaultPlan::default(),
             faults_until: None,
+            faults_for: None,
+            workloads: Workloads::default(),
             schedule: None,
             operations: None,
             uses_local_discovery: false,
@@ -479,9 +484,9 @@ impl Simulation {
 
     /// Adds a host without a Smalti node, which reaches services through [sockets](crate::net).
     ///
-    /// The run waits for `app` to return `Ok`. A [fault plan](Self::faults) can partition and pause
-    /// a client, but never crashes one, because a client usually holds the state that the test
-    /// checks. A [script](Control::crash) can crash a client.
+    /// The run waits for `app` to return `Ok`. A [fault plan](Self::faults) can partition a
+    /// client, but never crashes or pauses one, because a client usually holds the state that the
+    /// test checks. A [script](Control::crash) can crash a client.
     ///
     /// # Examples
     /// ```
@@ -506,15 +511,6 @@ impl Simulation {
             app: Rc::new(move |_, _| Box::pin(app())),
         });
         self
-    }
-
-    /// Returns whether the fault crashes or restarts a [client](Self::client).
-    pub(super) fn restarts_client(&self, fault: &Fault) -> bool {
-        let (Fault::Crash(node) | Fault::CrashAfter(node, _) | Fault::Restart(node)) = fault else {
-            return false;
-        };
-        let host = self.hosts.get(node.0 as usize);
-        host.is_some_and(|host| host.is_client)
     }
 
     /// Adds a host without a node. `app` receives the raw runtime, which allows testing code that
@@ -552,6 +548,10 @@ impl Simulation {
 
     /// Sets the plan from which the seed generates the faults of the run.
     ///
+    /// The faults begin when all [deployments](Self::deployment) and [workloads](Self::workload)
+    /// are ready. One seed in four also injects faults while a deployment starts. Link faults, clock
+    /// drift and clock offsets apply from the start of the run.
+    ///
     /// # Examples
     /// ```
     /// use std::time::Duration;
@@ -571,9 +571,10 @@ impl Simulation {
     /// Injects a random mix of faults, using the [`FaultPlan::swarm`] plan for this simulation's
     /// seed.
     ///
-    /// Each seed enables a different combination of packet loss, partitions, crashes, pauses and
-    /// clock errors, and of [rare outcomes](FaultPlan::buggify). This replaces any plan set with
-    /// [`faults`](Self::faults). To adjust the plan, start from [`FaultPlan::for_seed`].
+    /// Each seed enables a different combination of packet loss, partitions, crashes, SIGTERM, full
+    /// restarts, pauses, clock errors and [rare outcomes](FaultPlan::buggify). This replaces any
+    /// plan set with [`faults`](Self::faults). To adjust the plan, start from
+    /// [`FaultPlan::for_seed`].
     ///
     /// # Examples
     /// ```
@@ -588,7 +589,7 @@ impl Simulation {
     }
 
     /// Sets the time at which the fault plan ends. The default is half of the
-    /// [`duration`](Self::duration).
+    /// [`duration`](Self::duration), unless [`faults_for`](Self::faults_for) applies.
     ///
     /// By that time, all faults of the plan have been repaired, except for link faults such as
     /// packet loss and latency.
@@ -605,6 +606,24 @@ impl Simulation {
     #[must_use]
     pub fn faults_until(mut self, until: Duration) -> Self {
         self.faults_until = Some(until);
+        self
+    }
+
+    /// Ends the fault plan `length` after all deployments and workloads have become ready, or at
+    /// [`faults_until`](Self::faults_until) if that is set and earlier.
+    ///
+    /// The default is 60 s if the simulation has a [workload](Self::workload).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # fn example(simulation: smalti_sim::Simulation) {
+    /// let simulation = simulation.swarm_faults().faults_for(Duration::from_secs(30));
+    /// # }
+    /// ```
+    #[must_use]
+    pub const fn faults_for(mut self, length: Duration) -> Self {
+        self.faults_for = Some(length);
         self
     }
 

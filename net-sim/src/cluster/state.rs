@@ -7,6 +7,7 @@ use std::time::Duration;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Instant;
 use smalti_core::runtime::Variation;
+use smalti_core::watch;
 
 use super::addresses::AddressTable;
 use super::alarm::ExecutorInstant;
@@ -21,6 +22,7 @@ use super::nat::NatRouter;
 use super::net::Fabric;
 use super::observations::Observations;
 use super::operations::Operations;
+use super::phases::Phase;
 use super::stores::HostDisk;
 use super::wire::Wire;
 use crate::disk::SimDisk;
@@ -53,6 +55,7 @@ pub(crate) struct RunState {
     pub(super) hosts: Vec<HostState>,
     /// The DNS names that were set with `Control::point_dns`.
     pub(super) names: BTreeMap<String, NodeIndex>,
+    pub(super) phase: watch::Sender<Phase>,
     /// The faults that the script has requested and that have not been injected yet.
     pub(super) requested_faults: Vec<Fault>,
     /// The deployments, by name.
@@ -92,6 +95,10 @@ pub(super) struct HostState {
     /// Whether the node restarts with its first key, because that key is configured or stored on
     /// the disk.
     pub(super) retains_key: bool,
+    /// Whether the host has no node, so that a fault plan never selects it as a victim.
+    pub(super) is_client: bool,
+    /// Whether the node has opened a data directory.
+    pub(super) has_data_dir: bool,
     /// Set if the host belongs to a deployment.
     pub(super) replica: Option<ReplicaState>,
     pub(super) paused: bool,
@@ -144,6 +151,8 @@ impl HostState {
             boot: 0,
             fenced: false,
             retains_key: false,
+            is_client: false,
+            has_data_dir: false,
             replica: None,
             paused: false,
             cpu: SimCpu::default(),
@@ -183,6 +192,14 @@ impl RunState {
 
     pub(super) fn host_mut(&mut self, node: NodeIndex) -> &mut HostState {
         &mut self.hosts[node.0 as usize]
+    }
+
+    /// Returns all hosts except those of a deployment that are unused or have been stopped.
+    pub(super) fn hosts_in_use(&self) -> impl Iterator<Item = NodeIndex> {
+        let is_in_use =
+            |host: &HostState| host.replica.as_ref().is_none_or(ReplicaState::is_in_use);
+        let hosts = (0..).map(NodeIndex).zip(&self.hosts);
+        hosts.filter_map(move |(node, host)| is_in_use(host).then_some(node))
     }
 
     /// Returns the host to which the DNS name `name` resolves.

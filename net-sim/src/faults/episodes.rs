@@ -27,6 +27,7 @@ fn component(fault: &Fault) -> Option<Component<'_>> {
     Some(match fault {
         Fault::Crash(node)
         | Fault::CrashAfter(node, _)
+        | Fault::Terminate(node)
         | Fault::Restart(node)
         | Fault::Pause(node)
         | Fault::Resume(node) => Component::Process(*node),

@@ -128,6 +128,7 @@ impl FaultLayer {
             }
             Fault::Crash(_)
             | Fault::CrashAfter(..)
+            | Fault::Terminate(_)
             | Fault::Restart(_)
             | Fault::Pause(_)
             | Fault::Resume(_)
@@ -144,6 +145,17 @@ impl FaultLayer {
             | Fault::ForgetMappings(_)
             | Fault::Relocate(_)
             | Fault::Buggify(_) => {}
+        }
+    }
+
+    /// Stops losing, duplicating, reordering and corrupting packets. Latency and bandwidth remain.
+    pub(crate) fn end_packet_faults(&mut self) {
+        for links in self.paths.values_mut().chain([&mut self.default]) {
+            *links = LinkFaults {
+                latency: links.latency,
+                bandwidth: links.bandwidth,
+                ..LinkFaults::default()
+            };
         }
     }
 

@@ -39,6 +39,7 @@ use std::time::Duration;
 
 pub use layer::{Copies, FaultLayer, Transmission};
 pub use plan::{Churn, FaultPlan};
+pub(crate) use plan::{Episode, Targets, reset_clocks};
 use serde::{Deserialize, Serialize};
 
 use crate::NodeIndex;
@@ -241,7 +242,11 @@ pub enum Fault {
     /// moment](FaultPlan::crashes). If it comes from an explicit schedule, the simulation treats it
     /// as a plain [`Crash`](Self::Crash).
     CrashAfter(NodeIndex, u32),
-    /// Restarts a crashed node with the contents of its disk.
+    /// Sends SIGTERM to a replica of a [`Deployment`](crate::Deployment), which is killed if it has
+    /// not exited after the grace period. Any other node has no signal handler, so it crashes.
+    Terminate(NodeIndex),
+    /// Restarts a crashed or terminated node with the contents of its disk. A replica that is still
+    /// shutting down restarts after it has exited.
     Restart(NodeIndex),
     /// Pauses the node, as in a long garbage collection. Its clocks keep running, and incoming
     /// packets are queued.
@@ -290,6 +295,7 @@ impl Fault {
         match self {
             Self::Crash(node)
             | Self::CrashAfter(node, _)
+            | Self::Terminate(node)
             | Self::Restart(node)
             | Self::Pause(node)
             | Self::Resume(node)
@@ -352,6 +358,7 @@ impl Fault {
             Self::CrashAfter(node, outputs) => {
                 format!("crash {} after {outputs} outputs", name(*node))
             }
+            Self::Terminate(node) => format!("terminate {}", name(*node)),
             Self::Restart(node) => format!("restart {}", name(*node)),
             Self::Pause(node) => format!("pause {}", name(*node)),
             Self::Resume(node) => format!("resume {}", name(*node)),

@@ -28,6 +28,10 @@ pub struct Churn {
 /// because many runs with different subsets find more bugs than runs with all classes enabled
 /// (Groce et al., Swarm Testing, ISSTA 2012).
 ///
+/// A [`Simulation`](crate::Simulation) selects the victim of a fault when the fault is due, among
+/// the servers that are running at that time. Clients are affected only by network and clock
+/// faults.
+///
 /// # Examples
 /// ```
 /// use std::time::Duration;
@@ -61,6 +65,13 @@ pub struct FaultPlan {
     /// Crashes of enough nodes in quick succession to lose the majority, each followed by a
     /// restart.
     pub blackouts: Option<Churn>,
+    /// Graceful restarts of one replica of a [`Deployment`](crate::Deployment) at a time, with
+    /// [SIGTERM](Fault::Terminate).
+    pub terminations: Option<Churn>,
+    /// Simultaneous restarts of all hosts of a [`Simulation`](crate::Simulation) that have a data
+    /// directory. Half of these restarts are power losses, and the others begin with
+    /// [SIGTERM](Fault::Terminate).
+    pub full_restarts: Option<Churn>,
     /// Pauses of one node at a time.
     pub pauses: Option<Churn>,
     /// Periods in which one node is slow. Each unit of its work takes 0.1 to 50 ms.
@@ -163,6 +174,20 @@ impl FaultPlan {
         /// let plan = FaultPlan::default().with_blackouts(Churn { every, lasts });
         /// ```
         with_blackouts(blackouts: impl Into<Option<Churn>>);
+        /// # Examples
+        /// ```
+        /// # use smalti_sim::faults::FaultPlan;
+        /// // Use the faults of seed 7, but never send SIGTERM to a single replica.
+        /// let plan = FaultPlan::for_seed(7).with_terminations(None);
+        /// ```
+        with_terminations(terminations: impl Into<Option<Churn>>);
+        /// # Examples
+        /// ```
+        /// # use smalti_sim::faults::FaultPlan;
+        /// // Use the faults of seed 7, but never restart all hosts together.
+        /// let plan = FaultPlan::for_seed(7).with_full_restarts(None);
+        /// ```
+        with_full_restarts(full_restarts: impl Into<Option<Churn>>);
         /// # Examples
         /// ```
         /// # use std::time::Duration;
@@ -273,9 +298,41 @@ impl FaultPlan {
     }
 }
 
-/// The number of events at which a schedule is truncated, which bounds plans with very short
+/// A fault of a plan, and the event that ends it.
+#[derive(Clone, Debug)]
+pub(crate) struct Episode {
+    pub(crate) begin: FaultEvent,
+    pub(crate) repair: Option<FaultEvent>,
+    pub(crate) targets: Targets,
+}
+
+/// The hosts with which a simulation replaces the nodes of an [`Episode`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Targets {
+    /// The two sides of a partition.
+    Sides,
+    /// One running server.
+    Server,
+    /// One running replica of a deployment.
+    Replica,
+    /// All running servers that have a data directory.
+    DurableServers,
+}
+
+impl Targets {
+    fn of_class(label: &str) -> Self {
+        match label {
+            "fault/partition" | "fault/one way" | "fault/flapping" => Self::Sides,
+            "fault/termination" => Self::Replica,
+            "fault/full restart" => Self::DurableServers,
+            _ => Self::Server,
+        }
+    }
+}
+
+/// The number of faults at which a class is truncated, which bounds plans with very short
 /// intervals.
-const EVENTS_MAX: usize = 100_000;
+const EPISODES_MAX: usize = 50_000;
 
 /// The longest fault of a swarm plan. It is well above Smalti's 60 s timeouts, so that a fair share
 /// of the prolonged faults triggers those timeouts.
@@ -285,7 +342,8 @@ const SWARM_PROLONGED_MAX: Duration = Duration::from_secs(90);
 const PROLONGED_PPM: u32 = 250_000;
 
 impl FaultPlan {
-    /// Returns the [`swarm`](Self::swarm) plan for `seed`.
+    /// Returns the [`swarm`](Self::swarm) plan for `seed`, which may also have
+    /// [terminations](Self::terminations) and [full restarts](Self::full_restarts).
     ///
     /// # Examples
     /// ```
@@ -298,7 +356,17 @@ impl FaultPlan {
     /// ```
     #[must_use]
     pub fn for_seed(seed: u64) -> Self {
-        Self::swarm(&mut Streams::new(seed).stream("plan"))
+        let rng = &mut Streams::new(seed).stream("plan");
+        let mut plan = Self::swarm(rng);
+        if plan != Self::default() {
+            plan.terminations = random_churn(rng);
+            // The application needs time to make progress between two full restarts.
+            plan.full_restarts = random_churn(rng).map(|churn| Churn {
+                every: churn.every + Duration::from_secs(6),
+                ..churn
+            });
+        }
+        plan
     }
 
     /// Generates a plan with a random subset of the fault classes, each at a random intensity.
@@ -421,7 +489,8 @@ impl FaultPlan {
     /// Generates the schedule for `nodes` nodes from the start of the run to `until`.
     ///
     /// All faults have ended by `until`, except for the link faults. Each class uses a separate
-    /// random stream, so removing one class from the plan does not change the others.
+    /// random stream, so removing one class from the plan does not change the others. The schedule
+    /// has no terminations and no full restarts, because they depend on the hosts of a simulation.
     ///
     /// # Examples
     /// ```
@@ -436,6 +505,46 @@ impl FaultPlan {
     #[must_use]
     pub fn schedule(&self, streams: &Streams, nodes: u32, until: SimTime) -> FaultSchedule {
         let mut events = Vec::new();
+        for episode in self.episodes(streams, nodes, nodes, until) {
+            if let Targets::Sides | Targets::Server = episode.targets {
+                events.push(episode.begin);
+                events.extend(episode.repair);
+            }
+        }
+        events.extend(self.initial_clock_errors(streams, (0..nodes).map(NodeIndex)));
+        events.extend(reset_clocks(&events, until));
+        // The sort is stable, so simultaneous events keep the order of their classes.
+        events.sort_by_key(|event| event.at);
+        FaultSchedule {
+            links: self.links,
+            events,
+        }
+    }
+
+    /// Returns whether the plan has any class of fault with a [`Churn`].
+    pub(crate) fn has_recurring_faults(&self) -> bool {
+        let constant = Self {
+            links: self.links,
+            drift_ppm_max: self.drift_ppm_max,
+            offset_max: self.offset_max,
+            prolonged_max: self.prolonged_max,
+            spared: self.spared,
+            buggify: self.buggify,
+            ..Self::default()
+        };
+        *self != constant
+    }
+
+    /// Generates the recurring faults until `until`, ordered by class. The first `servers` of the
+    /// `nodes` can be victims.
+    pub(crate) fn episodes(
+        &self,
+        streams: &Streams,
+        nodes: u32,
+        servers: u32,
+        until: SimTime,
+    ) -> Vec<Episode> {
+        let mut episodes = Vec::new();
         let mut class = |label: &str, churn: &Option<Churn>, generate: &mut GenerateFault<'_>| {
             if let Some(churn) = churn {
                 let mut rng = streams.stream(label);
@@ -443,7 +552,13 @@ impl FaultPlan {
                 // nodes they affect.
                 let mut durations = streams.branch("prolonged").stream(label);
                 let mut prolong = |lasts| self.prolong(&mut durations, label, lasts);
-                schedule_recurring(&mut rng, churn, until, &mut events, generate, &mut prolong);
+                let faults = recurring(&mut rng, churn, until, generate, &mut prolong);
+                let targets = Targets::of_class(label);
+                episodes.extend(faults.into_iter().map(|(begin, repair)| Episode {
+                    begin,
+                    repair,
+                    targets,
+                }));
             }
         };
         if nodes > 1 {
@@ -471,8 +586,8 @@ impl FaultPlan {
                 )
             });
         }
-        if nodes > self.spared {
-            let victims = nodes - self.spared;
+        if servers > self.spared {
+            let victims = servers - self.spared;
             let victim = |rng: &mut ChaCha8Rng| {
                 NodeIndex(self.spared + below(rng, u64::from(victims)) as u32)
             };
@@ -484,6 +599,18 @@ impl FaultPlan {
                     Fault::Crash(node)
                 };
                 (crash, Some(Fault::Restart(node)))
+            });
+            class("fault/termination", &self.terminations, &mut |rng, _| {
+                let node = victim(rng);
+                (Fault::Terminate(node), Some(Fault::Restart(node)))
+            });
+            class("fault/full restart", &self.full_restarts, &mut |rng, _| {
+                let node = victim(rng);
+                let stop = match chance(rng, 500_000) {
+                    true => Fault::Terminate(node),
+                    false => Fault::Crash(node),
+                };
+                (stop, Some(Fault::Restart(node)))
             });
             class("fault/pause", &self.pauses, &mut |rng, _| {
                 let node = victim(rng);
@@ -523,33 +650,33 @@ impl FaultPlan {
         });
         if let Some(churn) = &self.blackouts {
             let mut rng = streams.stream("fault/blackout");
-            let victims: Vec<_> = (self.spared..nodes).map(NodeIndex).collect();
-            schedule_blackouts(&mut rng, churn, &victims, nodes, until, &mut events);
+            let victims: Vec<_> = (self.spared..servers).map(NodeIndex).collect();
+            episodes.extend(blackouts(&mut rng, churn, &victims, servers, until));
         }
+        episodes
+    }
+
+    /// Generates the drift and the offset with which the clocks of `nodes` start.
+    pub(crate) fn initial_clock_errors(
+        &self,
+        streams: &Streams,
+        nodes: impl Iterator<Item = NodeIndex>,
+    ) -> Vec<FaultEvent> {
         let mut clocks = streams.stream("fault/clock");
-        for node in (0..nodes).map(NodeIndex) {
+        let mut faults = Vec::new();
+        for node in nodes {
             let drift = signed(&mut clocks, i64::from(self.drift_ppm_max.min(1 << 20)));
             let offset = signed(&mut clocks, micros(self.offset_max));
-            let mut at_start = |fault| {
-                events.push(FaultEvent {
-                    at: SimTime::ZERO,
-                    fault,
-                });
-            };
             if let (1.., Ok(drift)) = (self.drift_ppm_max, i32::try_from(drift)) {
-                at_start(Fault::Drift(node, drift));
+                faults.push(Fault::Drift(node, drift));
             }
             if !self.offset_max.is_zero() {
-                at_start(Fault::Jump(node, offset));
+                faults.push(Fault::Jump(node, offset));
             }
         }
-        reset_clocks(&mut events, until);
-        // The sort is stable, so simultaneous events keep the order of their classes.
-        events.sort_by_key(|event| event.at);
-        FaultSchedule {
-            links: self.links,
-            events,
-        }
+        let at = SimTime::ZERO;
+        let event = |fault| FaultEvent { at, fault };
+        faults.into_iter().map(event).collect()
     }
 
     /// Returns the duration of a fault of the class `label` that normally lasts for `lasts`.
@@ -575,11 +702,11 @@ fn random_churn(rng: &mut ChaCha8Rng) -> Option<Churn> {
     })
 }
 
-/// Adds events at `until` that undo all clock jumps and stop all drift. The offset that drift has
-/// accumulated remains.
-fn reset_clocks(events: &mut Vec<FaultEvent>, until: SimTime) {
+/// Returns the events at `until` that undo the clock jumps and stop the drift of `events`. The
+/// offset that drift has accumulated remains.
+pub(crate) fn reset_clocks(events: &[FaultEvent], until: SimTime) -> Vec<FaultEvent> {
     let (mut jumps, mut drifts) = (BTreeMap::<NodeIndex, i64>::new(), BTreeSet::new());
-    for event in &*events {
+    for event in events {
         match event.fault {
             Fault::Jump(node, micros) => {
                 let sum = jumps.entry(node).or_default();
@@ -595,53 +722,53 @@ fn reset_clocks(events: &mut Vec<FaultEvent>, until: SimTime) {
     let jumps = jumps
         .into_iter()
         .map(|(node, sum)| Fault::Jump(node, sum.saturating_neg()));
-    events.extend(
-        drifts
-            .chain(jumps)
-            .map(|fault| FaultEvent { at: until, fault }),
-    );
+    let event = |fault| FaultEvent { at: until, fault };
+    drifts.chain(jumps).map(event).collect()
 }
 
 /// Generates one fault of a class and the event that ends it.
 type GenerateFault<'a> = dyn FnMut(&mut ChaCha8Rng, &Churn) -> (Fault, Option<Fault>) + 'a;
 
-fn schedule_recurring(
+/// Generates the faults of one class, each with the event that ends it.
+fn recurring(
     rng: &mut ChaCha8Rng,
     churn: &Churn,
     until: SimTime,
-    events: &mut Vec<FaultEvent>,
     generate: &mut GenerateFault<'_>,
     prolong: &mut dyn FnMut(Duration) -> Duration,
-) {
+) -> Vec<(FaultEvent, Option<FaultEvent>)> {
     let around = |rng: &mut ChaCha8Rng, mean: Duration| between(rng, mean / 2, mean / 2 * 3);
+    let mut faults = Vec::new();
     let mut now = SimTime::ZERO + around(rng, churn.every);
-    while now < until && events.len() < EVENTS_MAX {
-        let (begin, end) = generate(rng, churn);
-        events.push(FaultEvent {
-            at: now,
-            fault: begin,
-        });
+    while now < until && faults.len() < EPISODES_MAX {
+        let (fault, repair) = generate(rng, churn);
+        let begin = FaultEvent { at: now, fault };
         now = (now + prolong(around(rng, churn.lasts))).min(until);
-        events.extend(end.map(|fault| FaultEvent { at: now, fault }));
+        faults.push((begin, repair.map(|fault| FaultEvent { at: now, fault })));
         now = now + around(rng, churn.every).max(Duration::from_nanos(1));
     }
+    faults
 }
 
 /// The window within which the nodes of a blackout crash.
 const BLACKOUT_WINDOW: Duration = Duration::from_millis(300);
 
-/// Schedules blackouts. In a blackout, so many of the `victims` crash that the remaining nodes do
+/// Generates blackouts. In a blackout, so many of the `victims` crash that the remaining nodes do
 /// not form a majority. Each crashed node has its own downtime.
-fn schedule_blackouts(
+fn blackouts(
     rng: &mut ChaCha8Rng,
     churn: &Churn,
     victims: &[NodeIndex],
     nodes: u32,
     until: SimTime,
-    events: &mut Vec<FaultEvent>,
-) {
+) -> Vec<Episode> {
+    let event = |at: SimTime, fault| FaultEvent {
+        at: at.min(until),
+        fault,
+    };
+    let mut episodes = Vec::new();
     let mut now = SimTime::ZERO + between(rng, churn.every / 2, churn.every / 2 * 3);
-    while now < until && events.len() < EVENTS_MAX {
+    while now < until && episodes.len() < EPISODES_MAX {
         let mut left = victims.to_vec();
         let most = below(rng, u64::from(nodes / 2 + 1)) as usize;
         let count = (nodes.div_ceil(2) as usize + most).min(left.len());
@@ -651,14 +778,16 @@ fn schedule_blackouts(
             let down = now + between(rng, Duration::ZERO, BLACKOUT_WINDOW);
             let up = down + between(rng, Duration::ZERO, churn.lasts * 2);
             last = last.max(up);
-            for (at, fault) in [(down, Fault::Crash(node)), (up, Fault::Restart(node))] {
-                let at = at.min(until);
-                events.push(FaultEvent { at, fault });
-            }
+            episodes.push(Episode {
+                begin: event(down, Fault::Crash(node)),
+                repair: Some(event(up, Fault::Restart(node))),
+                targets: Targets::Server,
+            });
         }
         let pause = between(rng, churn.every / 2, churn.every / 2 * 3);
         now = last + pause.max(Duration::from_nanos(1));
     }
+    episodes
 }
 
 /// Splits the nodes randomly into two non-empty sets.

@@ -479,7 +479,7 @@ impl<M: Machine, E: Environment<M>> EventLoop<M, E> {
                     status.clock.jump(*micros);
                 }
             }
-            Fault::Crash(index) => self.crash(*index),
+            Fault::Crash(index) | Fault::Terminate(index) => self.crash(*index),
             Fault::PartitionOneWay(..)
             | Fault::Partition(..)
             | Fault::RepairOneWay(..)
@@ -502,7 +502,7 @@ impl<M: Machine, E: Environment<M>> EventLoop<M, E> {
         }
         // Notify the environment, except for a crash. `crash` sends that notification itself,
         // because it is also called for crashes in the middle of a step.
-        if !matches!(fault, Fault::Crash(_)) {
+        if !matches!(fault, Fault::Crash(_) | Fault::Terminate(_)) {
             self.environment.fault(&fault, &mut self.context);
         }
         self.recorded_faults.push(FaultEvent { at: now, fault });

@@ -378,6 +378,7 @@ impl Simulation {
         for ordinal in 0..settings.max_hosts {
             let node = NodeIndex(self.hosts.len() as u32);
             let deployment = deployment.clone();
+            let workloads = self.workloads.clone();
             self.hosts.push(HostSpec {
                 name: format!("{}-{ordinal}", settings.name).into(),
                 awaited: false,
@@ -385,7 +386,14 @@ impl Simulation {
                 is_client: false,
                 deployment: Some(settings.clone()),
                 app: Rc::new(move |runtime, _| {
-                    Box::pin(replica::run(deployment.clone(), network, node, runtime))
+                    let deployment = deployment.clone();
+                    Box::pin(replica::run(
+                        deployment,
+                        workloads.clone(),
+                        network,
+                        node,
+                        runtime,
+                    ))
                 }),
             });
         }

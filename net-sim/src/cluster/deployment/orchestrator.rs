@@ -416,13 +416,7 @@ impl Orchestrator {
 
     async fn stop_nodes(&self, nodes: &[NodeIndex]) {
         for &node in nodes {
-            let sigterm = {
-                let mut state = self.control.0.lock();
-                let process = &mut state.replica_mut(node).process;
-                process.is_terminating = true;
-                process.sigterm.clone()
-            };
-            sigterm.notify_waiters();
+            self.control.0.send_sigterm(node);
         }
         let deadline = self.control.elapsed() + self.settings.grace_period;
         let mut running = nodes.to_vec();

@@ -17,6 +17,7 @@ use super::Deployment;
 use super::state::Process;
 use crate::NodeIndex;
 use crate::cluster::state::Run;
+use crate::cluster::workload::Workloads;
 use crate::cluster::{AppResult, CurrentRun, PORT, sleep};
 use crate::rng::between;
 
@@ -40,6 +41,8 @@ pub struct Replica {
     node: NodeIndex,
     name: Arc<str>,
     revision: u32,
+    /// The readiness gate that this handle controls.
+    gate: usize,
 }
 
 impl Replica {
@@ -97,7 +100,8 @@ impl Replica {
 
     /// Opens or closes the readiness gate of the application. The gate is initially open.
     ///
-    /// The readiness probe succeeds if the gate is open and the node is ready.
+    /// The readiness probe succeeds if the gate is open and the node is ready. Each
+    /// [workload](crate::Workload::process) has a separate gate, which must be open too.
     ///
     /// # Examples
     /// ```no_run
@@ -110,7 +114,10 @@ impl Replica {
     /// # }
     /// ```
     pub fn set_ready(&self, is_ready: bool) {
-        self.with_process(|process| process.is_gate_open = is_ready);
+        self.with_process(|process| match is_ready {
+            true => process.closed_gates.remove(&self.gate),
+            false => process.closed_gates.insert(self.gate),
+        });
     }
 
     fn with_process<T>(&self, access: impl FnOnce(&mut Process) -> T) -> T {
@@ -123,7 +130,7 @@ impl Replica {
             let not_ready = network.metrics().read().not_ready();
             self.with_process(|process| {
                 let gate = || "the application has closed its readiness gate".to_owned();
-                let not_ready = not_ready.or_else(|| (!process.is_gate_open).then(gate));
+                let not_ready = not_ready.or_else(|| (!process.closed_gates.is_empty()).then(gate));
                 process.probe = not_ready.map_or(Ok(()), Err);
             });
         }
@@ -142,6 +149,7 @@ impl fmt::Debug for Replica {
 /// Runs one process of `deployment` on the host `node`.
 pub(super) async fn run(
     deployment: Rc<Deployment>,
+    workloads: Workloads,
     network: NetworkId,
     node: NodeIndex,
     runtime: Arc<dyn Backend>,
@@ -153,11 +161,6 @@ pub(super) async fn run(
         let rng = &mut state.streams.stream(&format!("start {boot} of {name}"));
         let delay = between(rng, Duration::ZERO, deployment.settings.start_delay);
         let replica = state.replica_mut(node);
-        // A fault plan can restart a host whose process the orchestrator has not started. Such a
-        // host runs nothing.
-        if !replica.is_scheduled {
-            return Ok(());
-        }
         replica.process = Process {
             is_terminating: replica.process.is_terminating,
             ..Process::default()
@@ -167,6 +170,7 @@ pub(super) async fn run(
             node,
             name,
             revision: replica.revision,
+            gate: 0,
         };
         (replica, delay)
     };
@@ -183,6 +187,20 @@ pub(super) async fn run(
     }
     let builder = (deployment.configure)(builder, &replica);
     let network = builder.build_on(runtime).await?;
+    for (gate, workload) in (1..).zip(workloads.to_vec()) {
+        let replica = Replica {
+            gate,
+            ..replica.clone()
+        };
+        let run = run.clone();
+        let process = workload.clone().process(network.clone(), replica);
+        tokio::task::spawn_local(async move {
+            if let Err(error) = process.await {
+                let error = format!("workload {}: {error}", workload.name());
+                run.lock().host_mut(node).error = Some(error.into());
+            }
+        });
+    }
     smalti_core::select! {
         result = (deployment.app)(network.clone(), replica.clone()) => result?,
         never = replica.probe(&network, deployment.settings.probe_period) => match never {},

@@ -1,6 +1,6 @@
 //! The state of the deployments during a run.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use tokio::sync::Notify;
@@ -8,7 +8,8 @@ use tokio::sync::Notify;
 use super::Settings;
 use super::dns::Answer;
 use crate::NodeIndex;
-use crate::cluster::state::RunState;
+use crate::cluster::state::{Run, RunState};
+use crate::time::SimTime;
 
 /// An action of the orchestrator on a host.
 ///
@@ -42,14 +43,33 @@ pub(in crate::cluster) struct ReplicaState {
     /// Whether the replica has an address and a DNS record.
     pub(super) is_published: bool,
     pub(super) process: Process,
+    termination: Option<Termination>,
+}
+
+impl ReplicaState {
+    pub(in crate::cluster) const fn is_in_use(&self) -> bool {
+        self.is_published
+    }
+
+    pub(in crate::cluster) const fn is_terminating(&self) -> bool {
+        self.process.is_terminating
+    }
+}
+
+/// The progress of a [`Fault::Terminate`](crate::faults::Fault::Terminate).
+#[derive(Clone, Copy)]
+struct Termination {
+    kill_at: SimTime,
+    /// Whether the fault has ended, so that the replica restarts as soon as it has exited.
+    may_restart: bool,
 }
 
 /// The state of one process, which is discarded when the process ends.
 pub(super) struct Process {
     pub(super) is_terminating: bool,
     pub(super) sigterm: Arc<Notify>,
-    /// The readiness gate of the application.
-    pub(super) is_gate_open: bool,
+    /// The readiness gates that are closed. The application and each workload have one gate.
+    pub(super) closed_gates: BTreeSet<usize>,
     /// The result of the latest readiness probe.
     pub(super) probe: Result<(), String>,
     pub(super) dns_cache: BTreeMap<String, Answer>,
@@ -60,7 +80,7 @@ impl Default for Process {
         Self {
             is_terminating: false,
             sigterm: Arc::default(),
-            is_gate_open: true,
+            closed_gates: BTreeSet::new(),
             probe: Err("the process is starting".to_owned()),
             dns_cache: BTreeMap::new(),
         }
@@ -78,6 +98,7 @@ impl RunState {
             is_scheduled: false,
             is_published: false,
             process: Process::default(),
+            termination: None,
         });
         let fleet = self.fleets.entry(settings.name.clone());
         let fleet = fleet.or_insert_with(|| Fleet {
@@ -112,9 +133,62 @@ impl RunState {
         if replica.is_scheduled {
             return;
         }
-        (replica.is_scheduled, replica.is_published) = (true, true);
-        (replica.revision, replica.process) = (revision, Process::default());
+        replica.revision = revision;
+        self.start_process(node);
+    }
+
+    fn start_process(&mut self, node: NodeIndex) {
+        let replica = self.replica_mut(node);
+        replica.is_scheduled = true;
+        replica.is_published = true;
+        replica.process = Process::default();
+        replica.termination = None;
         self.actions.push((node, HostAction::Start));
+    }
+
+    /// Records that a host has crashed. If its process was shutting down, that process has exited.
+    pub(in crate::cluster) fn record_crash(&mut self, node: NodeIndex) {
+        if let Some(replica) = &mut self.host_mut(node).replica {
+            replica.is_scheduled &= !replica.process.is_terminating;
+            replica.process.probe = Process::default().probe;
+        }
+    }
+
+    /// Handles a restart fault, and returns whether the host may boot immediately.
+    ///
+    /// A fault never starts a replica that the orchestrator has stopped.
+    pub(in crate::cluster) fn request_restart(&mut self, node: NodeIndex) -> bool {
+        let Some(replica) = &mut self.host_mut(node).replica else {
+            return true;
+        };
+        if let Some(termination) = &mut replica.termination {
+            termination.may_restart = true;
+        }
+        replica.is_scheduled && replica.termination.is_none()
+    }
+
+    /// Kills the terminated replicas whose grace period has expired, and restarts those whose fault
+    /// has ended.
+    pub(in crate::cluster) fn supervise_terminations(&mut self) {
+        for node in (0..).map(NodeIndex).take(self.hosts.len()) {
+            let replica = self.host(node).replica.as_ref();
+            let Some(termination) = replica.and_then(|replica| replica.termination) else {
+                continue;
+            };
+            if self.now >= termination.kill_at {
+                self.kill_replica(node);
+            }
+            let replica = self.replica(node);
+            if termination.may_restart && replica.is_published && !replica.is_scheduled {
+                self.start_process(node);
+            }
+        }
+    }
+
+    /// Returns the current replicas of all deployments that are not ready, each with the reason.
+    pub(in crate::cluster) fn unready_replicas(&self) -> impl Iterator<Item = (&str, &str)> {
+        let current = self.fleets.values().flat_map(|fleet| &fleet.current);
+        current.filter_map(|node| Some((&*self.host(*node).name, self.not_ready(*node)?)))
     }
 
     pub(super) fn kill_replica(&mut self, node: NodeIndex) {
@@ -142,5 +216,35 @@ impl RunState {
         } else {
             replica.process.probe.as_ref().err().map(String::as_str)
         }
+    }
+}
+
+impl Run {
+    pub(super) fn send_sigterm(&self, node: NodeIndex) {
+        let sigterm = {
+            let mut state = self.lock();
+            let process = &mut state.replica_mut(node).process;
+            process.is_terminating = true;
+            process.sigterm.clone()
+        };
+        sigterm.notify_waiters();
+    }
+
+    /// Begins a [`Fault::Terminate`](crate::faults::Fault::Terminate), unless the replica is down
+    /// or is already shutting down.
+    pub(in crate::cluster) fn terminate_replica(&self, node: NodeIndex) {
+        {
+            let mut state = self.lock();
+            let now = state.now;
+            if state.host(node).fenced || state.replica(node).is_terminating() {
+                return;
+            }
+            let replica = state.replica_mut(node);
+            replica.termination = Some(Termination {
+                kill_at: now + replica.settings.grace_period,
+                may_restart: false,
+            });
+        }
+        self.send_sigterm(node);
     }
 }

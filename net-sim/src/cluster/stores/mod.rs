@@ -114,6 +114,7 @@ pub(super) fn open(
     configured_key: Option<SecretKey>,
 ) -> Result<OpenStore, StorageError> {
     let directory = directory.to_string_lossy();
+    run.lock().host_mut(boot.node).has_data_dir = true;
     let disk = run.lock().host(boot.node).disk.disk().clone();
     let Some(mount) = disk.mount_directory(&directory) else {
         return Err(StorageError::InUse {

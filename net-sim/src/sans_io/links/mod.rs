@@ -304,6 +304,7 @@ impl<P> Links<P> {
             Fault::Links(_)
             | Fault::Path(..)
             | Fault::CrashAfter(..)
+            | Fault::Terminate(_)
             | Fault::SlowNode(..)
             | Fault::Drift(..)
             | Fault::Jump(..)

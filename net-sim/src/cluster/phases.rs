@@ -1,0 +1,222 @@
+//! The phases of a run, which determine when the fault plan and the workloads are active.
+
+use std::fmt;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use super::control::Control;
+use super::current::CurrentRun;
+use super::error::Cause;
+use super::injector::Injector;
+use super::simulation::{AppResult, LocalFuture, Simulation};
+use super::state::Run;
+use super::workload::AnyWorkload;
+use crate::rng::chance;
+use crate::time::SimTime;
+
+/// The default length of the fault phase of a simulation with workloads.
+const FAULTS_FOR_DEFAULT: Duration = Duration::from_secs(60);
+/// The share of seeds that inject faults while a deployment starts, in parts per million.
+const STARTUP_FAULTS_PPM: u32 = 250_000;
+const STARTUP_FAULTS_FOR: Duration = Duration::from_secs(20);
+
+/// A phase of a run. The phases are ordered by the time at which they begin.
+///
+/// # Examples
+/// ```
+/// use std::time::Duration;
+///
+/// use smalti_sim::{Phase, Simulation, phase, sleep};
+///
+/// let simulation = Simulation::new(7).swarm_faults().faults_for(Duration::from_secs(10));
+/// let simulation = simulation.client("user", || async {
+///     while phase() < Phase::Healed {
+///         sleep(Duration::from_secs(1)).await; // Send a request here.
+///     }
+///     Ok(())
+/// });
+/// simulation.run().unwrap();
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Phase {
+    /// The run waits until all deployments and workloads are ready.
+    Ready,
+    /// The fault plan is injecting faults.
+    Faults,
+    /// The faults of the plan have been repaired, and the run waits until all deployments and
+    /// workloads have recovered. If the simulation has a workload, packets are also no longer lost,
+    /// duplicated, reordered or corrupted.
+    Healed,
+    /// The system has recovered, so its final state can be checked.
+    Check,
+}
+
+impl fmt::Display for Phase {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Ready => "ready",
+            Self::Faults => "faults",
+            Self::Healed => "healed",
+            Self::Check => "check",
+        })
+    }
+}
+
+/// Returns the phase of the current run.
+///
+/// # Panics
+/// Panics if it is called outside a simulation.
+#[must_use]
+pub fn phase() -> Phase {
+    *current_run().lock().phase.borrow()
+}
+
+/// Waits until the current run has reached `phase`, or a later phase.
+///
+/// # Panics
+/// Panics if the future is awaited outside a simulation.
+///
+/// # Cancel safety
+/// This function is cancel safe.
+pub async fn wait_for_phase(phase: Phase) {
+    let mut phases = current_run().lock().phase.subscribe();
+    // The run holds the sender, so waiting cannot fail.
+    let _ = phases.wait_for(|current| *current >= phase).await;
+}
+
+fn current_run() -> Run {
+    CurrentRun::get().expect("a phase exists only within a simulation")
+}
+
+/// Advances a run through its phases.
+pub(super) struct Phases<'a> {
+    simulation: &'a Simulation,
+    run: Run,
+    phase: Phase,
+    /// The earliest time at which the current phase can end.
+    until: SimTime,
+    /// The workloads that have not completed the current phase.
+    running: Vec<(Rc<dyn AnyWorkload>, LocalFuture<AppResult>)>,
+}
+
+impl<'a> Phases<'a> {
+    pub(super) fn start(simulation: &'a Simulation, run: &Run, injector: &mut Injector) -> Self {
+        let mut phases = Self {
+            simulation,
+            run: run.clone(),
+            phase: Phase::Ready,
+            until: SimTime::ZERO,
+            running: Vec::new(),
+        };
+        {
+            let state = run.lock();
+            let streams = state.streams.branch("startup");
+            let is_starting = state.unready_replicas().next().is_some();
+            let is_selected = chance(&mut streams.stream("faults"), STARTUP_FAULTS_PPM);
+            if is_starting && is_selected && simulation.plan.has_recurring_faults() {
+                phases.until = phases
+                    .end_of_faults(state.now)
+                    .min(STARTUP_FAULTS_FOR.into());
+                injector.plan(&state, &streams, phases.until);
+            }
+        }
+        phases.start_workloads();
+        phases
+    }
+
+    /// Begins the next phase if the current one is complete.
+    pub(super) fn advance(&mut self, injector: &mut Injector) {
+        let mut state = self.run.lock();
+        let now = state.now;
+        if now < self.until || !self.running.is_empty() {
+            return;
+        }
+        let is_ready = || state.unready_replicas().next().is_none();
+        self.phase = match self.phase {
+            Phase::Ready if is_ready() => {
+                self.until = self.end_of_faults(now);
+                injector.plan(&state, &state.streams, self.until);
+                Phase::Faults
+            }
+            Phase::Faults => {
+                if !self.simulation.workloads.is_empty() {
+                    state.faults.end_packet_faults();
+                }
+                Phase::Healed
+            }
+            Phase::Healed if is_ready() => Phase::Check,
+            Phase::Ready | Phase::Healed | Phase::Check => return,
+        };
+        let sender = state.phase.clone();
+        drop(state);
+        if !self.simulation.workloads.is_empty() {
+            tracing::info!("the {} phase begins", self.phase);
+        }
+        sender.send_replace(self.phase);
+        self.start_workloads();
+    }
+
+    pub(super) fn has_plan_ended(&self, now: SimTime) -> bool {
+        self.phase >= Phase::Faults && now >= self.until
+    }
+
+    /// Returns whether the simulation has a workload that has not passed its final check.
+    pub(super) fn has_running_workloads(&self) -> bool {
+        let is_complete = self.phase == Phase::Check && self.running.is_empty();
+        !is_complete && !self.simulation.workloads.is_empty()
+    }
+
+    /// Describes the workloads and the replicas that prevent the current phase from ending.
+    pub(super) fn describe_running(&self) -> Vec<String> {
+        if !self.has_running_workloads() {
+            return Vec::new();
+        }
+        let state = self.run.lock();
+        let workloads = self.running.iter();
+        let workloads = workloads.map(|(workload, _)| format!("workload {}", workload.name()));
+        let replicas = state.unready_replicas();
+        let replicas = replicas.map(|(name, reason)| format!("{name} ({reason})"));
+        let phase = format!("the end of the {} phase", self.phase);
+        workloads.chain(replicas).chain([phase]).collect()
+    }
+
+    /// Returns the time at which faults end if they begin at `now`.
+    fn end_of_faults(&self, now: SimTime) -> SimTime {
+        let simulation = self.simulation;
+        let default = (!simulation.workloads.is_empty()).then_some(FAULTS_FOR_DEFAULT);
+        let until = simulation.faults_until.map(SimTime::from);
+        match simulation.faults_for.or(default) {
+            Some(length) => (now + length).min(until.unwrap_or(SimTime::NEVER)),
+            None => until.unwrap_or_else(|| (simulation.duration / 2).into()),
+        }
+    }
+
+    fn start_workloads(&mut self) {
+        let until = self.until.since(SimTime::ZERO);
+        for workload in self.simulation.workloads.to_vec() {
+            let control = Control(self.run.clone());
+            let future = workload.clone().run_phase(self.phase, control, until);
+            self.running.push((workload, future));
+        }
+    }
+
+    pub(super) fn poll_workloads(&mut self) -> Result<(), Cause> {
+        let mut context = Context::from_waker(Waker::noop());
+        let mut index = 0;
+        while let Some((workload, future)) = self.running.get_mut(index) {
+            match future.as_mut().poll(&mut context) {
+                Poll::Pending => index += 1,
+                Poll::Ready(Ok(())) => drop(self.running.remove(index)),
+                Poll::Ready(Err(error)) => {
+                    return Err(Cause::Workload {
+                        name: workload.name().to_owned(),
+                        phase: self.phase,
+                        error,
+                    });
+                }
+            }
+        }
+        Ok(())
+    }
+}
