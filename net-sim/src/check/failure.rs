@@ -62,7 +62,8 @@ pub(super) fn explain(
     let saved = save_seed(plan, seed);
     let limit = plan.shrinking;
     print_uncaptured(&format!(
-        "{name}: seed {seed} failed; shrinking for up to {limit:?}"
+        "{name}: seed {seed} failed; shrinking for up to {} s",
+        limit.as_secs()
     ));
     let (begun, timed_out) = (Stopwatch::start(), Cell::new(false));
     let is_exhausted = |_| {

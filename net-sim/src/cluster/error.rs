@@ -85,8 +85,8 @@ pub enum Cause {
     /// The tasks of a host are in a busy loop, which prevents simulated time from advancing. A
     /// typical cause is a loop that polls the clock.
     #[error(
-        "host {host} is in a busy loop, so simulated time cannot advance; wait with `sleep` or a \
-         notification instead of `yield_now`"
+        "host {host} is in a busy loop, so simulated time cannot advance; look for a loop that \
+         never waits, such as one that calls `yield_now` or receives from a closed channel"
     )]
     BusyLoop {
         /// The name of the host.

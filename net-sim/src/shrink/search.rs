@@ -43,11 +43,9 @@ impl ShrunkRun {
     /// Returns the options that replay the shrunk run, given the options of the `original` run.
     #[must_use]
     pub fn options(&self, original: &Options) -> Options {
-        // The original run may have reported no operations because a panic discarded its outcome.
-        let operations = (self.operations_before > 0).then(|| self.operations.clone());
         Options {
             faults: Some(self.faults.clone()),
-            operations: operations.or_else(|| original.operations.clone()),
+            operations: Some(self.operations.clone()),
             ..original.clone()
         }
     }
