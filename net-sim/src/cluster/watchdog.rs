@@ -175,7 +175,7 @@ fn observe(probe: &ProgressProbe, stopped: &Receiver<Infallible>, run: &str, hos
         match watch.add(sample) {
             None => {}
             Some(Alert::BusyLoop) => {
-                lock(&probe.runtimes)[&sample.host].spawn(fail_run(sample.host));
+                lock(&probe.runtimes)[&sample.host].spawn(async move { fail_run(sample.host) });
             }
             Some(Alert::Warn) => {
                 let consequence = format!("the process will exit after {EXIT_AFTER:?}");
@@ -189,11 +189,11 @@ fn observe(probe: &ProgressProbe, stopped: &Receiver<Infallible>, run: &str, hos
     }
 }
 
-/// Reports a busy loop on `node`, and makes its executor return.
+/// Reports a busy loop and makes the executor return. This must run in a task on `node`.
 ///
 /// Tokio returns from a step only when all tasks are idle, and it catches the panics of tasks.
 /// However, it calls the waker of `yield_now` outside any task, so that waker can unwind the step.
-async fn fail_run(node: NodeIndex) {
+fn fail_run(node: NodeIndex) {
     struct UnwindStep;
 
     impl Wake for UnwindStep {

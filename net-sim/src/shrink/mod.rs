@@ -26,7 +26,11 @@
 
 #[cfg_attr(
     not(feature = "campaign"),
-    expect(unreachable_pub, reason = "only the campaign module exports it")
+    expect(
+        dead_code,
+        unreachable_pub,
+        reason = "only the campaign module exports the result"
+    )
 )]
 pub(crate) mod search;
 
