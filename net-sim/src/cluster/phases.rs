@@ -139,6 +139,9 @@ impl<'a> Phases<'a> {
                 injector.plan(&state, &state.streams, self.until);
                 Phase::Faults
             }
+            // A shrunk run can become ready earlier than the run that recorded its schedule. Its
+            // faults must still end before the recovery is checked.
+            Phase::Faults if injector.pending().any(|event| event.at > now) => return,
             Phase::Faults => {
                 if !self.simulation.workloads.is_empty() {
                     state.faults.end_packet_faults();
@@ -155,6 +158,14 @@ impl<'a> Phases<'a> {
         }
         sender.send_replace(self.phase);
         self.start_workloads();
+    }
+
+    /// Returns the time at which the plan ends, assuming that the run is ready by `now`.
+    pub(super) fn end_of_plan(&self, now: SimTime) -> SimTime {
+        match self.phase {
+            Phase::Ready => self.end_of_faults(now),
+            Phase::Faults | Phase::Healed | Phase::Check => self.until,
+        }
     }
 
     pub(super) fn has_plan_ended(&self, now: SimTime) -> bool {

@@ -194,11 +194,14 @@ impl<'a> ActiveRun<'a> {
         Ok(())
     }
 
-    fn end(self, result: Result<(), Cause>) -> Result<Report, SimulationError> {
+    fn end(mut self, result: Result<(), Cause>) -> Result<Report, SimulationError> {
         if let Err(cause) = &result {
             tracing::error!("run failed: {cause}");
         }
         // A replay can outlast this run once the bug is fixed, and then requires the repairs.
+        let now = self.run.lock().now;
+        let end_of_plan = self.phases.end_of_plan(now).max(now + STEP_MAX);
+        self.injector.reset_clocks(end_of_plan);
         let mut schedule = self.injected.clone();
         schedule.append_repairs(self.injector.pending().cloned());
         // Mark all hosts as crashed (fenced), so that their destructors cannot affect the run.

@@ -301,6 +301,34 @@ mod tests {
     }
 
     #[test]
+    fn the_faults_of_an_unfinished_run_are_repaired_before_its_replay_heals() {
+        let churn = Churn {
+            every: SECOND,
+            lasts: SECOND,
+        };
+        let build = |faults_for, fails_at| {
+            let simulation = Simulation::new(1).faults_for(faults_for);
+            let simulation = simulation.faults(FaultPlan::default().with_jumps(churn));
+            simulation.host_on_runtime("a", move |_| async move {
+                let healed = crate::timeout(fails_at, wait_for_phase(Phase::Healed));
+                Ok(healed.await.ok_or("failed during the faults")?)
+            })
+        };
+        let failed = build(20 * SECOND, 10 * SECOND).run().unwrap_err().report;
+        let replay = build(SECOND, 30 * SECOND).fault_schedule(failed.fault_schedule());
+        let replay = replay.run().unwrap();
+        let jumps = replay.faults.iter().filter_map(|event| match event.fault {
+            Fault::Jump(_, micros) => Some(micros),
+            _ => None,
+        });
+        let jumps: Vec<i64> = jumps.collect();
+        assert!(
+            jumps.len() > 1 && jumps.iter().sum::<i64>() == 0,
+            "{jumps:?}"
+        );
+    }
+
+    #[test]
     fn most_seeds_wait_for_readiness_and_all_replay_exactly() {
         let often = Churn {
             every: 4 * SECOND,
