@@ -83,8 +83,7 @@ mod tests {
     use smalti_core::logs::Log;
     use smalti_core::{Error, ErrorKind, Network, spawn};
 
-    use super::*;
-    use crate::faults::FaultPlan;
+    use crate::faults::{Fault, FaultPlan};
     use crate::runner::Milestone;
     use crate::{AppResult, Simulation, sleep};
 
