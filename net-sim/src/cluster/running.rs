@@ -32,7 +32,7 @@ use super::state::{BootId, HostState, Run, RunState};
 use super::warm_start::WarmStart;
 use super::wire::Wire;
 use crate::disk::SimDisk;
-use crate::faults::{Fault, FaultEvent, FaultLayer, FaultPlan, FaultSchedule, LinkFaults};
+use crate::faults::{Fault, FaultLayer, FaultPlan, FaultSchedule, LinkFaults};
 use crate::rng::Streams;
 use crate::time::{SimTime, whole_millis};
 use crate::trace::{EventKind, Trace};
@@ -285,9 +285,10 @@ impl<'a> ActiveRun<'a> {
 
     fn inject_due(&mut self) {
         while let Some(fault) = self.injector.pop_due(&self.run) {
+            let index = self.run.lock().recorded.len();
             self.inject(&fault);
-            let at = self.run.lock().now;
-            self.injected.events.push(FaultEvent { at, fault });
+            let event = self.run.lock().recorded[index].clone();
+            self.injected.events.push(event);
         }
     }
 
