@@ -35,6 +35,7 @@ pages! {
     Reach "docs/src/reach.md"
     SimulatedDeployments "docs/src/simulated-deployments.md"
     Simulation "docs/src/simulation.md"
+    StateMachineTests "docs/src/state-machine-tests.md"
     Streams "docs/src/streams.md"
     Tutorial "docs/src/tutorial.md"
     Types "docs/src/types.md"

@@ -78,7 +78,7 @@ enum Decoded<C> {
 pub(super) struct Adapter<M> {
     pub(super) machine: M,
     config: Config,
-    highest_required: u32,
+    pub(super) highest_required: u32,
     refusal: Option<StateRefusal>,
 }
 

@@ -54,7 +54,8 @@ pub(crate) fn decode_reply<C: CommandCodec>(reply: &[u8]) -> Result<C::Output, C
     C::decode(output_of(reply)?).map_err(CommandError::Undecodable)
 }
 
-fn output_of(reply: &[u8]) -> Result<&[u8], CommandError<()>> {
+/// Returns the encoded output in the reply to a command.
+pub(super) fn output_of(reply: &[u8]) -> Result<&[u8], CommandError<()>> {
     match reply {
         [APPLIED, output @ ..] => Ok(output),
         [REFUSED] => Err(CommandError::Refused(())),

@@ -15,7 +15,8 @@ use smalti_consensus::{
 /// the same outputs and the same state on every member. Do not use clocks, randomness, the
 /// iteration order of a randomly seeded `HashMap`, or any property of the local node.
 ///
-/// If the state machine panics, the group stops on that node only.
+/// [`StateMachineHarness`](super::StateMachineHarness) checks these requirements in tests. If the
+/// state machine panics, the group stops on that node only.
 ///
 /// # Examples
 /// ```

@@ -49,6 +49,7 @@
 // | `generation_changes` | the history of generation changes |
 // | `machine` | the traits that applications implement |
 // | `adapter`, `codec` | the encoding and the versions of commands, replies and snapshots |
+// | `harness` | the test harness for the state machines of applications |
 // | `guarded`, `frozen` | the wrappers that catch panics and check snapshots |
 // | `membership` | the state that the handles of a group share with its worker |
 // | `worker`, `inbox`, `calls` | the task that runs one group's consensus |
@@ -80,6 +81,7 @@ mod frozen;
 mod generation_changes;
 mod guarded;
 mod handle;
+mod harness;
 mod health;
 mod inbox;
 mod join;
@@ -115,6 +117,7 @@ pub use error::{CommandError, DeleteError, JoinError, LeaveError, QueryError, St
 pub use event::{Discarded, GroupEvent, Recovery};
 pub use generation_changes::GenerationChange;
 pub use handle::Group;
+pub use harness::StateMachineHarness;
 pub use health::Unavailable;
 pub use join::Storage;
 pub(crate) use links::BondProtocol as BondLinks;
