@@ -1,183 +1,128 @@
 //! Fuzzes catalog merging by delivering the entries of a few peers to a few nodes in any order, by
-//! any route and at any time.
+//! any route, at any time and with any age.
 //!
 //! The input is a script of deliveries, synchronizations, removals and clock advances. It runs on
-//! the discovery state machines and on a small reference model. After each action, every catalog
-//! must match the model, which captures the merge laws:
-//!
-//! - The entry with the highest precedence wins, regardless of order and repetition.
-//! - A catalog never regresses.
-//! - A peer that departed, was removed or reached the purge age does not return, unless it
-//!   publishes a newer entry.
+//! the discovery state machines and on a reference model. After each action, the catalog of every
+//! node, its tombstones and the view that its events describe must match the model.
 
+mod model;
 mod nodes;
 mod pool;
 
-use std::cmp::Ordering;
-use std::collections::BTreeMap;
-
+use model::Model;
 use nodes::CatalogNode;
-use pool::{GAP, POOL, PURGE_AFTER, TimedEntry};
-use smalti_base::id::PeerId;
-use smalti_base::time::{Duration, Instant};
-use smalti_discovery::{Command, EntryRefusal, RequestError, Status, SyncMessage, VerifiedEntry};
+use pool::{PEERS, POOL};
+use smalti_base::Mutant;
+use smalti_base::time::Duration;
+use smalti_discovery::{Aged, Command, RequestError, SyncMessage};
+use smalti_sim::campaign::catch;
 
 use crate::Seed;
 use crate::script::Script;
+
+/// The length of an action in bytes: its kind, its node, an entry and a duration.
+pub const ACTION_LEN: usize = 4;
 
 /// The number of nodes whose catalogs are checked.
 const NODES: usize = 3;
 /// The maximum number of actions of one script. The rest of the input is ignored.
 const ACTIONS_MAX: usize = 64;
-/// The maximum transit time of an entry. The age that gossip reports for an entry excludes this
-/// time.
-const TRANSIT_MAX: Duration = Duration::from_secs(10);
-/// The maximum number of entries in one gossip message.
-const BATCH_MAX: usize = 4;
-/// The durations by which one action can advance the clock. They are whole seconds, so that ages
-/// are exact on the wire.
-const STEPS: [Duration; 5] = [
-    Duration::from_secs(1),
-    GAP,
-    Duration::from_secs(100),
-    PURGE_AFTER.saturating_sub(Duration::from_secs(1)),
-    PURGE_AFTER,
-];
+/// The ages of entries and the steps of the clock in seconds. They include the boundaries of the
+/// transit time and of the purge age.
+const SECONDS: [i64; 10] = [0, 0, 1, 10, 11, 100, 150, 290, 299, 300];
 
 /// Runs the target on one input.
 ///
 /// # Panics
-/// Panics if a merge law is violated.
+/// Panics if a node differs from the model.
 pub fn run(input: &[u8]) {
-    let mut script = Script::new(input);
-    let mut stage = CatalogCluster::new();
-    for _ in 0..ACTIONS_MAX {
-        if script.is_empty() {
-            break;
-        }
-        stage.act(&mut script);
-        stage.check();
+    play(input, None);
+}
+
+/// Runs one input with a deliberate bug, or without one.
+///
+/// # Errors
+/// Returns the description of the check that has failed.
+pub fn check(input: &[u8], mutant: Option<Mutant>) -> Result<(), String> {
+    catch(|| play(input, mutant))
+}
+
+fn play(input: &[u8], mutant: Option<Mutant>) {
+    let mut cluster = CatalogCluster {
+        now: 0,
+        nodes: (0..NODES)
+            .map(|node| CatalogNode::new(node, mutant))
+            .collect(),
+        models: vec![Model::default(); NODES],
+    };
+    for action in input.chunks(ACTION_LEN).take(ACTIONS_MAX) {
+        cluster.act(&mut Script::new(action));
+        cluster.check();
     }
-    stage.deliver_all();
+    // A node may have received an entry under its own id that has higher precedence than its
+    // current entry. Wait long enough for the node to publish an entry that replaces it.
+    cluster.advance(nodes::RAISE_SECONDS_MAX);
+    cluster.check();
+    cluster
+        .nodes
+        .iter()
+        .for_each(CatalogNode::check_own_entry_wins);
 }
 
 /// The nodes and their reference models.
 struct CatalogCluster {
-    now: Instant,
+    /// The time in seconds.
+    now: i64,
     nodes: Vec<CatalogNode>,
     models: Vec<Model>,
 }
 
-/// The expected catalog of one node.
-#[derive(Clone, Default)]
-struct Model {
-    held: BTreeMap<PeerId, TimedEntry>,
-    /// The removed or purged entries. An entry with the same or a lower version is rejected, unless
-    /// it is from a later run.
-    floor: BTreeMap<PeerId, TimedEntry>,
-}
-
-impl Model {
-    fn accept(&mut self, now: Instant, timed: &TimedEntry) -> Result<(), EntryRefusal> {
-        let peer = *timed.entry.id();
-        if let Some(held) = self.held.get(&peer) {
-            match timed.entry.precedence(&held.entry) {
-                Ordering::Less => return Err(EntryRefusal::LowerPrecedence),
-                Ordering::Equal => return Ok(()),
-                Ordering::Greater => {}
-            }
-        }
-        let floor = self.floor.get(&peer);
-        let is_barred = |floor: &TimedEntry| {
-            let is_later_run = timed.entry.incarnation() != floor.entry.incarnation()
-                && timed.at > floor.at + TRANSIT_MAX;
-            timed.entry.version() <= floor.entry.version() && !is_later_run
-        };
-        if timed.has_expired(now) || floor.is_some_and(is_barred) {
-            return Err(EntryRefusal::Stale);
-        }
-        self.held.insert(peer, timed.clone());
-        Ok(())
-    }
-
-    fn remove(&mut self, peer: &PeerId) {
-        if let Some(timed) = self.held.remove(peer) {
-            self.floor.insert(*peer, timed);
-        }
-    }
-
-    fn purge(&mut self, now: Instant) {
-        let expired = |timed: &&TimedEntry| timed.has_expired(now);
-        let expired = self.held.values().filter(expired);
-        for peer in expired.map(|timed| *timed.entry.id()).collect::<Vec<_>>() {
-            self.remove(&peer);
-        }
-    }
-
-    fn visible(&self, peer: &PeerId) -> Option<&VerifiedEntry> {
-        let entry = &self.held.get(peer)?.entry;
-        (entry.status() == Status::Alive).then_some(entry)
-    }
-}
-
 impl CatalogCluster {
-    fn new() -> Self {
-        Self {
-            now: Instant::ZERO,
-            nodes: (0..NODES).map(CatalogNode::new).collect(),
-            models: vec![Model::default(); NODES],
-        }
-    }
-
     fn act(&mut self, script: &mut Script<'_>) {
-        let act = script.byte() % 8;
+        let kind = script.below(12);
         let node = script.below(NODES);
-        match act {
-            0..=2 => {
-                let count = 1 + script.below(BATCH_MAX);
-                let batch: Vec<_> = (0..count).map(|_| POOL.choose(script)).collect();
-                self.gossip(node, &batch);
+        let choice = usize::from(script.byte());
+        let (facts, entry) = &POOL.entries[choice % POOL.entries.len()];
+        let seconds = SECONDS[script.below(SECONDS.len())];
+        match kind {
+            0..=3 => {
+                self.nodes[node].gossip(Aged {
+                    entry: entry.clone(),
+                    age_ms: seconds as u32 * 1_000,
+                });
+                self.models[node].offer(self.now, *facts, seconds);
             }
-            3 => self.feed(node, POOL.choose(script)),
-            4 => self.advance(STEPS[script.below(STEPS.len())]),
-            5 => self.synchronise(node, (node + 1 + script.below(NODES - 1)) % NODES),
-            6 => {
-                let peer = *POOL.choose(script).entry.id();
-                let done = self.nodes[node].request(Command::Remove(peer));
-                assert_eq!(done, Ok(()));
-                self.models[node].remove(&peer);
+            4 => {
+                let result = self.nodes[node].request(Command::Feed(entry.clone()));
+                let is_accepted = self.models[node].offer(self.now, *facts, 0);
+                assert_eq!(result.is_ok(), is_accepted, "{facts:?}: {result:?}");
             }
-            _ => self.deliver_invalid_entries(node, script),
+            5 | 6 => self.advance(seconds),
+            7 | 8 => self.synchronise(node, (node + 1 + choice % (NODES - 1)) % NODES),
+            9 => {
+                let result = self.nodes[node].request(Command::Remove(*entry.id()));
+                assert_eq!(result, Ok(()));
+                self.models[node].remove(self.now, facts.peer);
+            }
+            10 => {
+                let result = self.nodes[node].request(Command::Feed(POOL.foreign.clone()));
+                assert!(
+                    matches!(result, Err(RequestError::Refused(_))),
+                    "{result:?}"
+                );
+            }
+            _ => {
+                let own = &POOL.own[node];
+                self.nodes[node].receive_own_entry(&own[choice % own.len()]);
+            }
         }
-    }
-
-    /// Delivers the entries of `batch` that already exist, with their current age.
-    fn gossip(&mut self, node: usize, batch: &[&TimedEntry]) {
-        let timed: Vec<_> = batch.iter().filter(|timed| timed.at <= self.now).collect();
-        let records = timed.iter().map(|timed| timed.aged(self.now)).collect();
-        self.nodes[node].gossip(records);
-        for timed in timed {
-            // A rejected entry changes nothing, which `check` verifies.
-            let _refused = self.models[node].accept(self.now, timed);
-        }
-    }
-
-    /// Feeds an entry manually if its age is zero, and otherwise delivers it by gossip.
-    fn feed(&mut self, node: usize, timed: &TimedEntry) {
-        if timed.at != self.now {
-            return self.gossip(node, &[timed]);
-        }
-        let done = self.nodes[node].request(Command::Feed(timed.entry.clone()));
-        let expected = self.models[node].accept(self.now, timed);
-        assert_eq!(done, expected.map_err(RequestError::Refused));
     }
 
     /// Advances the clock of all nodes.
-    fn advance(&mut self, step: Duration) {
-        self.now += step;
-        for (node, model) in self.nodes.iter_mut().zip(&mut self.models) {
-            node.driver.advance(step);
-            model.purge(self.now);
+    fn advance(&mut self, seconds: i64) {
+        self.now += seconds;
+        for node in &mut self.nodes {
+            node.advance(Duration::from_secs(seconds.unsigned_abs()));
         }
     }
 
@@ -190,61 +135,36 @@ impl CatalogCluster {
         nodes::synchronise(a, b);
         assert!(a.catalog().get_signed(&b.id).is_some());
         assert!(b.catalog().get_signed(&a.id).is_some());
-        let before = self.models.clone();
-        for (to, from) in [(dialer, acceptor), (acceptor, dialer)] {
-            for timed in before[from].held.values() {
-                let _refused = self.models[to].accept(self.now, timed);
+        for peer in 0..PEERS {
+            for (to, from) in [(dialer, acceptor), (acceptor, dialer)] {
+                if let Some((entry, age)) = self.models[from].entry(self.now, peer) {
+                    self.models[to].offer(self.now, entry, age);
+                }
             }
         }
-    }
-
-    /// Delivers an entry that every node must reject, and an entry from another run of the node
-    /// itself.
-    fn deliver_invalid_entries(&mut self, node: usize, script: &mut Script<'_>) {
-        let done = self.nodes[node].request(Command::Feed(POOL.refused.clone()));
-        // Accept any reason for the rejection. The entry belongs to another network, but it may be
-        // rejected first because a known entry has higher precedence.
-        assert!(matches!(done, Err(RequestError::Refused(_))), "{done:?}");
-        let own = &POOL.own[node][script.below(POOL.own[node].len())];
-        self.nodes[node].receive_own_entry(own);
-    }
-
-    /// Delivers all entries to all nodes, in a different order for each node.
-    fn deliver_all(&mut self) {
-        for node in 0..NODES {
-            let mut all: Vec<_> = POOL.entries.iter().collect();
-            match node {
-                0 => {}
-                1 => all.reverse(),
-                _ => all.sort_by_key(|timed| *timed.entry.digest()),
-            }
-            for timed in all {
-                self.gossip(node, &[timed]);
-            }
-            self.check();
-        }
-        self.synchronise(0, 1);
-        self.check();
-        // A node may have received an entry under its own id that has higher precedence than its
-        // current entry. Wait long enough for the node to publish an entry that replaces it.
-        self.advance(nodes::RAISE_TIME_MAX);
-        self.check();
-        self.nodes
-            .iter()
-            .for_each(CatalogNode::check_own_entry_wins);
     }
 
     fn check(&self) {
         for (node, model) in self.nodes.iter().zip(&self.models) {
-            assert!(node.catalog().get_signed(&node.id).is_some());
-            for peer in &POOL.peers {
-                let shown = node.catalog().get_signed(peer);
+            let catalog = node.catalog();
+            assert!(catalog.get_signed(&node.id).is_some());
+            for (peer, id) in POOL.peers.iter().enumerate() {
+                let expected = model.entry(self.now, peer).map(|(facts, _)| facts);
+                let entry = |is_tombstone| {
+                    let facts = expected.filter(|facts| facts.is_tombstone == is_tombstone)?;
+                    Some(&POOL.entries[facts.index].1)
+                };
+                let context = format!("peer {peer} at {} s", self.now);
+                assert_eq!(catalog.get_signed(id), entry(false), "entry of {context}");
+                let departure = entry(true).map(|tombstone| *tombstone.incarnation());
                 assert_eq!(
-                    shown,
-                    model.visible(peer),
-                    "entry of {peer} at {}",
-                    self.now
+                    catalog.departure_of(id),
+                    departure,
+                    "tombstone of {context}"
                 );
+                let reported = node.reported.get(id).map(|entry| entry.tags());
+                let tags = entry(false).map(|entry| entry.tags());
+                assert_eq!(reported, tags, "events about {context}");
             }
         }
     }
@@ -252,9 +172,9 @@ impl CatalogCluster {
 
 /// Returns the messages of a synchronization between two nodes with many differences.
 pub(crate) fn session() -> Vec<SyncMessage> {
-    let mut nodes = [CatalogNode::new(0), CatalogNode::new(1)];
+    let mut nodes = [CatalogNode::new(0, None), CatalogNode::new(1, None)];
     for (i, newcomer) in (NODES..NODES + 40).enumerate() {
-        let entry = CatalogNode::new(newcomer).own().clone();
+        let entry = CatalogNode::new(newcomer, None).own().clone();
         for (_, node) in nodes.iter_mut().enumerate().filter(|(n, _)| i % 20 != *n) {
             let done = node.request(Command::Feed(entry.clone()));
             assert_eq!(done, Ok(()));
@@ -264,75 +184,10 @@ pub(crate) fn session() -> Vec<SyncMessage> {
     nodes::synchronise(a, b)
 }
 
-/// Returns scripts that cover every kind of action.
+/// Returns a script with every kind of action. The inputs that detect the deliberate bugs are the
+/// rest of the corpus.
 #[must_use]
 pub fn seeds() -> Vec<Seed> {
-    // Each row is one action: its kind, the node, and its arguments. An entry is identified by its
-    // peer and its index among that peer's entries. Each version has two entries. The entries at
-    // indexes 6 and 7 announce the peer's departure.
-    let scripts: [(&str, &[&[u8]]); 6] = [
-        (
-            "deliver",
-            &[
-                &[0, 0, 3, 0, 0, 0, 1, 1, 0, 2, 1],
-                &[4, 0, 1],
-                &[0, 1, 1, 0, 2, 0, 0],
-                &[0, 2, 0, 1, 3],
-            ],
-        ),
-        (
-            "feed-at-birth",
-            &[
-                &[3, 0, 0, 0],
-                &[4, 0, 1],
-                &[3, 1, 0, 2],
-                &[3, 1, 0, 3],
-                &[3, 2, 2, 0],
-            ],
-        ),
-        (
-            "departure-meets-stale-peer",
-            &[
-                &[0, 0, 0, 0, 0],
-                &[0, 1, 0, 0, 0],
-                &[4, 0, 1],
-                &[4, 0, 1],
-                &[4, 0, 1],
-                &[0, 0, 0, 0, 6],
-                &[5, 0, 0],
-                &[0, 1, 0, 0, 4],
-                &[5, 1, 0],
-                &[0, 2, 0, 0, 0],
-            ],
-        ),
-        (
-            "purge-then-stale-gossip",
-            &[
-                &[0, 0, 0, 0, 0],
-                &[4, 0, 3],
-                &[0, 1, 0, 0, 0],
-                &[4, 0, 0],
-                &[0, 2, 0, 0, 0],
-                &[5, 0, 1],
-            ],
-        ),
-        (
-            "remove-then-sync",
-            &[
-                &[0, 0, 0, 1, 0],
-                &[5, 0, 0],
-                &[6, 0, 1, 0],
-                &[5, 0, 0],
-                &[4, 0, 1],
-                &[0, 1, 0, 1, 2],
-                &[5, 1, 1],
-            ],
-        ),
-        (
-            "refused-and-outbid",
-            &[&[7, 0, 0], &[7, 1, 1], &[7, 2, 4], &[4, 0, 0], &[5, 0, 0]],
-        ),
-    ];
-    let seed = |(name, acts): &(&str, &[&[u8]])| ((*name).to_owned(), acts.concat());
-    scripts.iter().map(seed).collect()
+    let actions = (0..24).flat_map(|kind| [kind, kind / 2, kind * 5, kind]);
+    vec![("all-actions".to_owned(), actions.collect())]
 }

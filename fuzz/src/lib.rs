@@ -11,6 +11,7 @@ pub mod bonds;
 pub mod catalog_merge;
 pub mod collections;
 pub mod control_messages;
+pub mod hostile_member;
 pub mod overlay;
 pub mod raft;
 pub mod registrations;
@@ -42,7 +43,7 @@ pub struct Target {
 }
 
 /// All fuzz targets.
-pub const TARGETS: [Target; 12] = [
+pub const TARGETS: [Target; 13] = [
     Target {
         name: "bonds",
         body: bonds::run,
@@ -62,6 +63,11 @@ pub const TARGETS: [Target; 12] = [
         name: "control_messages",
         body: control_messages::run,
         seeds: control_messages::seeds,
+    },
+    Target {
+        name: "hostile_member",
+        body: hostile_member::run,
+        seeds: hostile_member::seeds,
     },
     Target {
         name: "overlay",

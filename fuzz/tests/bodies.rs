@@ -3,8 +3,9 @@
 use rand::{Rng, RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use smalti_fuzz::{
-    Body, Seed, TARGETS, bonds, catalog_merge, collections, control_messages, overlay, raft,
-    registrations, storage_recovery, stored_files, ticket_parse, value_decode, wire_decode,
+    Body, Seed, TARGETS, bonds, catalog_merge, collections, control_messages, hostile_member,
+    overlay, raft, registrations, storage_recovery, stored_files, ticket_parse, value_decode,
+    wire_decode,
 };
 
 /// The number of iterations for decoder targets, which take microseconds per input. Each iteration
@@ -16,7 +17,9 @@ const READ: usize = 2_000;
 const SCRIPTS: usize = 200;
 /// The number of iterations for store files, which take tens of milliseconds per input.
 const FILES: usize = 100;
-/// The number of iterations for the `raft` target.
+/// The number of iterations for the `raft` target, which takes about 100 ms per input.
+const CLUSTERS: usize = 20;
+/// The number of iterations for the `hostile_member` target.
 const GROUPS: usize = 300;
 /// The maximum length of a random input.
 const LEN_MAX: usize = 256;
@@ -58,23 +61,12 @@ fn collections_passes_random_inputs() {
 
 #[test]
 fn raft_passes_random_inputs() {
-    run_random(raft::run, &raft::seeds(), GROUPS);
+    run_random(raft::run, &raft::seeds(), CLUSTERS);
 }
 
-/// A random script rarely creates a group, so this test appends random actions to a seed that does.
 #[test]
-fn raft_passes_random_actions_after_group_creation() {
-    let seeds = raft::seeds();
-    let mut rng = ChaCha8Rng::seed_from_u64(2);
-    for _ in 0..GROUPS {
-        let (_, seed) = &seeds[rng.random_range(0..seeds.len())];
-        let mut input = seed.clone();
-        rng.fill_bytes(&mut input[..raft::SETUP_LEN]);
-        let mut acts = vec![0; rng.random_range(0..=LEN_MAX)];
-        rng.fill_bytes(&mut acts);
-        input.extend(acts);
-        raft::run(&input);
-    }
+fn hostile_member_passes_random_inputs() {
+    run_random(hostile_member::run, &hostile_member::seeds(), GROUPS);
 }
 
 #[test]

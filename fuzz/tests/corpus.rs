@@ -6,14 +6,14 @@ use std::{env, fs};
 
 use smalti_fuzz::{TARGETS, Target};
 
-/// The environment variable that regenerates the seeds after a format or a script has changed.
-const REWRITE: &str = "SMALTI_REWRITE_CORPUS";
+/// The environment variable that regenerates the corpus after a format or a protocol has changed.
+pub(crate) const REWRITE: &str = "SMALTI_REWRITE_CORPUS";
 
 /// The file name prefix that distinguishes seeds from the inputs that a fuzzer adds.
 const PREFIX: &str = "seed-";
 
 #[test]
-fn committed_seeds_match_this_version() {
+fn corpus_has_the_seeds_of_this_version() {
     let is_rewriting = env::var_os(REWRITE).is_some();
     for Target { name, seeds, .. } in TARGETS {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -30,8 +30,8 @@ fn committed_seeds_match_this_version() {
         assert!(
             committed == expected,
             "{name}: the message format has changed; see docs/src/upgrades.md for the required \
-             steps. Then run {REWRITE}=1 cargo test -p smalti-fuzz --test integration corpus:: and \
-             commit the result. Differing seeds: {:?}",
+             steps. Then run {REWRITE}=1 cargo test -p smalti-fuzz corpus and commit the \
+             result. Differing seeds: {:?}",
             differing(&committed, &expected)
         );
     }

@@ -1,27 +1,30 @@
 //! Drives discovery state machines without a network. Dials fail, and sessions complete
 //! immediately.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
+use smalti_base::Mutant;
 use smalti_base::id::{Digest, Incarnation, PeerId, SecretKey};
 use smalti_base::testing::Driver;
 use smalti_base::time::{Duration, Instant, WallTime};
 use smalti_base::wire::PeerAddr;
 use smalti_discovery::testing::{self, identity, isolated, offline};
 use smalti_discovery::{
-    Aged, Catalog, Command, Config, Identity, Input, Message, Output, RequestError, RequestId,
-    SessionId, SyncMessage, VerifiedEntry,
+    Aged, Catalog, Command, Config, Event, Identity, Input, Message, Output, PeerEntry,
+    RequestError, RequestId, SessionId, SyncMessage, VerifiedEntry,
 };
 
-use super::pool::{PURGE_AFTER, WALL};
+use super::model::PURGE_AFTER;
+use super::pool::WALL;
 
 /// The name of the network that all nodes join.
 pub(super) const NETWORK: &str = "fuzz";
-/// The time that a node may take to replace an entry that it has received under its own id, if
-/// that entry has higher precedence than its current one.
-pub(super) const RAISE_TIME_MAX: Duration = Duration::from_secs(60);
+/// The number of seconds that a node may take to replace an entry that it has received under its
+/// own id, if that entry has higher precedence than its current one.
+pub(super) const RAISE_SECONDS_MAX: i64 = 60;
 
 /// The peer that all gossip comes from.
 const NEIGHBOUR: PeerId = PeerId::from_bytes([1; 32]);
@@ -42,6 +45,7 @@ pub(super) fn discovery(
     network: &str,
     wall: WallTime,
     run: &str,
+    mutant: Option<Mutant>,
 ) -> Driver<testing::Node> {
     let seed = *Digest::of("fuzz", &[name.as_bytes(), run.as_bytes()]).as_bytes();
     let mut rng = ChaCha8Rng::from_seed(seed);
@@ -49,15 +53,17 @@ pub(super) fn discovery(
         wall,
         ..identity(network, name, Incarnation::from_rng(&mut rng))
     };
-    let config = Config::builder()
-        .with_purge_after(PURGE_AFTER)
+    let purge_after = Duration::from_secs(PURGE_AFTER.unsigned_abs());
+    let mut config = Config::builder()
+        .with_purge_after(purge_after)
         // Signing dominates the run time, so the nodes announce themselves rarely.
-        .with_announce_interval(PURGE_AFTER / 2)
+        .with_announce_interval(purge_after / 2)
         .with_announce_jitter(0.0)
         .with_tags(run)
         .no_auto_bootstrap()
         .build()
         .expect("the configuration is valid");
+    config.mutant = mutant;
     let mut driver = isolated(Instant::ZERO, identity, config, rng).with_limit(LIMIT);
     driver.responder = offline;
     driver.drain();
@@ -91,7 +97,7 @@ pub(super) fn synchronise(
     // Index 0 is the dialer, and index 1 the acceptor.
     let sessions = [outgoing.expect("the dialer opens a session"), session];
     let mut is_open = [true; 2];
-    let drivers = [&mut dialer.driver, &mut acceptor.driver];
+    let nodes = [dialer, acceptor];
     let mut queue: VecDeque<_> = outputs.into_iter().map(|output| (0, output)).collect();
     queue.extend(accepted.into_iter().map(|output| (1, output)));
     let (mut messages, mut done) = (Vec::new(), None);
@@ -104,7 +110,7 @@ pub(super) fn synchronise(
                 message,
             } if of == sessions[from] => {
                 // The receiver verifies the entries that its catalog does not have.
-                let decoded = SyncMessage::decode(&message.encode(), drivers[to].machine.catalog());
+                let decoded = SyncMessage::decode(&message.encode(), nodes[to].catalog());
                 assert_eq!(decoded.as_ref(), Ok(&message));
                 messages.push(message.clone());
                 Input::SyncMessage { session, message }
@@ -121,7 +127,7 @@ pub(super) fn synchronise(
             _ => continue,
         };
         if is_open[to] {
-            let outputs = drivers[to].input(input);
+            let outputs = nodes[to].input(input);
             queue.extend(outputs.into_iter().map(|output| (to, output)));
         }
     }
@@ -132,18 +138,21 @@ pub(super) fn synchronise(
 /// A node under test.
 pub(super) struct CatalogNode {
     pub(super) id: PeerId,
-    pub(super) driver: Driver<testing::Node>,
+    driver: Driver<testing::Node>,
+    /// The visible peers according to the events that the node has emitted.
+    pub(super) reported: BTreeMap<PeerId, Arc<PeerEntry>>,
     sessions_accepted: u64,
     /// The highest entry that the node has received under its own id.
     outbid: Option<VerifiedEntry>,
 }
 
 impl CatalogNode {
-    pub(super) fn new(number: usize) -> Self {
+    pub(super) fn new(number: usize, mutant: Option<Mutant>) -> Self {
         let name = format!("node {number}");
         Self {
             id: key(&name).peer_id(),
-            driver: discovery(&name, NETWORK, WALL, "under test"),
+            driver: discovery(&name, NETWORK, WALL, "under test", mutant),
+            reported: BTreeMap::new(),
             sessions_accepted: 0,
             outbid: None,
         }
@@ -159,13 +168,50 @@ impl CatalogNode {
             .expect("the catalog has a local entry")
     }
 
-    pub(super) fn gossip(&mut self, records: Vec<Aged<VerifiedEntry>>) {
-        let (from, message) = (NEIGHBOUR, Message::Gossip { records });
-        self.driver.input(Input::Message { from, message });
+    pub(super) fn gossip(&mut self, record: Aged<VerifiedEntry>) {
+        self.input(Input::Message {
+            from: NEIGHBOUR,
+            message: Message::Gossip {
+                records: vec![record],
+            },
+        });
+    }
+
+    pub(super) fn advance(&mut self, duration: Duration) {
+        for (_, output) in self.driver.advance(duration) {
+            self.observe(&output);
+        }
+    }
+
+    fn input(&mut self, input: Input) -> Vec<Output> {
+        let outputs = self.driver.input(input);
+        outputs.iter().for_each(|output| self.observe(output));
+        outputs
+    }
+
+    /// Applies an event to the reported peers, and checks that it is consistent with earlier ones.
+    fn observe(&mut self, output: &Output) {
+        let is_consistent = match output {
+            Output::Event(Event::PeerDiscovered(entry)) => {
+                self.reported.insert(*entry.id(), entry.clone()).is_none()
+            }
+            Output::Event(Event::PeerUpdated(entry)) => {
+                self.reported.insert(*entry.id(), entry.clone()).is_some()
+            }
+            Output::Event(Event::PeerDeparted(peer)) => self.reported.remove(peer).is_some(),
+            _ => true,
+        };
+        assert!(is_consistent, "{output:?} contradicts the earlier events");
     }
 
     pub(super) fn request(&mut self, command: Command) -> Result<(), RequestError> {
-        testing::request(&mut self.driver, command)
+        let request = RequestId(0);
+        let mut outputs = self.input(Input::Request { request, command }).into_iter();
+        let result = outputs.find_map(|output| match output {
+            Output::Done { result, .. } => Some(result),
+            _ => None,
+        });
+        result.expect("the command completes immediately")
     }
 
     pub(super) fn receive_own_entry(&mut self, entry: &VerifiedEntry) {
@@ -174,7 +220,7 @@ impl CatalogNode {
             entry: entry.clone(),
             age_ms: 0,
         };
-        self.gossip(vec![record]);
+        self.gossip(record);
         assert!(
             self.own().precedence(&before).is_ge(),
             "the local entry regressed"

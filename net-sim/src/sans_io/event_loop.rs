@@ -281,8 +281,9 @@ impl<M: Machine, E: Environment<M>> EventLoop<M, E> {
         &self.recorded_faults
     }
 
-    /// Delivers the inputs that are due immediately, until none is left.
-    fn deliver_due(&mut self) {
+    /// Delivers the inputs that are due immediately, until none is left. Every step does this, so
+    /// call it only after using [`Context::deliver`] outside of a step.
+    pub fn deliver_due(&mut self) {
         while let Some((node, input)) = self.context.due.pop_front() {
             self.arrive(node, input);
         }

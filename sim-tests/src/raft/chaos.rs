@@ -3,7 +3,8 @@
 //! - `raft-chaos` injects every kind of fault.
 //! - `raft-rolled-back` injects fewer faults, and rolls back the store of one member.
 //! - `raft-meetings` starts with two generations that were created independently.
-//! - `raft-small` combines these with few members and few operations.
+//! - `raft-small` combines these with few members and few operations. The fuzzer also runs it, with
+//!   decisions from its input.
 
 use rand::Rng;
 use smalti_sim::campaign::catch;
@@ -12,7 +13,7 @@ use smalti_sim::rng::Streams;
 use smalti_sim::sans_io::EventLoop;
 use smalti_sim::time::SimTime;
 
-use super::cluster::{RaftCluster, RaftEvent, RaftSim};
+use super::cluster::{RaftCluster, RaftEvent, RaftSetup, RaftSim};
 use super::plan::{MEMBERS_MAX, RaftPlan};
 use super::settle::{heal, wait_until_settled};
 use super::{history, rare, sparse};
@@ -171,26 +172,40 @@ impl Scenario for Small {
 }
 
 fn run_plan(seed: u64, streams: &Streams, plan: &RaftPlan, options: &Options) -> Outcome {
-    let mut sim = EventLoop::new(seed, RaftCluster::new(streams, plan.setup.clone()));
-    sim.trace_mut().record_lines(options.lines.clone());
     let schedule = options.faults.clone();
     let schedule = schedule.unwrap_or_else(|| plan.schedule(streams));
+    let until = plan.setup.until;
+    let stop_at = options.limit.map(SimTime::from).filter(|at| *at < until);
+    let outcome = run_cluster(seed, &plan.setup, options, |sim| {
+        inject_faults(sim, plan, &schedule, stop_at.unwrap_or(until));
+        stop_at.is_none().then_some(plan.breaks_minority)
+    });
+    Outcome {
+        generated: plan.describe(),
+        ..outcome
+    }
+}
+
+/// Runs `fault_phase` on a new cluster, and then checks that the group recovers.
+///
+/// `fault_phase` returns whether a minority stays faulty, or `None` to end the run immediately.
+pub(super) fn run_cluster(
+    seed: u64,
+    setup: &RaftSetup,
+    options: &Options,
+    fault_phase: impl FnOnce(&mut RaftSim) -> Option<bool>,
+) -> Outcome {
+    let streams = &Streams::new(seed);
+    let mut sim = EventLoop::new(seed, RaftCluster::new(streams, setup.clone()));
+    sim.trace_mut().record_lines(options.lines.clone());
     let mut faults = Vec::new();
     let mut measured = Vec::new();
-    let until = plan.setup.until;
-    let stop_at = options.limit.filter(|it| *it < until.since(SimTime::ZERO));
     let result = catch(|| {
-        inject_faults(
-            &mut sim,
-            plan,
-            &schedule,
-            stop_at.map_or(until, SimTime::from),
-        );
+        let breaks_minority = fault_phase(&mut sim);
         faults.extend_from_slice(sim.recorded_faults());
-        match stop_at {
-            Some(_) => Ok(()),
-            None => check_recovery(&mut sim, plan, streams, &mut measured),
-        }
+        breaks_minority.map_or(Ok(()), |breaks_minority| {
+            check_recovery(&mut sim, setup, breaks_minority, streams, &mut measured)
+        })
     });
     if faults.is_empty() {
         faults = sim.recorded_faults().to_vec();
@@ -203,7 +218,7 @@ fn run_plan(seed: u64, streams: &Streams, plan: &RaftPlan, options: &Options) ->
     Outcome {
         trace: sim.trace().clone(),
         simulated: sim.now().since(SimTime::ZERO),
-        generated: plan.describe(),
+        generated: Vec::new(),
         measured,
         faults,
         operations,
@@ -246,13 +261,14 @@ fn inject_faults(sim: &mut RaftSim, plan: &RaftPlan, schedule: &FaultSchedule, e
 /// Ends all faults, checks that the group becomes available again, and checks the history.
 fn check_recovery(
     sim: &mut RaftSim,
-    plan: &RaftPlan,
+    setup: &RaftSetup,
+    breaks_minority: bool,
     streams: &Streams,
     measured: &mut Vec<String>,
 ) -> Result<(), String> {
     let mut rng = streams.stream("settle");
-    let broken = heal(sim, plan.breaks_minority, &mut rng);
-    let available = wait_until_settled(sim, &broken, &plan.setup.preferences, &mut rng, measured)?;
+    let broken = heal(sim, breaks_minority, &mut rng);
+    let available = wait_until_settled(sim, &broken, &setup.preferences, &mut rng, measured)?;
     if broken.is_empty() {
         sparse::check_availability(sim, &available, &mut streams.stream("sparse"))?;
     }

@@ -121,7 +121,8 @@ pub(super) struct RaftClients {
     pub(super) done: Vec<OperationId>,
     operations: u64,
     values: u64,
-    until: SimTime,
+    /// The time at which the clients stop.
+    pub(super) until: SimTime,
 }
 
 impl RaftClients {

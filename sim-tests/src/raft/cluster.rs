@@ -66,7 +66,7 @@ pub(super) enum RaftEvent {
 }
 
 /// The interval at which the environment updates bonds and discovery.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns how long a node waits for other nodes before it creates the group.
 pub(super) fn creation_delay(config: &Config) -> Duration {
@@ -94,6 +94,9 @@ pub(super) struct RaftSetup {
     pub(super) batch_window: Duration,
     /// Whether partitioned nodes still learn that the group has been created.
     pub(super) creation_is_known: bool,
+    /// Whether the bonds of a member end when it has left, as in production. Otherwise, a peer that
+    /// is looking for the member retains its bond, and never receives a hello from the responder.
+    pub(super) leaving_ends_bonds: bool,
     /// The time at which the clients stop.
     pub(super) until: SimTime,
 }
@@ -400,10 +403,12 @@ impl RaftCluster {
             Message::TimeoutNow { term, .. } => {
                 self.watches[to.0 as usize].transfer_term = Some(*term);
             }
-            Message::Fetched { entries, .. }
-                if !entries.is_empty() && !self.node(node).seen.leads() =>
-            {
-                self.coverage.reach(rare::SERVED_BY_FOLLOWER);
+            Message::Fetched { entries, .. } if !entries.is_empty() => {
+                let last = entries.last().map(|entry| entry.index);
+                self.watches[node.0 as usize].served = envelope.generation.zip(last);
+                if !self.node(node).seen.leads() {
+                    self.coverage.reach(rare::SERVED_BY_FOLLOWER);
+                }
             }
             Message::FetchChunk { .. } => {
                 self.watches[node.0 as usize].fetches_from = Some(to);
@@ -544,6 +549,9 @@ impl Environment<MemberDriver> for RaftCluster {
             }
             Output::Stopped(StopReason::Left) => {
                 self.devices[number].cancel_sync();
+                if self.setup.leaving_ends_bonds {
+                    self.network.forget(node);
+                }
                 self.coverage.reach(rare::LEFT_GROUP);
             }
             _ => {}

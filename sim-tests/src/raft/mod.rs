@@ -15,6 +15,7 @@ mod plan;
 mod rare;
 mod recoveries;
 mod rollbacks;
+mod script;
 mod settings;
 mod settle;
 mod sparse;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use smalti_consensus::{Config, LeadershipPreference, StorageClass};
 use smalti_sim::NodeIndex;
@@ -148,6 +149,7 @@ impl RaftPlan {
             batch_window: trials::generate_batch_window(streams),
             creation_is_known: chance(rng, 650_000)
                 && !matches!(trials.creation, CreationMode::Partitioned(..)),
+            leaving_ends_bonds: false,
             until,
             config,
         };
@@ -413,7 +415,7 @@ pub(crate) fn shorten_catch_up_timeouts(config: &mut Config) {
     config.snapshot_ttl = config.forward_timeout * 10;
 }
 
-fn generate_config(rng: &mut ChaCha8Rng, voters: u32) -> Config {
+pub(super) fn generate_config(rng: &mut impl Rng, voters: u32) -> Config {
     let mut config = Config::default();
     if !chance(rng, 200_000) {
         // These timeouts have similar proportions to the defaults, but are 4 to 13 times shorter.
@@ -480,7 +482,7 @@ fn generate_shutdowns(
     shutdowns.collect()
 }
 
-fn generate_bonds(rng: &mut ChaCha8Rng, config: &Config) -> BondRules {
+pub(super) fn generate_bonds(rng: &mut impl Rng, config: &Config) -> BondRules {
     let unit = config.election_timeout;
     let delivery = if chance(rng, 500_000) {
         DeliveryMode::Datagrams
@@ -499,10 +501,10 @@ fn generate_bonds(rng: &mut ChaCha8Rng, config: &Config) -> BondRules {
     }
 }
 
-fn generate_workload(rng: &mut ChaCha8Rng, members: u32) -> RaftWorkload {
+pub(super) fn generate_workload<R: Rng>(rng: &mut R, members: u32) -> RaftWorkload {
     // The total number of operations per second of all nodes.
     let rate = [10, 30, 100, 200][below(rng, 4) as usize];
-    let some = |rng: &mut ChaCha8Rng, ppm| if chance(rng, 500_000) { ppm } else { 0 };
+    let some = |rng: &mut R, ppm| if chance(rng, 500_000) { ppm } else { 0 };
     RaftWorkload {
         every: Duration::from_secs(1) * members / rate,
         pending_max: 1 + below(rng, 16) as usize,

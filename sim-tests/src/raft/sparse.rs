@@ -205,7 +205,7 @@ fn can_be_elected(sim: &RaftSim, node: NodeIndex, disconnected: &[(NodeIndex, No
 }
 
 /// Returns the leader with the highest term.
-fn leader(sim: &RaftSim) -> Option<(Term, NodeIndex)> {
+pub(super) fn leader(sim: &RaftSim) -> Option<(Term, NodeIndex)> {
     let leaders = sim.machines().filter(|(_, machine)| {
         let status = machine.status();
         status.leader == Some(status.me)

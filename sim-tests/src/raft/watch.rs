@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use smalti_base::id::{Incarnation, PeerId};
 use smalti_consensus::testing::Registers;
-use smalti_consensus::{GenerationPhase, Position, Role, Status, Term};
+use smalti_consensus::{Generation, GenerationPhase, Index, Position, Role, Status, Term};
 use smalti_sim::NodeIndex;
 use smalti_sim::time::SimTime;
 
@@ -24,6 +24,8 @@ pub(super) struct Watch {
     pub(super) transfer_term: Option<Term>,
     /// The node from which the member last requested a snapshot chunk.
     pub(super) fetches_from: Option<NodeIndex>,
+    /// The generation and the last index of the entries that the member has served in this step.
+    pub(super) served: Option<(Generation, Index)>,
     /// The peers that the member has been looking for since its group lost its quorum.
     pub(super) missing_peers: BTreeSet<PeerId>,
 }
@@ -46,6 +48,13 @@ impl RaftCluster {
         let status = machine.status();
         let host = self.harness.node_mut(&peer(node));
         let watch = &mut self.watches[node.0 as usize];
+        if let Some((generation, last)) = watch.served.take() {
+            assert!(
+                status.generation != Some(generation) || last <= status.commit,
+                "{node} serves entry {last}, but has committed only {}",
+                status.commit
+            );
+        }
         watch.missing_peers.clear();
         if !host.has_left() {
             watch.missing_peers.extend(status.missing_peers);
