@@ -10,6 +10,7 @@ use std::fmt;
 use std::num::NonZeroU64;
 
 use smalti_base::id::{Digest, FunctionId, GroupId, PeerId, StoreId, StreamId};
+use smalti_base::time::Duration;
 use smalti_consensus::{Index, Term, Version};
 
 /// An event on the node that is running on this thread.
@@ -47,8 +48,8 @@ pub enum Activity<'a> {
         /// The term in which the node was elected.
         term: Term,
     },
-    /// The node holds a lease of this set.
-    Lease(StoreId),
+    /// The node holds a lease of this set, with this TTL.
+    Lease(StoreId, Duration),
     /// A caller waits for a command, or a batch of commands, of the group with this name.
     Command(&'a str),
     /// A caller waits for a query of the group with this name.

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use smalti_base::sync::IgnorePoison;
+use smalti_base::time::Duration;
 use smalti_collections::leases::{
     ClaimId, Client, Event, LeaseOperation, LeaseRequest, Moment, Settings, UpdateReply,
 };
@@ -64,6 +65,7 @@ impl LeaseTasks {
             tasks: self.tasks.clone(),
             table,
             client: Client::new(settings, u64::from_le_bytes(random)),
+            ttl: settings.ttl,
             deadline: task.deadline.clone(),
             requests: BTreeMap::new(),
             leases: BTreeMap::new(),
@@ -194,6 +196,7 @@ struct LeaseDriver<K: Key, V: Value> {
     tasks: Tasks,
     table: Writer<TypedLeases<K, V>>,
     client: Client,
+    ttl: Duration,
     deadline: Arc<Mutex<Moment>>,
     requests: BTreeMap<ClaimId, AcquireReply>,
     leases: BTreeMap<ClaimId, (watch::Sender<LeaseState>, u64, Span)>,
@@ -336,7 +339,7 @@ impl<K: Key, V: Value> LeaseDriver<K, V> {
             match event {
                 Event::Granted(claim, token) => {
                     let (sender, state) = watch::channel(LeaseState::Held);
-                    let span = Span::start(Activity::Lease(self.table.id()));
+                    let span = Span::start(Activity::Lease(self.table.id(), self.ttl));
                     self.leases.insert(claim, (sender, token, span));
                     replies.push((claim, Ok(Some(LeaseGrant { token, state }))));
                 }

@@ -1,4 +1,4 @@
-//! Selects the victims of the planned faults of a run, and aims crashes at critical moments.
+//! Selects the victims of the planned faults of a run, and aims crashes and pauses.
 //!
 //! A plan cannot know which hosts will be running, so the injector selects the victim of a fault
 //! when the fault is due. Otherwise, most faults would hit clients, unused hosts and hosts that are
@@ -10,6 +10,9 @@
 //! moves the crash to just after the event, on the host that reported it. Aiming never adds a
 //! crash, so the run has the planned number of crashes and the planned downtime, and crashes still
 //! do not overlap.
+//!
+//! Similarly, a missing fencing token matters only if a holder is paused until its lease has
+//! expired, so the injector aims half of the pauses at lease holders.
 //!
 //! The run records each fault with its time and its victim, so replay and shrinking need no plan.
 
@@ -27,8 +30,12 @@ use crate::time::SimTime;
 
 /// The longest delay between a trigger and the crash. The delay lets a reply leave the host.
 const DELAY_MAX: Duration = Duration::from_millis(50);
-/// The probability that an election triggers the next aimed crash.
-const ELECTION_PPM: u32 = 250_000;
+/// The probability that an election or a first write triggers the next aimed crash.
+const TRIGGER_PPM: u32 = 250_000;
+/// The probability that a pause is aimed at a lease holder, if there is one.
+const HOLDER_PPM: u32 = 500_000;
+/// The time that a group with the default settings needs to replace its leader.
+const ELECTION_TIME: Duration = Duration::from_secs(3);
 
 /// An event after which a crash of the same host is likely to expose a bug.
 #[derive(Clone, Copy, Debug)]
@@ -37,6 +44,11 @@ pub(super) enum Trigger {
     Acknowledged,
     /// The host has become the leader of a group.
     Elected,
+    /// The host has started a write that is likely to be followed by a second write.
+    ///
+    /// A crash after the acknowledgement would be too late, because the second write leaves the
+    /// host in the same step. During the first write, a crash lets only that write commit.
+    FirstWrite,
 }
 
 /// The faults that have not been injected yet.
@@ -47,6 +59,8 @@ pub(super) struct Injector {
     planned: VecDeque<Episode>,
     /// The number of nodes for which the partitions in `planned` were generated.
     nodes: u32,
+    /// The time by which all faults in `planned` are repaired.
+    until: SimTime,
     victims: ChaCha8Rng,
     /// The faults and repairs whose hosts are known, sorted by time.
     pending: VecDeque<FaultEvent>,
@@ -77,7 +91,10 @@ impl Aim {
     /// Returns the delay of the crash if `trigger` is selected.
     fn select(&mut self, trigger: Trigger) -> Option<Duration> {
         let is_selected = match trigger {
-            Trigger::Elected => chance(&mut self.rng, ELECTION_PPM),
+            Trigger::FirstWrite => {
+                return chance(&mut self.rng, TRIGGER_PPM).then_some(Duration::ZERO);
+            }
+            Trigger::Elected => chance(&mut self.rng, TRIGGER_PPM),
             Trigger::Acknowledged if self.skip == 0 => true,
             Trigger::Acknowledged => {
                 self.skip -= 1;
@@ -112,6 +129,7 @@ impl Injector {
             plan,
             planned: VecDeque::new(),
             nodes: 0,
+            until: SimTime::ZERO,
             victims: streams.stream("fault/victims"),
             pending: events.into(),
             clock_faults,
@@ -138,6 +156,7 @@ impl Injector {
         }
         episodes.sort_by_key(|episode| episode.begin.at);
         self.planned = episodes.into();
+        self.until = until;
         if self.plan.buggify && state.now < until {
             for (at, is_enabled) in [(state.now, true), (until, false)] {
                 let fault = Fault::Buggify(is_enabled);
@@ -188,6 +207,14 @@ impl Injector {
             node.0 >= self.plan.spared && can_be_victim(state.host(*node), episode)
         };
         let mut victims: Vec<_> = state.hosts_in_use().filter(is_candidate).collect();
+        if let Fault::Pause(_) = episode.begin.fault {
+            let leases = state.observations.leases();
+            let leases = Vec::from_iter(leases.filter(|(holder, _)| victims.contains(holder)));
+            if !leases.is_empty() && chance(&mut self.victims, HOLDER_PPM) {
+                let (holder, ttl) = leases[below(&mut self.victims, leases.len() as u64) as usize];
+                return self.pause_holder(episode.clone(), holder, ttl);
+            }
+        }
         match episode.targets {
             Targets::Sides => {
                 let nodes = self.nodes;
@@ -203,6 +230,22 @@ impl Injector {
         for victim in victims {
             self.queue(episode, |fault| set_victim(fault, victim));
         }
+    }
+
+    /// Pauses `holder` until another node has had time to acquire its key, if the plan allows a
+    /// fault of that length.
+    fn pause_holder(&mut self, mut pause: Episode, holder: NodeIndex, ttl: Duration) {
+        // The next waiter acquires the key after 1.25 times the TTL, or later if the holder was
+        // also the leader of the group.
+        let length = (ttl.saturating_mul(3) / 2 + ELECTION_TIME).min(self.plan.prolonged_max);
+        if let Some(resume) = &mut pause.repair {
+            resume.at = resume.at.max((pause.begin.at + length).min(self.until));
+            // Only one host is paused at a time.
+            self.planned.retain(|next| {
+                next.begin.at > resume.at || !matches!(next.begin.fault, Fault::Pause(_))
+            });
+        }
+        self.queue(&pause, |fault| set_victim(fault, holder));
     }
 
     /// Queues the fault and the repair of `episode`, after `retarget` has replaced their nodes.
@@ -323,6 +366,7 @@ mod tests {
 
     use futures_util::SinkExt;
     use smalti_core::collections::Map;
+    use smalti_core::leases::Leases;
     use smalti_core::streams::History;
     use smalti_core::{Network, NetworkBuilder};
 
@@ -397,6 +441,71 @@ mod tests {
             first_crash(&simulation.faults_until(60 * SECOND).run().unwrap()).is_some()
         };
         assert!((0..50).any(is_aimed));
+    }
+
+    /// Writes each key to two maps in turn. The other hosts only retain the maps.
+    async fn write_twice(network: Network, is_writer: bool) -> AppResult {
+        let open = |name| Map::<u64, ()>::builder(&network, name).online_writer();
+        let (first, second) = (open("first").await?, open("second").await?);
+        if !is_writer {
+            return std::future::pending().await;
+        }
+        assert_eq!(first.len(), second.len(), "a key is missing");
+        loop {
+            let key = first.len() as u64;
+            first.insert(key, ()).await?;
+            second.insert(key, ()).await?;
+            sleep(SECOND / 2).await;
+        }
+    }
+
+    #[test]
+    fn a_crash_separates_consecutive_writes() {
+        let plan = FaultPlan::default().with_crashes(CHURN).with_spared(2);
+        let run = |seed| {
+            let mut simulation = Simulation::new(seed).without_tokio_timers();
+            for name in ["a", "b", "writer"] {
+                simulation =
+                    simulation.service(name, move |node| write_twice(node, name == "writer"));
+            }
+            let simulation = simulation.faults(plan.clone()).faults_until(60 * SECOND);
+            simulation.duration(9 * SECOND).run().err()
+        };
+        let error = (0..20).find_map(run).unwrap();
+        assert!(error.to_string().contains("a key is missing"), "{error}");
+    }
+
+    #[test]
+    fn a_pause_outlasts_the_lease_of_its_victim() {
+        async fn lock(network: Network) -> AppResult {
+            let locks = Leases::<()>::open(&network, "locks").await?;
+            let _lease = locks.lock(()).await?;
+            operation_enabled("acquired");
+            std::future::pending().await
+        }
+        let short = Churn {
+            every: 6 * SECOND,
+            lasts: SECOND / 10,
+        };
+        let plan = FaultPlan::default().with_pauses(short);
+        let report = (0..10).find_map(|seed| {
+            let mut simulation = Simulation::new(seed).without_tokio_timers();
+            for name in ["a", "b", "c"] {
+                simulation = simulation.service(name, lock);
+            }
+            let simulation = simulation.faults(plan.clone().with_prolonged_max(20 * SECOND));
+            let simulation = simulation.faults_until(30 * SECOND).duration(31 * SECOND);
+            let report = simulation.run().unwrap();
+            let first_holder = report.operations[0].id.host;
+            let [_, pause, resume, ..] = &report.faults[..] else {
+                panic!("{:?}", report.faults);
+            };
+            let is_aimed = pause.fault == Fault::Pause(first_holder)
+                && resume.at.since(pause.at).abs_diff(18 * SECOND) < SECOND / 10;
+            is_aimed.then_some((resume.at, report.operations))
+        });
+        let (resumed_at, acquisitions) = report.unwrap();
+        assert!(acquisitions[1].at < resumed_at, "{acquisitions:?}");
     }
 
     #[test]

@@ -2,6 +2,7 @@
 //! the timeline.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use smalti_base::id::{GroupId, PeerId, StreamId};
 use smalti_core::observer::{Activity, Event, Outcome, SpanId};
@@ -11,7 +12,9 @@ use super::injector::Trigger;
 use super::state::{BootId, HostState, RunState};
 use crate::NodeIndex;
 use crate::runner::Milestone;
+use crate::time::SimTime;
 use crate::timeline::{Recording, TimelineItemKind};
+use crate::trace::digest;
 
 /// The information that a run derives from the events of its nodes.
 #[derive(Default)]
@@ -24,19 +27,27 @@ pub(super) struct Observations {
     pub(super) recording: Option<Box<Recording>>,
     /// The activities in progress whose outcome the run needs to observe.
     open: BTreeMap<SpanId, OpenActivity>,
+    /// The host, the time and the group of the most recent successful write.
+    last_write: Option<(NodeIndex, SimTime, GroupDigest)>,
+    /// The groups in which a successful write was immediately followed by another write.
+    first_writes: BTreeSet<GroupDigest>,
     /// The most recent leader of each group.
     leaders: BTreeMap<GroupId, BootId>,
     /// The consumer, the stream and the producer of each subscription so far.
     subscriptions: BTreeSet<(NodeIndex, StreamId, PeerId)>,
 }
 
+/// A digest of the name of a group.
+type GroupDigest = u64;
+
 /// The kind of an activity that has not ended.
 #[derive(Clone, Copy)]
 enum OpenActivity {
-    Command,
+    Command(GroupDigest),
     Call,
     Serve,
-    Lease,
+    /// A lease with its holder and its TTL.
+    Lease(NodeIndex, Duration),
 }
 
 /// Handles an event of the host that is running on this thread.
@@ -98,7 +109,7 @@ impl RunState {
         let seen = &mut self.observations;
         let milestone = match event {
             Event::Started(span, activity) => self.started(host, span, activity),
-            Event::Ended(span, outcome) => seen.ended(host, span, outcome),
+            Event::Ended(span, outcome) => seen.ended(host, now, span, outcome),
             Event::State(state) => {
                 self.divergence_check.compare(host, &state);
                 None
@@ -130,10 +141,14 @@ impl RunState {
         let (open, milestone) = match activity {
             Activity::Leadership { group, .. } => return Some(self.elected(host, group)),
             Activity::Query(_) => return None,
-            Activity::Command(_) => (OpenActivity::Command, Milestone::Write),
+            Activity::Command(group) => {
+                let (now, group) = (self.current_time(), digest(group));
+                self.observations.write_started(host, now, group);
+                (OpenActivity::Command(group), Milestone::Write)
+            }
             Activity::Call(_) => (OpenActivity::Call, Milestone::Call),
             Activity::Serve(_) => (OpenActivity::Serve, Milestone::Call),
-            Activity::Lease(_) => (OpenActivity::Lease, Milestone::Lease),
+            Activity::Lease(_, ttl) => (OpenActivity::Lease(host, ttl), Milestone::Lease),
         };
         self.observations.open.insert(span, open);
         Some(milestone)
@@ -160,20 +175,49 @@ impl RunState {
 }
 
 impl Observations {
-    fn ended(&mut self, host: NodeIndex, span: SpanId, outcome: Outcome<'_>) -> Option<Milestone> {
+    /// Returns the holder and the TTL of each lease that is held.
+    pub(super) fn leases(&self) -> impl Iterator<Item = (NodeIndex, Duration)> {
+        self.open.values().filter_map(|activity| match *activity {
+            OpenActivity::Lease(holder, ttl) => Some((holder, ttl)),
+            _ => None,
+        })
+    }
+
+    /// Learns which writes are followed by another write, and reports the start of such a write.
+    fn write_started(&mut self, host: NodeIndex, now: SimTime, group: GroupDigest) {
+        match self.last_write {
+            Some((writer, at, first)) if (writer, at) == (host, now) => {
+                self.first_writes.insert(first);
+            }
+            _ if self.first_writes.contains(&group) => {
+                self.triggers.push((host, Trigger::FirstWrite));
+            }
+            _ => {}
+        }
+    }
+
+    fn ended(
+        &mut self,
+        host: NodeIndex,
+        now: SimTime,
+        span: SpanId,
+        outcome: Outcome<'_>,
+    ) -> Option<Milestone> {
         match (self.open.remove(&span)?, outcome) {
-            (
-                OpenActivity::Command | OpenActivity::Call | OpenActivity::Serve,
-                Outcome::Ok | Outcome::Committed(_),
-            ) => {
+            (OpenActivity::Command(group), Outcome::Ok | Outcome::Committed(_)) => {
+                self.last_write = Some((host, now, group));
                 self.triggers.push((host, Trigger::Acknowledged));
                 None
             }
-            (OpenActivity::Command, Outcome::Failed(_) | Outcome::Unknown(_)) => {
+            (OpenActivity::Call | OpenActivity::Serve, Outcome::Ok | Outcome::Committed(_)) => {
+                self.triggers.push((host, Trigger::Acknowledged));
+                None
+            }
+            (OpenActivity::Command(_), Outcome::Failed(_) | Outcome::Unknown(_)) => {
                 Some(Milestone::FailedWrite)
             }
             (OpenActivity::Call, Outcome::Unknown(_)) => Some(Milestone::UnknownCall),
-            (OpenActivity::Lease, Outcome::Failed(_)) => Some(Milestone::LeaseLoss),
+            (OpenActivity::Lease(..), Outcome::Failed(_)) => Some(Milestone::LeaseLoss),
             _ => None,
         }
     }

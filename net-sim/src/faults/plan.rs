@@ -58,9 +58,9 @@ pub struct FaultPlan {
     ///
     /// A [`Simulation`](crate::Simulation) *aims* half of these crashes at critical moments. An
     /// aimed crash happens earlier than scheduled, at most 50 ms after a host has become a leader
-    /// or has completed a write, a stream send or a call. The first crash can therefore happen at
-    /// any time after the start. Each later crash still happens at least half of `every` after the
-    /// previous restart.
+    /// or has completed a write, a stream send or a call, or between two consecutive writes. The
+    /// first crash can therefore happen at any time after the start. Each later crash still happens
+    /// at least half of `every` after the previous restart.
     pub crashes: Option<Churn>,
     /// Crashes of enough nodes in quick succession to lose the majority, each followed by a
     /// restart.
@@ -73,6 +73,10 @@ pub struct FaultPlan {
     /// [SIGTERM](Fault::Terminate).
     pub full_restarts: Option<Churn>,
     /// Pauses of one node at a time.
+    ///
+    /// A [`Simulation`](crate::Simulation) aims half of these pauses at a node that holds a lease,
+    /// if there is one. An aimed pause is extended to 1.5 times the TTL plus 3 s, but not beyond
+    /// [`prolonged_max`](Self::prolonged_max). It replaces the pauses that it would overlap.
     pub pauses: Option<Churn>,
     /// Periods in which one node is slow. Each unit of its work takes 0.1 to 50 ms.
     pub slow_nodes: Option<Churn>,

@@ -223,7 +223,7 @@ fn describe(activity: Activity<'_>) -> (TimelineItemKind, String) {
             TimelineItemKind::Leader,
             format!("leads {name}, term {term}"),
         ),
-        Activity::Lease(leases) => (
+        Activity::Lease(leases, _) => (
             TimelineItemKind::Lease,
             format!("lease of {}", leases.label()),
         ),
