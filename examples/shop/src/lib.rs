@@ -33,7 +33,7 @@ pub enum Bug {
     BusyAsSuccess,
     /// The snapshot of the ledger omits the last receipt number.
     IncompleteSnapshot,
-    /// The stock and the reservations are in two collections, which are updated one after the other.
+    /// The stock and the reservations are in two collections, which are not updated atomically.
     TwoCollections,
     /// A reservation is looked up in the local replica.
     StaleRead,

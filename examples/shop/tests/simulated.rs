@@ -209,7 +209,7 @@ fn assert_detected(bug: Bug, symptoms: &[&str]) {
         Ok(seeds) => {
             let seeds = seeds.parse().expect("SHOP_SEEDS is a number");
             let failed: Vec<u64> = (0..seeds).filter(is_detected).collect();
-            println!("{bug:?}: {} of {seeds} seeds: {failed:?}", failed.len());
+            println!("{bug:?}: {} of {seeds} seeds", failed.len());
             failed.first().copied()
         }
         Err(_) => (0..100).find(is_detected),

@@ -51,7 +51,7 @@ pub(super) fn decide(point: BuggifyPoint) -> bool {
 }
 
 impl RunState {
-    /// Returns whether `point` fires, which requires [`Fault::Buggify`](crate::faults::Fault::Buggify).
+    /// Returns whether `point` fires. It never fires while the points of Smalti are disabled.
     pub(super) fn draw_if_enabled(&mut self, point: BuggifyPoint) -> bool {
         let fires = self.buggify.is_enabled && self.draw(point);
         if fires {
