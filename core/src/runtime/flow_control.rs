@@ -5,8 +5,6 @@
 //! autotuning of Linux. A slow reader therefore has a small window, even on a fast path. Larger
 //! windows are reserved from a [`WindowBudget`] at both ends of the stream.
 //!
-//! The QUIC transport and the simulator's transport both use these types.
-//!
 //! # Examples
 //! ```
 //! use smalti::backend::runtime::flow_control::{

@@ -1,7 +1,6 @@
 //! The default limits and timeouts of a transport.
 //!
-//! The QUIC transport and the simulator's transport both read these values, so that an application
-//! meets the same limits in a simulation as in production.
+//! The `Tuning` of the QUIC transport overrides these values for one node.
 //!
 //! # Examples
 //! ```
@@ -12,8 +11,6 @@
 //! ```
 //!
 //! # Guarantees
-//! - **Same defaults:** a simulated transport and a QUIC transport start from these values.
-//!   The `Tuning` of a QUIC transport overrides them for that node only.
 //! - **No stalls from unread replies:** the [connection window](connection_window_for) covers every
 //!   stream that the node has opened, so unread streams do not block the other streams.
 

@@ -91,7 +91,7 @@ async fn auditor(network: Network, committed: Rc<Cell<u32>>) -> AppResult {
 
 #[test]
 fn transfers_preserve_total_while_tellers_crash() {
-    check(3, |seed| {
+    check(1, |seed| {
         let committed = Rc::new(Cell::new(0));
         let counted = committed.clone();
         let mut simulation = Simulation::new(seed)

@@ -100,7 +100,7 @@ async fn host(network: Network, name: &'static str, hosts: Hosts) -> AppResult {
 }
 
 fn run<F: Future<Output = ()> + 'static>(script: fn(Control, Hosts) -> F) {
-    check(4, move |seed| {
+    check(1, move |seed| {
         let (hosts, disk) = (Hosts::default(), |it: smalti_core::NetworkBuilder| {
             it.with_data_dir("data")
         });

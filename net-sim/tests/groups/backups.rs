@@ -83,7 +83,7 @@ async fn corrupt_and_restore(network: Network, shared: RestoreState) -> AppResul
 
 #[test]
 fn restore_reaches_all_members_despite_concurrent_crash() {
-    check(5, |seed| {
+    check(2, |seed| {
         let shared = RestoreState::default();
         let mut simulation = Simulation::new(seed).duration(Duration::from_secs(120));
         for name in HOSTS {

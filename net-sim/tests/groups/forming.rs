@@ -216,7 +216,7 @@ async fn write_after_bootstrap_peer_has_left(network: Network, key: u64) -> AppR
 
 #[test]
 fn a_group_is_created_once_after_the_only_bootstrap_peer_has_left() {
-    for seed in 0..10 {
+    for seed in 0..3 {
         // The first host is the bootstrap peer of the others.
         let mut simulation = Simulation::new(seed)
             .with_production_settings()

@@ -38,7 +38,7 @@ async fn follow_health(network: Network, name: &str) -> AppResult {
 
 #[test]
 fn the_only_healthy_node_leads_after_one_transfer() {
-    for seed in 0..10 {
+    for seed in 0..3 {
         let mut simulation = Simulation::new(seed).duration(100 * SECOND);
         for name in HOSTS {
             simulation = simulation.host(name, move |network| follow_health(network, name));

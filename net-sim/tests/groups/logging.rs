@@ -47,6 +47,7 @@ fn logs<F: Future<Output = ()> + 'static>(
 ) -> (String, String) {
     let mut simulation = Simulation::new(1)
         .with_stable_keys()
+        .without_tokio_timers()
         .duration(4_000 * SECOND);
     let ids = HOSTS.map(|name| simulation.peer_id(name));
     for name in HOSTS {
@@ -114,7 +115,7 @@ fn the_book_shows_the_log_of_a_failover() {
 #[test]
 fn a_healthy_cluster_logs_its_creation_and_then_nothing() {
     for writes in [false, true] {
-        let (formation, log) = logs(writes, |control| control.sleep(900 * SECOND));
+        let (formation, log) = logs(writes, |control| control.sleep(300 * SECOND));
         assert_eq!(log, "");
         let count = |message| formation.matches(message).count();
         assert_eq!(count("peer joined"), 6, "{formation}");

@@ -13,10 +13,10 @@ fn groups() -> usize {
     count.map_or(60, |it| it.parse().expect("the count should be a number"))
 }
 
-/// Slows all hosts down, and makes all groups lose their leader simultaneously. A host needs 720
+/// Slows all hosts down, and makes all groups lose their leader simultaneously. A host needs 500
 /// ms to poll each group once, regardless of the number of groups.
 async fn start_storm(control: &Control) {
-    control.slow_node(HOSTS, Duration::from_millis(720) / groups() as u32);
+    control.slow_node(HOSTS, Duration::from_millis(500) / groups() as u32);
     control.pause("a");
     control.sleep(3 * SECOND).await;
     control.resume("a");

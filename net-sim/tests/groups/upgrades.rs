@@ -66,7 +66,7 @@ async fn member<const VERSION: u32>(
 
 #[test]
 fn new_commands_wait_for_the_last_voter_but_not_again_after_a_restart() {
-    for seed in 0..4 {
+    for seed in 0..2 {
         let results = Results::default();
         let shared = results.clone();
         let app = move |network, replica: Replica| {

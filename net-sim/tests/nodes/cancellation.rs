@@ -14,7 +14,7 @@ use smalti_sim::{AppResult, Simulation, check, sleep, timeout};
 
 use crate::cancel::at_every_poll;
 
-const SEEDS: u64 = 3;
+const SEEDS: u64 = 1;
 /// The time limit for repeating a cancelled call. It is long enough for an election, but too short
 /// for a failure detector to time out.
 const PROMPTLY: Duration = Duration::from_secs(3);

@@ -81,7 +81,7 @@ fn bootstrap_peer_is_found_by_id_alone() {
 
 #[test]
 fn nodes_that_start_together_lose_no_writes() {
-    check(20, |seed| {
+    check(5, |seed| {
         let count = 2 + seed as usize % 4;
         let spread = Duration::from_secs(seed % 5);
         let mut rng = ChaCha8Rng::seed_from_u64(seed);

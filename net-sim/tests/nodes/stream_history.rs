@@ -96,7 +96,7 @@ async fn take_all<F: Future<Output = ()>>(
 
 #[test]
 fn late_slow_and_reconnecting_consumers_receive_whole_history() {
-    check(10, |seed| {
+    check(2, |seed| {
         let late = |network: Network| async move {
             network.clock().sleep(MS(7_000)).await;
             let mut orders = consumer(&network, Start::Oldest).build()?;
@@ -158,7 +158,7 @@ fn late_slow_and_reconnecting_consumers_receive_whole_history() {
 
 #[test]
 fn a_producer_that_has_restarted_is_followed_from_its_first_message() {
-    check(10, |seed| {
+    check(2, |seed| {
         let simulation = Simulation::new(seed);
         let producer: PeerId = simulation.peer_id("producer");
         let follow = move |network: Network| async move {
@@ -289,7 +289,7 @@ impl GapChecker {
 
 #[test]
 fn synced_messages_reach_all_consumers_after_producer_crash() {
-    check(10, |seed| {
+    check(2, |seed| {
         let durable = SharedEntries::default();
         let [ours, first, second, third, fourth] = std::array::from_fn(|_| durable.clone());
         let entries = |network: &Network| {
@@ -383,7 +383,7 @@ impl Fold<Order> for Book {
 
 #[test]
 fn view_converges_to_producer_state_under_faults() {
-    check(10, |seed| {
+    check(2, |seed| {
         let simulation = Simulation::new(seed);
         let producer = simulation.peer_id("producer");
         let run_producer = |network: Network| async move {

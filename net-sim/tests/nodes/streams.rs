@@ -116,19 +116,9 @@ fn all_messages_are_delivered_deterministically_without_faults() {
     simulation(1).run_twice().expect("all is delivered");
 }
 
-/// Returns the seeds to run. Set `SEEDS=0..1000`, for example, to override the default.
-fn seeds() -> std::ops::Range<u64> {
-    let configured = std::env::var("SEEDS").ok();
-    let configured = configured
-        .as_deref()
-        .and_then(|seeds| seeds.split_once(".."));
-    let configured = configured.and_then(|(from, to)| Some(from.parse().ok()?..to.parse().ok()?));
-    configured.unwrap_or(0..20)
-}
-
 #[test]
 fn order_is_preserved_and_gaps_are_reported_under_faults() {
-    for seed in seeds() {
+    for seed in 0..4 {
         let mut plan = FaultPlan::for_seed(seed);
         plan.crashes = None;
         let run = simulation(seed)

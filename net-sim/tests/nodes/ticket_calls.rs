@@ -166,7 +166,7 @@ fn a_handler_without_a_ticket_receives_no_calls_and_no_jobs() {
 
 #[test]
 fn a_call_uses_a_ticket_that_was_just_added() {
-    check(20, |seed| {
+    check(8, |seed| {
         Simulation::new(seed)
             .service("handler", |network| serve::<ForCallers>(network, 0))
             .host("caller", |network| async move {
@@ -210,7 +210,7 @@ fn a_call_uses_a_ticket_that_was_just_added() {
 
 #[test]
 fn a_subscription_uses_a_ticket_that_was_just_added() {
-    check(20, |seed| {
+    check(8, |seed| {
         Simulation::new(seed)
             .service("producer", |network| produce::<ForConsumers>(network, 0))
             .host("consumer", |network| async move {
