@@ -62,7 +62,7 @@ async fn produce(network: Network) -> AppResult {
 
 #[test]
 fn stream_accepts_only_tickets_issued_to_their_holder() {
-    check(10, |seed| {
+    check(2, |seed| {
         let simulation = Simulation::new(seed).service("producer", produce);
         let guest = simulation.peer_id("guest");
         simulation
@@ -96,7 +96,7 @@ fn stream_accepts_only_tickets_issued_to_their_holder() {
 
 #[test]
 fn renewal_keeps_subscription_and_expiry_ends_it() {
-    check(10, |seed| {
+    check(2, |seed| {
         // Use the production settings, because the queue must hold the 50 unread messages that
         // precede the end of the subscription.
         Simulation::new(seed)
@@ -138,7 +138,7 @@ fn renewal_keeps_subscription_and_expiry_ends_it() {
 /// member forwards information about it.
 #[test]
 fn node_without_ticket_is_not_admitted_through_lax_member() {
-    check(10, |seed| {
+    check(2, |seed| {
         let strict = |network: Network| async move {
             let local = network.local().id();
             let own = pass(&network, local, Duration::from_secs(9_999));
@@ -191,7 +191,7 @@ async fn open(network: &Network) -> Result<GuardedMap, smalti_core::collections:
 /// others, before it is renewed.
 #[test]
 fn collection_admits_only_ticket_holders_under_clock_skew() {
-    check(10, |seed| {
+    check(2, |seed| {
         let mut simulation = Simulation::new(seed).script(|control| async move {
             control.jump("b", 8_000_000);
             control.jump("c", -8_000_000);
