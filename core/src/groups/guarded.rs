@@ -105,7 +105,7 @@ impl GuardedState {
         }
     }
 
-    /// Replaces the state with a snapshot of itself, which has no effect on a correct state machine.
+    /// Replaces the state with its own snapshot, which has no effect on a correct state machine.
     fn restore_own_snapshot(&mut self) {
         guard(&self.failed, || {
             let chunks = self.state.freeze().chunks(CHUNK_LEN)?;

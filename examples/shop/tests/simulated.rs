@@ -1,8 +1,8 @@
 //! Checks that the default faults of the simulator detect each bug, and that the correct service
 //! passes.
 //!
-//! By default, a test stops at the first seed that detects its bug. With `SHOP_SEEDS=100`, each
-//! test runs that many seeds and prints its detection rate.
+//! By default, the test of a bug stops at the first seed that detects it. With `SHOP_SEEDS=100`,
+//! the test runs that many seeds and prints the detection rate.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;

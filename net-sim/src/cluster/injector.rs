@@ -137,7 +137,7 @@ impl Injector {
         }
     }
 
-    /// Returns the events whose hosts are known and that have not been injected yet, sorted by time.
+    /// Returns the events whose hosts are known and that are not injected yet, sorted by time.
     pub(super) fn pending(&self) -> impl Iterator<Item = &FaultEvent> {
         self.pending.iter()
     }

@@ -101,8 +101,8 @@ pub struct FaultPlan {
     /// Jumps of the wall clock of one node. `lasts` is the maximum size of a jump in either
     /// direction.
     pub jumps: Option<Churn>,
-    /// Whether the nodes of a [`Simulation`](crate::Simulation) produce rare outcomes that their API
-    /// permits, and run their tasks in a random order.
+    /// Whether the nodes of a [`Simulation`](crate::Simulation) produce rare outcomes that their
+    /// API permits, and run their tasks in a random order.
     ///
     /// The outcomes are an unknown result of a write, `Busy`, a redelivery, a lagging replica, a
     /// lost lease and a restore from a snapshot. Each of them is active in half of the seeds.
