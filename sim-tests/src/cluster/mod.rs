@@ -2,25 +2,19 @@
 //! do not cover.
 
 mod catalogs;
-mod chaos;
 mod churn;
 mod clocks;
 mod converges;
 mod crowd;
-mod deliver;
-mod gaps;
-mod readings;
 
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-pub use chaos::StreamsChaos;
 pub use churn::DiscoveryChurn;
 pub use clocks::Clocks;
 pub use converges::Converges;
 pub use crowd::Crowd;
-pub use deliver::Deliver;
 use smalti_core::discovery::Config;
 use smalti_sim::Simulation;
 use smalti_sim::campaign::run_simulation;

@@ -2,12 +2,9 @@
 
 use std::time::Duration;
 
-use rand_chacha::ChaCha8Rng;
-use smalti_sim::rng::{below, between, chance};
-
 use super::cluster::{DeploymentChecker, Limit, Limits, Measurement};
 use super::operator::Remedy;
-use super::setup::{Layout, SEEDS, START_DELAY, pick};
+use super::setup::{SEEDS, START_DELAY};
 
 /// The maximum outage of a planned operation.
 const PLANNED: Duration = Duration::from_secs(1);
@@ -70,62 +67,6 @@ pub enum Operation {
     LeaveWhileOneIsDown,
     /// Replaces the machine of one dedicated bootstrap peer.
     ReplaceSeed(usize, Duration),
-}
-
-impl Operation {
-    /// Picks an operation that applies to the current state of `cluster`.
-    pub(super) fn random(rng: &mut ChaCha8Rng, cluster: &DeploymentChecker) -> Self {
-        let (setup, replicas) = (cluster.setup(), cluster.shop.replicas());
-        if replicas.len() == 1 {
-            return Self::Scale(pick(rng, &[3, 3, 5, 7]));
-        }
-        let lists_replicas = matches!(setup.layout, Layout::List | Layout::FirstReplica);
-        let has_durable = !cluster.groups(true).is_empty();
-        loop {
-            let longest = Duration::from_secs(pick(rng, &[1, 4, 12]));
-            let downtime = between(rng, Duration::ZERO, longest);
-            let mut victims = |count| {
-                let mut victims = replicas.clone();
-                while victims.len() > count {
-                    victims.remove(below(rng, victims.len() as u64) as usize);
-                }
-                victims
-            };
-            let (one, two, majority) = (victims(1), victims(2), victims(replicas.len() / 2 + 1));
-            // If `bootstrap_wait` is zero and all bootstrap peers lose their state, the group may
-            // split. This is condition R1 in the book's chapter on group creation.
-            let is_listed = |host: &String| majority.contains(host);
-            let risks_split =
-                lists_replicas && setup.skips_wait && replicas[..3].iter().all(is_listed);
-            return match below(rng, 24) {
-                0..=2 => Self::RollingUpdate,
-                3 | 4 if !lists_replicas => Self::SurgeUpdate,
-                5 | 6 if !lists_replicas => Self::BlueGreenUpdate,
-                7..=9 => Self::Scale(pick(rng, &[3, 3, 4, 5, 5, 7])),
-                10 => Self::Evict(one, downtime),
-                11 => Self::Evict(two, downtime),
-                12 => Self::Crash(one, downtime),
-                13 if !risks_split => Self::Crash(majority, downtime),
-                14 => Self::Crash(replicas, downtime),
-                15 | 16 => Self::CrashLoop {
-                    replica: one[0].clone(),
-                    crashes: 2 + below(rng, 3) as u32,
-                    downtime: downtime / 2,
-                    uptime: between(rng, Duration::ZERO, Duration::from_secs(7)),
-                },
-                17 => Self::LoseDisks(one, downtime),
-                18 if !risks_split && chance(rng, 600_000) => Self::LoseDisks(majority, downtime),
-                18 => Self::LoseDisks(replicas, downtime),
-                19 | 20 => Self::FullRestart(downtime),
-                21 if chance(rng, 500_000) => Self::ScaleToOne,
-                21 if has_durable && replicas.len() == 3 => Self::LeaveWhileOneIsDown,
-                22 | 23 if setup.seeds() > 0 => {
-                    Self::ReplaceSeed(below(rng, setup.seeds() as u64) as usize, downtime)
-                }
-                _ => continue,
-            };
-        }
-    }
 }
 
 impl DeploymentChecker {

@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use rand_chacha::ChaCha8Rng;
 use smalti_base::Mutant;
 use smalti_core::groups::Storage;
-use smalti_sim::rng::{below, chance};
 use smalti_sim::{Deployment, Simulation};
 
 use super::app::{self, DeploymentBoard};
@@ -88,43 +86,6 @@ impl DeploymentSetup {
             write_interval: Duration::from_millis(100),
             intervention_delay: Duration::from_secs(120),
             mutant: None,
-        }
-    }
-
-    pub(super) fn random(rng: &mut ChaCha8Rng) -> Self {
-        use Layout::{DnsName, FirstReplica, List, Mdns, Seeds, Single};
-        let (memory, durable) = (Storage::default(), Storage::Durable);
-        let layouts = [
-            DnsName,
-            DnsName,
-            DnsName,
-            List,
-            List,
-            FirstReplica,
-            Single,
-            Seeds,
-            Mdns,
-        ];
-        let layout = pick(rng, &layouts);
-        let groups: [&[Storage]; 4] = [
-            &[memory, memory],
-            &[memory, durable],
-            &[durable, durable],
-            &[durable, memory, durable],
-        ];
-        let groups = pick(rng, &groups).to_vec();
-        Self {
-            layout,
-            has_disks: groups.contains(&durable) || chance(rng, 250_000),
-            groups,
-            has_names: chance(rng, 750_000),
-            skips_wait: matches!(layout, DnsName | List) && chance(rng, 750_000),
-            has_fixed_addresses: chance(rng, 250_000),
-            dns_cache: Duration::from_secs(pick(rng, &[0, 5, 30, 30])),
-            probe_period: Duration::from_millis(pick(rng, &[100, 1_000])),
-            write_interval: Duration::from_millis(750),
-            intervention_delay: Duration::from_secs(15),
-            ..Self::recommended(memory)
         }
     }
 
@@ -226,8 +187,4 @@ impl DeploymentSetup {
         };
         Duration::from_secs(20) + self.dns_cache + wait
     }
-}
-
-pub(super) fn pick<T: Copy>(rng: &mut ChaCha8Rng, choices: &[T]) -> T {
-    choices[below(rng, choices.len() as u64) as usize]
 }

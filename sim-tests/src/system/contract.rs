@@ -1,0 +1,363 @@
+//! The loss and the unavailability that the injected faults permit.
+//!
+//! The contract knows only what an operator knows: the faults, the processes that have ended, and
+//! the results of readiness probes. It never consults the voters or the recoveries of a group,
+//! because a defect in those would then excuse its own consequences. The rules come from
+//! `guarantees.md` and from the table of tolerated failures in `deployment.md`:
+//!
+//! - A server has *failed* from the start of a fault until it is ready after that fault.
+//! - A server has *lost its copy* if its disk is lost, or if its process ends and the groups are in
+//!   memory. It has a copy again once it is ready.
+//! - Acknowledged writes may be lost only if more servers have failed than the table tolerates, and
+//!   the servers that have lost their copy can be a majority of the voters.
+//! - Writes must succeed while no more servers have failed than the table tolerates.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use smalti_sim::faults::{Fault, LinkFaults};
+use smalti_sim::{NodeIndex, reached};
+
+use super::SECOND;
+use super::exclusions::Exclusion;
+
+/// The age of a readiness probe that may have run before the end of a fault.
+const PROBE_LAG: Duration = Duration::from_secs(2);
+/// The time for which a stopped server still counts, after all other servers are healthy.
+const RETIREMENT: Duration = Duration::from_secs(10);
+/// The time for which all servers must be healthy before new writes are protected again. Within
+/// this time, generations that were created during the faults meet and merge.
+const SETTLING: Duration = Duration::from_secs(10);
+/// The longest time without an acknowledged write, while the failures are tolerated.
+const OUTAGE_MAX: Duration = Duration::from_secs(10);
+/// The same limit for a network that is lossy or slow, on which elections can fail repeatedly.
+const DEGRADED_OUTAGE_MAX: Duration = Duration::from_secs(30);
+
+const LOSS_PERMITTED: &str = "the faults permitted the loss of writes";
+const FAILURE_TOLERATED: &str = "writes had to succeed although a server had failed";
+pub(super) const COVERAGE: &[&str] = &[LOSS_PERMITTED, FAILURE_TOLERATED];
+
+/// A period in which no acknowledged write may be lost. Epochs are numbered from zero.
+pub(super) type Epoch = u32;
+
+/// The state of a server according to the orchestrator.
+#[derive(Clone, Copy)]
+pub(super) struct Probed {
+    pub(super) host: NodeIndex,
+    pub(super) is_ready: bool,
+}
+
+#[derive(Default)]
+struct Server {
+    /// Whether the server has ever been ready.
+    has_joined: bool,
+    is_ready: bool,
+    is_running: bool,
+    is_paused: bool,
+    has_slow_cpu: bool,
+    has_slow_disk: bool,
+    /// The server counts as failed until it is ready at or after this time.
+    failed_until: Option<Duration>,
+    has_lost_copy: bool,
+    /// Whether the latest process ended with a shutdown that no fault disturbed.
+    stopped_cleanly: bool,
+    /// The time from which [`RETIREMENT`] is measured, if the server was removed.
+    retired_at: Option<Duration>,
+}
+
+impl Server {
+    const fn is_impaired(&self) -> bool {
+        self.is_paused || self.has_slow_cpu || self.has_slow_disk
+    }
+
+    const fn has_failed(&self) -> bool {
+        self.failed_until.is_some()
+    }
+
+    const fn has_retired_cleanly(&self) -> bool {
+        self.retired_at.is_some() && self.stopped_cleanly
+    }
+}
+
+pub(super) struct Contract {
+    is_durable: bool,
+    now: Duration,
+    servers: BTreeMap<NodeIndex, Server>,
+    /// The two sides of each partition in effect.
+    partitions: Vec<[Vec<NodeIndex>; 2]>,
+    links: LinkFaults,
+    /// The latest time at which a server was paused, slow, partitioned or had crashed.
+    disturbed_at: Option<Duration>,
+    /// The latest time at which a server had failed or was not ready.
+    unhealthy_at: Duration,
+    /// The number of servers that have failed, without those that were removed cleanly.
+    faulty: usize,
+    /// Whether a failure of two or more servers has ended.
+    had_double_failure: bool,
+    /// The number of times that the faults have permitted a loss.
+    losses: u32,
+    is_loss_permitted: bool,
+    may_need_operator: bool,
+    /// The latest time at which writes were allowed to fail.
+    excused_at: Duration,
+    /// The time of the latest acknowledged write to each group.
+    progress: BTreeMap<&'static str, Duration>,
+}
+
+impl Contract {
+    pub(super) fn new(is_durable: bool) -> Self {
+        Self {
+            is_durable,
+            now: Duration::ZERO,
+            servers: BTreeMap::new(),
+            partitions: Vec::new(),
+            links: LinkFaults::default(),
+            disturbed_at: None,
+            unhealthy_at: Duration::ZERO,
+            faulty: 0,
+            had_double_failure: false,
+            losses: 0,
+            is_loss_permitted: false,
+            may_need_operator: false,
+            excused_at: Duration::ZERO,
+            progress: BTreeMap::new(),
+        }
+    }
+
+    pub(super) const fn now(&self) -> Duration {
+        self.now
+    }
+
+    /// Returns the current epoch, or `None` while acknowledged writes may be lost. A write is
+    /// protected for as long as the epoch in which it was acknowledged lasts.
+    pub(super) fn epoch(&self) -> Option<Epoch> {
+        (!self.is_loss_permitted).then_some(self.losses)
+    }
+
+    /// Returns whether the faults are among those after which the book requires an operator.
+    pub(super) const fn may_need_operator(&self) -> bool {
+        self.may_need_operator
+    }
+
+    /// Returns whether all servers are healthy and new writes are protected.
+    pub(super) fn is_settled(&self) -> bool {
+        self.now > self.unhealthy_at && !self.is_loss_permitted
+    }
+
+    /// Requires writes to `group` to succeed from now on, unless the faults excuse an outage.
+    pub(super) fn require_progress(&mut self, group: &'static str) {
+        self.progress.insert(group, self.now);
+    }
+
+    /// Records an acknowledged write. Requests reach only ready servers, so no other server counts.
+    pub(super) fn record_progress(&mut self, group: &'static str, host: NodeIndex) {
+        let is_ready = self
+            .servers
+            .get(&host)
+            .is_some_and(|server| server.is_ready);
+        if let Some(latest) = self.progress.get_mut(group).filter(|_| is_ready) {
+            *latest = self.now;
+        }
+    }
+
+    pub(super) fn record_fault(&mut self, fault: &Fault) {
+        match fault {
+            Fault::Links(links) => self.links = *links,
+            Fault::Partition(left, right) | Fault::PartitionOneWay(left, right) => {
+                self.partitions.push([left.clone(), right.clone()]);
+            }
+            Fault::EndPartition(left, right) | Fault::EndPartitionOneWay(left, right) => {
+                let sides = [left.clone(), right.clone()];
+                if let Some(index) = self.partitions.iter().position(|open| *open == sides) {
+                    self.partitions.remove(index);
+                }
+            }
+            _ => {}
+        }
+        let Some(server) = fault.node().and_then(|host| self.servers.get_mut(&host)) else {
+            return;
+        };
+        match *fault {
+            Fault::Pause(_) => server.is_paused = true,
+            Fault::Resume(_) => server.is_paused = false,
+            Fault::SlowNode(_, cost) => server.has_slow_cpu = !cost.is_zero(),
+            Fault::SlowDisk(_, factor) => server.has_slow_disk = self.is_durable && factor > 1,
+            _ => {}
+        }
+    }
+
+    pub(super) fn record_start(&mut self, host: NodeIndex) {
+        self.servers.entry(host).or_default().is_running = true;
+    }
+
+    pub(super) fn record_exit(&mut self, host: NodeIndex, has_shut_down: bool) {
+        // A shutdown takes at most 15 s, and a fault in that time can prevent the transfer of roles.
+        let is_disturbed = self
+            .disturbed_at
+            .is_some_and(|at| self.now < at + 15 * SECOND);
+        let server = self.servers.entry(host).or_default();
+        server.is_running = false;
+        server.is_ready = false;
+        server.is_paused = false;
+        server.failed_until = Some(self.now);
+        server.has_lost_copy |= !self.is_durable;
+        server.stopped_cleanly = has_shut_down && !is_disturbed;
+        if !has_shut_down {
+            self.disturbed_at = Some(self.now);
+        }
+    }
+
+    pub(super) fn record_disk_loss(&mut self, host: NodeIndex) {
+        let server = self.servers.entry(host).or_default();
+        server.has_lost_copy = true;
+        server.failed_until = Some(self.now);
+    }
+
+    /// Advances to `now`, at which the deployment consists of the servers `current`.
+    ///
+    /// # Errors
+    /// Fails if a group has accepted no write for longer than the faults permit.
+    pub(super) fn advance(&mut self, now: Duration, current: &[Probed]) -> Result<(), String> {
+        self.now = now;
+        self.update_servers(current);
+        self.retire_servers(current);
+        let count = |is_counted: fn(&Server) -> bool| {
+            let servers = self.servers.values();
+            servers.filter(|server| is_counted(server)).count()
+        };
+        let members = count(|server| server.has_joined);
+        let failed = count(Server::has_failed);
+        let lost = count(|server| server.has_lost_copy);
+        let faulty = count(|server| server.has_failed() && !server.has_retired_cleanly());
+        let abruptly_lost = count(|server| server.has_lost_copy && !server.has_retired_cleanly());
+        self.had_double_failure |= faulty < 2 && self.faulty >= 2;
+        self.faulty = faulty;
+        let is_exceeded = faulty > 0 && self.exceeds_tolerance(members, failed, faulty);
+        // One or two members have a single voter. Otherwise, a majority has at least two voters.
+        let majority = if members < 3 { 1 } else { 2 };
+        if is_exceeded && abruptly_lost > 0 && lost >= majority {
+            self.permit_loss();
+        }
+        if faulty > 0 || current.iter().any(|server| !server.is_ready) {
+            self.unhealthy_at = now;
+        }
+        self.is_loss_permitted &= now < self.unhealthy_at + SETTLING;
+        if is_exceeded || self.is_loss_permitted {
+            self.excused_at = now;
+        } else if faulty > 0 && now > self.excused_at + OUTAGE_MAX {
+            reached(FAILURE_TOLERATED);
+        }
+        self.check_progress()
+    }
+
+    fn update_servers(&mut self, current: &[Probed]) {
+        let now = self.now;
+        for probed in current {
+            let server = self.servers.entry(probed.host).or_default();
+            server.is_ready = probed.is_ready;
+            server.has_joined |= probed.is_ready;
+            server.retired_at = None;
+            if probed.is_ready && server.failed_until.is_some_and(|until| until <= now) {
+                server.failed_until = None;
+                server.has_lost_copy = false;
+            }
+        }
+        let partitioned = self.partitioned();
+        for (host, server) in &mut self.servers {
+            if server.is_running && (server.is_impaired() || partitioned.contains(host)) {
+                server.failed_until = Some(now + PROBE_LAG);
+                self.disturbed_at = Some(now);
+            }
+        }
+    }
+
+    /// Returns servers without which all other running servers can reach each other. These are the
+    /// smaller side of each partition.
+    fn partitioned(&self) -> BTreeSet<NodeIndex> {
+        let mut partitioned = BTreeSet::new();
+        for sides in &self.partitions {
+            let is_connected = |host: &NodeIndex| {
+                let server = self.servers.get(host);
+                !partitioned.contains(host) && server.is_some_and(|server| server.is_running)
+            };
+            let [left, right] = sides.clone().map(|side| {
+                let side = side.into_iter();
+                side.filter(is_connected).collect::<Vec<_>>()
+            });
+            partitioned.extend(std::cmp::min_by_key(left, right, Vec::len));
+        }
+        partitioned
+    }
+
+    /// Treats the servers that were removed from the deployment as lost, and eventually forgets them.
+    fn retire_servers(&mut self, current: &[Probed]) {
+        let now = self.now;
+        self.servers.retain(|host, server| {
+            if server.is_running || current.iter().any(|probed| probed.host == *host) {
+                return true;
+            }
+            // An in-memory voter leaves its group when it shuts down.
+            if server.stopped_cleanly && !self.is_durable {
+                return false;
+            }
+            server.has_lost_copy = true;
+            server.failed_until = Some(now);
+            let retired_at = server.retired_at.get_or_insert(now);
+            if current.iter().any(|probed| !probed.is_ready) || self.disturbed_at == Some(now) {
+                *retired_at = now;
+            }
+            now < *retired_at + RETIREMENT
+        });
+    }
+
+    /// Returns whether the `failed` of `members` servers may leave a group without a quorum. Only
+    /// `faulty` of them have failed because of a fault, and the others were removed cleanly.
+    fn exceeds_tolerance(&self, members: usize, failed: usize, faulty: usize) -> bool {
+        let tolerance = |members: usize| (members.saturating_sub(1) / 2).min(2);
+        if faulty > tolerance(members - (failed - faulty).min(members)) {
+            return true;
+        }
+        if failed > tolerance(members) {
+            Exclusion::StoppedVotersCount.apply();
+            return true;
+        }
+        let is_on_probation = self.had_double_failure && failed > 1;
+        if is_on_probation {
+            Exclusion::ProbationShrinksVoters.apply();
+        }
+        is_on_probation
+    }
+
+    fn permit_loss(&mut self) {
+        if !self.is_loss_permitted {
+            tracing::info!("the faults permit the loss of writes");
+            reached(LOSS_PERMITTED);
+            self.is_loss_permitted = true;
+            self.losses += 1;
+        }
+        // An in-memory group recovers automatically only if its voters restart under their names.
+        let is_retired = |server: &Server| server.retired_at.is_some();
+        self.may_need_operator |= self.is_durable || self.servers.values().any(is_retired);
+    }
+
+    fn check_progress(&self) -> Result<(), String> {
+        let links = &self.links;
+        let is_degraded = links.loss_ppm + links.corrupt_ppm > 20_000
+            || links.latency.mean > SECOND / 10
+            || links.reorder_delay > SECOND / 5;
+        let limit = match is_degraded {
+            true => DEGRADED_OUTAGE_MAX,
+            false => OUTAGE_MAX,
+        };
+        for (group, latest) in &self.progress {
+            let since = self.excused_at.max(*latest);
+            if self.now > since + limit {
+                return Err(format!(
+                    "no ready server has written to the {group} since {since:.1?}, although the \
+                     failures were tolerable"
+                ));
+            }
+        }
+        Ok(())
+    }
+}

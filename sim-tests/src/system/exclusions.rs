@@ -1,0 +1,31 @@
+//! The outcomes that the contract accepts although `guarantees.md` does not permit them, or a user
+//! would not accept them. No checker may excuse such an outcome without an entry in this list.
+
+/// A known defect that the contract tolerates.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Exclusion {
+    /// After a scale-down or a replacement, a durable group counts the stopped replicas as failed
+    /// voters for several seconds, although all current replicas are ready.
+    StoppedVotersCount,
+    /// After two of five replicas have failed, they can be ready for minutes while they are on
+    /// probation. The group then has three voters, and tolerates only one failure.
+    ProbationShrinksVoters,
+    /// TTLs and timers pause during restarts, so only their eventual expiry is checked.
+    TimersPause,
+}
+
+impl Exclusion {
+    /// Returns the description, which names the issue that removes the exclusion.
+    const fn description(self) -> &'static str {
+        match self {
+            Self::StoppedVotersCount => "exclusion: stopped replicas count as voters (issue 72)",
+            Self::ProbationShrinksVoters => "exclusion: probation shrinks the voters (issue 72)",
+            Self::TimersPause => "exclusion: timers pause during restarts (issue 73)",
+        }
+    }
+
+    /// Records that the run relies on this exclusion. The campaign reports the number of such runs.
+    pub(super) fn apply(self) {
+        smalti_sim::reached(self.description());
+    }
+}

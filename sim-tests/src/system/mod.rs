@@ -1,0 +1,141 @@
+//! `system`: several features run together on one deployment, during faults and deployment
+//! operations.
+//!
+//! | Module | Purpose |
+//! | --- | --- |
+//! | `setup` | The cluster, the settings and the workloads that a seed selects |
+//! | `run` | The state that the workloads of a run share |
+//! | `contract` | The loss and the unavailability that the injected faults permit |
+//! | `exclusions` | The outcomes that the contract accepts although a user would not |
+//! | `operations` | Updates, scaling, crash loops and lost disks, and the operator |
+//! | `writes` | The checker for acknowledged and rejected writes |
+//! | `feed` | The checker for the consumers of a log or of a group's outputs |
+//! | `workloads` | One workload for each feature |
+//!
+//! A workload panics if it observes a violation. It returns the errors that it does not expect,
+//! which fail the run unless the process is shutting down.
+
+mod contract;
+mod exclusions;
+mod feed;
+mod operations;
+mod run;
+mod setup;
+mod workloads;
+mod writes;
+
+use std::time::Duration;
+
+use smalti_core::Network;
+use smalti_sim::campaign::run_simulation;
+use smalti_sim::{AppResult, Deployment, Replica, Simulation};
+
+use self::operations::DeploymentOperations;
+use self::run::SystemRun;
+use self::setup::SystemSetup;
+use crate::values::seed_hash_order;
+use crate::{Nodes, Options, Outcome, Scenario};
+
+/// The deployment whose replicas are members of all groups. It is added to the simulation first, so
+/// the index of a host is also its ordinal.
+const SERVERS: &str = "server";
+/// The deployment that only reads and consumes.
+const READERS: &str = "reader";
+
+const SECOND: Duration = Duration::from_secs(1);
+/// The length of the fault phase, unless an operation outlasts it.
+const FAULTS_FOR: Duration = Duration::from_secs(40);
+/// The number of hosts that three surge updates of five replicas require, with room for scaling.
+const HOSTS_MAX: usize = 24;
+
+/// The scenario `system`.
+pub struct System;
+
+impl Scenario for System {
+    fn name(&self) -> &'static str {
+        "system"
+    }
+
+    fn description(&self) -> &'static str {
+        "all features meet their guarantees together, during faults and deployment operations"
+    }
+
+    fn nodes(&self) -> Nodes {
+        Nodes {
+            default: 3,
+            min: 3,
+            max: 5,
+        }
+    }
+
+    fn coverage_points(&self) -> &'static [&'static str] {
+        &[]
+    }
+
+    fn run(&self, seed: u64, options: &Options) -> Outcome {
+        seed_hash_order(seed);
+        let replicas = options.nodes.map(|_| options.nodes(self.nodes()) as usize);
+        let setup = SystemSetup::random(seed, replicas, options.mutant);
+        Outcome {
+            generated: vec![format!("{setup:?}")],
+            ..run_simulation(simulation(&SystemRun::new(setup)), options)
+        }
+    }
+}
+
+fn simulation(run: &SystemRun) -> Simulation {
+    let setup = &run.setup;
+    let mut simulation = Simulation::new(setup.seed)
+        .without_tokio_timers()
+        .with_real_stores()
+        .faults(setup.fault_plan())
+        .faults_for(FAULTS_FOR)
+        .duration(1_200 * SECOND)
+        .coverage_points(contract::COVERAGE.iter().copied())
+        .deployment(deployment(run, SERVERS, setup.replicas).max_hosts(HOSTS_MAX));
+    if setup.has_reader {
+        simulation = simulation.deployment(deployment(run, READERS, 1).max_hosts(1));
+    }
+    if setup.has_shipped_settings {
+        simulation = simulation.with_production_settings();
+    }
+    for feature in &setup.features {
+        simulation = feature.add_to(simulation, run.clone());
+    }
+    let run = run.clone();
+    let simulation = simulation.workload(DeploymentOperations(run.clone()));
+    simulation.script(move |control| run.clone().enforce_contract(control))
+}
+
+/// Returns a deployment with the settings that the book recommends.
+fn deployment(run: &SystemRun, name: &str, replicas: usize) -> Deployment {
+    let shared = run.clone();
+    let main = move |network, replica| main(shared.clone(), network, replica);
+    let skips_wait = run.setup.skips_bootstrap_wait;
+    let deployment = Deployment::new(name, main)
+        .replicas(replicas)
+        .bootstrap(SERVERS)
+        .configure(move |builder, _| {
+            match skips_wait {
+                true => builder.with_bootstrap_wait(Duration::ZERO),
+                false => builder,
+            }
+            .with_bootstrap_expect(3)
+        });
+    match run.setup.has_disks {
+        true => deployment.with_disks(),
+        false => deployment,
+    }
+}
+
+/// The `main` function of each process. The workloads run alongside it.
+async fn main(run: SystemRun, network: Network, replica: Replica) -> AppResult {
+    let mut process = run.begin_process(&replica);
+    smalti_core::select! {
+        () = replica.terminated() => {},
+        never = operations::run_operator(&run, &network) => match never {},
+    }
+    network.shutdown().await;
+    process.has_shut_down = true;
+    Ok(())
+}

@@ -1,0 +1,188 @@
+//! Deployment operations, which overlap with the faults of the plan, and the operator.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use rand_chacha::ChaCha8Rng;
+use smalti_core::Network;
+use smalti_core::collections::CollectionConfig;
+use smalti_core::groups::{GroupCredentials, GroupKey, Operation, Unavailable};
+use smalti_sim::rng::{Streams, below, between, chance};
+use smalti_sim::{
+    AppResult, Control, NotReady, Orchestrator, Phase, Workload, operation_enabled, reached, sleep,
+    wait_for_phase,
+};
+
+use super::run::{SystemRun, server_index};
+use super::setup::pick;
+use super::workloads::MACHINE;
+use super::{SECOND, SERVERS};
+
+const OPERATIONS_MAX: u64 = 3;
+/// The time for which the operator waits for an automatic recovery.
+const OPERATOR_DELAY: Duration = Duration::from_secs(20);
+
+/// An operation on the servers. A `Duration` is the downtime.
+#[derive(Debug)]
+enum ServerOperation {
+    RollingUpdate,
+    SurgeUpdate,
+    BlueGreenUpdate,
+    Scale(usize),
+    Evict(Vec<String>, Duration),
+    CrashLoop(String, Duration),
+    LoseDisks(Vec<String>, Duration),
+}
+
+impl ServerOperation {
+    fn random(rng: &mut ChaCha8Rng, mut servers: Vec<String>) -> Self {
+        let downtime = between(rng, Duration::ZERO, 6 * SECOND);
+        let one = servers.remove(below(rng, servers.len() as u64) as usize);
+        let mut victims = vec![one.clone()];
+        if chance(rng, 250_000) {
+            victims.push(pick(rng, &servers));
+        }
+        match below(rng, 12) {
+            0..=2 => Self::RollingUpdate,
+            3 | 4 => Self::SurgeUpdate,
+            5 => Self::BlueGreenUpdate,
+            6 | 7 => Self::Scale(pick(rng, &[3, 3, 4, 5, 5])),
+            8 => Self::Evict(victims, downtime),
+            9 => Self::CrashLoop(one, downtime),
+            _ => Self::LoseDisks(victims, downtime),
+        }
+    }
+}
+
+/// The workload that operates the servers, and that requires them to become ready again.
+pub(super) struct DeploymentOperations(pub(super) SystemRun);
+
+impl DeploymentOperations {
+    async fn perform(
+        &self,
+        servers: &Orchestrator,
+        operation: ServerOperation,
+    ) -> Result<(), NotReady> {
+        let run = &self.0;
+        let is_update = matches!(
+            operation,
+            ServerOperation::RollingUpdate
+                | ServerOperation::SurgeUpdate
+                | ServerOperation::BlueGreenUpdate
+        );
+        if !matches!(
+            operation,
+            ServerOperation::RollingUpdate
+                | ServerOperation::Evict(..)
+                | ServerOperation::CrashLoop(..)
+        ) {
+            run.has_new_hosts.set(true);
+        }
+        match operation {
+            ServerOperation::RollingUpdate => servers.rolling_update().await?,
+            ServerOperation::SurgeUpdate => servers.surge_update().await?,
+            ServerOperation::BlueGreenUpdate => servers.blue_green_update().await?,
+            ServerOperation::Scale(count) => servers.scale_to(count).await,
+            ServerOperation::Evict(victims, downtime) => servers.evict(victims, downtime).await,
+            ServerOperation::CrashLoop(victim, downtime) => {
+                servers.crash_loop(&victim, 3, downtime / 2, downtime).await;
+            }
+            ServerOperation::LoseDisks(victims, downtime) => {
+                for host in victims.iter().filter_map(|name| server_index(name)) {
+                    run.contract().record_disk_loss(host);
+                }
+                servers.lose_disks(victims, downtime).await;
+            }
+        }
+        run.revision.set(run.revision.get() + u32::from(is_update));
+        Ok(())
+    }
+
+    /// Waits until the servers are ready. The creation of a group that has lost all of its members
+    /// can outlast one progress deadline, because its registration must expire first.
+    async fn ready_again(&self, servers: &Orchestrator) -> Result<(), NotReady> {
+        match servers.ready().await {
+            Err(_) if self.0.epoch().is_none() => servers.ready().await,
+            result => result,
+        }
+    }
+}
+
+impl Workload for DeploymentOperations {
+    async fn ready(&self, control: &Control) -> AppResult {
+        Ok(self.ready_again(&control.deployment(SERVERS)).await?)
+    }
+
+    async fn faults(&self, control: &Control, until: Duration) -> AppResult {
+        let servers = control.deployment(SERVERS);
+        let streams = Streams::new(self.0.setup.seed);
+        for number in 0..below(&mut streams.stream("operations"), OPERATIONS_MAX + 1) {
+            // Each operation has its own random stream, so that shrinking can skip one operation
+            // without changing the others.
+            let rng = &mut streams.stream(&format!("operation {number}"));
+            control
+                .sleep(between(rng, Duration::ZERO, 15 * SECOND))
+                .await;
+            let operation = ServerOperation::random(rng, servers.replicas());
+            if control.elapsed() >= until || !operation_enabled(format_args!("{operation:?}")) {
+                continue;
+            }
+            match self.perform(&servers, operation).await {
+                // After a permitted loss, an update can be stuck until the operator acts.
+                Err(_) if self.0.epoch().is_none() => break,
+                result => result?,
+            }
+        }
+        Ok(())
+    }
+
+    async fn healed(&self, control: &Control) -> AppResult {
+        let (run, servers) = (&self.0, control.deployment(SERVERS));
+        let patience = control.elapsed() + OPERATOR_DELAY;
+        let is_over = || run.contract().is_settled() || control.elapsed() >= patience;
+        control.wait_until(is_over).await;
+        run.has_operator.set(run.contract().may_need_operator());
+        self.ready_again(&servers).await?;
+        if run.setup.has_reader {
+            control.deployment(super::READERS).ready().await?;
+        }
+        let deadline = control.elapsed() + 60 * SECOND;
+        let is_over = || run.contract().is_settled() || control.elapsed() >= deadline;
+        control.wait_until(is_over).await;
+        match run.contract().is_settled() {
+            true => Ok(()),
+            false => Err("the servers do not stay ready".into()),
+        }
+    }
+}
+
+/// Applies the remedy that the readiness probe of this node names, if the faults are among those
+/// that require an operator.
+pub(super) async fn run_operator(run: &SystemRun, network: &Network) -> Infallible {
+    wait_for_phase(Phase::Healed).await;
+    loop {
+        // The pause makes it unlikely that two nodes force a recovery simultaneously.
+        sleep(run.duration(SECOND, 20 * SECOND)).await;
+        if !run.has_operator.get() || run.epoch().is_some() {
+            continue;
+        }
+        for group in network.metrics().read().groups {
+            let operation = match group.unavailable {
+                Some(Unavailable::QuorumLost(_)) => Operation::Recover,
+                Some(Unavailable::Conflict(conflict)) => Operation::Resolve(conflict.active),
+                Some(Unavailable::Forming(_)) => Operation::Create,
+                _ => continue,
+            };
+            let credentials = match &*group.name {
+                MACHINE => GroupCredentials::new(group.group).with_key(GroupKey::named(MACHINE)),
+                name => CollectionConfig::default().credentials(name, group.group),
+            };
+            // A refusal means that the situation has changed, or that it is too early.
+            let local = network.local().id();
+            match network.operate(local, credentials, operation).await {
+                Ok(()) => reached("an operator repaired a group"),
+                Err(error) => tracing::info!(%error, ?operation, "operator command refused"),
+            }
+        }
+    }
+}

@@ -1,0 +1,282 @@
+//! The state that the workloads of a run share.
+
+use std::cell::{Cell, RefCell, RefMut};
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::fmt::Debug;
+use std::ops::Deref;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use rand_chacha::ChaCha8Rng;
+use smalti_sim::rng::{Streams, below, between};
+use smalti_sim::time::SimTime;
+use smalti_sim::{AppResult, Control, NodeIndex, Phase, Replica, phase, sleep};
+use tokio::task::coop::unconstrained;
+
+use super::contract::{Contract, Epoch, Probed};
+use super::setup::SystemSetup;
+use super::{SECOND, SERVERS};
+
+/// The interval at which processes poll the shared state.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The time limit for a liveness check after all servers have become healthy. A consumer group may
+/// need several acknowledgement timeouts of 30 s.
+const LIVENESS_LIMIT: Duration = Duration::from_secs(100);
+
+/// The result of a loop that ends only if it fails.
+pub(super) type Failure = Result<Infallible, Box<dyn std::error::Error + Send + Sync>>;
+
+#[derive(Clone)]
+pub(super) struct SystemRun(Rc<SharedRun>);
+
+pub(super) struct SharedRun {
+    pub(super) setup: SystemSetup,
+    contract: RefCell<Contract>,
+    /// The source of the random choices of all processes.
+    rng: RefCell<ChaCha8Rng>,
+    /// The latest result of [`SystemRun::unique`].
+    counter: Cell<u64>,
+    /// The groups, each with a host that has written to it.
+    writers: RefCell<BTreeSet<(&'static str, String)>>,
+    /// Whether the operator has begun to repair the groups.
+    pub(super) has_operator: Cell<bool>,
+    /// Whether the deployment has ever had other servers than the initial ones.
+    pub(super) has_new_hosts: Cell<bool>,
+    /// The revision of the latest update that has completed.
+    pub(super) revision: Cell<u32>,
+}
+
+impl Deref for SystemRun {
+    type Target = SharedRun;
+
+    fn deref(&self) -> &SharedRun {
+        &self.0
+    }
+}
+
+/// Returns the index of a server, or `None` for the reader.
+pub(super) fn server_index(name: &str) -> Option<NodeIndex> {
+    let ordinal = name.strip_prefix(SERVERS)?.strip_prefix('-')?;
+    ordinal.parse().ok().map(NodeIndex)
+}
+
+pub(super) fn is_server(replica: &Replica) -> bool {
+    server_index(replica.name()).is_some()
+}
+
+/// Reports the end of a process to the contract when it is dropped.
+pub(super) struct ProcessGuard {
+    run: SystemRun,
+    server: Option<NodeIndex>,
+    pub(super) has_shut_down: bool,
+}
+
+impl Drop for ProcessGuard {
+    fn drop(&mut self) {
+        if let Some(host) = self.server {
+            self.run.contract().record_exit(host, self.has_shut_down);
+        }
+    }
+}
+
+impl SystemRun {
+    pub(super) fn new(setup: SystemSetup) -> Self {
+        Self(Rc::new(SharedRun {
+            contract: RefCell::new(Contract::new(setup.is_durable())),
+            rng: RefCell::new(Streams::new(setup.seed).stream("processes")),
+            counter: Cell::new(0),
+            writers: RefCell::default(),
+            has_operator: Cell::new(false),
+            has_new_hosts: Cell::new(false),
+            revision: Cell::new(0),
+            setup,
+        }))
+    }
+
+    pub(super) fn contract(&self) -> RefMut<'_, Contract> {
+        self.contract.borrow_mut()
+    }
+
+    /// Returns the current epoch, or `None` while acknowledged writes may be lost.
+    pub(super) fn epoch(&self) -> Option<Epoch> {
+        self.contract().epoch()
+    }
+
+    /// Returns whether no write may have been lost since [`epoch`](Self::epoch) returned `epoch`.
+    pub(super) fn is_protected(&self, epoch: Option<Epoch>) -> bool {
+        epoch.is_some() && epoch == self.epoch()
+    }
+
+    /// Returns a number that is greater than all earlier ones.
+    pub(super) fn unique(&self) -> u64 {
+        self.counter.set(self.counter.get() + 1);
+        self.counter.get()
+    }
+
+    /// Returns the time of the run. Each result is later than all earlier ones, on any host.
+    pub(super) fn now(&self) -> SimTime {
+        let now = self.contract().now();
+        (now + Duration::from_nanos(self.unique())).into()
+    }
+
+    /// Returns a random number below `bound`.
+    pub(super) fn roll(&self, bound: u64) -> u64 {
+        below(&mut *self.rng.borrow_mut(), bound)
+    }
+
+    pub(super) fn duration(&self, shortest: Duration, longest: Duration) -> Duration {
+        between(&mut *self.rng.borrow_mut(), shortest, longest)
+    }
+
+    /// Waits between two operations. Some pauses are very short, so that operations form bursts.
+    pub(super) async fn pause(&self) {
+        let longest = match self.roll(3) {
+            0 => SECOND / 100,
+            _ => self.setup.pace,
+        };
+        sleep(self.duration(SECOND / 1_000, longest)).await;
+    }
+
+    /// Records that `replica` has written to `group`.
+    pub(super) fn record_progress(&self, group: &'static str, replica: &Replica) {
+        if let Some(host) = server_index(replica.name()) {
+            self.contract().record_progress(group, host);
+        }
+        let host = replica.name().to_owned();
+        self.writers.borrow_mut().insert((group, host));
+    }
+
+    /// Requires every server to complete a write to `group` after the system has recovered.
+    pub(super) async fn every_server_writes(
+        &self,
+        control: &Control,
+        group: &'static str,
+    ) -> AppResult {
+        self.settled(control).await;
+        self.writers
+            .borrow_mut()
+            .retain(|(other, _)| *other != group);
+        let waiting = || {
+            let mut servers = control.deployment(SERVERS).replicas();
+            servers.retain(|host| !self.writers.borrow().contains(&(group, host.clone())));
+            servers
+        };
+        let goal = format!("these servers write to the {group}");
+        self.eventually(control, &goal, || waiting().is_empty(), waiting)
+            .await
+    }
+
+    pub(super) fn begin_process(&self, replica: &Replica) -> ProcessGuard {
+        let server = server_index(replica.name());
+        if let Some(host) = server {
+            self.contract().record_start(host);
+        }
+        ProcessGuard {
+            run: self.clone(),
+            server,
+            has_shut_down: false,
+        }
+    }
+
+    /// Reports the faults and the probes to the contract in every step, until the system has
+    /// recovered.
+    pub(super) async fn enforce_contract(self, control: Control) {
+        let servers = control.deployment(SERVERS);
+        let mut faults = 0;
+        let has_ended = || {
+            let probe = |name: &String| {
+                let is_ready = servers.is_ready(name);
+                server_index(name).map(|host| Probed { host, is_ready })
+            };
+            let current: Vec<_> = servers.replicas().iter().filter_map(probe).collect();
+            let mut contract = self.contract();
+            for event in control.injected_faults(faults) {
+                contract.record_fault(&event.fault);
+                faults += 1;
+            }
+            if let Err(violation) = contract.advance(control.elapsed(), &current) {
+                panic!("{violation}");
+            }
+            phase() == Phase::Check
+        };
+        control.wait_until(has_ended).await;
+    }
+
+    /// Waits until all servers are healthy, and then until `is_met` returns `true`.
+    ///
+    /// # Errors
+    /// Fails after [`LIVENESS_LIMIT`], with a description of the `goal` and the final `state`.
+    pub(super) async fn eventually<S: Debug>(
+        &self,
+        control: &Control,
+        goal: &str,
+        mut is_met: impl FnMut() -> bool,
+        state: impl FnOnce() -> S,
+    ) -> AppResult {
+        self.settled(control).await;
+        let deadline = control.elapsed() + LIVENESS_LIMIT;
+        while !is_met() {
+            if control.elapsed() >= deadline {
+                return Err(format!("timeout until {goal}: {:?}", state()).into());
+            }
+            control.sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Waits until all servers are healthy and new writes are protected.
+    pub(super) async fn settled(&self, control: &Control) {
+        let is_settled = || phase() == Phase::Check || self.contract().is_settled();
+        control.wait_until(is_settled).await;
+    }
+
+    /// Returns the names of all replicas, including the reader.
+    pub(super) fn replicas(&self, control: &Control) -> Vec<String> {
+        let mut names = control.deployment(SERVERS).replicas();
+        if self.setup.has_reader {
+            names.extend(control.deployment(super::READERS).replicas());
+        }
+        names
+    }
+}
+
+/// Runs the process of a workload. Operations fail while the node shuts down, so an error after
+/// SIGTERM only ends the workload.
+pub(super) async fn serve(replica: &Replica, process: impl Future<Output = Failure>) -> AppResult {
+    let Err(error) = process.await;
+    match unconstrained(replica.terminated()).now_or_never() {
+        Some(()) => Ok(()),
+        None => Err(error),
+    }
+}
+
+/// Awaits `open`, and keeps the replica unready until then.
+pub(super) async fn opening<T>(replica: &Replica, open: impl Future<Output = T>) -> T {
+    replica.set_ready(false);
+    let opened = open.await;
+    replica.set_ready(true);
+    opened
+}
+
+/// The observations of one epoch. The checks that compare them hold only if no write is lost.
+#[derive(Debug, Default)]
+pub(super) struct PerEpoch<T>(RefCell<(Epoch, T)>);
+
+impl<T: Default> PerEpoch<T> {
+    /// Returns the observations of the current epoch, or `None` while writes may be lost.
+    pub(super) fn current(&self, run: &SystemRun) -> Option<RefMut<'_, T>> {
+        let epoch = run.epoch()?;
+        let mut state = self.0.borrow_mut();
+        if state.0 != epoch {
+            *state = (epoch, T::default());
+        }
+        Some(RefMut::map(state, |(_, observations)| observations))
+    }
+
+    /// Returns the observations for an operation that began in `epoch`, if that epoch still lasts.
+    pub(super) fn since(&self, run: &SystemRun, epoch: Option<Epoch>) -> Option<RefMut<'_, T>> {
+        self.current(run).filter(|_| run.is_protected(epoch))
+    }
+}

@@ -1,0 +1,100 @@
+//! The cluster, the settings and the workloads that a seed selects.
+
+use std::time::Duration;
+
+use rand_chacha::ChaCha8Rng;
+use smalti_base::Mutant;
+use smalti_core::collections::CollectionConfig;
+use smalti_core::groups::{ConsensusConfig, Storage};
+use smalti_sim::faults::{Churn, FaultPlan};
+use smalti_sim::rng::{Streams, below, between, chance};
+
+use super::SECOND;
+use super::workloads::Feature;
+
+#[derive(Clone, Debug)]
+pub(super) struct SystemSetup {
+    pub(super) seed: u64,
+    /// The initial number of servers.
+    pub(super) replicas: usize,
+    pub(super) has_reader: bool,
+    /// The storage of all groups.
+    pub(super) storage: Storage,
+    pub(super) has_disks: bool,
+    pub(super) skips_bootstrap_wait: bool,
+    /// Whether all timeouts, sizes and intervals have their default values.
+    pub(super) has_shipped_settings: bool,
+    /// The command timeout, or `None` for the default.
+    pub(super) command_timeout: Option<Duration>,
+    /// The longest pause between two operations of one workload in one process.
+    pub(super) pace: Duration,
+    pub(super) features: Vec<Feature>,
+    mutant: Option<Mutant>,
+}
+
+impl SystemSetup {
+    pub(super) fn random(seed: u64, replicas: Option<usize>, mutant: Option<Mutant>) -> Self {
+        let rng = &mut Streams::new(seed).stream("setup");
+        let storage = pick(
+            rng,
+            &[Storage::Durable, Storage::Durable, Storage::InMemory],
+        );
+        let has_shipped_settings = seed.is_multiple_of(2);
+        let command_timeout = between(rng, SECOND, 10 * SECOND);
+        let mut features = Vec::new();
+        while features.is_empty() {
+            features.extend(Feature::ALL.into_iter().filter(|_| chance(rng, 300_000)));
+        }
+        Self {
+            seed,
+            replicas: replicas.unwrap_or(pick(rng, &[3, 3, 3, 3, 4, 5])),
+            has_reader: chance(rng, 250_000),
+            storage,
+            has_disks: chance(rng, 250_000) || storage == Storage::Durable,
+            skips_bootstrap_wait: chance(rng, 800_000),
+            has_shipped_settings,
+            command_timeout: (!has_shipped_settings).then_some(command_timeout),
+            pace: between(rng, SECOND / 2, 2 * SECOND),
+            features,
+            mutant,
+        }
+    }
+
+    pub(super) fn is_durable(&self) -> bool {
+        self.storage == Storage::Durable
+    }
+
+    /// Returns the default swarm of users, with the classes that it omits.
+    pub(super) fn fault_plan(&self) -> FaultPlan {
+        let mut plan = FaultPlan::for_seed(self.seed);
+        let rng = &mut Streams::new(self.seed).stream("further faults");
+        plan.add_slow_nodes(rng);
+        let mut churn = |ppm| {
+            chance(rng, ppm).then(|| Churn {
+                every: between(rng, 4 * SECOND, 20 * SECOND),
+                lasts: between(rng, SECOND / 10, 10 * SECOND),
+            })
+        };
+        plan.blackouts = churn(150_000);
+        plan.slow_disks = churn(300_000);
+        plan
+    }
+
+    pub(super) fn consensus_config(&self) -> ConsensusConfig {
+        ConsensusConfig::default().with_mutant(self.mutant)
+    }
+
+    pub(super) fn collection_config(&self) -> CollectionConfig {
+        let config = CollectionConfig::default()
+            .with_consensus_config(self.consensus_config())
+            .with_storage(self.storage);
+        match self.command_timeout {
+            Some(timeout) => config.with_command_timeout(timeout),
+            None => config,
+        }
+    }
+}
+
+pub(super) fn pick<T: Clone>(rng: &mut ChaCha8Rng, choices: &[T]) -> T {
+    choices[below(rng, choices.len() as u64) as usize].clone()
+}

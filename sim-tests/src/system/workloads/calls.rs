@@ -1,0 +1,268 @@
+//! Every host makes calls and dispatches jobs, and every server handles both.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use futures_util::SinkExt;
+use smalti_base::sync::IgnorePoison;
+use smalti_core::functions::{CallError, CallerBuilder, Handler};
+use smalti_core::{Network, select};
+use smalti_sim::{
+    AppResult, Control, Phase, Replica, Workload, phase, reached, sleep, wait_for_phase,
+};
+
+use crate::system::run::{Failure, SystemRun, is_server, serve};
+use crate::system::{SECOND, SERVERS};
+use crate::values::Payload;
+
+const CALL: &str = "call";
+const JOB: &str = "job";
+const ATTEMPTS_MAX: u32 = 3;
+
+/// A call or a job.
+#[derive(Debug)]
+struct Request {
+    client: String,
+    runs_max: u32,
+    runs: u32,
+    /// Whether the client has received an error which claims that the request never ran.
+    is_rejected: bool,
+}
+
+#[derive(Default)]
+struct RequestLedger {
+    requests: BTreeMap<u64, Request>,
+    /// The requests for which the latest process of each host has no result yet.
+    open: BTreeMap<String, BTreeSet<u64>>,
+    /// The hosts that have received a reply to a call.
+    answered: BTreeSet<String>,
+    /// The pairs of a dispatcher and a worker that has started one of its jobs.
+    assignments: BTreeSet<(String, String)>,
+}
+
+/// The ledger, which handlers share although they must be `Send`.
+#[derive(Clone, Default)]
+struct Requests(Arc<Mutex<RequestLedger>>);
+
+impl Requests {
+    fn lock(&self) -> MutexGuard<'_, RequestLedger> {
+        self.0.lock().ignore_poison()
+    }
+
+    fn open(&self, id: u64, client: &str, runs_max: u32) {
+        let request = Request {
+            client: client.to_owned(),
+            runs_max,
+            runs: 0,
+            is_rejected: false,
+        };
+        let mut ledger = self.lock();
+        ledger.requests.insert(id, request);
+        ledger.open.entry(client.to_owned()).or_default().insert(id);
+    }
+
+    /// Checks that the request may run, and returns its client.
+    fn start(&self, id: u64) -> String {
+        let mut ledger = self.lock();
+        let request = ledger
+            .requests
+            .get_mut(&id)
+            .expect("a client has sent the request");
+        request.runs += 1;
+        assert!(
+            !request.is_rejected,
+            "request {id} runs after it was reported as not run"
+        );
+        assert!(
+            request.runs <= request.runs_max,
+            "request {id} runs too often"
+        );
+        if request.runs > 1 {
+            reached("an idempotent request ran twice");
+        }
+        request.client.clone()
+    }
+
+    fn end(&self, id: u64, error: Option<&CallError<String>>) {
+        let ledger = &mut *self.lock();
+        let request = ledger
+            .requests
+            .get_mut(&id)
+            .expect("a client has sent the request");
+        if let Some(open) = ledger.open.get_mut(&request.client) {
+            open.remove(&id);
+        }
+        match error {
+            None | Some(CallError::Application(_)) => {
+                assert!(request.runs > 0, "request {id} never ran");
+            }
+            Some(error) if error.may_have_run() => reached("a request had an unknown outcome"),
+            Some(error) => {
+                assert!(request.runs == 0, "request {id} ran despite: {error}");
+                request.is_rejected = true;
+            }
+        }
+    }
+}
+
+pub(super) struct CallWorkload {
+    run: SystemRun,
+    is_idempotent: bool,
+    requests: Requests,
+}
+
+impl CallWorkload {
+    pub(super) fn new(run: SystemRun) -> Self {
+        Self {
+            is_idempotent: run.roll(2) == 0,
+            requests: Requests::default(),
+            run,
+        }
+    }
+
+    fn handle(
+        &self,
+        network: &Network,
+        replica: &Replica,
+        function: &'static str,
+    ) -> Result<Handler, smalti_core::Error> {
+        let (requests, clock) = (self.requests.clone(), network.clock());
+        let worker = replica.name().to_owned();
+        let mut builder = network
+            .functions()
+            .handler::<Payload, Payload, String>(function);
+        // A job queue is useful only if the workers have few slots.
+        if function == JOB || !self.run.setup.has_shipped_settings {
+            builder = builder.with_max_concurrent(2);
+        }
+        Ok(builder.serve(move |Payload(id), _| {
+            let client = requests.start(id);
+            if function == JOB {
+                requests.lock().assignments.insert((client, worker.clone()));
+            }
+            let clock = clock.clone();
+            async move {
+                clock.sleep(Duration::from_millis(20 + id * 37 % 400)).await;
+                match id % 11 {
+                    0 => Err("no database".to_owned()),
+                    _ => Ok(Payload(id)),
+                }
+            }
+        })?)
+    }
+
+    fn caller(&self, network: &Network, function: &str) -> CallerBuilder<Payload, Payload, String> {
+        let builder = network.functions().caller(function);
+        match self.is_idempotent {
+            true => builder.idempotent(),
+            false => builder,
+        }
+    }
+
+    async fn call(&self, network: &Network, host: &str) -> Failure {
+        let run = &self.run;
+        let caller = self.caller(network, CALL).build();
+        while phase() < Phase::Check {
+            let (id, kind) = (run.unique(), run.roll(4));
+            let may_repeat = self.is_idempotent && kind != 0;
+            self.requests
+                .open(id, host, if may_repeat { u32::MAX } else { 1 });
+            let result = match kind {
+                0 => {
+                    caller
+                        .with_key(u128::from(id).to_le_bytes())
+                        .call(Payload(id))
+                        .await
+                }
+                1 => caller.routed_by(id.to_le_bytes()).call(Payload(id)).await,
+                _ => caller.call(Payload(id)).await,
+            };
+            if let Ok(reply) = result {
+                assert_eq!(reply, Payload(id), "a call has the reply of another");
+                self.requests.lock().answered.insert(host.to_owned());
+            }
+            self.requests.end(id, result.err().as_ref());
+            run.pause().await;
+        }
+        std::future::pending().await
+    }
+
+    async fn dispatch(&self, network: &Network, host: &str) -> Failure {
+        let run = &self.run;
+        let (done, failed) = (self.requests.clone(), self.requests.clone());
+        let mut jobs = self
+            .caller(network, JOB)
+            .dispatcher()
+            .with_max_attempts(ATTEMPTS_MAX)
+            .on_done(move |Payload(id)| done.end(id, None))
+            .on_failed(move |Payload(id), error| failed.end(id, Some(&error)))
+            .build();
+        let runs_max = if self.is_idempotent { ATTEMPTS_MAX } else { 1 };
+        while phase() < Phase::Check {
+            // A burst exceeds the slots of one worker, so the dispatcher must use the others.
+            for _ in 0..=run.roll(10) {
+                let id = run.unique();
+                self.requests.open(id, host, runs_max);
+                jobs.send(Payload(id)).await?;
+            }
+            sleep(run.duration(SECOND, 6 * SECOND)).await;
+        }
+        std::future::pending().await
+    }
+}
+
+impl Workload for CallWorkload {
+    async fn process(&self, network: Network, replica: Replica) -> AppResult {
+        let host = replica.name();
+        self.requests.lock().open.remove(host);
+        serve(&replica, async {
+            let mut handlers = Vec::new();
+            if is_server(&replica) {
+                handlers.push(self.handle(&network, &replica, CALL)?);
+                handlers.push(self.handle(&network, &replica, JOB)?);
+            }
+            wait_for_phase(Phase::Faults).await;
+            select! {
+                failure = self.call(&network, host) => failure,
+                failure = self.dispatch(&network, host) => failure,
+            }
+        })
+        .await
+    }
+
+    async fn healed(&self, control: &Control) -> AppResult {
+        let run = &self.run;
+        run.settled(control).await;
+        self.requests.lock().answered.clear();
+        self.requests.lock().assignments.clear();
+        let (hosts, servers) = (
+            run.replicas(control),
+            control.deployment(SERVERS).replicas(),
+        );
+        let is_balanced = || {
+            let ledger = self.requests.lock();
+            let is_served = |host| ledger.assignments.iter().any(|(client, _)| client == host);
+            let is_used = |host| ledger.assignments.iter().any(|(_, worker)| worker == host);
+            hosts
+                .iter()
+                .all(|host| ledger.answered.contains(host) && is_served(host))
+                && servers.iter().all(is_used)
+        };
+        let goal = "every host is served and every worker is used";
+        let state = || self.requests.lock().assignments.clone();
+        run.eventually(control, goal, is_balanced, state).await
+    }
+
+    async fn check(&self, control: &Control) -> AppResult {
+        let hosts = self.run.replicas(control);
+        let open = || {
+            let ledger = self.requests.lock();
+            let open = hosts.iter().filter_map(|host| ledger.open.get(host));
+            open.flatten().copied().collect::<Vec<_>>()
+        };
+        self.run
+            .eventually(control, "these requests end", || open().is_empty(), open)
+            .await
+    }
+}

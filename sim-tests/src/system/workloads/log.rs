@@ -1,0 +1,371 @@
+//! A log with producers, consumers, a consumer group and a dead-letter handler.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use smalti_core::logs::{
+    Appended, ConsumerGroupBuilder, ConsumerStatus, Log, LogError, LogRefusal, Retention,
+};
+use smalti_core::{Network, select};
+use smalti_sim::{
+    AppResult, Control, Phase, Replica, Workload, phase, reached, sleep, wait_for_phase,
+};
+
+use crate::system::contract::Epoch;
+use crate::system::feed::Feed;
+use crate::system::run::{
+    Failure, POLL_INTERVAL, PerEpoch, SystemRun, is_server, opening, serve, server_index,
+};
+use crate::system::writes::WriteLedger;
+use crate::system::{SECOND, SERVERS};
+use crate::values::Payload;
+
+const LOG: &str = "log";
+const WORKERS: &str = "workers";
+/// The settings of the consumer group, unless the run uses the shipped settings.
+const ACK_TIMEOUT: Duration = Duration::from_secs(2);
+const DELIVERIES_MAX: u32 = 3;
+const DELIVERIES_MAX_DEFAULT: u32 = 5;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+enum MessageId {
+    Unique(u64),
+    /// A message of `append_once`, with its producer and its sequence number.
+    Numbered(Epoch, u32, u64),
+}
+
+#[derive(PartialEq, Serialize, Deserialize)]
+struct LogMessage {
+    id: MessageId,
+    payload: Payload,
+    padding: String,
+}
+
+impl LogMessage {
+    /// Returns the message with this id. Some messages are large, so that files roll over.
+    fn new(id: MessageId) -> Self {
+        let (MessageId::Unique(number) | MessageId::Numbered(_, _, number)) = id;
+        let padding = "x".repeat(if number % 16 == 5 { 20_000 } else { 8 });
+        Self {
+            id,
+            payload: Payload(number),
+            padding,
+        }
+    }
+
+    /// Returns whether all workers fail to process the message.
+    const fn is_poison(&self) -> bool {
+        self.payload.0 % 32 == 7
+    }
+}
+
+pub(super) struct LogWorkload {
+    run: SystemRun,
+    retention: Retention,
+    appends: WriteLedger,
+    feed: Feed<MessageId>,
+    /// The offset and the attempt of each delivery to the consumer group.
+    deliveries: PerEpoch<BTreeSet<(u64, u32)>>,
+    /// The acknowledged appends, all of which a worker or a dead-letter handler must process.
+    acknowledged: PerEpoch<BTreeSet<MessageId>>,
+    processed: RefCell<BTreeSet<MessageId>>,
+    /// The hosts whose producers have stopped.
+    stopped: RefCell<BTreeSet<String>>,
+    /// The length of the log and the status of the consumer group, read in the final phase.
+    status: Cell<Option<(u64, ConsumerStatus)>>,
+}
+
+/// Returns whether a fault explains `error`, so that the operation should be retried.
+const fn is_transient(error: &LogError) -> bool {
+    matches!(error, LogError::Command(_) | LogError::Query(_))
+}
+
+async fn retrying<T>(mut call: impl AsyncFnMut() -> Result<T, LogError>) -> Result<T, LogError> {
+    loop {
+        match call().await {
+            Err(error) if is_transient(&error) => sleep(POLL_INTERVAL).await,
+            result => return result,
+        }
+    }
+}
+
+impl LogWorkload {
+    pub(super) fn new(run: SystemRun) -> Self {
+        // Each limit retains the messages of a few seconds, which is less than the longest faults.
+        let unlimited = Retention::default();
+        let retention = match run.roll(4) {
+            _ if run.setup.has_shipped_settings => unlimited,
+            0 => unlimited,
+            1 => unlimited.max_messages(20),
+            2 => unlimited.max_bytes(64 << 10),
+            _ => unlimited.max_age(3 * SECOND),
+        };
+        Self {
+            run,
+            retention,
+            appends: WriteLedger::default(),
+            feed: Feed::new(retention != unlimited),
+            deliveries: PerEpoch::default(),
+            acknowledged: PerEpoch::default(),
+            processed: RefCell::default(),
+            stopped: RefCell::default(),
+            status: Cell::new(None),
+        }
+    }
+
+    fn identify(&self, message: &LogMessage) -> MessageId {
+        assert!(
+            *message == LogMessage::new(message.id),
+            "{:?} is corrupt",
+            message.id
+        );
+        if let MessageId::Unique(id) = message.id {
+            self.appends.observe(id);
+        }
+        message.id
+    }
+
+    fn record_append(&self, epoch: Option<Epoch>, offset: u64, id: MessageId) {
+        if let Some(mut sequence) = self.feed.sequence.since(&self.run, epoch) {
+            sequence.record(offset, id);
+        }
+        if let Some(mut acknowledged) = self.acknowledged.since(&self.run, epoch) {
+            acknowledged.insert(id);
+        }
+    }
+
+    async fn member(&self, network: &Network, replica: &Replica) -> Failure {
+        let builder = Log::<LogMessage>::builder(network, LOG)
+            .with_config(self.run.setup.collection_config())
+            .with_retention(self.retention);
+        let log = opening(replica, async {
+            let log = builder.open().await?;
+            // All producers start after this point, so the workers must receive all messages.
+            retrying(async || self.workers(&log).join().await).await?;
+            Ok::<_, LogError>(log)
+        });
+        let log = log.await?;
+        let identify = |message| self.identify(&message);
+        select! {
+            failure = self.produce(replica, &log) => failure,
+            failure = self.feed.consume(&self.run, replica, || log.consumer(), identify) => failure,
+            failure = self.work(&log, false) => failure,
+            failure = self.work(&log, true) => failure,
+        }
+    }
+
+    async fn produce(&self, replica: &Replica, log: &Log<LogMessage>) -> Failure {
+        wait_for_phase(Phase::Faults).await;
+        let appends =
+            futures_util::future::join(self.append(replica, log), self.append_once(replica, log));
+        appends.await.1?;
+        self.stopped.borrow_mut().insert(replica.name().to_owned());
+        loop {
+            let status = retrying(async || log.consumer_group_status(WORKERS).await).await?;
+            let end = retrying(async || log.offsets().await).await?.end;
+            self.status.set(Some((end, status)));
+            sleep(SECOND).await;
+        }
+    }
+
+    /// Appends small batches. A failed append is not retried, because it may be in the log.
+    async fn append(&self, replica: &Replica, log: &Log<LogMessage>) {
+        let run = &self.run;
+        while phase() < Phase::Check {
+            let epoch = run.epoch();
+            let ids: Vec<_> = (0..=run.roll(5) / 3).map(|_| run.unique()).collect();
+            let message = |id: &u64| LogMessage::new(MessageId::Unique(*id));
+            let results = match &ids[..] {
+                [id] => vec![log.append(message(id)).await],
+                _ => log.append_many(ids.iter().map(message)).await,
+            };
+            for (id, result) in ids.into_iter().zip(results) {
+                match result {
+                    Ok(offset) => {
+                        self.record_append(epoch, offset, MessageId::Unique(id));
+                        run.record_progress(LOG, replica);
+                    }
+                    Err(error) => self.appends.fail(id, error),
+                }
+            }
+            run.pause().await;
+        }
+    }
+
+    /// Appends numbered messages, and retries each one until it is acknowledged. Several servers
+    /// can act as the same producer, as they do during a surge update.
+    async fn append_once(&self, replica: &Replica, log: &Log<LogMessage>) -> AppResult {
+        let run = &self.run;
+        let producer = server_index(replica.name()).map_or(0, |host| host.0 % 3);
+        while phase() < Phase::Check {
+            sleep(POLL_INTERVAL).await;
+            // A loss resets the sequence numbers, so each epoch has its own producers.
+            let Some(epoch) = run.epoch() else { continue };
+            let name = format!("producer {producer} of epoch {epoch}");
+            let mut sequence = retrying(async || log.next_sequence(&name).await).await?;
+            while phase() < Phase::Check && run.is_protected(Some(epoch)) {
+                let id = MessageId::Numbered(epoch, producer, sequence);
+                let append = async || log.append_once(&name, sequence, LogMessage::new(id)).await;
+                let appended = match retrying(append).await {
+                    Err(LogError::Refused(_)) if !run.is_protected(Some(epoch)) => break,
+                    result => result?,
+                };
+                if matches!(appended, Appended::Duplicate(_)) {
+                    reached("the log ignored a duplicate append");
+                }
+                if let Some(offset) = appended.offset() {
+                    self.record_append(Some(epoch), offset, id);
+                }
+                // Sometimes repeat the message, like a producer that has lost the acknowledgement.
+                sequence += u64::from(run.roll(8) > 0);
+                sleep(run.duration(Duration::ZERO, 4 * SECOND)).await;
+            }
+        }
+        Ok(())
+    }
+
+    fn workers(&self, log: &Log<LogMessage>) -> ConsumerGroupBuilder<LogMessage> {
+        let builder = log.consumer_group(WORKERS);
+        match self.run.setup.has_shipped_settings {
+            true => builder,
+            false => builder
+                .with_ack_timeout(ACK_TIMEOUT)
+                .with_max_deliveries(DELIVERIES_MAX),
+        }
+    }
+
+    /// Runs a worker or a dead-letter handler, and joins again if the consumer group was lost.
+    async fn work(&self, log: &Log<LogMessage>, handles_dead_letters: bool) -> Failure {
+        loop {
+            let epoch = self.run.epoch();
+            let Err(error) = self.receive(log, handles_dead_letters).await;
+            let is_loss = matches!(
+                error,
+                LogError::Refused(LogRefusal::UnknownConsumerGroup) | LogError::Missed { .. }
+            );
+            if !is_loss || self.run.is_protected(epoch) {
+                return Err(error.into());
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn receive(
+        &self,
+        log: &Log<LogMessage>,
+        handles_dead_letters: bool,
+    ) -> Result<std::convert::Infallible, LogError> {
+        let run = &self.run;
+        let join = async || match handles_dead_letters {
+            true => self.workers(log).dead_letters().await,
+            false => self.workers(log).join().await,
+        };
+        let mut member = retrying(join).await?;
+        let is_shipped = run.setup.has_shipped_settings;
+        let attempts_max = if is_shipped {
+            DELIVERIES_MAX_DEFAULT
+        } else {
+            DELIVERIES_MAX
+        };
+        loop {
+            let delivery = retrying(async || member.recv().await).await?;
+            let (id, offset, attempt) = (
+                self.identify(&delivery.message),
+                delivery.offset,
+                delivery.attempt,
+            );
+            if let Some(mut sequence) = self.feed.sequence.current(run) {
+                sequence.record(offset, id);
+            }
+            if let Some(mut deliveries) = self.deliveries.current(run) {
+                let is_new = deliveries.insert((offset, attempt));
+                assert!(is_new, "attempt {attempt} of offset {offset} was repeated");
+            }
+            assert_eq!(attempt > attempts_max, handles_dead_letters, "{delivery:?}");
+            if attempt > 1 {
+                reached("a message was delivered again");
+            }
+            sleep(run.duration(Duration::ZERO, SECOND / 12)).await;
+            let is_poison = delivery.message.is_poison() && !handles_dead_letters;
+            match run.roll(if is_poison { 2 } else { 25 }) {
+                // Waiting for the default timeout of 30 s would make the run much longer.
+                0 if !is_shipped => drop(delivery),
+                // This call fails if the delivery has already timed out.
+                0 | 1 => drop(delivery.retry().await),
+                _ => {
+                    // The host may crash after the acknowledgement has committed.
+                    self.processed.borrow_mut().insert(id);
+                    // After a failure, the message is delivered again.
+                    let _ = delivery.ack().await;
+                }
+            }
+        }
+    }
+}
+
+impl Workload for LogWorkload {
+    async fn process(&self, network: Network, replica: Replica) -> AppResult {
+        if is_server(&replica) {
+            return serve(&replica, self.member(&network, &replica)).await;
+        }
+        let consumer = || Log::builder(&network, LOG).consumer();
+        let identify = |message| self.identify(&message);
+        serve(
+            &replica,
+            self.feed.consume(&self.run, &replica, consumer, identify),
+        )
+        .await
+    }
+
+    async fn faults(&self, _: &Control, _: Duration) -> AppResult {
+        self.run.contract().require_progress(LOG);
+        Ok(())
+    }
+
+    async fn healed(&self, control: &Control) -> AppResult {
+        self.run.every_server_writes(control, LOG).await
+    }
+
+    async fn check(&self, control: &Control) -> AppResult {
+        let run = &self.run;
+        let servers = control.deployment(SERVERS).replicas();
+        let have_stopped = || {
+            servers
+                .iter()
+                .all(|host| self.stopped.borrow().contains(host))
+        };
+        run.eventually(control, "all appends complete", have_stopped, || {
+            self.stopped.take()
+        })
+        .await?;
+
+        let known_end = self
+            .feed
+            .sequence
+            .current(run)
+            .map_or(0, |sequence| sequence.end());
+        let is_drained = || {
+            self.status.get().is_some_and(|(end, status)| {
+                end >= known_end
+                    && (status.next, status.pending, status.dead_letters) == (end, 0, 0)
+            })
+        };
+        let goal = format!("the workers have acknowledged at least {known_end} messages");
+        run.eventually(control, &goal, is_drained, || self.status.get())
+            .await?;
+        if let Some(acknowledged) = self.acknowledged.current(run) {
+            let processed = self.processed.borrow();
+            let skipped: Vec<_> = acknowledged.difference(&processed).collect();
+            assert!(skipped.is_empty(), "no worker has processed {skipped:?}");
+        }
+
+        self.feed.rewind();
+        let hosts = run.replicas(control);
+        let has_ended = || self.feed.has_reached(&hosts, known_end);
+        let goal = format!("every host has consumed {known_end} messages");
+        run.eventually(control, &goal, has_ended, || self.feed.progress.take())
+            .await
+    }
+}

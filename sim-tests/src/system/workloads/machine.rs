@@ -1,0 +1,312 @@
+//! A state machine with events and timers, which updates upgrade and roll back.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use smalti_base::id::UniqueId;
+use smalti_base::unique_id;
+use smalti_core::groups::{
+    ApplyContext, CommandError, Executed, Group, GroupKey, Serialized, StateMachine,
+};
+use smalti_core::{Consistency, Network, select};
+use smalti_sim::time::SimTime;
+use smalti_sim::{AppResult, Control, Phase, Replica, Workload, phase, reached, wait_for_phase};
+
+use crate::system::exclusions::Exclusion;
+use crate::system::feed::Feed;
+use crate::system::run::{Failure, SystemRun, is_server, opening, serve};
+use crate::system::writes::{Confirmation, StrongRead, WriteLedger};
+use crate::system::{SECOND, SERVERS};
+use crate::values::Payload;
+
+pub(in crate::system) const MACHINE: &str = "machine";
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Reserve {
+    id: Payload,
+    /// The delay of the timer that the command sets.
+    expires_in: Option<Duration>,
+    /// A field that only version 1 may apply.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    note: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+enum Notice {
+    Reserved(u64),
+    Expired(u64),
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Reservations {
+    /// All events, in the order in which they were emitted.
+    notices: Vec<Notice>,
+    /// The reservations whose timer has not fired.
+    pending: BTreeSet<u64>,
+}
+
+/// Version `V` of the state machine.
+#[derive(Default)]
+struct ReservationMachine<const V: u32>(Reservations);
+
+impl<const V: u32> ReservationMachine<V> {
+    fn emit(&mut self, notice: Notice, context: &ApplyContext) -> u64 {
+        self.0.notices.push(notice);
+        context.emit(&notice).expect("a notice is small")
+    }
+}
+
+impl<const V: u32> StateMachine for ReservationMachine<V> {
+    type Command = Reserve;
+    /// The offset of the event.
+    type Output = u64;
+    type Query = ();
+    type QueryResult = Reservations;
+    type Snapshot = Serialized<Reservations>;
+
+    const VERSION: u32 = V;
+
+    fn required_version(command: &Reserve) -> u32 {
+        u32::from(command.note.is_some())
+    }
+
+    fn signature(&self) -> UniqueId {
+        unique_id!("reservations")
+    }
+
+    fn apply(&mut self, command: Reserve, context: ApplyContext) -> u64 {
+        let Payload(id) = command.id;
+        if let Some(delay) = command.expires_in {
+            context.set_timer(id, delay).expect("there are few timers");
+            self.0.pending.insert(id);
+        }
+        self.emit(Notice::Reserved(id), &context)
+    }
+
+    fn on_timer(&mut self, id: u64, context: ApplyContext) {
+        self.0.pending.remove(&id);
+        self.emit(Notice::Expired(id), &context);
+    }
+
+    fn query(&self, (): ()) -> Reservations {
+        self.0.clone()
+    }
+
+    fn snapshot(&self) -> Serialized<Reservations> {
+        Serialized(self.0.clone())
+    }
+
+    fn restore(&mut self, Serialized(state): Serialized<Reservations>) {
+        self.0 = state;
+    }
+}
+
+pub(super) struct MachineWorkload {
+    run: SystemRun,
+    /// Whether every second update returns to version 0. Version 1 is then never used.
+    rolls_back: bool,
+    commands: WriteLedger,
+    /// The earliest time at which each timer may fire.
+    deadlines: RefCell<BTreeMap<u64, SimTime>>,
+    feed: Feed<Notice>,
+    /// The result of the latest strong read of each server in the final phase.
+    finals: RefCell<BTreeMap<String, Reservations>>,
+}
+
+impl MachineWorkload {
+    pub(super) fn new(run: SystemRun) -> Self {
+        Self {
+            rolls_back: run.roll(3) == 0,
+            commands: WriteLedger::default(),
+            deadlines: RefCell::default(),
+            feed: Feed::new(false),
+            finals: RefCell::default(),
+            run,
+        }
+    }
+
+    async fn member<const V: u32>(&self, network: &Network, replica: &Replica) -> Failure {
+        let setup = &self.run.setup;
+        let mut builder = network
+            .groups()
+            .with_key(GroupKey::named(MACHINE))
+            .with_state_machine(ReservationMachine::<V>::default())
+            .with_storage(setup.storage)
+            .with_consensus_config(setup.consensus_config());
+        if let Some(timeout) = setup.command_timeout {
+            builder = builder.with_command_timeout(timeout);
+        }
+        let group = opening(replica, builder.join()).await?;
+        group.when().online().await?;
+        wait_for_phase(Phase::Faults).await;
+        loop {
+            self.run.pause().await;
+            match self.run.roll(3) {
+                1.. if phase() < Phase::Check => self.execute(replica, &group).await,
+                _ => self.read(replica, &group).await,
+            }
+        }
+    }
+
+    /// Returns whether version 1 may submit a command that version 0 cannot apply.
+    ///
+    /// A member that does not vote stops at such a command. During the update, the command is
+    /// therefore safe only if all three servers remain voters, so that the group rejects it.
+    fn may_use_new_version(&self) -> bool {
+        let run = &self.run;
+        let all_vote =
+            run.setup.is_durable() && run.setup.replicas == 3 && !run.has_new_hosts.get();
+        !self.rolls_back && (all_vote || run.revision.get() > 0)
+    }
+
+    fn command(&self, version: u32) -> Reserve {
+        let run = &self.run;
+        let id = run.unique();
+        let expires_in = (run.roll(3) == 0).then(|| run.duration(Duration::ZERO, 8 * SECOND));
+        if let Some(delay) = expires_in {
+            // A clock runs at most 1 % fast, and the time of the run lags by at most one step.
+            let deadline = run.now() + (delay * 98 / 100).saturating_sub(SECOND / 50);
+            self.deadlines.borrow_mut().insert(id, deadline);
+        }
+        let is_new = version > 0 && self.may_use_new_version() && run.roll(3) == 0;
+        Reserve {
+            id: Payload(id),
+            expires_in,
+            note: is_new.then(|| "new".to_owned()),
+        }
+    }
+
+    async fn execute<const V: u32>(&self, replica: &Replica, group: &Group<ReservationMachine<V>>) {
+        let (run, epoch) = (&self.run, self.run.epoch());
+        let count = 1 + run.roll(5) / 3 * run.roll(4);
+        let commands: Vec<_> = (0..count).map(|_| self.command(V)).collect();
+        let ids: Vec<_> = commands.iter().map(|command| command.id.0).collect();
+        let results = group.execute_many(commands).await;
+        assert_eq!(results.len(), ids.len(), "a command has no result");
+        for (id, result) in ids.into_iter().zip(results) {
+            match result {
+                Ok(Executed { version, output }) => {
+                    let confirmation = Confirmation::new(run, epoch, Some(version.generation));
+                    self.commands.confirm(id, confirmation);
+                    if let Some(mut sequence) = self.feed.sequence.since(run, epoch) {
+                        sequence.record(output, Notice::Reserved(id));
+                    }
+                    run.record_progress(MACHINE, replica);
+                }
+                Err(error) => {
+                    if matches!(error, CommandError::IncompatibleVersion { .. }) {
+                        reached("a command was rejected because a voter had an older version");
+                    }
+                    self.commands.fail(id, error);
+                }
+            }
+        }
+    }
+
+    async fn read<const V: u32>(&self, replica: &Replica, group: &Group<ReservationMachine<V>>) {
+        let (run, is_final) = (&self.run, phase() == Phase::Check);
+        let read = StrongRead::begin(run);
+        let Ok(queried) = group.query((), Consistency::Strong).await else {
+            return;
+        };
+        let state = queried.result;
+        let ids = state.notices.iter().filter_map(|notice| match notice {
+            Notice::Reserved(id) => Some(*id),
+            Notice::Expired(_) => None,
+        });
+        let generation = queried.version.map(|version| version.generation);
+        let missing = self.commands.missing(run, &read, generation, ids);
+        assert!(
+            missing.is_empty(),
+            "a strong read lacks the commands {missing:?}"
+        );
+        if is_final {
+            self.finals
+                .borrow_mut()
+                .insert(replica.name().to_owned(), state);
+        }
+    }
+
+    fn check_notice(&self, notice: Notice) -> Notice {
+        match notice {
+            Notice::Reserved(id) => self.commands.observe(id),
+            Notice::Expired(id) => {
+                let is_due = self.deadlines.borrow()[&id] <= self.run.now();
+                assert!(is_due || phase() == Phase::Check, "timer {id} fired early");
+            }
+        }
+        notice
+    }
+}
+
+impl Workload for MachineWorkload {
+    async fn process(&self, network: Network, replica: Replica) -> AppResult {
+        let member = async {
+            match replica.revision() {
+                _ if !is_server(&replica) => std::future::pending().await,
+                0 => self.member::<0>(&network, &replica).await,
+                2 if self.rolls_back => self.member::<0>(&network, &replica).await,
+                _ => self.member::<1>(&network, &replica).await,
+            }
+        };
+        let outputs = || {
+            network
+                .groups()
+                .with_key(GroupKey::named(MACHINE))
+                .outputs()
+        };
+        let identify = |notice| self.check_notice(notice);
+        serve(&replica, async {
+            select! {
+                failure = member => failure,
+                failure = self.feed.consume(&self.run, &replica, outputs, identify) => failure,
+            }
+        })
+        .await
+    }
+
+    async fn faults(&self, _: &Control, _: Duration) -> AppResult {
+        self.run.contract().require_progress(MACHINE);
+        Ok(())
+    }
+
+    async fn healed(&self, control: &Control) -> AppResult {
+        self.run.every_server_writes(control, MACHINE).await
+    }
+
+    async fn check(&self, control: &Control) -> AppResult {
+        Exclusion::TimersPause.apply();
+        let run = &self.run;
+        let servers = control.deployment(SERVERS).replicas();
+        let has_converged = || {
+            let finals = self.finals.borrow();
+            let notices = |host| finals.get(host).map(|state| &state.notices);
+            let is_idle = finals
+                .get(&servers[0])
+                .is_some_and(|state| state.pending.is_empty());
+            is_idle
+                && servers
+                    .iter()
+                    .all(|host| notices(host) == notices(&servers[0]))
+        };
+        let goal = "all timers fire and all servers agree";
+        run.eventually(control, goal, has_converged, || self.finals.take())
+            .await?;
+
+        // The state lists the events, so the consumers must receive exactly that list.
+        let notices = self.finals.borrow()[&servers[0]].notices.clone();
+        if let Some(mut sequence) = self.feed.sequence.current(run) {
+            for (offset, notice) in (0..).zip(&notices) {
+                sequence.record(offset, *notice);
+            }
+        }
+        self.feed.rewind();
+        let hosts = run.replicas(control);
+        let has_ended = || self.feed.has_reached(&hosts, notices.len() as u64);
+        let goal = "every host has consumed all events";
+        run.eventually(control, goal, has_ended, || self.feed.progress.take())
+            .await
+    }
+}

@@ -1,0 +1,58 @@
+//! One workload for each feature.
+
+mod calls;
+mod leases;
+mod log;
+mod machine;
+mod map;
+mod queues;
+mod streams;
+
+use smalti_core::collections::{PriorityQueue, Set, Vec};
+use smalti_sim::Simulation;
+
+pub(super) use self::machine::MACHINE;
+use self::queues::QueueWorkload;
+use super::run::SystemRun;
+use crate::values::Payload;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Feature {
+    Map,
+    Queue,
+    Log,
+    Machine,
+    Leases,
+    Calls,
+    Streams,
+}
+
+impl Feature {
+    pub(super) const ALL: [Self; 7] = [
+        Self::Map,
+        Self::Queue,
+        Self::Log,
+        Self::Machine,
+        Self::Leases,
+        Self::Calls,
+        Self::Streams,
+    ];
+
+    pub(super) fn add_to(self, simulation: Simulation, run: SystemRun) -> Simulation {
+        match self {
+            Self::Map => simulation.workload(map::MapWorkload::new(run)),
+            Self::Queue => match run.roll(3) {
+                0 => simulation.workload(QueueWorkload::<Vec<Payload>>::new(run)),
+                1 => simulation.workload(QueueWorkload::<Set<u64>>::new(run)),
+                _ => {
+                    simulation.workload(QueueWorkload::<PriorityQueue<u8, u64, Payload>>::new(run))
+                }
+            },
+            Self::Log => simulation.workload(log::LogWorkload::new(run)),
+            Self::Machine => simulation.workload(machine::MachineWorkload::new(run)),
+            Self::Leases => simulation.workload(leases::LeaseWorkload::new(run)),
+            Self::Calls => simulation.workload(calls::CallWorkload::new(run)),
+            Self::Streams => simulation.workload(streams::StreamWorkload::new(run)),
+        }
+    }
+}

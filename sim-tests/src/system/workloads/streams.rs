@@ -1,0 +1,195 @@
+//! Every server produces a stream, and every host consumes the streams of all servers.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::SinkExt;
+use serde::{Deserialize, Serialize};
+use smalti_base::id::PeerId;
+use smalti_core::streams::{ConsumerEvent, History, Start};
+use smalti_core::{Network, select};
+use smalti_sim::{AppResult, Control, Phase, Replica, Workload, phase, reached, sleep};
+use tokio::task::coop::unconstrained;
+
+use crate::system::run::{Failure, SystemRun, is_server, serve};
+use crate::system::{SECOND, SERVERS};
+use crate::values::Payload;
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Sample {
+    /// The id of the process that has sent the message.
+    process: u64,
+    number: Payload,
+}
+
+pub(super) struct StreamWorkload {
+    run: SystemRun,
+    /// Whether producers retain all messages, so that consumers may miss none.
+    has_history: bool,
+    /// The id of the latest process of each server, and the number of messages that it has sent.
+    sent: RefCell<BTreeMap<String, (u64, u64)>>,
+    /// The next message that the consumer of each host expects from each process.
+    received: RefCell<BTreeMap<String, BTreeMap<u64, u64>>>,
+}
+
+impl StreamWorkload {
+    pub(super) fn new(run: SystemRun) -> Self {
+        Self {
+            has_history: run.roll(2) == 0,
+            sent: RefCell::default(),
+            received: RefCell::default(),
+            run,
+        }
+    }
+
+    async fn produce(&self, network: &Network, host: &str) -> Failure {
+        let run = &self.run;
+        let mut builder = network.streams().producer::<Sample>();
+        if self.has_history {
+            builder = builder.with_history(History::last(100_000));
+        }
+        let mut producer = builder.build()?;
+        let (process, mut number) = (run.unique(), 0);
+        while phase() < Phase::Check {
+            for _ in 0..=run.roll(4) {
+                producer
+                    .send(Sample {
+                        process,
+                        number: Payload(number),
+                    })
+                    .await?;
+                number += 1;
+                self.sent
+                    .borrow_mut()
+                    .insert(host.to_owned(), (process, number));
+            }
+            run.pause().await;
+        }
+        // Messages may still be in flight, so the producer must stay alive.
+        std::future::pending().await
+    }
+
+    async fn consume(&self, network: &Network, host: &str) -> Failure {
+        let run = &self.run;
+        self.received
+            .borrow_mut()
+            .insert(host.to_owned(), BTreeMap::new());
+        let mut start = if self.has_history {
+            Start::Oldest
+        } else {
+            Start::Now
+        };
+        loop {
+            let mut consumer = network
+                .streams()
+                .consumer::<Sample>()
+                .start(start)
+                .build()?;
+            let mut events = consumer.events();
+            // The reported losses of each producer that no gap has used up yet.
+            let mut reported = BTreeMap::<PeerId, u64>::new();
+            // Only a consumer of a history can be replaced without a gap.
+            while !self.has_history || run.roll(200) > 0 {
+                // The report of a gap must be handled before the following message, even if the
+                // task has exhausted its cooperative budget.
+                let (sample, meta) = select! {
+                    event = unconstrained(events.recv()) => {
+                        let event = event.ok_or("the consumer has stopped")??;
+                        if let ConsumerEvent::Lagged { peer, messages } = event {
+                            reached("a consumer of a stream missed messages");
+                            *reported.entry(peer).or_default() += messages;
+                        }
+                        continue;
+                    },
+                    received = consumer.recv_with_meta() => received.ok_or("the consumer has stopped")?,
+                };
+                self.record(host, &sample, reported.entry(meta.producer).or_default());
+                if phase() == Phase::Faults && run.roll(200) == 0 {
+                    // A slow consumer fills its buffer and the queue of the producer.
+                    sleep(run.duration(Duration::ZERO, 5 * SECOND)).await;
+                }
+            }
+            start = Start::After(consumer.position());
+        }
+    }
+
+    /// Checks that a message is in order, and that any gap before it was reported.
+    fn record(&self, host: &str, sample: &Sample, reported: &mut u64) {
+        let Payload(number) = sample.number;
+        let mut received = self.received.borrow_mut();
+        let processes = received.entry(host.to_owned()).or_default();
+        let first = if self.has_history { 0 } else { number };
+        let next = processes.entry(sample.process).or_insert(first);
+        assert!(
+            number >= *next,
+            "{host} received {sample:?} after message {}",
+            *next - 1
+        );
+        let gap = number - *next;
+        let permitted = if self.has_history { 0 } else { *reported };
+        assert!(
+            gap <= permitted,
+            "{host} lost {gap} messages before {sample:?}"
+        );
+        *reported -= gap;
+        *next = number + 1;
+    }
+
+    /// Returns the hosts that lack messages from `sent`, each with the server that has sent them.
+    fn lagging(&self, control: &Control, sent: &BTreeMap<String, (u64, u64)>) -> Vec<[String; 2]> {
+        let received = self.received.borrow();
+        let mut lagging = Vec::new();
+        for server in control.deployment(SERVERS).replicas() {
+            for host in self.run.replicas(control) {
+                let has_all = sent.get(&server).is_some_and(|(process, count)| {
+                    let next = received.get(&host).and_then(|next| next.get(process));
+                    next >= Some(count)
+                });
+                if !has_all {
+                    lagging.push([host, server.clone()]);
+                }
+            }
+        }
+        lagging
+    }
+}
+
+impl Workload for StreamWorkload {
+    async fn process(&self, network: Network, replica: Replica) -> AppResult {
+        let host = replica.name();
+        let produce = async {
+            match is_server(&replica) {
+                true => self.produce(&network, host).await,
+                false => std::future::pending().await,
+            }
+        };
+        serve(&replica, async {
+            select! {
+                failure = self.consume(&network, host) => failure,
+                failure = produce => failure,
+            }
+        })
+        .await
+    }
+
+    async fn healed(&self, control: &Control) -> AppResult {
+        self.run.settled(control).await;
+        // Require one further message, which shows that each subscription works after the faults.
+        let mut sent = self.sent.borrow().clone();
+        sent.values_mut().for_each(|(_, count)| *count += 1);
+        let lagging = || self.lagging(control, &sent);
+        let goal = "these consumers receive new messages from these producers";
+        self.run
+            .eventually(control, goal, || lagging().is_empty(), lagging)
+            .await
+    }
+
+    async fn check(&self, control: &Control) -> AppResult {
+        let lagging = || self.lagging(control, &self.sent.borrow());
+        let goal = "these consumers receive all messages from these producers";
+        self.run
+            .eventually(control, goal, || lagging().is_empty(), lagging)
+            .await
+    }
+}
