@@ -10,7 +10,7 @@ pub mod mutants;
 pub mod overlay;
 pub mod processes;
 pub mod raft;
-mod system;
+pub mod system;
 pub mod transport_suite;
 mod values;
 pub mod versions;

@@ -100,11 +100,6 @@ impl TryFrom<Document> for Payload {
     }
 }
 
-/// Returns the number that the models use for an optional value.
-pub(crate) fn number(value: Option<Payload>) -> Option<u64> {
-    value.map(|Payload(number)| number)
-}
-
 #[cfg(test)]
 mod tests {
     use bytes::BytesMut;

@@ -2,7 +2,6 @@
 
 mod late;
 mod placement;
-mod registers;
 mod slow_links;
 
 pub use late::Late;

@@ -15,7 +15,6 @@ use smalti_sim::faults::{Latency, LinkFaults};
 use smalti_sim::rng::{Streams, below, between, chance};
 use smalti_sim::{AppResult, Control, Simulation, sleep};
 
-use super::registers::{Change, Command, RegisterMachine};
 use crate::cluster::{Findings, name, observe};
 use crate::{Nodes, Options, Outcome, Scenario};
 
@@ -44,7 +43,7 @@ const MOVED: &str = "a leader moved automatically";
 #[derive(Default)]
 struct PlacementBoard {
     /// The id and the groups of each host.
-    hosts: BTreeMap<usize, (PeerId, Vec<Group<RegisterMachine>>)>,
+    hosts: BTreeMap<usize, (PeerId, Vec<Group>)>,
     /// Whether the groups have recovered from the last fault, so that all commands must succeed.
     has_recovered: bool,
 }
@@ -137,7 +136,6 @@ async fn member(
     for number in 0..GROUPS {
         let key = GroupKey::from_bytes([number as u8 + 1; 32]);
         let builder = network.groups().with_key(key);
-        let builder = builder.with_state_machine(RegisterMachine::default());
         groups.push(builder.with_consensus_config(config.clone()).join().await?);
     }
     let entry = (network.local().id(), groups.clone());
@@ -145,12 +143,7 @@ async fn member(
     for (id, group) in (0..).zip(groups.iter().cycle().skip(host * 5)) {
         sleep(PACE).await;
         let must_succeed = board.borrow().has_recovered;
-        let command = Command {
-            key: 0,
-            change: Change::Add(1),
-            id: id << 8 | host as u64,
-        };
-        let result = group.execute(command).await;
+        let result = group.execute(()).await;
         if must_succeed {
             result?;
         }

@@ -22,15 +22,9 @@ const MERGES: &str = "raft-meetings";
 /// operations.
 const SMALL: &str = "raft-small";
 /// The scenario for full nodes.
-const NODES: &str = "groups-chaos";
-/// The scenario for durability.
-const POWER_CUT: &str = "groups-power-cut";
-/// The scenario for two versions of an application.
-const VERSIONS: &str = "versions";
+const SYSTEM: &str = "system";
 /// The scenario for automatic leader placement.
 const PLACEMENT: &str = "groups-placement";
-/// The scenario for replicated logs.
-const LOGS: &str = "log-chaos";
 /// The distance between two starting seeds, which is large enough that searches do not overlap.
 const SEED_STRIDE: u64 = 10_000_000;
 /// The number of searches out of ten that must detect a mutant.
@@ -60,14 +54,14 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
     match mutant {
         Mutant::ReadBeforeApplied
         | Mutant::UnknownRejected
-        | Mutant::TimedOutUndecided => Some(NODES),
-        Mutant::WriteAssumedDurable => Some(POWER_CUT),
-        Mutant::VersionsIgnored => Some(VERSIONS),
-        Mutant::PlacementWithoutHysteresis => Some(PLACEMENT),
-        Mutant::SnapshotBeforeEventsSynced
+        | Mutant::TimedOutUndecided
+        | Mutant::WriteAssumedDurable
+        | Mutant::VersionsIgnored
+        | Mutant::SnapshotBeforeEventsSynced
         | Mutant::EventsNotCopied
         | Mutant::RetentionIgnoresHold
-        | Mutant::ProducerSequenceIgnored => Some(LOGS),
+        | Mutant::ProducerSequenceIgnored => Some(SYSTEM),
+        Mutant::PlacementWithoutHysteresis => Some(PLACEMENT),
         Mutant::RunsComparedByNumberOnly => Some(ROLLED_BACK),
         Mutant::SnapshotOverNewerLog
         | Mutant::SealNotRevalidated
@@ -240,24 +234,17 @@ pub fn mutants(
     scenarios: &[&dyn Scenario],
     out: &mut dyn Write,
 ) -> io::Result<Result<bool, UsageError>> {
-    let mut found_scenarios = BTreeMap::new();
-    for name in [
-        CONSENSUS,
-        ROLLED_BACK,
-        MERGES,
-        SMALL,
-        NODES,
-        POWER_CUT,
-        VERSIONS,
-        PLACEMENT,
-        LOGS,
-    ] {
-        let Some(scenario) = scenarios.iter().find(|it| it.name() == name) else {
-            return Ok(Err(usage_error(&format!("unknown scenario {name}"))));
-        };
-        found_scenarios.insert(name, *scenario);
-    }
-    let scenarios = found_scenarios;
+    let scenarios: BTreeMap<_, _> = scenarios
+        .iter()
+        .map(|scenario| (scenario.name(), *scenario))
+        .collect();
+    let chosen = match &arguments.scenario {
+        None => None,
+        Some(name) => match scenarios.get(name.as_str()) {
+            Some(scenario) => Some(scenario.name()),
+            None => return Ok(Err(usage_error(&format!("unknown scenario '{name}'")))),
+        },
+    };
     let name = |mutant: Mutant| format!("{mutant:?}");
     let known: Vec<String> = Mutant::ALL.iter().map(|(it, _)| name(*it)).collect();
     if let Some(unknown) = arguments.mutant.iter().find(|it| !known.contains(it)) {
@@ -274,7 +261,7 @@ pub fn mutants(
     let requested: Vec<(Mutant, &str)> = all.filter(requested).collect();
     let mut selected = Vec::new();
     for (mutant, rule) in requested {
-        match scenario_of(mutant) {
+        match chosen.or(scenario_of(mutant)) {
             Some(scenario) => selected.push(SelectedMutant {
                 mutant,
                 rule,
@@ -362,7 +349,9 @@ pub fn mutants(
             .iter()
             .filter(|hunt| selected[hunt.mutant].scenario == name)
             .collect();
-        is_good &= unmutated_passes(scenario, arguments, &found, out)?;
+        if !found.is_empty() {
+            is_good &= unmutated_passes(scenario, arguments, &found, out)?;
+        }
     }
     Ok(Ok(is_good))
 }

@@ -18,6 +18,10 @@ pub struct Mutants {
     #[arg(long, value_name = "NAME")]
     pub(super) mutant: Vec<String>,
 
+    /// Search this scenario instead of the one that is listed for each mutant
+    #[arg(long, value_name = "NAME")]
+    pub(super) scenario: Option<String>,
+
     /// Number of independent starting seeds per mutant
     #[arg(long, value_name = "N", default_value = "10")]
     pub(super) starts: NonZeroU64,

@@ -23,4 +23,3 @@ mod trials;
 mod watch;
 
 pub use chaos::{Meetings, RaftChaos, RolledBack, Small};
-pub(crate) use plan::shorten_catch_up_timeouts;

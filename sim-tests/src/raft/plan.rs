@@ -409,7 +409,7 @@ pub(super) fn healthy_links() -> LinkFaults {
 
 /// Shortens the catch-up timeouts. If a request is lost or its source is paused, a member then
 /// retries with another source within the time limits of the checks.
-pub(crate) fn shorten_catch_up_timeouts(config: &mut Config) {
+fn shorten_catch_up_timeouts(config: &mut Config) {
     config.fetch_timeout = config.forward_timeout / 2;
     config.snapshot_request_timeout = config.forward_timeout / 2;
     config.snapshot_ttl = config.forward_timeout * 10;
