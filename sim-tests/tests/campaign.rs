@@ -47,28 +47,8 @@ fn hosts_survive_churn() {
 }
 
 #[test]
-fn streams_deliver() {
-    assert_passes("streams-deliver", "4", "0..1");
-}
-
-#[test]
-fn streams_survive_chaos() {
-    assert_passes("streams-chaos", "4", "0..1");
-}
-
-#[test]
-fn collections_survive_chaos() {
-    assert_passes("collections-chaos", "3", "0..1");
-}
-
-#[test]
-fn groups_survive_deployments() {
-    assert_passes("deployments", "3", "0..2");
-}
-
-#[test]
-fn logs_survive_chaos() {
-    assert_passes("log-chaos", "3", "0..1");
+fn the_system_meets_its_guarantees() {
+    assert_passes("system", "3", "0..4");
 }
 
 #[test]
@@ -118,7 +98,7 @@ fn raft_is_deterministic_across_processes() {
 
 #[test]
 fn full_nodes_are_deterministic_across_processes() {
-    assert_deterministic("streams-deliver", "5");
+    assert_deterministic("system", "3");
 }
 
 #[test]
@@ -152,7 +132,7 @@ fn unknown_scenario_error_lists_available_scenarios() {
     assert_eq!(output.status.code(), Some(2));
     let text = text(&output);
     assert!(
-        text.contains("unknown scenario 'overlay-scales'") && text.contains("streams-deliver"),
+        text.contains("unknown scenario 'overlay-scales'") && text.contains("raft-chaos"),
         "{text}"
     );
 }

@@ -140,7 +140,7 @@ async fn member(
     }
     let entry = (network.local().id(), groups.clone());
     board.borrow_mut().hosts.insert(host, entry);
-    for (id, group) in (0..).zip(groups.iter().cycle().skip(host * 5)) {
+    for group in groups.iter().cycle().skip(host * 5) {
         sleep(PACE).await;
         let must_succeed = board.borrow().has_recovered;
         let result = group.execute(()).await;
