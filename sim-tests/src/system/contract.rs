@@ -124,10 +124,6 @@ impl Contract {
         }
     }
 
-    pub(super) const fn now(&self) -> Duration {
-        self.now
-    }
-
     /// Returns the current epoch, or `None` while acknowledged writes may be lost. A write is
     /// protected for as long as the epoch in which it was acknowledged lasts.
     pub(super) fn epoch(&self) -> Option<Epoch> {

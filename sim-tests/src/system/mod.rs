@@ -44,7 +44,7 @@ const READERS: &str = "reader";
 
 const SECOND: Duration = Duration::from_secs(1);
 /// The length of the fault phase, unless an operation outlasts it.
-const FAULTS_FOR: Duration = Duration::from_secs(40);
+const FAULTS_FOR: Duration = Duration::from_secs(30);
 /// The number of hosts that three surge updates of five replicas require, with room for scaling.
 const HOSTS_MAX: usize = 24;
 

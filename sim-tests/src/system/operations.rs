@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
+use smalti_base::id::PeerId;
 use smalti_core::Network;
 use smalti_core::collections::CollectionConfig;
 use smalti_core::groups::{GroupCredentials, GroupKey, Operation, Unavailable};
@@ -121,7 +122,7 @@ impl Workload for DeploymentOperations {
             // without changing the others.
             let rng = &mut streams.stream(&format!("operation {number}"));
             control
-                .sleep(between(rng, Duration::ZERO, 15 * SECOND))
+                .sleep(between(rng, Duration::ZERO, 12 * SECOND))
                 .await;
             let operation = ServerOperation::random(rng, servers.replicas());
             if control.elapsed() >= until || !operation_enabled(format_args!("{operation:?}")) {
@@ -156,33 +157,53 @@ impl Workload for DeploymentOperations {
     }
 }
 
-/// Applies the remedy that the readiness probe of this node names, if the faults are among those
-/// that require an operator.
+/// A command of the operator, with the node that must receive it.
+pub(super) struct OperatorCommand(PeerId, GroupCredentials, Operation);
+
+/// Acts as the operator, if the faults are among those that require one. The operator applies the
+/// remedy that the readiness probe of a node names.
 pub(super) async fn run_operator(run: &SystemRun, network: &Network) -> Infallible {
     wait_for_phase(Phase::Healed).await;
+    let local = network.local().id();
     loop {
-        // The pause makes it unlikely that two nodes force a recovery simultaneously.
-        sleep(run.duration(SECOND, 20 * SECOND)).await;
-        if !run.has_operator.get() || run.epoch().is_some() {
-            continue;
-        }
-        for group in network.metrics().read().groups {
-            let operation = match group.unavailable {
-                Some(Unavailable::QuorumLost(_)) => Operation::Recover,
-                Some(Unavailable::Conflict(conflict)) => Operation::Resolve(conflict.active),
-                Some(Unavailable::Forming(_)) => Operation::Create,
-                _ => continue,
-            };
-            let credentials = match &*group.name {
-                MACHINE => GroupCredentials::new(group.group).with_key(GroupKey::named(MACHINE)),
-                name => CollectionConfig::default().credentials(name, group.group),
-            };
+        sleep(SECOND).await;
+        // A node cannot send a command to itself.
+        let is_remote = |command: &mut OperatorCommand| command.0 != local;
+        let commands: Vec<_> = run
+            .remedies
+            .borrow_mut()
+            .extract_if(.., is_remote)
+            .collect();
+        for OperatorCommand(peer, credentials, operation) in commands {
             // A refusal means that the situation has changed, or that it is too early.
-            let local = network.local().id();
-            match network.operate(local, credentials, operation).await {
+            match network.operate(peer, credentials, operation).await {
                 Ok(()) => reached("an operator repaired a group"),
                 Err(error) => tracing::info!(%error, ?operation, "operator command refused"),
             }
         }
+        if run.has_operator.get() && run.epoch().is_none() && run.roll(10) == 0 {
+            run.remedies.borrow_mut().extend(remedies(network));
+        }
     }
+}
+
+fn remedies(network: &Network) -> impl Iterator<Item = OperatorCommand> {
+    let groups = network.metrics().read().groups.into_iter();
+    groups.filter_map(|group| {
+        let operation = match group.unavailable? {
+            Unavailable::QuorumLost(_) => Operation::Recover,
+            Unavailable::Conflict(conflict) => Operation::Resolve(conflict.active),
+            Unavailable::Forming(_) => Operation::Create,
+            _ => return None,
+        };
+        let credentials = match &*group.name {
+            MACHINE => GroupCredentials::new(group.group).with_key(GroupKey::named(MACHINE)),
+            name => CollectionConfig::default().credentials(name, group.group),
+        };
+        Some(OperatorCommand(
+            network.local().id(),
+            credentials,
+            operation,
+        ))
+    })
 }

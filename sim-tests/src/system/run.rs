@@ -1,6 +1,6 @@
 //! The state that the workloads of a run share.
 
-use std::cell::{Cell, RefCell, RefMut};
+use std::cell::{Cell, OnceCell, RefCell, RefMut};
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::fmt::Debug;
@@ -16,6 +16,7 @@ use smalti_sim::{AppResult, Control, NodeIndex, Phase, Replica, phase, sleep};
 use tokio::task::coop::unconstrained;
 
 use super::contract::{Contract, Epoch, Probed};
+use super::operations::OperatorCommand;
 use super::setup::SystemSetup;
 use super::{SECOND, SERVERS};
 
@@ -34,6 +35,8 @@ pub(super) struct SystemRun(Rc<SharedRun>);
 pub(super) struct SharedRun {
     pub(super) setup: SystemSetup,
     contract: RefCell<Contract>,
+    /// The source of the time, which is available before the first process starts.
+    control: OnceCell<Control>,
     /// The source of the random choices of all processes.
     rng: RefCell<ChaCha8Rng>,
     /// The latest result of [`SystemRun::unique`].
@@ -42,6 +45,8 @@ pub(super) struct SharedRun {
     writers: RefCell<BTreeSet<(&'static str, String)>>,
     /// Whether the operator has begun to repair the groups.
     pub(super) has_operator: Cell<bool>,
+    /// The commands that the operator has not sent yet.
+    pub(super) remedies: RefCell<Vec<OperatorCommand>>,
     /// Whether the deployment has ever had other servers than the initial ones.
     pub(super) has_new_hosts: Cell<bool>,
     /// The revision of the latest update that has completed.
@@ -85,6 +90,8 @@ impl SystemRun {
     pub(super) fn new(setup: SystemSetup) -> Self {
         Self(Rc::new(SharedRun {
             contract: RefCell::new(Contract::new(setup.is_durable())),
+            control: OnceCell::new(),
+            remedies: RefCell::default(),
             rng: RefCell::new(Streams::new(setup.seed).stream("processes")),
             counter: Cell::new(0),
             writers: RefCell::default(),
@@ -117,7 +124,7 @@ impl SystemRun {
 
     /// Returns the time of the run. Each result is later than all earlier ones, on any host.
     pub(super) fn now(&self) -> SimTime {
-        let now = self.contract().now();
+        let now = self.control.get().map_or(Duration::ZERO, Control::elapsed);
         (now + Duration::from_nanos(self.unique())).into()
     }
 
@@ -183,6 +190,7 @@ impl SystemRun {
     /// Reports the faults and the probes to the contract in every step, until the system has
     /// recovered.
     pub(super) async fn enforce_contract(self, control: Control) {
+        let control = self.control.get_or_init(|| control);
         let servers = control.deployment(SERVERS);
         let mut faults = 0;
         let has_ended = || {

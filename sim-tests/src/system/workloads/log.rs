@@ -165,6 +165,7 @@ impl LogWorkload {
         loop {
             let status = retrying(async || log.consumer_group_status(WORKERS).await).await?;
             let end = retrying(async || log.offsets().await).await?.end;
+            tracing::debug!(end, ?status, applied = %log.status().applied, "log audited");
             self.status.set(Some((end, status)));
             sleep(SECOND).await;
         }
@@ -284,6 +285,7 @@ impl LogWorkload {
                 assert!(is_new, "attempt {attempt} of offset {offset} was repeated");
             }
             assert_eq!(attempt > attempts_max, handles_dead_letters, "{delivery:?}");
+            tracing::debug!(offset, attempt, "message delivered");
             if attempt > 1 {
                 reached("a message was delivered again");
             }
@@ -298,7 +300,8 @@ impl LogWorkload {
                     // The host may crash after the acknowledgement has committed.
                     self.processed.borrow_mut().insert(id);
                     // After a failure, the message is delivered again.
-                    let _ = delivery.ack().await;
+                    let result = delivery.ack().await;
+                    tracing::debug!(offset, ?result, "message acknowledged");
                 }
             }
         }

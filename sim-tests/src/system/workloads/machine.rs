@@ -234,7 +234,7 @@ impl MachineWorkload {
             Notice::Reserved(id) => self.commands.observe(id),
             Notice::Expired(id) => {
                 let is_due = self.deadlines.borrow()[&id] <= self.run.now();
-                assert!(is_due || phase() == Phase::Check, "timer {id} fired early");
+                assert!(is_due, "timer {id} fired early");
             }
         }
         notice
