@@ -96,6 +96,7 @@ pub(super) struct Phases<'a> {
     phase: Phase,
     /// The earliest time at which the current phase can end.
     until: SimTime,
+    has_plan_ended: bool,
     /// The workloads that have not completed the current phase.
     running: Vec<(Rc<dyn AnyWorkload>, LocalFuture<AppResult>)>,
 }
@@ -107,6 +108,7 @@ impl<'a> Phases<'a> {
             run: run.clone(),
             phase: Phase::Ready,
             until: SimTime::ZERO,
+            has_plan_ended: false,
             running: Vec::new(),
         };
         {
@@ -127,7 +129,7 @@ impl<'a> Phases<'a> {
 
     /// Begins the next phase if the current one is complete.
     pub(super) fn advance(&mut self, injector: &mut Injector) {
-        let mut state = self.run.lock();
+        let state = self.run.lock();
         let now = state.now;
         if now < self.until || !self.running.is_empty() {
             return;
@@ -142,12 +144,7 @@ impl<'a> Phases<'a> {
             // A shrunk run can become ready earlier than the run that recorded its schedule. Its
             // faults must still end before the recovery is checked.
             Phase::Faults if injector.pending().any(|event| event.at > now) => return,
-            Phase::Faults => {
-                if !self.simulation.workloads.is_empty() {
-                    state.faults.end_packet_faults();
-                }
-                Phase::Healed
-            }
+            Phase::Faults => Phase::Healed,
             Phase::Healed if is_ready() => Phase::Check,
             Phase::Ready | Phase::Healed | Phase::Check => return,
         };
@@ -168,8 +165,18 @@ impl<'a> Phases<'a> {
         }
     }
 
-    pub(super) fn has_plan_ended(&self, now: SimTime) -> bool {
-        self.phase >= Phase::Faults && now >= self.until
+    /// Repairs the clocks and the links when the plan ends, which can be long before the workloads
+    /// complete the fault phase.
+    pub(super) fn end_plan_if_due(&mut self, injector: &mut Injector) {
+        let mut state = self.run.lock();
+        if self.has_plan_ended || self.phase == Phase::Ready || state.now < self.until {
+            return;
+        }
+        self.has_plan_ended = true;
+        injector.reset_clocks(state.now);
+        if !self.simulation.workloads.is_empty() {
+            state.faults.end_packet_faults();
+        }
     }
 
     /// Returns whether the simulation has a workload that has not passed its final check.

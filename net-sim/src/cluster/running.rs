@@ -246,10 +246,8 @@ impl<'a> ActiveRun<'a> {
         self.injector.aim(now, &triggers);
         self.phases.advance(&mut self.injector);
         self.inject_due();
-        if self.phases.has_plan_ended(now) {
-            self.injector.reset_clocks(now);
-            self.inject_due();
-        }
+        self.phases.end_plan_if_due(&mut self.injector);
+        self.inject_due();
         self.run_workloads()?;
         self.run_script()?;
         self.run.lock().supervise_terminations();

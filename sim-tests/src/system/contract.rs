@@ -59,6 +59,8 @@ struct Server {
     /// The server counts as failed until it is ready at or after this time.
     failed_until: Option<Duration>,
     has_lost_copy: bool,
+    /// Whether the process has run with its copy since the latest permitted loss began.
+    is_survivor: bool,
     /// Whether the latest process ended with a shutdown that no fault disturbed.
     stopped_cleanly: bool,
     /// The time from which [`RETIREMENT`] is measured, if the server was removed.
@@ -135,6 +137,11 @@ impl Contract {
         self.may_need_operator
     }
 
+    /// Returns whether a process has outlived all faults since the latest permitted loss began.
+    pub(super) fn has_survivor(&self) -> bool {
+        self.servers.values().any(|server| server.is_survivor)
+    }
+
     /// Returns whether all servers are healthy and new writes are protected.
     pub(super) fn is_settled(&self) -> bool {
         self.now > self.unhealthy_at && !self.is_loss_permitted
@@ -195,6 +202,7 @@ impl Contract {
         server.is_running = false;
         server.is_ready = false;
         server.is_paused = false;
+        server.is_survivor = false;
         server.failed_until = Some(self.now);
         server.has_lost_copy |= !self.is_durable;
         server.stopped_cleanly = has_shut_down && !is_disturbed;
@@ -330,6 +338,10 @@ impl Contract {
             reached(LOSS_PERMITTED);
             self.is_loss_permitted = true;
             self.losses += 1;
+            for server in self.servers.values_mut() {
+                server.is_survivor =
+                    server.is_running && server.has_joined && !server.has_lost_copy;
+            }
         }
         // An in-memory group recovers automatically only if its voters restart under their names.
         let is_retired = |server: &Server| server.retired_at.is_some();

@@ -10,16 +10,23 @@ pub(super) enum Exclusion {
     /// After two of five replicas have failed, they can be ready for minutes while they are on
     /// probation. The group then has three voters, and tolerates only one failure.
     ProbationShrinksVoters,
+    /// Only a node that has met a failed voter recognizes its successor by name. If all such nodes
+    /// restart before an in-memory group has recovered, and a newer node has copied the log, the
+    /// group waits for an operator. No write is lost because of this.
+    SuccessorsAreUnknown,
     /// TTLs and timers pause during restarts, so only their eventual expiry is checked.
     TimersPause,
 }
 
 impl Exclusion {
-    /// Returns the description, which names the issue that removes the exclusion.
+    /// Returns the description, which names the issue that covers the defect, if there is one.
     const fn description(self) -> &'static str {
         match self {
             Self::StoppedVotersCount => "exclusion: stopped replicas count as voters (issue 72)",
             Self::ProbationShrinksVoters => "exclusion: probation shrinks the voters (issue 72)",
+            Self::SuccessorsAreUnknown => {
+                "exclusion: restarts under the same names need an operator"
+            }
             Self::TimersPause => "exclusion: timers pause during restarts (issue 73)",
         }
     }

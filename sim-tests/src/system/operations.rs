@@ -14,14 +14,15 @@ use smalti_sim::{
     wait_for_phase,
 };
 
+use super::exclusions::Exclusion;
 use super::run::{SystemRun, server_index};
 use super::setup::pick;
 use super::workloads::MACHINE;
 use super::{SECOND, SERVERS};
 
 const OPERATIONS_MAX: u64 = 3;
-/// The time for which the operator waits for an automatic recovery.
-const OPERATOR_DELAY: Duration = Duration::from_secs(20);
+/// The time for which the operator waits for an automatic recovery. It exceeds the TTL of DNS answers.
+const OPERATOR_DELAY: Duration = Duration::from_secs(40);
 
 /// An operation on the servers. A `Duration` is the downtime.
 #[derive(Debug)]
@@ -142,7 +143,7 @@ impl Workload for DeploymentOperations {
         let patience = control.elapsed() + OPERATOR_DELAY;
         let is_over = || run.contract().is_settled() || control.elapsed() >= patience;
         control.wait_until(is_over).await;
-        run.has_operator.set(run.contract().may_need_operator());
+        run.has_operator.set(true);
         self.ready_again(&servers).await?;
         if run.setup.has_reader {
             control.deployment(super::READERS).ready().await?;
@@ -182,9 +183,22 @@ pub(super) async fn run_operator(run: &SystemRun, network: &Network) -> Infallib
             }
         }
         if run.has_operator.get() && run.epoch().is_none() && run.roll(10) == 0 {
-            run.remedies.borrow_mut().extend(remedies(network));
+            let remedies = remedies(network).filter(|command| is_justified(run, command));
+            run.remedies.borrow_mut().extend(remedies);
         }
     }
+}
+
+fn is_justified(run: &SystemRun, OperatorCommand(_, _, operation): &OperatorCommand) -> bool {
+    let contract = run.contract();
+    if contract.may_need_operator() {
+        return true;
+    }
+    let is_excluded = *operation == Operation::Recover && !contract.has_survivor();
+    if is_excluded {
+        Exclusion::SuccessorsAreUnknown.apply();
+    }
+    is_excluded
 }
 
 fn remedies(network: &Network) -> impl Iterator<Item = OperatorCommand> {

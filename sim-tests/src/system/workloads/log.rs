@@ -28,6 +28,8 @@ const WORKERS: &str = "workers";
 const ACK_TIMEOUT: Duration = Duration::from_secs(2);
 const DELIVERIES_MAX: u32 = 3;
 const DELIVERIES_MAX_DEFAULT: u32 = 5;
+/// The number of unprocessed messages at which producers slow down. It exceeds the retention limit.
+const BACKLOG_MAX: usize = 40;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 enum MessageId {
@@ -192,7 +194,20 @@ impl LogWorkload {
                 }
             }
             run.pause().await;
+            // On a slow network, the workers would otherwise fall further and further behind.
+            if self.backlog().len() > BACKLOG_MAX {
+                sleep(3 * SECOND).await;
+            }
         }
+    }
+
+    /// Returns the acknowledged messages that no worker or dead-letter handler has processed.
+    fn backlog(&self) -> Vec<MessageId> {
+        let acknowledged = self.acknowledged.current(&self.run);
+        let processed = self.processed.borrow();
+        acknowledged.map_or(Vec::new(), |ids| {
+            ids.difference(&processed).copied().collect()
+        })
     }
 
     /// Appends numbered messages, and retries each one until it is acknowledged. Several servers
@@ -344,6 +359,15 @@ impl Workload for LogWorkload {
         })
         .await?;
 
+        // A backlog takes long to drain on a slow network, so only a standstill is a failure.
+        let next = || self.status.get().map(|(end, status)| (status.next, end));
+        while let before = next()
+            && before.is_none_or(|(next, end)| next < end)
+        {
+            let goal = "the workers receive further messages";
+            run.eventually(control, goal, || next() != before, next)
+                .await?;
+        }
         let known_end = self
             .feed
             .sequence
@@ -358,11 +382,8 @@ impl Workload for LogWorkload {
         let goal = format!("the workers have acknowledged at least {known_end} messages");
         run.eventually(control, &goal, is_drained, || self.status.get())
             .await?;
-        if let Some(acknowledged) = self.acknowledged.current(run) {
-            let processed = self.processed.borrow();
-            let skipped: Vec<_> = acknowledged.difference(&processed).collect();
-            assert!(skipped.is_empty(), "no worker has processed {skipped:?}");
-        }
+        let skipped = self.backlog();
+        assert!(skipped.is_empty(), "no worker has processed {skipped:?}");
 
         self.feed.rewind();
         let hosts = run.replicas(control);
