@@ -27,9 +27,9 @@ pub(super) struct CheckPlan {
 }
 
 /// A function that returns the value of an environment variable.
-struct Environment<F>(F);
+struct Variables<F>(F);
 
-impl<F: Fn(&str) -> Option<String>> Environment<F> {
+impl<F: Fn(&str) -> Option<String>> Variables<F> {
     fn parse<T, E: Display>(
         &self,
         name: &str,
@@ -47,7 +47,7 @@ impl CheckPlan {
         count: u64,
         variable: impl Fn(&str) -> Option<String>,
     ) -> Result<Self, String> {
-        let environment = Environment(&variable);
+        let environment = Variables(&variable);
         let limit = environment.parse("SMALTI_FOR", parse_duration)?;
         let seeds = environment.parse("SMALTI_SEEDS", |text| match text.parse() {
             Ok(count @ 1..) => Ok(0..count),

@@ -56,7 +56,7 @@ fn component(fault: &Fault) -> Option<Component<'_>> {
     })
 }
 
-struct Episode<'a> {
+struct OpenEpisode<'a> {
     component: Component<'a>,
     /// The index of the first event.
     first: usize,
@@ -71,7 +71,7 @@ impl FaultSchedule {
     /// of that component in between. Removing an episode therefore prolongs no other fault. An
     /// event that may repair something outside one episode has no episode, and must not be removed.
     pub(crate) fn episodes(&self) -> Vec<Option<usize>> {
-        let mut episodes: Vec<Episode<'_>> = Vec::new();
+        let mut episodes: Vec<OpenEpisode<'_>> = Vec::new();
         let mut firsts = Vec::new();
         for (index, event) in self.events.iter().enumerate() {
             let is_repair = match event.fault {
@@ -91,7 +91,7 @@ impl FaultSchedule {
                         return Some(episode.first);
                     }
                     None if is_repair => return None,
-                    _ => episodes.push(Episode {
+                    _ => episodes.push(OpenEpisode {
                         component,
                         first: index,
                         unrepaired: 1,

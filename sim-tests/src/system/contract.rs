@@ -83,6 +83,8 @@ impl Server {
 
 pub(super) struct Contract {
     is_durable: bool,
+    /// The slowdown of a healthy disk.
+    disk_slowdown: u32,
     now: Duration,
     servers: BTreeMap<NodeIndex, Server>,
     /// The two sides of each partition in effect.
@@ -107,9 +109,10 @@ pub(super) struct Contract {
 }
 
 impl Contract {
-    pub(super) fn new(is_durable: bool) -> Self {
+    pub(super) fn new(is_durable: bool, disk_slowdown: u32) -> Self {
         Self {
             is_durable,
+            disk_slowdown,
             now: Duration::ZERO,
             servers: BTreeMap::new(),
             partitions: Vec::new(),
@@ -184,7 +187,9 @@ impl Contract {
             Fault::Pause(_) => server.is_paused = true,
             Fault::Resume(_) => server.is_paused = false,
             Fault::SlowNode(_, cost) => server.has_slow_cpu = !cost.is_zero(),
-            Fault::SlowDisk(_, factor) => server.has_slow_disk = self.is_durable && factor > 1,
+            Fault::SlowDisk(_, factor) => {
+                server.has_slow_disk = self.is_durable && factor > self.disk_slowdown;
+            }
             _ => {}
         }
     }

@@ -33,6 +33,8 @@ enum ServerOperation {
     Scale(usize),
     Evict(Vec<String>, Duration),
     CrashLoop(String, Duration),
+    /// Kills all servers, immediately after a write has been acknowledged.
+    PowerCut(Duration),
     LoseDisks(Vec<String>, Duration),
 }
 
@@ -44,15 +46,30 @@ impl ServerOperation {
         if chance(rng, 250_000) {
             victims.push(pick(rng, &servers));
         }
-        match below(rng, 12) {
+        match below(rng, 14) {
             0..=2 => Self::RollingUpdate,
             3 | 4 => Self::SurgeUpdate,
             5 => Self::BlueGreenUpdate,
             6 | 7 => Self::Scale(pick(rng, &[3, 3, 4, 5, 5])),
             8 => Self::Evict(victims, downtime),
             9 => Self::CrashLoop(one, downtime),
+            10 | 11 => Self::PowerCut(downtime / 4),
             _ => Self::LoseDisks(victims, downtime),
         }
+    }
+
+    const fn is_update(&self) -> bool {
+        matches!(
+            self,
+            Self::RollingUpdate | Self::SurgeUpdate | Self::BlueGreenUpdate
+        )
+    }
+
+    const fn changes_hosts(&self) -> bool {
+        matches!(
+            self,
+            Self::SurgeUpdate | Self::BlueGreenUpdate | Self::Scale(_) | Self::LoseDisks(..)
+        )
     }
 }
 
@@ -60,26 +77,13 @@ impl ServerOperation {
 pub(super) struct DeploymentOperations(pub(super) SystemRun);
 
 impl DeploymentOperations {
-    async fn perform(
-        &self,
-        servers: &Orchestrator,
-        operation: ServerOperation,
-    ) -> Result<(), NotReady> {
+    async fn perform(&self, control: &Control, operation: ServerOperation) -> Result<(), NotReady> {
         let run = &self.0;
-        let is_update = matches!(
-            operation,
-            ServerOperation::RollingUpdate
-                | ServerOperation::SurgeUpdate
-                | ServerOperation::BlueGreenUpdate
-        );
-        if !matches!(
-            operation,
-            ServerOperation::RollingUpdate
-                | ServerOperation::Evict(..)
-                | ServerOperation::CrashLoop(..)
-        ) {
+        if operation.changes_hosts() {
             run.has_new_hosts.set(true);
         }
+        let is_update = operation.is_update();
+        let servers = &control.deployment(SERVERS);
         match operation {
             ServerOperation::RollingUpdate => servers.rolling_update().await?,
             ServerOperation::SurgeUpdate => servers.surge_update().await?,
@@ -88,6 +92,12 @@ impl DeploymentOperations {
             ServerOperation::Evict(victims, downtime) => servers.evict(victims, downtime).await,
             ServerOperation::CrashLoop(victim, downtime) => {
                 servers.crash_loop(&victim, 3, downtime / 2, downtime).await;
+            }
+            ServerOperation::PowerCut(downtime) => {
+                run.next_write(control).await;
+                servers.kill(servers.replicas());
+                control.sleep(downtime).await;
+                servers.start(servers.replicas());
             }
             ServerOperation::LoseDisks(victims, downtime) => {
                 for host in victims.iter().filter_map(|name| server_index(name)) {
@@ -112,7 +122,11 @@ impl DeploymentOperations {
 
 impl Workload for DeploymentOperations {
     async fn ready(&self, control: &Control) -> AppResult {
-        Ok(self.ready_again(&control.deployment(SERVERS)).await?)
+        let servers = control.deployment(SERVERS);
+        if self.0.setup.disk_slowdown > 1 {
+            control.slow_disk(servers.replicas(), self.0.setup.disk_slowdown);
+        }
+        Ok(self.ready_again(&servers).await?)
     }
 
     async fn faults(&self, control: &Control, until: Duration) -> AppResult {
@@ -129,7 +143,7 @@ impl Workload for DeploymentOperations {
             if control.elapsed() >= until || !operation_enabled(format_args!("{operation:?}")) {
                 continue;
             }
-            match self.perform(&servers, operation).await {
+            match self.perform(control, operation).await {
                 // After a permitted loss, an update can be stuck until the operator acts.
                 Err(_) if self.0.epoch().is_none() => break,
                 result => result?,

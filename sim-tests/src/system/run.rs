@@ -89,7 +89,7 @@ impl Drop for ProcessGuard {
 impl SystemRun {
     pub(super) fn new(setup: SystemSetup) -> Self {
         Self(Rc::new(SharedRun {
-            contract: RefCell::new(Contract::new(setup.is_durable())),
+            contract: RefCell::new(Contract::new(setup.is_durable(), setup.disk_slowdown)),
             control: OnceCell::new(),
             remedies: RefCell::default(),
             rng: RefCell::new(Streams::new(setup.seed).stream("processes")),
@@ -153,6 +153,14 @@ impl SystemRun {
         }
         let host = replica.name().to_owned();
         self.writers.borrow_mut().insert((group, host));
+    }
+
+    /// Waits until any write is acknowledged, but for at most 2 s.
+    pub(super) async fn next_write(&self, control: &Control) {
+        self.writers.take();
+        let deadline = control.elapsed() + 2 * SECOND;
+        let has_written = || !self.writers.borrow().is_empty() || control.elapsed() >= deadline;
+        control.wait_until(has_written).await;
     }
 
     /// Requires every server to complete a write to `group` after the system has recovered.

@@ -21,6 +21,9 @@ pub(super) struct SystemSetup {
     /// The storage of all groups.
     pub(super) storage: Storage,
     pub(super) has_disks: bool,
+    /// The factor by which the disks of all initial servers are slower than the default. With fast
+    /// disks, a write is synced before its acknowledgement arrives, even if no node waits for that.
+    pub(super) disk_slowdown: u32,
     pub(super) skips_bootstrap_wait: bool,
     /// Whether all timeouts, sizes and intervals have their default values.
     pub(super) has_shipped_settings: bool,
@@ -51,6 +54,7 @@ impl SystemSetup {
             has_reader: chance(rng, 250_000),
             storage,
             has_disks: chance(rng, 250_000) || storage == Storage::Durable,
+            disk_slowdown: pick(rng, &[1, 1, 10, 50]),
             skips_bootstrap_wait: chance(rng, 800_000),
             has_shipped_settings,
             command_timeout: (!has_shipped_settings).then_some(command_timeout),
@@ -76,7 +80,7 @@ impl SystemSetup {
             })
         };
         plan.blackouts = churn(150_000);
-        plan.slow_disks = churn(300_000);
+        plan.slow_disks = churn(600_000).filter(|_| self.disk_slowdown == 1);
         plan
     }
 

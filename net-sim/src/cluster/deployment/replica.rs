@@ -194,6 +194,7 @@ pub(super) async fn run(
         };
         let run = run.clone();
         let process = workload.clone().process(network.clone(), replica);
+        #[expect(clippy::disallowed_methods, reason = "a workload is not `Send`")]
         tokio::task::spawn_local(async move {
             if let Err(error) = process.await {
                 let error = format!("workload {}: {error}", workload.name());

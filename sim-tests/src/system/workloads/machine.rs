@@ -143,6 +143,10 @@ impl MachineWorkload {
         wait_for_phase(Phase::Faults).await;
         loop {
             self.run.pause().await;
+            // An update would otherwise restart the server before the failure is noticed.
+            if let Some(reason) = group.status().stopped {
+                return Err(format!("the group has stopped: {reason}").into());
+            }
             match self.run.roll(3) {
                 1.. if phase() < Phase::Check => self.execute(replica, &group).await,
                 _ => self.read(replica, &group).await,

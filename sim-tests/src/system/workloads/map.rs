@@ -223,7 +223,7 @@ impl MapWorkload {
             let is_required = now < *expiry && confirmation.is_binding(run, read.began, generation);
             assert!(
                 !is_required || contents.contains_key(key),
-                "{key:?} expired early"
+                "a strong read lacks {key:?}, whose TTL has not passed"
             );
         }
         if is_final {
