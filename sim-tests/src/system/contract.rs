@@ -30,7 +30,7 @@ const RETIREMENT: Duration = Duration::from_secs(10);
 const SETTLING: Duration = Duration::from_secs(10);
 /// The longest time without an acknowledged write, while the failures are tolerated.
 const OUTAGE_MAX: Duration = Duration::from_secs(10);
-/// The same limit for a network that is lossy or slow, on which elections can fail repeatedly.
+/// The same limit for a lossy or slow network and for slow disks, with which elections can fail repeatedly.
 const DEGRADED_OUTAGE_MAX: Duration = Duration::from_secs(30);
 
 const LOSS_PERMITTED: &str = "the faults permitted the loss of writes";
@@ -356,6 +356,7 @@ impl Contract {
     fn check_progress(&self) -> Result<(), String> {
         let links = &self.links;
         let is_degraded = links.loss_ppm + links.corrupt_ppm > 20_000
+            || self.disk_slowdown > 100
             || links.latency.mean > SECOND / 10
             || links.reorder_delay > SECOND / 5;
         let limit = match is_degraded {

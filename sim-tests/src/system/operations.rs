@@ -33,7 +33,8 @@ enum ServerOperation {
     Scale(usize),
     Evict(Vec<String>, Duration),
     CrashLoop(String, Duration),
-    /// Kills all servers, immediately after a write has been acknowledged.
+    /// Kills all servers immediately after a write has been acknowledged. This is repeated if the
+    /// groups are durable.
     PowerCut(Duration),
     LoseDisks(Vec<String>, Duration),
 }
@@ -94,10 +95,12 @@ impl DeploymentOperations {
                 servers.crash_loop(&victim, 3, downtime / 2, downtime).await;
             }
             ServerOperation::PowerCut(downtime) => {
-                run.next_write(control).await;
-                servers.kill(servers.replicas());
-                control.sleep(downtime).await;
-                servers.start(servers.replicas());
+                for _ in 0..if run.setup.is_durable() { 3 } else { 1 } {
+                    run.next_write(control).await;
+                    servers.kill(servers.replicas());
+                    control.sleep(downtime).await;
+                    servers.start(servers.replicas());
+                }
             }
             ServerOperation::LoseDisks(victims, downtime) => {
                 for host in victims.iter().filter_map(|name| server_index(name)) {

@@ -155,10 +155,10 @@ impl SystemRun {
         self.writers.borrow_mut().insert((group, host));
     }
 
-    /// Waits until any write is acknowledged, but for at most 2 s.
+    /// Waits until any write is acknowledged, but for at most 8 s.
     pub(super) async fn next_write(&self, control: &Control) {
         self.writers.take();
-        let deadline = control.elapsed() + 2 * SECOND;
+        let deadline = control.elapsed() + 8 * SECOND;
         let has_written = || !self.writers.borrow().is_empty() || control.elapsed() >= deadline;
         control.wait_until(has_written).await;
     }

@@ -54,7 +54,7 @@ impl SystemSetup {
             has_reader: chance(rng, 250_000),
             storage,
             has_disks: chance(rng, 250_000) || storage == Storage::Durable,
-            disk_slowdown: pick(rng, &[1, 1, 10, 50]),
+            disk_slowdown: pick(rng, &[1, 1, 10, 150]),
             skips_bootstrap_wait: chance(rng, 800_000),
             has_shipped_settings,
             command_timeout: (!has_shipped_settings).then_some(command_timeout),
