@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::control::Control;
 use super::current::CurrentRun;
+use super::deployment::await_current_process;
 use super::error::Cause;
 use super::injector::Injector;
 use super::simulation::{AppResult, LocalFuture, Simulation};
@@ -74,13 +75,20 @@ pub fn phase() -> Phase {
 
 /// Waits until the current run has reached `phase`, or a later phase.
 ///
+/// If a [`Workload::process`](crate::Workload::process) waits for [`Phase::Check`], the run does
+/// not end before that method has returned. Its checks therefore cannot be skipped.
+///
 /// # Panics
 /// Panics if the future is awaited outside a simulation.
 ///
 /// # Cancel safety
 /// This function is cancel safe.
 pub async fn wait_for_phase(phase: Phase) {
-    let mut phases = current_run().lock().phase.subscribe();
+    let run = current_run();
+    if phase == Phase::Check {
+        await_current_process(&run);
+    }
+    let mut phases = run.lock().phase.subscribe();
     // The run holds the sender, so waiting cannot fail.
     let _ = phases.wait_for(|current| *current >= phase).await;
 }
@@ -116,7 +124,8 @@ impl<'a> Phases<'a> {
             let streams = state.streams.branch("startup");
             let is_starting = state.unready_replicas().next().is_some();
             let is_selected = chance(&mut streams.stream("faults"), STARTUP_FAULTS_PPM);
-            if is_starting && is_selected && simulation.plan.has_recurring_faults() {
+            // The choice must not depend on the plan, because a replay does not have the plan.
+            if is_starting && is_selected {
                 phases.until = phases
                     .end_of_faults(state.now)
                     .min(STARTUP_FAULTS_FOR.into());
@@ -181,8 +190,11 @@ impl<'a> Phases<'a> {
 
     /// Returns whether the simulation has a workload that has not passed its final check.
     pub(super) fn has_running_workloads(&self) -> bool {
-        let is_complete = self.phase == Phase::Check && self.running.is_empty();
-        !is_complete && !self.simulation.workloads.is_empty()
+        if self.simulation.workloads.is_empty() {
+            return false;
+        }
+        let is_checking = || self.run.lock().checking_replicas().next().is_some();
+        self.phase != Phase::Check || !self.running.is_empty() || is_checking()
     }
 
     /// Describes the workloads and the replicas that prevent the current phase from ending.
@@ -196,7 +208,15 @@ impl<'a> Phases<'a> {
         let replicas = state.unready_replicas();
         let replicas = replicas.map(|(name, reason)| format!("{name} ({reason})"));
         let phase = format!("the end of the {} phase", self.phase);
-        workloads.chain(replicas).chain([phase]).collect()
+        let checking = state
+            .checking_replicas()
+            .filter(|_| self.phase == Phase::Check);
+        let checking = checking.map(|name| format!("a workload's process on {name} to return"));
+        workloads
+            .chain(replicas)
+            .chain(checking)
+            .chain([phase])
+            .collect()
     }
 
     /// Returns the time at which faults end if they begin at `now`.

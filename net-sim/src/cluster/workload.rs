@@ -30,14 +30,13 @@ use super::{AppResult, Control, Phase, Replica, Simulation};
 /// use smalti::Network;
 /// use smalti::collections::{CollectionConfig, Vec};
 /// use smalti::groups::Storage;
-/// use smalti_sim::{AppResult, Control, Deployment, Phase, Replica, Simulation, Workload};
+/// use smalti_sim::{AppResult, Deployment, Phase, Replica, Simulation, Workload};
 /// use smalti_sim::{phase, sleep, wait_for_phase};
 ///
 /// /// Checks that no acknowledged write is lost.
 /// #[derive(Default)]
 /// struct Appends {
 ///     acknowledged: Cell<usize>,
-///     stored: Cell<Option<usize>>,
 /// }
 ///
 /// impl Workload for Appends {
@@ -51,14 +50,13 @@ use super::{AppResult, Control, Phase, Replica, Simulation};
 ///             sleep(Duration::from_secs(1)).await;
 ///         }
 ///         wait_for_phase(Phase::Check).await;
-///         self.stored.set(Some(list.strong().await?.len()));
-///         std::future::pending().await
-///     }
-///
-///     async fn check(&self, control: &Control) -> AppResult {
 ///         let acknowledged = self.acknowledged.get();
-///         control.wait_until(|| self.stored.get().is_some()).await;
-///         assert!(self.stored.get() >= Some(acknowledged), "a write was lost");
+///         assert!(list.strong().await?.len() >= acknowledged, "a write was lost");
+///         // The other replicas need this member until they have completed their checks too.
+///         smalti::spawn(async move {
+///             let _list = list;
+///             std::future::pending::<()>().await;
+///         });
 ///         Ok(())
 ///     }
 /// }
@@ -93,6 +91,10 @@ pub trait Workload: 'static {
     ///
     /// The future is dropped when the process exits or crashes. Like a request handler, it keeps
     /// running while the application shuts the node down, so its operations can then fail.
+    ///
+    /// The run waits for this method to return only if the method has
+    /// [waited](crate::wait_for_phase) for [`Phase::Check`]. Without a deployment, the method is
+    /// never called.
     fn process(&self, network: Network, replica: Replica) -> impl Future<Output = AppResult> {
         let _ = (network, replica);
         ready(Ok(()))
@@ -109,7 +111,8 @@ pub trait Workload: 'static {
     /// `until`.
     ///
     /// Use this method to inject further faults, or to operate a deployment. Repair those faults
-    /// before returning.
+    /// before returning. The phase lasts until this method has returned, so do not wait for the
+    /// next phase here.
     fn faults(&self, control: &Control, until: Duration) -> impl Future<Output = AppResult> {
         let _ = (control, until);
         ready(Ok(()))
@@ -352,7 +355,8 @@ mod tests {
                 report.coverage.count("exited") > 0,
                 "the shutdown was cut short"
             );
-            let replay = build().fault_schedule(report.fault_schedule());
+            let replay = build().faults(FaultPlan::default());
+            let replay = replay.fault_schedule(report.fault_schedule());
             assert_eq!(replay.run().unwrap().trace_hash, report.trace_hash);
         }
         assert!((1..6).contains(&early), "{early}");
@@ -365,6 +369,20 @@ mod tests {
         let expected = "shop-0 (the application has closed its readiness gate), the end of the \
                         ready phase";
         assert!(error.to_string().ends_with(expected), "{error}");
+    }
+
+    #[test]
+    fn the_run_waits_for_a_process_that_checks() {
+        struct Audit;
+        impl Workload for Audit {
+            async fn process(&self, _: Network, _: Replica) -> AppResult {
+                wait_for_phase(Phase::Check).await;
+                sleep(5 * SECOND).await;
+                Err("money was lost".into())
+            }
+        }
+        let error = shop(1).workload(Audit).run().unwrap_err().to_string();
+        assert!(error.ends_with("workload Audit: money was lost"), "{error}");
     }
 
     #[test]

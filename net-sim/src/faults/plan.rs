@@ -525,20 +525,6 @@ impl FaultPlan {
         }
     }
 
-    /// Returns whether the plan has any class of fault with a [`Churn`].
-    pub(crate) fn has_recurring_faults(&self) -> bool {
-        let constant = Self {
-            links: self.links,
-            drift_ppm_max: self.drift_ppm_max,
-            offset_max: self.offset_max,
-            prolonged_max: self.prolonged_max,
-            spared: self.spared,
-            buggify: self.buggify,
-            ..Self::default()
-        };
-        *self != constant
-    }
-
     /// Generates the recurring faults until `until`, ordered by class. The first `servers` of the
     /// `nodes` can be victims.
     pub(crate) fn episodes(

@@ -48,8 +48,12 @@ struct SelectedMutant {
     scenario: &'static str,
 }
 
-/// Returns the scenario that must detect a mutant. Returns `None` if no scenario provides what the
-/// mutant needs, such as particular timing, a kind of peer or a rare schedule.
+/// Returns the scenario that must detect a mutant, or `None` if only a script, a model, a fuzz
+/// target or a unit test must detect it.
+///
+/// `None` does not mean that no scenario reaches the mutant. Use `--scenario` to find out. A
+/// scenario can enable only the mutants that are read from the consensus configuration, which
+/// excludes those of calls, streams, leases, bonds, discovery and the bootstrap peers.
 const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
     match mutant {
         Mutant::ReadBeforeApplied
@@ -130,9 +134,6 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         // The sans-IO campaigns have no bootstrap peers, readers or members with other options.
         | Mutant::DifferencesIgnored
         | Mutant::LeaversNotReplaced
-        | Mutant::JointCommitByNewVoters
-        | Mutant::JointElectionByNewVoters
-        | Mutant::JointReadByNewVoters
         | Mutant::TargetUnconfirmed
         | Mutant::VoteNotTransferredAtShutdown
         | Mutant::ReadyBeforeVoting
@@ -269,7 +270,7 @@ pub fn mutants(
             }),
             None => writeln!(
                 out,
-                "{} is left to the scripts and unit tests, because no scenario reaches it",
+                "{} is assigned to no scenario, so a script or a unit test must detect it",
                 name(mutant)
             )?,
         }

@@ -47,14 +47,14 @@ impl ServerOperation {
         if chance(rng, 250_000) {
             victims.push(pick(rng, &servers));
         }
-        match below(rng, 14) {
-            0..=2 => Self::RollingUpdate,
-            3 | 4 => Self::SurgeUpdate,
-            5 => Self::BlueGreenUpdate,
-            6 | 7 => Self::Scale(pick(rng, &[3, 3, 4, 5, 5])),
-            8 => Self::Evict(victims, downtime),
-            9 => Self::CrashLoop(one, downtime),
-            10 | 11 => Self::PowerCut(downtime / 4),
+        match below(rng, 16) {
+            0..=4 => Self::RollingUpdate,
+            5 | 6 => Self::SurgeUpdate,
+            7 => Self::BlueGreenUpdate,
+            8 | 9 => Self::Scale(pick(rng, &[3, 3, 4, 5, 5])),
+            10 => Self::Evict(victims, downtime),
+            11 => Self::CrashLoop(one, downtime),
+            12 | 13 => Self::PowerCut(downtime / 4),
             _ => Self::LoseDisks(victims, downtime),
         }
     }

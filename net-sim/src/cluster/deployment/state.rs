@@ -70,6 +70,8 @@ pub(super) struct Process {
     pub(super) sigterm: Arc<Notify>,
     /// The readiness gates that are closed. The application and each workload have one gate.
     pub(super) closed_gates: BTreeSet<usize>,
+    /// The gates of the workloads that have waited for the check phase and have not returned.
+    pub(super) checking: BTreeSet<usize>,
     /// The result of the latest readiness probe.
     pub(super) probe: Result<(), String>,
     pub(super) dns_cache: BTreeMap<String, Answer>,
@@ -81,6 +83,7 @@ impl Default for Process {
             is_terminating: false,
             sigterm: Arc::default(),
             closed_gates: BTreeSet::new(),
+            checking: BTreeSet::new(),
             probe: Err("the process is starting".to_owned()),
             dns_cache: BTreeMap::new(),
         }
@@ -183,6 +186,14 @@ impl RunState {
                 self.start_process(node);
             }
         }
+    }
+
+    /// Returns the running replicas on which a workload has not completed its checks.
+    pub(in crate::cluster) fn checking_replicas(&self) -> impl Iterator<Item = &str> {
+        let is_checking = |replica: &ReplicaState| !replica.process.checking.is_empty();
+        let running = self.hosts.iter().filter(|host| !host.fenced);
+        let checking = running.filter(move |host| host.replica.as_ref().is_some_and(is_checking));
+        checking.map(|host| &*host.name)
     }
 
     /// Returns the current replicas of all deployments that are not ready, each with the reason.

@@ -118,7 +118,7 @@ pub(super) struct MachineWorkload {
 impl MachineWorkload {
     pub(super) fn new(run: SystemRun) -> Self {
         Self {
-            rolls_back: run.roll(3) == 0,
+            rolls_back: run.roll(4) == 0,
             commands: WriteLedger::default(),
             deadlines: RefCell::default(),
             feed: Feed::new(false),
@@ -174,7 +174,7 @@ impl MachineWorkload {
             let deadline = run.now() + (delay * 98 / 100).saturating_sub(SECOND / 50);
             self.deadlines.borrow_mut().insert(id, deadline);
         }
-        let is_new = version > 0 && self.may_use_new_version() && run.roll(3) == 0;
+        let is_new = version > 0 && self.may_use_new_version() && run.roll(2) == 0;
         Reserve {
             id: Payload(id),
             expires_in,
