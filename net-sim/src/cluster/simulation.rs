@@ -549,8 +549,8 @@ impl Simulation {
     /// Sets the plan from which the seed generates the faults of the run.
     ///
     /// The faults begin when all [deployments](Self::deployment) and [workloads](Self::workload)
-    /// are ready. One seed in four also injects faults while a deployment starts. Link faults, clock
-    /// drift and clock offsets apply from the start of the run.
+    /// are ready. One seed in four also injects faults while a deployment starts. Link faults,
+    /// clock drift and clock offsets apply from the start of the run.
     ///
     /// # Examples
     /// ```

@@ -30,7 +30,8 @@ const RETIREMENT: Duration = Duration::from_secs(10);
 const SETTLING: Duration = Duration::from_secs(10);
 /// The longest time without an acknowledged write, while the failures are tolerated.
 const OUTAGE_MAX: Duration = Duration::from_secs(10);
-/// The same limit for a lossy or slow network and for slow disks, with which elections can fail repeatedly.
+/// The longest outage with a lossy or slow network or with slow disks, which can make elections
+/// fail repeatedly.
 const DEGRADED_OUTAGE_MAX: Duration = Duration::from_secs(30);
 
 const LOSS_PERMITTED: &str = "the faults permitted the loss of writes";
@@ -199,7 +200,7 @@ impl Contract {
     }
 
     pub(super) fn record_exit(&mut self, host: NodeIndex, has_shut_down: bool) {
-        // A shutdown takes at most 15 s, and a fault in that time can prevent the transfer of roles.
+        // A shutdown takes at most 15 s, and a fault in that time can prevent a transfer.
         let is_disturbed = self
             .disturbed_at
             .is_some_and(|at| self.now < at + 15 * SECOND);
@@ -298,7 +299,7 @@ impl Contract {
         partitioned
     }
 
-    /// Treats the servers that were removed from the deployment as lost, and eventually forgets them.
+    /// Treats the servers that have left the deployment as lost, and eventually forgets them.
     fn retire_servers(&mut self, current: &[Probed]) {
         let now = self.now;
         self.servers.retain(|host, server| {

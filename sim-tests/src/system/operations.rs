@@ -21,7 +21,7 @@ use super::workloads::MACHINE;
 use super::{SECOND, SERVERS};
 
 const OPERATIONS_MAX: u64 = 3;
-/// The time for which the operator waits for an automatic recovery. It exceeds the TTL of DNS answers.
+/// The time for which the operator waits for an automatic recovery. It exceeds the DNS TTL.
 const OPERATOR_DELAY: Duration = Duration::from_secs(40);
 
 /// An operation on the servers. A `Duration` is the downtime.
