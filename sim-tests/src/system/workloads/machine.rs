@@ -107,6 +107,8 @@ pub(super) struct MachineWorkload {
     run: SystemRun,
     /// Whether every second update returns to version 0. Version 1 is then never used.
     rolls_back: bool,
+    /// The hosts that have started version 1.
+    upgraded: RefCell<BTreeSet<String>>,
     commands: WriteLedger,
     /// The earliest time at which each timer may fire.
     deadlines: RefCell<BTreeMap<u64, SimTime>>,
@@ -119,6 +121,7 @@ impl MachineWorkload {
     pub(super) fn new(run: SystemRun) -> Self {
         Self {
             rolls_back: run.roll(4) == 0,
+            upgraded: RefCell::default(),
             commands: WriteLedger::default(),
             deadlines: RefCell::default(),
             feed: Feed::new(false),
@@ -129,6 +132,9 @@ impl MachineWorkload {
 
     async fn member<const V: u32>(&self, network: &Network, replica: &Replica) -> Failure {
         let setup = &self.run.setup;
+        if V > 0 {
+            self.upgraded.borrow_mut().insert(replica.name().to_owned());
+        }
         let mut builder = network
             .groups()
             .with_key(GroupKey::named(MACHINE))
@@ -159,10 +165,13 @@ impl MachineWorkload {
     /// A member that does not vote stops at such a command. During the update, the command is
     /// therefore safe only if all three servers remain voters, so that the group rejects it.
     fn may_use_new_version(&self) -> bool {
+        !self.rolls_back && (self.all_servers_vote() || self.run.revision.get() > 0)
+    }
+
+    /// Returns whether the deployment has always had the same three durable servers.
+    fn all_servers_vote(&self) -> bool {
         let run = &self.run;
-        let all_vote =
-            run.setup.is_durable() && run.setup.replicas == 3 && !run.has_new_hosts.get();
-        !self.rolls_back && (all_vote || run.revision.get() > 0)
+        run.setup.is_durable() && run.setup.replicas == 3 && !run.has_new_hosts.get()
     }
 
     fn command(&self, version: u32) -> Reserve {
@@ -187,11 +196,21 @@ impl MachineWorkload {
         let count = 1 + run.roll(5) / 3 * run.roll(4);
         let commands: Vec<_> = (0..count).map(|_| self.command(V)).collect();
         let ids: Vec<_> = commands.iter().map(|command| command.id.0).collect();
+        let is_new: Vec<_> = commands
+            .iter()
+            .map(|command| command.note.is_some())
+            .collect();
         let results = group.execute_many(commands).await;
         assert_eq!(results.len(), ids.len(), "a command has no result");
-        for (id, result) in ids.into_iter().zip(results) {
+        for ((id, is_new), result) in ids.into_iter().zip(is_new).zip(results) {
             match result {
                 Ok(Executed { version, output }) => {
+                    // A voter that is down could still return with the old version.
+                    let has_old_voter = self.all_servers_vote() && self.upgraded.borrow().len() < 3;
+                    assert!(
+                        !(is_new && has_old_voter),
+                        "a voter cannot apply command {id}"
+                    );
                     let confirmation = Confirmation::new(run, epoch, Some(version.generation));
                     self.commands.confirm(id, confirmation);
                     if let Some(mut sequence) = self.feed.sequence.since(run, epoch) {
