@@ -35,7 +35,6 @@
 //! | [`sans_io`] | An event loop that runs thousands of state machines without sockets |
 //! | [`disk`] | A disk with lost and torn writes, I/O errors, limited space and corruption |
 //! | [`faults`] | Fault plans, fault schedules and the packet fault layer |
-//! | [`link`] | A sans-IO transport that behaves like QUIC without cryptography |
 //! | [`history`] | Records of client operations and their outcomes |
 //! | [`linearizability`] | A linearizability checker that produces counterexamples |
 //! | [`shrink`] | Reduces a failing run to a minimal set of faults |
