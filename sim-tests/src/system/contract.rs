@@ -60,7 +60,8 @@ struct Server {
     /// The server counts as failed until it is ready at or after this time.
     failed_until: Option<Duration>,
     has_lost_copy: bool,
-    /// Whether the process has run with its copy since the latest permitted loss began.
+    /// Whether the process has run with its copy, and without a pause, since the latest permitted
+    /// loss began.
     is_survivor: bool,
     /// Whether the latest process ended with a shutdown that no fault disturbed.
     stopped_cleanly: bool,
@@ -141,7 +142,7 @@ impl Contract {
         self.may_need_operator
     }
 
-    /// Returns whether a process has outlived all faults since the latest permitted loss began.
+    /// Returns whether a process has run without interruption since the latest permitted loss.
     pub(super) fn has_survivor(&self) -> bool {
         self.servers.values().any(|server| server.is_survivor)
     }
@@ -274,6 +275,7 @@ impl Contract {
         }
         let partitioned = self.partitioned();
         for (host, server) in &mut self.servers {
+            server.is_survivor &= !server.is_paused;
             if server.is_running && (server.is_impaired() || partitioned.contains(host)) {
                 server.failed_until = Some(now + PROBE_LAG);
                 self.disturbed_at = Some(now);

@@ -10,9 +10,9 @@ pub(super) enum Exclusion {
     /// After two of five replicas have failed, they can be ready for minutes while they are on
     /// probation. The group then has three voters, and tolerates only one failure.
     ProbationShrinksVoters,
-    /// Only a node that has met a failed voter recognizes its successor by name. If all such nodes
-    /// restart before an in-memory group has recovered, and a newer node has copied the log, the
-    /// group waits for an operator. No write is lost because of this.
+    /// An in-memory group can wait for an operator although its failed voters have restarted under
+    /// their names. This happens if every node that has met those voters restarts too before the
+    /// group has recovered, or is paused while they restart.
     SuccessorsAreUnknown,
     /// TTLs and timers pause during restarts, so only their eventual expiry is checked.
     TimersPause,
