@@ -1,14 +1,18 @@
 //! Tests RPC between nodes with crashed, partitioned and slow handlers.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::SinkExt;
+use futures_util::future::{Either, select};
 use serde::{Deserialize, Serialize};
 use smalti_core::declare::FunctionDef;
 use smalti_core::functions::{CallError, CallRefusal, Handler, HandlerError};
 use smalti_core::{Network, function};
+use smalti_sim::faults::FaultPlan;
 use smalti_sim::{AppResult, Simulation, check};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -21,6 +25,7 @@ function!(Count = fn(u64) -> u64, "count");
 function!(Slow = fn(u64) -> u64, "slow");
 function!(Size = fn(Bytes) -> Bytes, "size");
 function!(Pay = fn(u64) -> u64, "pay");
+function!(Draw = fn(u64) -> u64, "draw", idempotent);
 
 #[derive(Serialize, Deserialize)]
 struct Old {
@@ -181,6 +186,130 @@ fn builds_with_compatible_types_interoperate() {
 
 /// The number of executions of each call, across all hosts and boots.
 type ExecutionCounts = Arc<Mutex<BTreeMap<u64, u32>>>;
+
+/// Serves functions that count their executions.
+async fn work(network: Network, runs: ExecutionCounts) -> AppResult {
+    let clock = network.clock();
+    let run = move |number: u64| {
+        let (clock, runs) = (clock.clone(), runs.clone());
+        async move {
+            *runs
+                .lock()
+                .expect("the lock is not poisoned")
+                .entry(number)
+                .or_default() += 1;
+            clock.sleep(MS(number % 50)).await;
+            Ok(number)
+        }
+    };
+    let again = run.clone();
+    let pay = Pay::handler(&network).serve(move |number, _| run(number));
+    let draw = Draw::handler(&network).serve(move |number, _| again(number));
+    serve(vec![pay, draw]).await
+}
+
+/// Creates workers that crash and are partitioned. A caller that is added later is partitioned but
+/// never crashes.
+fn simulation(seed: u64, runs: &ExecutionCounts) -> Simulation {
+    let mut plan = FaultPlan::for_seed(seed);
+    plan.crashes = None;
+    plan.blackouts = None;
+    let mut simulation = Simulation::new(seed)
+        .faults(plan)
+        .faults_until(Duration::from_secs(60));
+    for name in ["w1", "w2", "w3"] {
+        let runs = runs.clone();
+        simulation = simulation.service(name, move |network| work(network, runs.clone()));
+    }
+    simulation.script(move |control| async move {
+        for round in 0..12_u64 {
+            let worker = ["w1", "w2", "w3"][(seed + round) as usize % 3];
+            control
+                .sleep(MS(1_000 + (seed * 7 + round * 13) % 4_000))
+                .await;
+            if control.is_up(worker) {
+                control.crash(worker);
+            }
+            control.sleep(MS((seed * 11 + round * 5) % 3_000)).await;
+            if !control.is_up(worker) {
+                control.restart(worker);
+            }
+        }
+    })
+}
+
+#[test]
+fn non_idempotent_call_runs_at_most_once() {
+    check(6, |seed| {
+        let runs = ExecutionCounts::default();
+        let seen = runs.clone();
+        simulation(seed, &runs).host("caller", move |network| {
+            let runs = seen.clone();
+            async move {
+                runs.lock().unwrap().clear();
+                let clock = network.clock();
+                let pay = Pay::caller(&network)
+                    .build()
+                    .with_timeout(Duration::from_secs(3));
+                for number in 0..300_u64 {
+                    let pay = match number % 3 {
+                        0 => pay.with_key(u128::from(number).to_le_bytes()),
+                        _ => pay.clone(),
+                    };
+                    // Allow some slack, because executors run in steps and clocks drift. If this
+                    // host was paused, the call ends as soon as the host resumes.
+                    let call = pin!(pay.call(number));
+                    let late = pin!(clock.sleep(MS(3_100)));
+                    let Either::Left((result, _)) = select(call, late).await else {
+                        panic!("call {number} exceeded its timeout");
+                    };
+                    let count = runs.lock().unwrap().get(&number).copied().unwrap_or(0);
+                    assert!(count <= 1, "call {number} has run {count} times");
+                    match result {
+                        Ok(reply) => assert_eq!((reply, count), (number, 1)),
+                        Err(error) => assert!(error.may_have_run() || count == 0, "{error}"),
+                    }
+                    clock.sleep(MS(20)).await;
+                }
+                clock.sleep(Duration::from_secs(5)).await;
+                let runs = runs.lock().unwrap();
+                assert!(runs.values().all(|count| *count == 1), "{runs:?}");
+                Ok(())
+            }
+        })
+    });
+}
+
+#[test]
+fn no_job_is_lost_while_a_worker_is_alive() {
+    const JOBS: u64 = 500;
+    check(6, |seed| {
+        let runs = ExecutionCounts::default();
+        let seen = runs.clone();
+        simulation(seed, &runs).host("boss", move |network| {
+            let runs = seen.clone();
+            async move {
+                runs.lock().unwrap().clear();
+                let done = ExecutionCounts::default();
+                let note = done.clone();
+                let jobs = Draw::caller(&network).dispatcher().with_in_flight(16);
+                let jobs =
+                    jobs.on_done(move |job| *note.lock().unwrap().entry(job).or_default() += 1);
+                let mut jobs = jobs
+                    .on_failed(|job, error| panic!("job {job}: {error}"))
+                    .build();
+                for job in 0..JOBS {
+                    jobs.send(job).await?;
+                }
+                jobs.close().await?;
+                let done = done.lock().unwrap();
+                assert!(done.keys().copied().eq(0..JOBS) && done.values().all(|times| *times == 1));
+                assert_eq!(runs.lock().unwrap().len() as u64, JOBS);
+                Ok(())
+            }
+        })
+    });
+}
 
 #[test]
 fn keyed_call_is_retried_after_refusal_by_another_handler() {
