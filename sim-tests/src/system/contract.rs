@@ -378,3 +378,152 @@ impl Contract {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A deployment whose running servers are all ready.
+    struct Servers {
+        contract: Contract,
+        probes: Vec<Probed>,
+        now: Duration,
+    }
+
+    impl Servers {
+        fn new(count: u32, is_durable: bool) -> Self {
+            let probe = |host| Probed {
+                host: NodeIndex(host),
+                is_ready: false,
+            };
+            let mut servers = Self {
+                contract: Contract::new(is_durable, 1),
+                probes: (0..count).map(probe).collect(),
+                now: Duration::ZERO,
+            };
+            for host in 0..count {
+                servers.start(host);
+            }
+            servers.wait(1).unwrap();
+            servers
+        }
+
+        fn start(&mut self, host: u32) {
+            self.contract.record_start(NodeIndex(host));
+            self.probes[host as usize].is_ready = true;
+        }
+
+        fn crash(&mut self, host: u32) {
+            self.contract.record_exit(NodeIndex(host), false);
+            self.probes[host as usize].is_ready = false;
+        }
+
+        fn wait(&mut self, seconds: u32) -> Result<(), String> {
+            for _ in 0..seconds {
+                self.now += SECOND;
+                self.contract.advance(self.now, &self.probes)?;
+            }
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn loss_requires_that_a_majority_has_lost_its_copy() {
+        // The servers, whether they are durable, the crashed servers, and whether loss is permitted.
+        let cases = [
+            (1, false, 1, true),
+            (3, false, 1, false),
+            (3, false, 2, true),
+            (5, false, 2, false),
+            (5, false, 3, true),
+            (1, true, 1, false),
+            (3, true, 3, false),
+        ];
+        for case @ (count, is_durable, crashed, is_permitted) in cases {
+            let mut servers = Servers::new(count, is_durable);
+            for host in 0..crashed {
+                servers.crash(host);
+            }
+            servers.wait(60).unwrap();
+            assert_eq!(servers.contract.epoch().is_none(), is_permitted, "{case:?}");
+        }
+    }
+
+    #[test]
+    fn durable_servers_lose_writes_only_with_a_majority_of_disks() {
+        let mut servers = Servers::new(3, true);
+        for host in 0..3 {
+            servers.crash(host);
+        }
+        servers.contract.record_disk_loss(NodeIndex(0));
+        servers.wait(1).unwrap();
+        assert_eq!(servers.contract.epoch(), Some(0));
+        servers.contract.record_disk_loss(NodeIndex(1));
+        servers.wait(1).unwrap();
+        assert_eq!(servers.contract.epoch(), None);
+        assert!(servers.contract.may_need_operator());
+    }
+
+    #[test]
+    fn consecutive_restarts_permit_no_loss() {
+        let mut servers = Servers::new(3, false);
+        for host in 0..3 {
+            servers.crash(host);
+            servers.wait(1).unwrap();
+            servers.start(host);
+            servers.wait(1).unwrap();
+        }
+        assert_eq!(servers.contract.epoch(), Some(0));
+    }
+
+    #[test]
+    fn partitions_and_pauses_permit_no_loss() {
+        let mut servers = Servers::new(3, false);
+        let partition = Fault::Partition(vec![NodeIndex(0)], vec![NodeIndex(1), NodeIndex(2)]);
+        servers.contract.record_fault(&partition);
+        servers.contract.record_fault(&Fault::Pause(NodeIndex(1)));
+        servers.crash(2);
+        servers.wait(60).unwrap();
+        assert_eq!(servers.contract.epoch(), Some(0));
+    }
+
+    #[test]
+    fn writes_are_protected_again_once_the_servers_have_settled() {
+        let mut servers = Servers::new(3, false);
+        servers.crash(0);
+        servers.crash(1);
+        servers.wait(1).unwrap();
+        servers.start(0);
+        servers.start(1);
+        servers.wait(9).unwrap();
+        assert_eq!(servers.contract.epoch(), None);
+        servers.wait(1).unwrap();
+        assert_eq!(servers.contract.epoch(), Some(1));
+        assert!(!servers.contract.may_need_operator());
+    }
+
+    #[test]
+    fn only_the_failure_of_a_majority_excuses_an_outage() {
+        for (crashed, is_excused) in [(0, false), (1, false), (2, true)] {
+            let mut servers = Servers::new(3, true);
+            servers.contract.require_progress("map");
+            for host in 0..crashed {
+                servers.crash(host);
+            }
+            servers.wait(10).unwrap();
+            assert_eq!(servers.wait(1).is_ok(), is_excused, "{crashed} crashed");
+        }
+    }
+
+    #[test]
+    fn only_writes_of_ready_servers_are_progress() {
+        for (writer, is_progress) in [(0, false), (1, true)] {
+            let mut servers = Servers::new(3, true);
+            servers.contract.require_progress("map");
+            servers.crash(0);
+            servers.wait(10).unwrap();
+            servers.contract.record_progress("map", NodeIndex(writer));
+            assert_eq!(servers.wait(10).is_ok(), is_progress);
+        }
+    }
+}
