@@ -73,11 +73,13 @@ const LOG: &str = "debug";
 /// | `SMALTI_SHRINK=5m` | Sets the time limit for shrinking |
 ///
 /// # Panics
-/// Panics if a run fails or an environment variable has an invalid value. Also panics if no seed
-/// has reached one of the [coverage points](Simulation::coverage_points), unless a single seed was
-/// replayed or the environment has limited the test to fewer than `count` seeds.
+/// Panics if a run fails, if `count` is zero, or if an environment variable has an invalid value.
+/// Also panics if no seed has reached one of the [coverage points](Simulation::coverage_points),
+/// unless a single seed was replayed or the environment has limited the test to fewer than `count`
+/// seeds.
 #[track_caller]
 pub fn check(count: u64, simulation: impl Fn(u64) -> Simulation + Sync) {
+    assert!(count > 0, "`check` requires at least one seed");
     let thread = std::thread::current();
     let name = thread.name().filter(|name| *name != "main");
     let variable = |name: &str| std::env::var(name).ok();

@@ -671,8 +671,8 @@ impl Simulation {
         self
     }
 
-    /// Sets a script that runs alongside the hosts and injects faults. The run waits for the script
-    /// to finish.
+    /// Adds a script that runs alongside the hosts and injects faults. The run waits for the script
+    /// to finish. If this method is called several times, the scripts run concurrently.
     ///
     /// The script does not run on a host and has no executor, so it must use [`Control`] to
     /// wait, for example with [`Control::sleep`] or [`Control::wait_until`].
@@ -699,7 +699,17 @@ impl Simulation {
     where
         F: Future<Output = ()> + 'static,
     {
-        self.script = Some(Rc::new(move |control| Box::pin(script(control))));
+        let earlier = self.script.take();
+        self.script = Some(Rc::new(move |control| {
+            let earlier = earlier.as_ref().map(|earlier| earlier(control.clone()));
+            let later = script(control);
+            match earlier {
+                None => Box::pin(later),
+                Some(earlier) => Box::pin(async move {
+                    tokio::join!(biased; earlier, later);
+                }),
+            }
+        }));
         self
     }
 

@@ -684,3 +684,21 @@ fn path_latency_determines_the_rtt() {
         .run()
         .unwrap();
 }
+
+#[test]
+fn every_script_runs() {
+    let finished = Arc::new(Mutex::new(Vec::new()));
+    let mut simulation = Simulation::new(0).service("a", |_| std::future::pending());
+    for seconds in [2, 1] {
+        let finished = finished.clone();
+        simulation = simulation.script(move |control| {
+            let finished = finished.clone();
+            async move {
+                control.sleep(Duration::from_secs(seconds)).await;
+                finished.lock().unwrap().push(seconds);
+            }
+        });
+    }
+    simulation.run().unwrap();
+    assert_eq!(*finished.lock().unwrap(), [1, 2]);
+}
