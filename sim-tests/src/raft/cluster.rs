@@ -21,6 +21,7 @@ use smalti_sim::faults::Fault;
 use smalti_sim::rng::Streams;
 use smalti_sim::sans_io::{Context, Environment, EventLoop};
 use smalti_sim::time::SimTime;
+use smalti_sim::trace::digest;
 use smalti_sim::{NodeIndex, OperationId};
 
 use super::clients::{CallOutcome, RaftClients, RaftWorkload, WriteCall, submit};
@@ -30,7 +31,7 @@ use super::network::{BondHandshake, BondRules, BondedNetwork, InFlightMessage};
 use super::recoveries::{self, RecoveryPromises, Successors};
 use super::rollbacks::RollbackState;
 use super::watch::Watch;
-use super::{digests, peers, rare, settings};
+use super::{peers, rare, settings};
 use crate::Coverage;
 
 /// The simulator context of the environment.
@@ -633,7 +634,36 @@ impl Environment<MemberDriver> for RaftCluster {
     }
 
     fn digest(input: &Input) -> u64 {
-        digests::of_input(input)
+        let fields = match input {
+            Input::Bonded(peer)
+            | Input::BondedReader(peer)
+            | Input::Unbonded(peer)
+            | Input::Reachable(peer)
+            | Input::Unreachable(peer)
+            | Input::Receiving(peer)
+            | Input::Remove(peer) => digest(peer),
+            Input::Message(peer, envelope) => digest(&(peer, envelope)),
+            Input::Persisted(write) => digest(write),
+            Input::Create(creation) => digest(creation),
+            Input::Confirm(generation) | Input::Resolve(generation) => digest(generation),
+            Input::Deleted(generations) => digest(generations),
+            Input::Execute(call, command) => digest(&(call, command)),
+            Input::ExecuteMany(first, commands) => digest(&(first, commands)),
+            Input::ExecuteInTerm(term, first, commands) => digest(&(term, first, commands)),
+            Input::Cancel(call) => digest(call),
+            Input::Read(read) => digest(read),
+            Input::TransferLeadership(target) => digest(target),
+            Input::SetPreference(preference) => digest(preference),
+            Input::Survey(survey) => digest(survey),
+            Input::LeaveBy(deadline) | Input::ShutDownBy(deadline) => digest(deadline),
+            Input::PersistFailed(_)
+            | Input::Delete
+            | Input::Leave
+            | Input::RequestStop
+            | Input::Depart
+            | Input::Recover => 0,
+        };
+        digest(&(std::mem::discriminant(input), fields))
     }
 
     fn describe(input: &Input) -> String {

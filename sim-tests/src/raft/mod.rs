@@ -4,7 +4,6 @@
 mod chaos;
 mod clients;
 mod cluster;
-mod digests;
 mod disk;
 mod driven;
 mod evidence;

@@ -4,13 +4,12 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
-use smalti_consensus::{Envelope, Input};
+use smalti_consensus::{Entry, Envelope, Input, Message};
 use smalti_sim::NodeIndex;
 use smalti_sim::rng::chance;
 use smalti_sim::time::SimTime;
 
 use super::cluster::{RaftContext, RaftEvent};
-use super::digests::len_of;
 use super::peers::peer;
 
 /// The delivery guarantees of the network.
@@ -364,4 +363,20 @@ impl BondedNetwork {
             self.rules.delivery == DeliveryMode::Datagrams || bond == packet.bond
         })
     }
+}
+
+/// Returns the approximate size of a message on the wire, in bytes.
+fn len_of(envelope: &Envelope) -> usize {
+    const FIXED: usize = 80;
+    let sum = |entries: &[Entry]| entries.iter().map(Entry::size).sum::<usize>();
+    FIXED
+        + match &envelope.message {
+            Message::Append(append) => sum(&append.entries),
+            Message::Fetched { entries, .. } => sum(entries),
+            Message::Forward { batches } => {
+                batches.iter().map(|batch| batch.commands.len_bytes()).sum()
+            }
+            Message::Chunk { bytes, .. } => bytes.as_ref().map_or(0, bytes::Bytes::len),
+            _ => 0,
+        }
 }

@@ -106,7 +106,7 @@ fn prove(
 }
 
 /// A message about the certified state that read-only members retain.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum CertifiedMessage {
     /// A certificate that the leader sends to a reader to store.
     Certificate(Box<Certificate>),
@@ -151,7 +151,7 @@ pub enum CertifiedMessage {
 }
 
 /// The certified state that a read-only member can serve.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Offer {
     /// The certificate that covers the state.
     pub certificate: Certificate,

@@ -18,7 +18,9 @@ const FETCH_BATCH_MAX: u32 = 65_536;
 ///
 /// All members of a group must use the same class, so a quorum never mixes in-memory and durable
 /// members.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub enum StorageClass {
     /// The state is stored in memory, and a restarted node joins as a new member. This is the
     /// default.
@@ -43,7 +45,7 @@ pub enum StorageClass {
 /// let preference = LeadershipPreference::Reluctant { factor: 3 };
 /// assert_ne!(preference, LeadershipPreference::default());
 /// ```
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum LeadershipPreference {
     /// The member votes and starts elections without delay. This is the default.

@@ -47,7 +47,7 @@ pub enum Unconfirmed {
 }
 
 /// The parameters of a new generation.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Creation {
     /// The epoch, which exceeds that of every deleted generation.
     pub epoch: u32,

@@ -12,7 +12,7 @@ use super::rules::Rules;
 use super::types::{Generation, Genesis, Index, Member, Position, Run, Sequence, Term};
 
 /// A log entry. Cloning is cheap, because the command bytes are shared.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Entry {
     /// The term of the leader that appended it.
     pub term: Term,
@@ -57,7 +57,7 @@ impl Entry {
 }
 
 /// The contents of a log entry.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Payload {
     /// The genesis entry, which is always entry 1.
     Genesis(Box<Genesis>),
@@ -155,7 +155,7 @@ pub struct SessionOwner {
 }
 
 /// Consecutive commands of one session.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Batch {
     /// The session.
     pub session: SessionId,
@@ -205,7 +205,7 @@ pub(crate) enum CommandKind {
 ///
 /// Each command is prefixed with its length plus one, as a little-endian `u32`. A prefix of zero
 /// marks a cancelled command, which uses a sequence number but is not applied.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Commands {
     count: u32,
     kind: CommandKind,

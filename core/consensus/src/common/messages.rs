@@ -21,7 +21,7 @@ use super::types::{Generation, Index, Member, Position, Run, Runs, Term};
 ///
 /// The envelope identifies stale messages. While a message is in flight, either peer may start a
 /// new incarnation and the group may start a new generation.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Envelope {
     /// The incarnation of the sender. The peer itself is known from the bond.
     pub from: Incarnation,
@@ -118,7 +118,7 @@ pub enum Priority {
 
 /// A message between members. Unless noted otherwise, a message from another generation or for
 /// another incarnation is dropped.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Message {
     /// Describes the sender. Sent when a bond is established and when the description changes, and
     /// repeated until the addressee acknowledges it. Processed in any generation.
@@ -421,7 +421,7 @@ impl Message {
 }
 
 /// The version of a member's application.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct VersionAnnouncement {
     /// The member that runs the version. It is either the sender or a member to which the addressee
     /// may not be connected.
@@ -457,7 +457,7 @@ impl Intent {
 }
 
 /// A member's identity and status.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Hello {
     /// The options that members must share.
     pub options: SharedOptions,
@@ -499,7 +499,7 @@ pub struct Hello {
 }
 
 /// The arguments of a `RequestVote` (Ongaro and Ousterhout 2014, figure 2).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct VoteRequest {
     /// The term that the candidate would lead.
     pub term: Term,
@@ -511,7 +511,7 @@ pub struct VoteRequest {
 }
 
 /// The response to a [`VoteRequest`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Vote {
     /// The term of the request.
     pub term: Term,
@@ -524,7 +524,7 @@ pub struct Vote {
 }
 
 /// The arguments of an `AppendEntries` request.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Append {
     /// The leader's term.
     pub term: Term,
@@ -552,7 +552,7 @@ impl Append {
 }
 
 /// A follower's response to an [`Append`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct AppendReply {
     /// The follower's term.
     pub term: Term,
@@ -565,7 +565,7 @@ pub struct AppendReply {
 }
 
 /// The result of a follower's log consistency check.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum AppendOutcome {
     /// The logs match up to this index, and the follower has persisted them.
     Matched(Index),

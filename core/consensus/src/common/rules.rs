@@ -76,7 +76,7 @@ impl Default for Rules {
 }
 
 /// A member's announcement of the options that all members must share.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SharedOptions {
     /// The storage class.
     pub storage: StorageClass,

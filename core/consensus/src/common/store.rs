@@ -49,7 +49,7 @@ pub const CHUNK_LEN_MAX: usize = 16 << 20;
 pub const CHUNKS_MAX: usize = 1 << 18;
 
 /// The metadata of a snapshot, including the digests of its chunks.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Manifest {
     /// The generation.
     pub generation: Generation,

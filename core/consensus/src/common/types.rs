@@ -183,6 +183,16 @@ const RUNS: usize = 8;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Runs([u64; RUNS]);
 
+// A derived implementation would hash the array's memory, and simulation traces would then depend
+// on the byte order of the machine.
+impl std::hash::Hash for Runs {
+    fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
+        for id in self.0 {
+            state.write_u64(id);
+        }
+    }
+}
+
 impl Runs {
     /// The empty list.
     pub const NONE: Self = Self([0; RUNS]);
