@@ -6,19 +6,17 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smalti_base::wire::{decode, encode};
 
-use crate::admin::{inspection, operations, reads};
+use crate::admin::{inspection, protocol, reads};
 use crate::relays;
 pub use crate::streams::archive::testing::StoredHistory;
 
 /// Decodes a message and encodes it again. Returns `None` if the bytes are not a message.
 pub type Transcoder = fn(&[u8]) -> Option<Vec<u8>>;
 
-/// The transcoder for admin commands and their responses.
-pub const ADMIN: Transcoder = transcode::<operations::AdminMessage>;
-/// The transcoder for inspection requests and reports.
-pub const INSPECTION: Transcoder = transcode::<inspection::InspectionMessage>;
-/// The transcoder for requests to read a collection.
-pub const READ_REQUEST: Transcoder = transcode::<reads::ReadRequest>;
+/// The transcoder for the messages of the admin protocol.
+pub const ADMIN: Transcoder = transcode::<protocol::AdminMessage>;
+/// The transcoder for the reports of an inspection.
+pub const INSPECTION: Transcoder = transcode::<inspection::Report>;
 /// The transcoder for the responses to a request to read a collection.
 pub const READ_RESPONSE: Transcoder = transcode::<reads::Response>;
 /// The transcoder for the messages between a relay and its clients.

@@ -9,9 +9,7 @@ use smalti_base::wire::decode;
 use smalti_core::functions::FunctionReport;
 use smalti_core::groups::{BackupError, GroupReport};
 use smalti_core::streams::StreamReport;
-use smalti_core::testing::{
-    ADMIN, INSPECTION, READ_REQUEST, READ_RESPONSE, RELAY, Transcoder, transcode,
-};
+use smalti_core::testing::{ADMIN, INSPECTION, READ_RESPONSE, RELAY, Transcoder, transcode};
 use smalti_discovery::paths::{HEADER_LEN, PacketAction, PathTable, RelayedPath, is_synthetic};
 use smalti_messaging::functions::Message;
 
@@ -19,12 +17,11 @@ use crate::script::Script;
 use crate::{Body, Seed, small_stack};
 
 /// The name, the transcoder and the further checks of each kind of message.
-const MESSAGES: [(&str, Transcoder, Body); 6] = [
+const MESSAGES: [(&str, Transcoder, Body); 5] = [
     ("admin", ADMIN, admin),
     ("inspection", INSPECTION, inspection),
     ("call", transcode::<Message>, call),
     ("relay", RELAY, |_| {}),
-    ("read-request", READ_REQUEST, |_| {}),
     ("read-response", READ_RESPONSE, |_| {}),
 ];
 
@@ -75,9 +72,9 @@ fn inspection(message: &[u8]) {
     if let Ok(function) = decode::<FunctionReport>(report) {
         assert_printable(&function.name);
     }
-    // In the variants for tags (1) and voters (6), a name follows a 32-byte id. Check the name,
+    // In the variants for tags (0) and voters (5), a name follows a 32-byte id. Check the name,
     // which the transcoder has already decoded once.
-    if let Ok((1 | 6, _, name)) = decode::<(u8, [u8; 32], String)>(message) {
+    if let Ok((0 | 5, _, name)) = decode::<(u8, [u8; 32], String)>(message) {
         assert_printable(&name);
     }
 }

@@ -1,5 +1,5 @@
-//! The inspection protocol, with which a peer queries a node's groups, streams and functions, and
-//! the names that the node knows for ids.
+//! Inspections, with which a peer queries a node's groups, streams and functions, and the names
+//! that the node knows for ids.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,44 +8,27 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::{FunctionId, GroupId, PeerId, StreamId, Tag};
 use smalti_base::text;
 use smalti_base::time::Duration;
-use smalti_base::wire::Alpn;
 use smalti_consensus::{Generation, Index, Role, Term};
 
+use super::protocol::{AdminMessage, AdminProtocol};
 use crate::collections::export::{CollectionKind, ExportedCollection};
-use crate::connections::link::{Access, Link, Protocol};
-use crate::connections::{Connections, LinkError, Listener, Permit};
+use crate::connections::{Connections, LinkError};
 use crate::discovery::Discovery;
 use crate::functions::Functions;
 use crate::groups::metrics::GroupMetrics;
 use crate::groups::{Conflict, Groups, Unavailable};
 use crate::meters::{Direction, FunctionMetrics, FunctionRole, StreamMetrics};
 use crate::streams::Streams;
-use crate::task::Tasks;
 
 /// The maximum number of reports of all kinds that are sent or accepted in one inspection.
 const REPORTS_MAX: usize = 10_000;
 
-/// The estimated memory of one report, in bytes.
-const REPORT_BYTES: usize = 512;
-
 /// The maximum length of a reported name, in bytes. Longer names are truncated.
 const NAME_LEN_MAX: usize = 100;
 
-/// The protocol for inspecting a node.
-pub(crate) struct Inspections;
-
-impl Protocol for Inspections {
-    const ALPN: Alpn = Alpn::new("/smalti/inspections/2");
-    const ACCESS: Access = Access::Network;
-    const MESSAGE_LEN_MAX: usize = 64 << 10;
-    type Message = InspectionMessage;
-}
-
+/// One part of the response to an inspection.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum InspectionMessage {
-    /// The request, which the inspecting node sends once. The response is a sequence of the other
-    /// variants, and is complete when the stream ends.
-    Request,
+pub(crate) enum Report {
     /// The name of a tag of the node.
     Tag(
         Tag,
@@ -264,74 +247,44 @@ pub(crate) struct InspectionSources {
 
 impl InspectionSources {
     /// Returns the reports that answer an inspection.
-    fn answer(&self) -> impl Iterator<Item = InspectionMessage> + use<> {
-        let me = self.discovery.me();
-        let named = |tag: &Tag| Some(InspectionMessage::Tag(*tag, truncate_name(tag.name()?)));
-        let tags: Vec<InspectionMessage> = me.tags().iter().filter_map(named).collect();
-        let groups = self.groups.metrics();
-        let catalog = self.discovery.catalog();
-        let voters = groups.iter().flat_map(|group| {
-            let unreachable = group.status.quorum_lost.as_deref().unwrap_or_default();
-            group.status.voters.iter().chain(unreachable)
-        });
-        let departed = voters.filter(|voter| catalog.get(voter).is_none());
-        let departed: BTreeSet<PeerId> = departed.copied().collect();
-        let departed = departed.into_iter();
-        let departed = departed.map(|voter| InspectionMessage::Voter(voter, voter.short().into()));
-        let (groups, registry) = (groups.into_iter(), self.groups.clone());
-        let groups = groups
-            .map(move |it| InspectionMessage::Group(Box::new(GroupReport::new(it, &registry))));
-        let streams = self.streams.metrics();
-        let retained = |it: &StreamMetrics| {
-            let retained = it.retained?;
-            Some(InspectionMessage::History(HistoryReport {
-                stream: it.stream,
-                messages: retained.messages,
-                bytes: retained.bytes,
-            }))
-        };
-        let histories: Vec<InspectionMessage> = streams.iter().filter_map(retained).collect();
-        let streams = streams.into_iter();
-        let streams = streams.map(|stream| InspectionMessage::Stream(Box::new(stream.into())));
-        let functions = self.functions.metrics().into_iter();
-        let functions = functions.map(|it| InspectionMessage::Function(Box::new(it.into())));
-        let all = tags.into_iter().chain(groups).chain(streams);
-        let all = all.chain(functions).chain(histories).chain(departed);
-        all.take(REPORTS_MAX)
-    }
-}
-
-/// Serves inspections until the node shuts down.
-pub(crate) async fn serve(
-    tasks: Tasks,
-    inspected: InspectionSources,
-    listener: Listener<Inspections>,
-) {
-    let answer = |link, request, permit| answer(link, request, permit, inspected);
-    listener.serve(tasks, "answer inspection", answer).await;
-}
-
-async fn answer(
-    link: Link<Inspections>,
-    request: InspectionMessage,
-    permit: Permit,
-    inspected: InspectionSources,
-) {
-    let InspectionMessage::Request = request else {
-        return;
-    };
-    let reports: Vec<InspectionMessage> = inspected.answer().collect();
-    permit.charge(reports.len() * REPORT_BYTES);
-    let (mut sender, _receiver) = link.split();
-    for report in reports {
-        if let Err(error) = sender.send(&report).await {
-            tracing::debug!(peer = %sender.peer().short(), %error, "failed to answer an inspection");
-            return;
+    pub(super) fn reports(&self) -> Vec<Report> {
+        let mut reports = Vec::new();
+        for tag in self.discovery.me().tags().iter() {
+            reports.extend(
+                tag.name()
+                    .map(|name| Report::Tag(*tag, truncate_name(name))),
+            );
         }
+        let mut voters = BTreeSet::new();
+        for group in self.groups.metrics() {
+            let unreachable = group.status.quorum_lost.as_deref().unwrap_or_default();
+            voters.extend(group.status.voters.iter().chain(unreachable).copied());
+            reports.push(Report::Group(Box::new(GroupReport::new(
+                group,
+                &self.groups,
+            ))));
+        }
+        for stream in self.streams.metrics() {
+            if let Some(retained) = stream.retained {
+                reports.push(Report::History(HistoryReport {
+                    stream: stream.stream,
+                    messages: retained.messages,
+                    bytes: retained.bytes,
+                }));
+            }
+            reports.push(Report::Stream(Box::new(stream.into())));
+        }
+        for function in self.functions.metrics() {
+            reports.push(Report::Function(Box::new(function.into())));
+        }
+        let catalog = self.discovery.catalog();
+        let departed = voters
+            .into_iter()
+            .filter(|voter| catalog.get(voter).is_none());
+        reports.extend(departed.map(|voter| Report::Voter(voter, voter.short().into())));
+        reports.truncate(REPORTS_MAX);
+        reports
     }
-    sender.finish();
-    // Hold the connection until the response is delivered. An error means that the peer left.
-    let _ = sender.stopped().await;
 }
 
 /// Inspects `peer` and collects its reports.
@@ -339,20 +292,20 @@ pub(crate) async fn inspect(
     connections: &Connections,
     peer: PeerId,
 ) -> Result<Inspection, LinkError> {
-    let mut link = connections.open::<Inspections>(peer).await?;
-    link.send(&InspectionMessage::Request).await?;
+    let mut link = connections.open::<AdminProtocol>(peer).await?;
+    link.send(&AdminMessage::Inspect).await?;
     let mut inspection = Inspection::default();
     for _ in 0..REPORTS_MAX {
-        match link.recv().await? {
-            Some(InspectionMessage::Tag(tag, name)) => drop(inspection.tags.insert(tag, name)),
-            Some(InspectionMessage::Group(report)) => inspection.groups.push(*report),
-            Some(InspectionMessage::Stream(report)) => inspection.streams.push(*report),
-            Some(InspectionMessage::Function(report)) => inspection.functions.push(*report),
-            Some(InspectionMessage::History(report)) => inspection.histories.push(report),
-            Some(InspectionMessage::Voter(id, name)) => {
-                drop(inspection.departed_voters.insert(id, name));
-            }
-            Some(InspectionMessage::Request) | None => break,
+        let Some(AdminMessage::Report(report)) = link.recv().await? else {
+            break;
+        };
+        match report {
+            Report::Tag(tag, name) => drop(inspection.tags.insert(tag, name)),
+            Report::Group(report) => inspection.groups.push(*report),
+            Report::Stream(report) => inspection.streams.push(*report),
+            Report::Function(report) => inspection.functions.push(*report),
+            Report::History(report) => inspection.histories.push(report),
+            Report::Voter(id, name) => drop(inspection.departed_voters.insert(id, name)),
         }
     }
     Ok(inspection)

@@ -1,34 +1,28 @@
-//! The protocol with which a node reads a collection without joining its group.
+//! Remote reads, with which a node reads a collection without joining its group.
 //!
-//! The client sends one request with its proof. A writer of the collection answers with its own
-//! proof, the contents, and optionally all later changes. Elements are sent as they were written,
-//! and the client converts them to JSON.
+//! After it has accepted the request, a writer of the collection sends the contents, and optionally
+//! all later changes. Elements are sent as they were written, and the client converts them to JSON.
 
 use std::fmt;
 use std::future::poll_fn;
-use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::time::Duration;
 use smalti_base::value::to_json;
-use smalti_base::wire::{self, Alpn, FrameError};
+use smalti_base::wire::{self, FrameError};
 use smalti_collections::{ChangeKind, Row};
-use smalti_consensus::keys::{AdminSession, MemberProof, OperatorProof};
 use smalti_consensus::{COMMAND_LEN_MAX, Version};
 
-use super::operations::OperationError;
+use super::protocol::{AdminProtocol, OperationError, VerifiedMember};
 use crate::collections::export::{CollectionKind, ExportedCollection};
 use crate::collections::{ChangeFollower, ErasedView};
-use crate::connections::link::{Access, Link, LinkReceiver, LinkSender, Protocol};
-use crate::connections::{Connections, LinkError, Listener, Permit};
-use crate::groups::{GroupCredentials, Groups, Keyring, OperationRefused};
+use crate::connections::LinkError;
+use crate::connections::link::{Link, LinkReceiver, LinkSender};
+use crate::groups::{Groups, OperationRefused};
 use crate::runtime::Reservation;
 use crate::task::Tasks;
 use crate::tickets::{Gate, while_admitted};
-
-/// The label of the TLS exporter that binds the proofs to their connection.
-const EXPORTER_LABEL: &[u8] = b"EXPORTER-smalti-read";
 
 /// The maximum size of a response in bytes. One queue entry can be as large as two commands,
 /// because its priority and its value can be written separately.
@@ -43,7 +37,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The time without a response after which the client considers the member lost. It must exceed the
 /// time for which the member may wait for the client's tickets.
-const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time after which the member drops a client that does not accept a response.
 const SEND_TIMEOUT: Duration = Duration::from_secs(60);
@@ -52,29 +46,16 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 /// that it is sending.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The protocol between remote readers and members.
-pub(crate) struct Reads;
-
-impl Protocol for Reads {
-    const ALPN: Alpn = Alpn::new("/smalti/reads/1");
-    const ACCESS: Access = Access::GroupKeys;
-    const MESSAGE_LEN_MAX: usize = 4 << 10;
-    type Message = ReadRequest;
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct ReadRequest {
-    group: GroupId,
-    /// Whether the member also sends all later changes after the contents.
-    watch: bool,
-    proof: OperatorProof,
-}
-
-/// A message of the member. Responses are sent as payloads, because they are larger than requests.
+/// A message of the member. Responses are sent as payloads, because they are larger than the other
+/// messages of the admin protocol.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Response {
-    ReadAccepted(Box<ReadAccepted>),
-    /// Ends the read, before or after it was accepted.
+    /// The first response, unless the read is refused.
+    Opened {
+        kind: CollectionKind,
+        is_online: bool,
+    },
+    /// Ends the read.
     Refused(OperationRefused),
     Snapshot(Option<Version>),
     Row(Option<Version>, Row),
@@ -84,147 +65,80 @@ pub(crate) enum Response {
     },
 }
 
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct ReadAccepted {
-    proof: MemberProof,
-    kind: CollectionKind,
-    is_online: bool,
-    requires_tickets: bool,
-}
-
-/// Serves remote readers for as long as the node runs.
-pub(crate) async fn serve(tasks: Tasks, groups: Groups, listener: Listener<Reads>) {
-    let answer = |link, request, permit| answer(link, request, permit, groups);
-    listener.serve(tasks, "serve a remote reader", answer).await;
-}
-
-async fn answer(link: Link<Reads>, request: ReadRequest, permit: Permit, groups: Groups) {
-    let peer = link.peer();
-    if let Err(error) = respond(link, &request, permit, &groups).await {
-        tracing::debug!(peer = %peer.short(), %error, "remote read failed");
-    }
-}
-
-async fn respond(
-    link: Link<Reads>,
-    request: &ReadRequest,
-    permit: Permit,
+/// Sends the collection of `group` to an authorized client.
+pub(super) async fn respond(
     groups: &Groups,
+    link: &mut Link<AdminProtocol>,
+    reservation: Option<&Reservation<PeerId>>,
+    group: GroupId,
+    watch: bool,
 ) -> Result<(), LinkError> {
-    let (peer, session) = (link.peer(), session(&link, request.group)?);
-    let (sender, mut receiver) = link.split();
+    let (sender, receiver) = link.halves();
     let mut output = Output {
         tasks: groups.tasks(),
         sender,
-        reservation: None,
+        reservation,
     };
-    let end = match authorize(groups, peer, &session, request).await {
-        Err(refusal) => Err(refusal),
-        Ok((accepted, export, gate)) => {
-            // Only an authorized read may exceed the deadline of the permit.
-            output.reservation = permit.without_deadline();
-            output.send(&Response::ReadAccepted(accepted)).await?;
-            crate::select! {
-                // The client sends nothing more, so this completes when the client leaves.
-                _ = receiver.recv() => return Ok(()),
-                end = output.collection(&export, gate.as_ref(), request.watch) => end?,
-            }
-        }
+    let end = crate::select! {
+        // The client sends nothing more, so this completes when the client leaves.
+        _ = receiver.recv() => return Ok(()),
+        end = output.collection(groups, group, watch) => end,
     };
-    if let Err(refusal) = end {
-        output.send(&Response::Refused(refusal)).await?;
+    match end {
+        Ok(()) => Ok(()),
+        Err(Interrupted::Refused(refusal)) => output.send(&Response::Refused(refusal)).await,
+        Err(Interrupted::Link(error)) => Err(error),
     }
-    output.sender.finish();
-    // Holds the connection until the client has received everything.
-    let received = output.sender.stopped();
-    output.tasks.timeout(SEND_TIMEOUT, "read", received).await;
-    Ok(())
-}
-
-/// Checks that `peer` has the credentials that a reader of the collection needs. The check also
-/// applies to the operators that this node is configured to accept.
-async fn authorize(
-    groups: &Groups,
-    peer: PeerId,
-    session: &AdminSession,
-    request: &ReadRequest,
-) -> Result<(Box<ReadAccepted>, Arc<ExportedCollection>, Option<Gate>), OperationRefused> {
-    let keyring = groups.keyring(request.group);
-    let Keyring { key, access, gate } = keyring.ok_or(OperationRefused::NotAMember)?;
-    if !request.proof.proves_group_key(session, &key) {
-        return Err(OperationRefused::MissingGroupKey);
-    }
-    let export =
-        ExportedCollection::find(groups, request.group).ok_or(OperationRefused::NotACollection)?;
-    // If this node lacks the write key, it cannot prove to the client that its state is authentic,
-    // so it refuses the read.
-    let proof = MemberProof::new(session, &key, &access).ok_or(OperationRefused::ReadOnly)?;
-    if !groups.has_tickets(gate.as_ref(), peer).await {
-        return Err(OperationRefused::MissingTicket);
-    }
-    let status = export.status.get();
-    if status.stopped.is_some() {
-        return Err(OperationRefused::NotAMember);
-    }
-    let accepted = ReadAccepted {
-        proof,
-        kind: export.kind,
-        is_online: status.is_online,
-        requires_tickets: gate.is_some(),
-    };
-    Ok((Box::new(accepted), export, gate))
-}
-
-fn session(link: &Link<Reads>, group: GroupId) -> Result<AdminSession, LinkError> {
-    let connection = link.guard().connection();
-    let exporter = connection.export_keying_material(EXPORTER_LABEL, b"")?;
-    Ok(AdminSession { group, exporter })
 }
 
 /// The member's side of a read. It encodes one row at a time.
 struct Output<'a> {
     tasks: &'a Tasks,
-    sender: LinkSender<Reads>,
-    reservation: Option<Reservation<PeerId>>,
+    sender: &'a mut LinkSender<AdminProtocol>,
+    reservation: Option<&'a Reservation<PeerId>>,
 }
 
 /// The reason why the member ends a read.
+#[derive(Debug, thiserror::Error)]
 enum Interrupted {
-    Refused(OperationRefused),
-    Link(LinkError),
-}
-
-impl From<LinkError> for Interrupted {
-    fn from(error: LinkError) -> Self {
-        Self::Link(error)
-    }
+    #[error(transparent)]
+    Refused(#[from] OperationRefused),
+    #[error(transparent)]
+    Link(#[from] LinkError),
 }
 
 impl Output<'_> {
-    /// Sends the contents and, if `watch` is set, the changes. Returns the reason for an early end.
+    /// Sends the contents and, if `watch` is set, the changes.
     async fn collection(
         &mut self,
-        export: &ExportedCollection,
-        gate: Option<&Gate>,
+        groups: &Groups,
+        group: GroupId,
         watch: bool,
-    ) -> Result<Result<(), OperationRefused>, LinkError> {
-        let Some((seen, follower)) = export.follow() else {
-            return Ok(Err(OperationRefused::NotAMember));
+    ) -> Result<(), Interrupted> {
+        let gate = groups
+            .keyring(group)
+            .ok_or(OperationRefused::NotAMember)?
+            .gate;
+        let export =
+            ExportedCollection::find(groups, group).ok_or(OperationRefused::NotACollection)?;
+        let status = export.status.get();
+        let followed = export.follow().filter(|_| status.stopped.is_none());
+        let (seen, follower) = followed.ok_or(OperationRefused::NotAMember)?;
+        let opened = Response::Opened {
+            kind: export.kind,
+            is_online: status.is_online,
         };
         let peer = self.sender.peer();
         let sending = async {
+            self.send(&opened).await?;
             self.snapshot(seen).await?;
             match watch {
-                true => self.changes(export, follower).await,
+                true => self.changes(&export, follower).await,
                 false => Ok(()),
             }
         };
-        match while_admitted(gate, &peer, sending).await {
-            None => Ok(Err(OperationRefused::MissingTicket)),
-            Some(Ok(())) => Ok(Ok(())),
-            Some(Err(Interrupted::Refused(refusal))) => Ok(Err(refusal)),
-            Some(Err(Interrupted::Link(error))) => Err(error),
-        }
+        let sent = while_admitted(gate.as_ref(), &peer, sending).await;
+        sent.ok_or(OperationRefused::MissingTicket)?
     }
 
     async fn snapshot(&mut self, seen: ErasedView) -> Result<(), LinkError> {
@@ -260,7 +174,7 @@ impl Output<'_> {
                     }
                 }
                 Some(Some(Err(seen))) => self.snapshot(seen).await?,
-                Some(None) => return Err(Interrupted::Refused(OperationRefused::NotAMember)),
+                Some(None) => return Err(OperationRefused::NotAMember.into()),
                 None => {
                     let is_online = export.status.get().is_online;
                     self.send(&Response::Heartbeat { is_online }).await?;
@@ -273,7 +187,7 @@ impl Output<'_> {
     /// Sends one response. If the future is dropped, the next call completes the frame.
     async fn send(&mut self, response: &Response) -> Result<(), LinkError> {
         let encoded = wire::encode(response).map_err(FrameError::from)?;
-        if let Some(reservation) = &self.reservation {
+        if let Some(reservation) = self.reservation {
             reservation.set_cost(READ_COST + encoded.len());
         }
         self.sender.queue_payload(&encoded, RESPONSE_LEN_MAX)?;
@@ -371,59 +285,39 @@ pub enum JsonEvent {
 /// ```
 pub struct JsonReader {
     tasks: Tasks,
-    receiver: LinkReceiver<Reads>,
+    receiver: LinkReceiver<AdminProtocol>,
     /// Unused, but retained because dropping the sender would end the read.
-    _sender: LinkSender<Reads>,
+    _sender: LinkSender<AdminProtocol>,
+    member: VerifiedMember,
     /// Validates the member's tickets.
     gate: Option<Gate>,
-    accepted: Box<ReadAccepted>,
+    kind: CollectionKind,
+    is_online: bool,
     watch: bool,
     is_done: bool,
 }
 
 impl JsonReader {
-    pub(crate) async fn open(
-        connections: &Connections,
-        groups: &Groups,
-        peer: PeerId,
-        credentials: GroupCredentials,
+    /// Waits for the first response on a link whose read `member` has accepted.
+    pub(super) async fn open(
+        tasks: Tasks,
+        link: Link<AdminProtocol>,
+        member: VerifiedMember,
+        gate: Option<Gate>,
         watch: bool,
     ) -> Result<Self, OperationError> {
-        let (group, tasks) = (credentials.group(), groups.tasks().clone());
-        let (keys, gate) = groups.complete(credentials);
-        let request = || async {
-            let mut link = connections.open::<Reads>(peer).await?;
-            let session = session(&link, group)?;
-            let request = ReadRequest {
-                group,
-                watch,
-                proof: OperatorProof::new(&session, &keys),
-            };
-            link.send(&request).await?;
-            let (sender, mut receiver) = link.split();
-            let Response::ReadAccepted(accepted) = receive(&tasks, &mut receiver).await? else {
-                return Err(unexpected(&receiver));
-            };
-            Ok::<_, OperationError>((session, sender, receiver, accepted))
+        let (sender, mut receiver) = link.split();
+        let Response::Opened { kind, is_online } = receive(&tasks, &mut receiver).await? else {
+            return Err(unexpected(&receiver));
         };
-        let (session, sender, receiver, accepted) = match request().await {
-            // Retry once, because the peer may have closed an idle connection while the request was
-            // in flight.
-            Err(OperationError::Link(LinkError::Connection(_) | LinkError::Stream(_))) => {
-                request().await?
-            }
-            result => result?,
-        };
-        let has_keys = accepted.proof.is_valid(&session, &keys);
-        if !has_keys || !groups.has_tickets(gate.as_ref(), peer).await {
-            return Err(OperationError::Unauthenticated);
-        }
         Ok(Self {
             tasks,
             receiver,
             _sender: sender,
+            member,
             gate,
-            accepted,
+            kind,
+            is_online,
             watch,
             is_done: false,
         })
@@ -443,8 +337,8 @@ impl JsonReader {
     /// # Ok(()) }
     /// ```
     #[must_use]
-    pub fn kind(&self) -> CollectionKind {
-        self.accepted.kind
+    pub const fn kind(&self) -> CollectionKind {
+        self.kind
     }
 
     /// Returns whether the member follows a leader and has caught up. If not, its contents may be
@@ -460,12 +354,13 @@ impl JsonReader {
     /// # Ok(()) }
     /// ```
     #[must_use]
-    pub fn is_online(&self) -> bool {
-        self.accepted.is_online
+    pub const fn is_online(&self) -> bool {
+        self.is_online
     }
 
     /// Returns whether the member requires tickets. If it does, use
-    /// [`GroupCredentials::require_ticket`] to verify the member's own ticket.
+    /// [`require_ticket`](crate::groups::GroupCredentials::require_ticket) to verify the member's
+    /// own ticket.
     ///
     /// # Examples
     /// ```no_run
@@ -477,8 +372,8 @@ impl JsonReader {
     /// # Ok(()) }
     /// ```
     #[must_use]
-    pub fn requires_tickets(&self) -> bool {
-        self.accepted.requires_tickets
+    pub const fn requires_tickets(&self) -> bool {
+        self.member.requires_tickets
     }
 
     /// Waits for the next event. Returns `None` after the snapshot if the reader does not watch the
@@ -524,7 +419,7 @@ impl JsonReader {
                 Response::Snapshot(version) => return Ok(JsonEvent::Snapshot(version)),
                 Response::Row(version, row) => {
                     let mut priority = row.priority.as_deref().map(to_json);
-                    let lease = priority.take_if(|_| self.accepted.kind == CollectionKind::Leases);
+                    let lease = priority.take_if(|_| self.kind == CollectionKind::Leases);
                     return Ok(JsonEvent::Change(JsonChange {
                         version,
                         kind: row.kind,
@@ -536,11 +431,11 @@ impl JsonReader {
                 }
                 Response::Synced => return Ok(JsonEvent::Synced),
                 Response::Heartbeat { is_online } => {
-                    if std::mem::replace(&mut self.accepted.is_online, is_online) != is_online {
+                    if std::mem::replace(&mut self.is_online, is_online) != is_online {
                         return Ok(JsonEvent::Online(is_online));
                     }
                 }
-                Response::ReadAccepted(_) | Response::Refused(_) => {
+                Response::Opened { .. } | Response::Refused(_) => {
                     return Err(unexpected(&self.receiver));
                 }
             }
@@ -560,7 +455,7 @@ impl fmt::Debug for JsonReader {
 /// Receives the next response, and turns a refusal into an error. Cancel safe.
 async fn receive(
     tasks: &Tasks,
-    receiver: &mut LinkReceiver<Reads>,
+    receiver: &mut LinkReceiver<AdminProtocol>,
 ) -> Result<Response, OperationError> {
     let peer = receiver.peer();
     let frame = receiver.recv_payload(RESPONSE_LEN_MAX);
@@ -573,7 +468,7 @@ async fn receive(
     }
 }
 
-fn unexpected(receiver: &LinkReceiver<Reads>) -> OperationError {
+fn unexpected(receiver: &LinkReceiver<AdminProtocol>) -> OperationError {
     let error = LinkError::Violation("unexpected response to a read".to_owned());
     receiver.violation(error).into()
 }

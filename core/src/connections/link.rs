@@ -42,8 +42,10 @@ pub enum Access {
     Tickets,
     /// The peers that prove the keys of the group.
     GroupKeys,
-    /// The named operators or, if the node names none, the peers that may write to the group.
-    Operators,
+    /// Depends on the request. Every member of the network may inspect a node, and the readers of a
+    /// collection may read it. Admin commands require a named operator or, if the node names none,
+    /// a writer of the group.
+    PerRequest,
 }
 
 /// The compile-time definition of the protocol on a [`Link`].
@@ -137,6 +139,11 @@ impl<P: Protocol> Link<P> {
     /// Splits the link into its raw parts, for protocols that do their own framing.
     pub(crate) fn into_parts(self) -> (Arc<ConnectionGuard>, Box<dyn SendStream>, FrameReader) {
         (self.sender.guard, self.sender.stream, self.receiver.frames)
+    }
+
+    /// Borrows both halves, so that one task can send and receive concurrently.
+    pub(crate) const fn halves(&mut self) -> (&mut LinkSender<P>, &mut LinkReceiver<P>) {
+        (&mut self.sender, &mut self.receiver)
     }
 
     /// Splits the link into halves that can be used by different tasks.

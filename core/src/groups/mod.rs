@@ -145,5 +145,5 @@ pub use view::{
 };
 
 pub use crate::admin::inspection::GroupReport;
-pub use crate::admin::operations::{OperationError, VerifiedMember};
+pub use crate::admin::protocol::{OperationError, VerifiedMember};
 pub use crate::streams::Events;

@@ -11,10 +11,11 @@ use smalti_consensus::StorageError;
 use tokio_util::sync::CancellationToken;
 
 use super::builder::NetworkBuilder;
+use crate::admin::client::AdminClient;
 use crate::admin::inspection;
 use crate::admin::inspection::Inspection;
 use crate::admin::metrics::Metrics;
-use crate::admin::operations::{AdminClient, OperationError, VerifiedMember};
+use crate::admin::protocol::{OperationError, VerifiedMember};
 use crate::admin::reads::JsonReader;
 use crate::connections::{Connections, LinkError, PeerPath};
 use crate::discovery::Discovery;
@@ -634,8 +635,7 @@ impl Network {
         collection: impl Into<GroupCredentials>,
         watch: bool,
     ) -> Result<JsonReader, OperationError> {
-        let (connections, groups) = (&self.0.connections, &self.0.groups);
-        JsonReader::open(connections, groups, peer, collection.into(), watch).await
+        self.admin_client(peer, collection.into()).read(watch).await
     }
 
     fn admin_client(&self, peer: PeerId, credentials: GroupCredentials) -> AdminClient<'_> {

@@ -402,7 +402,8 @@ fn permissions_of_each_party_match_threat_model() {
     assert!(wrong.is_empty(), "{wrong:#?}");
 
     // Each protocol must appear in the table in `SECURITY.md`. The table must allow an ordinary
-    // member if the protocol declares `Access::Network`, and must deny that member otherwise.
+    // member if the protocol declares `Access::Network`, and must deny that member otherwise. With
+    // `Access::PerRequest`, it must do both.
     let member = header.iter().position(|it| *it == "Member").unwrap();
     assert!(!protocols.is_empty());
     for (protocol, access) in protocols {
@@ -410,7 +411,11 @@ fn permissions_of_each_party_match_threat_model() {
             .iter()
             .filter(|row| row[1].trim_matches('`') == protocol);
         let allowed: BTreeSet<bool> = rows.map(|row| row[member] == "yes").collect();
-        assert_eq!(allowed, [access == Access::Network].into(), "{protocol}");
+        let expected = match access {
+            Access::PerRequest => BTreeSet::from([false, true]),
+            _ => BTreeSet::from([access == Access::Network]),
+        };
+        assert_eq!(allowed, expected, "{protocol}");
     }
 }
 

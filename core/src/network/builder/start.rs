@@ -10,6 +10,7 @@ use tokio::sync::mpsc;
 
 use super::NetworkBuilder;
 use crate::admin::inspection::InspectionSources;
+use crate::admin::protocol::AdminProtocol;
 use crate::connections::{Connections, Listener, LocalIdentity, Protocols};
 use crate::discovery::known_peers::{self, KnownPeers};
 use crate::discovery::ticket_store::TicketProtocol;
@@ -38,7 +39,7 @@ struct ProtocolListeners {
     streams: Listener<streams::Subscriptions>,
     bonds: Listener<BondLinks>,
     registrations: Listener<Registrations>,
-    admin: admin::AdminListeners,
+    admin: Listener<AdminProtocol>,
     tickets: Listener<TicketProtocol>,
     events: Listener<groups::outputs::EventProtocol>,
     calls: Listener<functions::FunctionProtocol>,
@@ -55,11 +56,7 @@ impl ProtocolListeners {
             streams: protocols.listen(),
             bonds: protocols.listen(),
             registrations: protocols.listen(),
-            admin: admin::AdminListeners {
-                inspections: protocols.listen(),
-                operations: protocols.listen(),
-                reads: protocols.listen(),
-            },
+            admin: protocols.listen(),
             tickets: protocols.listen(),
             events: protocols.listen(),
             calls: protocols.listen(),

@@ -108,9 +108,7 @@ async fn a_stranger_that_is_dialed_does_not_receive_the_network_id() {
 async fn incomplete_requests_are_evicted_or_time_out() {
     let node = node().await;
     let dialer = Dialer::new(&node).await;
-    let connection = dialer
-        .dial_admitted(Alpn::new("/smalti/inspections/2"))
-        .await;
+    let connection = dialer.dial_admitted(Alpn::new("/smalti/admin/1")).await;
     // 600 requests of 60 KiB exceed the budget of one peer.
     let mut request = vec![0; 60 << 10];
     request[..4].copy_from_slice(&(64_u32 << 10).to_le_bytes());

@@ -1,0 +1,134 @@
+//! The client's side of the admin protocol.
+
+use smalti_base::id::{GroupId, PeerId};
+use smalti_consensus::keys::{OperatorKeys, OperatorProof};
+
+use super::protocol::{
+    AdminAccepted, AdminMessage, AdminProtocol, Command, OperationError, Request, VerifiedMember,
+    recv_parts, send_parts, session,
+};
+use super::reads::{JsonReader, RECEIVE_TIMEOUT};
+use crate::connections::link::Link;
+use crate::connections::{Connections, LinkError};
+use crate::groups::{Backup, GroupCredentials, Groups, Operation};
+use crate::tickets::Gate;
+
+/// The client's side of one request for a group.
+pub(crate) struct AdminClient<'a> {
+    connections: &'a Connections,
+    groups: &'a Groups,
+    peer: PeerId,
+    group: GroupId,
+    keys: OperatorKeys,
+    /// Validates the peer's tickets.
+    gate: Option<Gate>,
+}
+
+impl<'a> AdminClient<'a> {
+    pub(crate) fn new(
+        connections: &'a Connections,
+        groups: &'a Groups,
+        peer: PeerId,
+        credentials: GroupCredentials,
+    ) -> Self {
+        let group = credentials.group();
+        let (keys, gate) = groups.complete(credentials);
+        Self {
+            connections,
+            groups,
+            peer,
+            group,
+            keys,
+            gate,
+        }
+    }
+
+    pub(crate) async fn verify(self) -> Result<VerifiedMember, OperationError> {
+        let (_link, member) = self.request(Command::Verify).await?;
+        Ok(member)
+    }
+
+    pub(crate) async fn operate(self, operation: Operation) -> Result<(), OperationError> {
+        self.request(Command::Operate(operation)).await.map(drop)
+    }
+
+    pub(crate) async fn backup(
+        self,
+        progress: &mut (dyn FnMut(usize) + Send),
+    ) -> Result<Backup, OperationError> {
+        let (mut link, _) = self.request(Command::Backup).await?;
+        recv_parts(self.groups.tasks(), &mut link, progress).await
+    }
+
+    pub(crate) async fn restore(
+        self,
+        backup: &Backup,
+        progress: &mut (dyn FnMut(usize) + Send),
+    ) -> Result<(), OperationError> {
+        let (mut link, _) = self.request(Command::Restore).await?;
+        send_parts(self.groups.tasks(), &mut link, backup, progress).await?;
+        link.send(&AdminMessage::End(Ok(()))).await?;
+        match link.recv().await? {
+            Some(AdminMessage::End(done)) => Ok(done?),
+            Some(AdminMessage::Answer(Err(reason))) => Err(reason.into()),
+            _ => Err(LinkError::NoResponse { peer: self.peer }.into()),
+        }
+    }
+
+    pub(crate) async fn read(self, watch: bool) -> Result<JsonReader, OperationError> {
+        let command = Command::Read { watch };
+        let (link, member) = match self.request(command).await {
+            // Retry once, because the peer may have closed an idle connection while the request was
+            // in flight.
+            Err(OperationError::Link(LinkError::Connection(_) | LinkError::Stream(_))) => {
+                self.request(command).await?
+            }
+            result => result?,
+        };
+        JsonReader::open(self.groups.tasks().clone(), link, member, self.gate, watch).await
+    }
+
+    /// Sends the request, and returns the link once the peer has accepted the request and proved
+    /// its membership.
+    async fn request(
+        &self,
+        command: Command,
+    ) -> Result<(Link<AdminProtocol>, VerifiedMember), OperationError> {
+        let (peer, group) = (self.peer, self.group);
+        let mut link = self.connections.open::<AdminProtocol>(peer).await?;
+        let session = session(&link, group)?;
+        let request = Request {
+            group,
+            command,
+            proof: OperatorProof::new(&session, &self.keys),
+        };
+        link.send(&AdminMessage::Request(request)).await?;
+        let answer = match command {
+            // The client can read from another member instead of waiting for this one.
+            Command::Read { .. } => {
+                let answer = self
+                    .groups
+                    .tasks()
+                    .timeout(RECEIVE_TIMEOUT, "read", link.recv());
+                answer.await.transpose()?.flatten()
+            }
+            _ => link.recv().await?,
+        };
+        let Some(AdminMessage::Answer(answer)) = answer else {
+            return Err(LinkError::NoResponse { peer }.into());
+        };
+        let AdminAccepted {
+            proof,
+            requires_tickets,
+        } = answer?;
+        // The peer must prove that it is a writer. Otherwise any peer could collect a backup, forge
+        // data, or pretend to have run a command.
+        if command.requires_writer() {
+            let has_keys = proof.is_some_and(|proof| proof.is_valid(&session, &self.keys));
+            if !has_keys || !self.groups.has_tickets(self.gate.as_ref(), peer).await {
+                return Err(OperationError::Unauthenticated);
+            }
+        }
+        Ok((link, VerifiedMember { requires_tickets }))
+    }
+}

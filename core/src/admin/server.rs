@@ -1,0 +1,233 @@
+//! The node's side of the admin protocol.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use smalti_base::id::{GroupId, PeerId};
+use smalti_consensus::keys::{AdminSession, MemberProof};
+
+use super::inspection::InspectionSources;
+use super::protocol::{
+    AdminAccepted, AdminMessage, AdminProtocol, Command, OperationError, PART_TIMEOUT, Request,
+    recv_parts, send_parts, session,
+};
+use super::reads;
+use crate::connections::link::Link;
+use crate::connections::{LinkError, Listener, Permit};
+use crate::groups::{Backup, BackupError, Groups, Keyring, OperationRefused};
+use crate::runtime::Reservation;
+use crate::task::{Tasks, warn_limited};
+
+/// The estimated memory of one report of an inspection, in bytes.
+const REPORT_BYTES: usize = 512;
+
+/// Serves the admin protocol until the node shuts down.
+///
+/// If `operators` is `None`, the node accepts admin commands from any peer that has the credentials
+/// of a writer.
+pub(crate) fn start(
+    tasks: &Tasks,
+    node: InspectionSources,
+    operators: Option<BTreeSet<PeerId>>,
+    listener: Listener<AdminProtocol>,
+) {
+    let operators = operators.map(Arc::new);
+    let answer = |link, first_message, permit| {
+        let responder = AdminResponder {
+            node,
+            operators,
+            link,
+            permit: Some(permit),
+            reservation: None,
+        };
+        responder.run(first_message)
+    };
+    let serving = listener.serve(tasks.clone(), "answer an admin request", answer);
+    tasks.spawn("serve admin requests", serving);
+}
+
+/// Responds to one request.
+struct AdminResponder {
+    node: InspectionSources,
+    operators: Option<Arc<BTreeSet<PeerId>>>,
+    link: Link<AdminProtocol>,
+    /// Charges the request to the peer's budget, and limits its duration.
+    permit: Option<Permit>,
+    /// Replaces the permit once a slow command is authorized.
+    reservation: Option<Reservation<PeerId>>,
+}
+
+impl AdminResponder {
+    async fn run(mut self, first_message: AdminMessage) {
+        let responded = match first_message {
+            AdminMessage::Inspect => self.send_reports().await,
+            AdminMessage::Request(request) => self.run_command(&request).await,
+            _ => return,
+        };
+        if let Err(error) = responded {
+            let peer = self.link.peer().short();
+            tracing::debug!(%peer, %error, "failed to answer an admin request");
+            return;
+        }
+        let (sender, _) = self.link.halves();
+        sender.finish();
+        // Hold the connection until the response is delivered, or the peer has left.
+        let tasks = self.node.groups.tasks();
+        tasks
+            .timeout(PART_TIMEOUT, "admin response", sender.stopped())
+            .await;
+    }
+
+    async fn send_reports(&mut self) -> Result<(), LinkError> {
+        let reports = self.node.reports();
+        if let Some(permit) = &self.permit {
+            permit.charge(reports.len() * REPORT_BYTES);
+        }
+        for report in reports {
+            self.link.send(&AdminMessage::Report(report)).await?;
+        }
+        Ok(())
+    }
+
+    /// Authorizes and runs a command, and sends the result.
+    async fn run_command(&mut self, request: &Request) -> Result<(), LinkError> {
+        let Request { group, command, .. } = *request;
+        let groups = self.node.groups.clone();
+        let session = session(&self.link, group)?;
+        let operators = self.operators.clone();
+        let peer = self.link.peer();
+        let authorized = || authorize(&groups, operators.as_deref(), peer, &session, request);
+        let mut answer = authorized().await;
+        // Only an authorized command may exceed the deadline of the permit.
+        if answer.is_ok() && command.is_slow() {
+            self.reservation = self.permit.take().and_then(Permit::without_deadline);
+        }
+        if let (Ok(_), Command::Operate(operation)) = (&answer, command) {
+            answer = groups.operate(group, operation).await.and(answer);
+        }
+        let is_accepted = answer.is_ok();
+        self.send_answer(request, answer).await?;
+        if !is_accepted {
+            return Ok(());
+        }
+        match command {
+            Command::Verify | Command::Operate(_) => Ok(()),
+            Command::Backup => self.send_backup(group).await,
+            Command::Restore => {
+                let received = recv_parts(groups.tasks(), &mut self.link, &mut |_| {}).await;
+                // Authorize the operator again. It controls how long the upload takes, and its
+                // ticket may have expired in the meantime.
+                match authorized().await {
+                    Ok(_) => self.restore(group, received).await,
+                    Err(reason) => self.send_answer(request, Err(reason)).await,
+                }
+            }
+            Command::Read { watch } => {
+                let reservation = self.reservation.as_ref();
+                reads::respond(&groups, &mut self.link, reservation, group, watch).await
+            }
+        }
+    }
+
+    /// Logs and sends the answer to a request.
+    async fn send_answer(
+        &mut self,
+        request: &Request,
+        answer: Result<AdminAccepted, OperationRefused>,
+    ) -> Result<(), LinkError> {
+        let tasks = self.node.groups.tasks();
+        let operator = self.link.peer().short();
+        let group = self.node.groups.name_of(request.group);
+        match (request.command, &answer) {
+            // Reads are not admin commands, and these results of `Verify` are a normal part of
+            // every `smalti group` command.
+            (Command::Read { .. }, _)
+            | (Command::Verify, Ok(_) | Err(OperationRefused::ReadOnly)) => {}
+            (command, Ok(_)) => {
+                tracing::info!(%operator, %group, ?command, "admin command accepted")
+            }
+            (command, Err(reason)) => {
+                warn_limited!(tasks, %operator, %group, ?command, %reason, "admin command refused");
+            }
+        }
+        self.link.send(&AdminMessage::Answer(answer)).await
+    }
+
+    async fn send_backup(&mut self, group: GroupId) -> Result<(), LinkError> {
+        let groups = &self.node.groups;
+        let backup = groups.backup(group).await;
+        if let Ok(backup) = &backup {
+            send_parts(groups.tasks(), &mut self.link, backup, &mut |_| {}).await?;
+        }
+        self.link.send(&AdminMessage::End(backup.map(drop))).await
+    }
+
+    async fn restore(
+        &mut self,
+        group: GroupId,
+        received: Result<Backup, OperationError>,
+    ) -> Result<(), LinkError> {
+        let groups = &self.node.groups;
+        let end = match received {
+            // Abort the restore if the link closes. The operator can no longer learn the result,
+            // and may retry the restore on another node.
+            Ok(backup) => crate::select! {
+                restored = groups.restore(group, &backup) => restored.map(drop),
+                _ = self.link.recv() => return Ok(()),
+            },
+            Err(OperationError::Link(error)) => return Err(error),
+            Err(error) => Err(BackupError::Undecodable(error.to_string())),
+        };
+        if let Err(error) = &end {
+            let group = groups.name_of(group);
+            tracing::warn!(%group, %error, "failed to restore a backup");
+        }
+        self.link.send(&AdminMessage::End(end)).await
+    }
+}
+
+/// Checks that `peer` may send the request, and returns this node's proof.
+///
+/// | Request | Operators | The peer must |
+/// | --- | --- | --- |
+/// | Read | any | prove the group key and the tickets |
+/// | Other | named | be one of the operators |
+/// | Other | not named | prove the group key, the write key and the tickets |
+async fn authorize(
+    groups: &Groups,
+    operators: Option<&BTreeSet<PeerId>>,
+    peer: PeerId,
+    session: &AdminSession,
+    request: &Request,
+) -> Result<AdminAccepted, OperationRefused> {
+    let Request { command, proof, .. } = request;
+    let is_read = matches!(command, Command::Read { .. });
+    // A read requires the credentials of a reader, even from a named operator.
+    let operators = operators.filter(|_| !is_read);
+    if operators.is_some_and(|named| !named.contains(&peer)) {
+        return Err(OperationRefused::NotAnOperator);
+    }
+    let keyring = groups.keyring(request.group);
+    let Keyring { key, access, gate } = keyring.ok_or(OperationRefused::NotAMember)?;
+    if operators.is_none() {
+        if !proof.proves_group_key(session, &key) {
+            return Err(OperationRefused::MissingGroupKey);
+        }
+        // Admin commands can replace and delete all data, so they require the write key.
+        let verifier = access.verifier().filter(|_| !is_read);
+        if verifier.is_some_and(|verifier| !proof.proves_write_key(session, &verifier)) {
+            return Err(OperationRefused::MissingWriteKey);
+        }
+        if !groups.has_tickets(gate.as_ref(), peer).await {
+            return Err(OperationRefused::MissingTicket);
+        }
+    }
+    // Without the write key, this node cannot prove to the peer that its state is authentic.
+    if command.requires_writer() && !access.may_write() {
+        return Err(OperationRefused::ReadOnly);
+    }
+    Ok(AdminAccepted {
+        proof: MemberProof::new(session, &key, &access).map(Box::new),
+        requires_tickets: gate.is_some(),
+    })
+}
