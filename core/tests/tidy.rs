@@ -113,13 +113,14 @@ fn protocol_crates_contain_no_async_code() {
 
 #[test]
 fn modules_of_core_import_only_from_lower_layers() {
-    const LAYERS: [&[&str]; 12] = [
+    const LAYERS: [&[&str]; 13] = [
         &["error"],
         &["network"],
         &["admin", "monitoring"],
         &["leases", "logs"],
         &["collections"],
-        &["groups", "streams", "functions"],
+        &["groups"],
+        &["streams", "functions"],
         &["tickets", "relays"],
         &["discovery"],
         &["connections", "store"],

@@ -33,6 +33,7 @@ use crate::groups::{COMMAND_TIMEOUT, Operation, OperationRefused};
 use crate::meters::GroupMeter;
 use crate::runtime::oneshot;
 use crate::store::Store;
+use crate::streams::Streams;
 use crate::task::Tasks;
 use crate::task::watched::Watched;
 use crate::tickets::Gates;
@@ -63,8 +64,8 @@ pub(super) struct GroupsShared {
     /// The node's name, which identifies a process across restarts with a new key.
     pub(super) name: Option<Arc<str>>,
     pub(super) connections: Connections,
-    /// The node's streams, with which a higher layer builds the consumers of outputs.
-    streams: Arc<dyn Any + Send + Sync>,
+    /// The node's streams, which provide the consumers of outputs.
+    streams: Streams,
     pub(super) discovery: Discovery,
     pub(super) multiplexer: BondMultiplexer,
     pub(super) gates: Gates,
@@ -115,7 +116,7 @@ pub(crate) struct GroupsSetup<'a> {
     pub(crate) gates: &'a Gates,
     pub(crate) listener: Listener<links::BondProtocol>,
     pub(crate) event_listener: Listener<EventProtocol>,
-    pub(crate) streams: Arc<dyn Any + Send + Sync>,
+    pub(crate) streams: Streams,
     pub(crate) creation: creation::Setup,
     pub(crate) store: Option<Store>,
     pub(crate) skipped: SkippedEntries,
@@ -289,10 +290,8 @@ impl Groups {
         self.members().get(&group).map(|it| it.keyring.clone())
     }
 
-    /// Returns the node's streams, whose type this layer does not know.
-    pub(crate) fn streams<T: 'static>(&self) -> &T {
-        let streams = self.0.streams.downcast_ref();
-        streams.expect("the caller names the type of the node's streams")
+    pub(crate) fn streams(&self) -> &Streams {
+        &self.0.streams
     }
 
     pub(super) fn event_store(&self, group: GroupId) -> Option<Arc<EventStore>> {

@@ -18,9 +18,7 @@ use crate::groups::outputs::{EventClient, EventStore, Followed};
 use crate::groups::{
     Group, GroupBuilder, GroupCredentials, Groups, JoinError, StateMachine, Stopped,
 };
-use crate::streams::{
-    Consumer, ConsumerEvent, ConsumerFeed, Position, Start, Streams, SubscriptionRefusal,
-};
+use crate::streams::{Consumer, ConsumerEvent, ConsumerFeed, Position, Start, SubscriptionRefusal};
 use crate::task::warn_limited;
 
 /// A builder for a [`Consumer`] of a log or of a group's outputs.
@@ -206,7 +204,7 @@ impl<E: Datum> OutputConsumerBuilder<E> {
         if let EventStart::At(start) = start {
             position.set(key, to_producer_position(start));
         }
-        let streams = groups.streams::<Streams>();
+        let streams = groups.streams();
         let (consumer, feed) = streams.feed((stream, &name), position, self.skips_undecodable);
         if feed.close.is_cancelled() {
             return Err(JoinError::ShuttingDown.into());

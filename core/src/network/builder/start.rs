@@ -178,7 +178,7 @@ impl NetworkBuilder {
             gates: &gates,
             listener: listeners.bonds,
             event_listener: listeners.events,
-            streams: Arc::new(streams.clone()),
+            streams: streams.clone(),
             creation,
             store: state.store.clone(),
             skipped,
