@@ -157,7 +157,7 @@ impl CollectionConfig {
     }
 
     /// Sets how long a collection that has [lost quorum](super::Reader::missing_writers) waits
-    /// before it [recovers](super::Writer::recover) without the missing writers. Acknowledged
+    /// before it [recovers](crate::groups::GroupAdmin::recover) without the missing writers. Acknowledged
     /// writes that only those writers stored are lost.
     ///
     /// The default is [`recover_after`](Config::recover_after) of the consensus settings, which

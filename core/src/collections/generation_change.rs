@@ -58,7 +58,7 @@ pub enum GenerationChangeCause {
     LostQuorum {
         /// `true` if the recovery was automatic, because the missing writers were proved to have
         /// lost their state permanently. `false` if an operator called
-        /// [`recover`](super::Writer::recover) or the
+        /// [`recover`](crate::groups::GroupAdmin::recover) or the
         /// [`recover_after`](super::CollectionConfig::with_recover_after) timeout elapsed.
         is_proved: bool,
     },

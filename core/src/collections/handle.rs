@@ -17,11 +17,7 @@ use super::opened::{CommitResult, OpenCollection};
 use super::view::CollectionView;
 use super::when::CollectionConditions;
 use crate::collections::kinds::{Batch, ResultIndex, Results};
-use crate::groups::{
-    CommandError, DeleteError, Discarded, Executed, Generation, GroupEvent, GroupStatus,
-    LeadershipPreference, OperationRefused, QueryError, TransferError,
-};
-use crate::task::events::Events;
+use crate::groups::{CommandError, Discarded, Executed, GroupAdmin, QueryError};
 
 /// The result of a write: the resulting version and the output of the operation.
 pub type Written<C, R> = Result<Executed<R>, WriteError<C>>;
@@ -40,8 +36,10 @@ pub type Exchanged<C, R, F> = Result<Result<Executed<R>, Executed<F>>, WriteErro
 ///
 /// Clones share the replica. Dropping the last clone stops the replica. If the collection is in
 /// memory, the node also leaves it. If the collection is durable, the node remains a member until
-/// it calls [`leave`](Self::leave), as it does across a restart. In both cases the collection can
-/// be opened again immediately, and opening waits until the previous replica has stopped.
+/// it calls [`leave`](GroupAdmin::leave), as it does across a restart. In both cases the collection
+/// can be opened again immediately, and opening waits until the previous replica has stopped.
+///
+/// A reader dereferences to a read-only [`GroupAdmin`], which reports the status of the group.
 ///
 /// # Examples
 /// ```no_run
@@ -55,10 +53,13 @@ pub type Exchanged<C, R, F> = Result<Result<Executed<R>, Executed<F>>, WriteErro
 /// ```
 pub struct Reader<C: Collection> {
     opened: Arc<OpenCollection>,
+    /// Read-only unless this is the reader to which a [`Writer`] dereferences.
+    admin: GroupAdmin,
     collection: PhantomData<fn() -> C>,
 }
 
-/// A read-write handle to a collection. A writer dereferences to a [`Reader`] for reads.
+/// A read-write handle to a collection. A writer dereferences to a [`Reader`] for reads, and to a
+/// [`GroupAdmin`] for operations such as a recovery.
 ///
 /// Writers vote, and writes require a majority of the voters (at most five by default). Each write
 /// is applied exactly once, or fails with a [`WriteError`] that reports whether it may have been
@@ -90,8 +91,13 @@ pub struct Writer<C: Collection> {
 
 impl<C: Collection> Reader<C> {
     /// Creates a reader. `opened` must have been opened as a `C`.
-    pub(super) const fn new(opened: Arc<OpenCollection>) -> Self {
+    pub(super) fn new(opened: Arc<OpenCollection>) -> Self {
+        Self::with_access(opened, false)
+    }
+
+    fn with_access(opened: Arc<OpenCollection>, may_write: bool) -> Self {
         Self {
+            admin: opened.group.share(may_write),
             opened,
             collection: PhantomData,
         }
@@ -247,42 +253,8 @@ impl<C: Collection> Reader<C> {
         Changes::new(self.opened.changes(since.into()))
     }
 
-    /// Returns this node's status in the collection's group.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// let status = prices.status();
-    /// println!("leader: {:?}, voters: {}", status.leader, status.voters.len());
-    /// # Ok(()) }
-    /// ```
-    #[must_use]
-    pub fn status(&self) -> GroupStatus {
-        self.opened.status()
-    }
-
-    /// Subscribes to future events of the collection's group on this node.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// let mut events = prices.events();
-    /// while let Some(event) = events.recv().await {
-    ///     println!("{event:?}");
-    /// }
-    /// # Ok(()) }
-    /// ```
-    #[must_use]
-    pub fn events(&self) -> Events<GroupEvent> {
-        self.opened.events()
-    }
-
     /// Decodes the contents that were discarded when a split brain ended. See
-    /// [`GroupEvent::Discarded`]. O(n log n).
+    /// [`GroupEvent::Discarded`](crate::groups::GroupEvent::Discarded). O(n log n).
     ///
     /// # Errors
     /// Fails if `discarded` belongs to a different collection, or if the local types cannot decode
@@ -310,7 +282,7 @@ impl<C: Collection> Reader<C> {
     /// missing.
     ///
     /// The collection resumes when enough of the writers return, and recovers automatically if it
-    /// is proved that they never will. Otherwise, [`Writer::recover`] forces a recovery without
+    /// is proved that they never will. Otherwise, [`GroupAdmin::recover`] forces a recovery without
     /// them. [`CollectionConditions::quorum_lost`] waits for a loss of quorum.
     ///
     /// # Examples
@@ -357,40 +329,16 @@ impl<C: Collection> Reader<C> {
     /// ```
     #[must_use = "the returned changes are removed from the queue"]
     pub fn take_generation_changes(&self) -> Vec<CollectionGenerationChange<C>> {
-        let changes = self.opened.take_generation_changes().into_iter();
+        let changes = self.opened.group.take_generation_changes().into_iter();
         changes.map(CollectionGenerationChange::new).collect()
-    }
-
-    /// Leaves the collection permanently, and deletes this node's copy. All handles on this node
-    /// stop working. See [`Group::leave`](crate::Group::leave) for details.
-    ///
-    /// # Errors
-    /// Fails if this node has the last durable copy, or if the remaining voters would lack a
-    /// reachable majority. Nothing is deleted in that case. Use [`Writer::delete`] to remove the
-    /// last copy.
-    ///
-    /// # Cancel safety
-    /// The request continues if the future is dropped after its first poll. Calling `leave` again,
-    /// or opening the collection, waits for the outcome.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// prices.leave().await?;
-    /// # Ok(()) }
-    /// ```
-    pub async fn leave(&self) -> Result<(), crate::groups::LeaveError> {
-        self.opened.leave().await
     }
 }
 
 impl<C: Collection> Writer<C> {
     /// Creates a writer. `opened` must have been opened for writing as a `C`.
-    pub(super) const fn new(opened: Arc<OpenCollection>) -> Self {
+    pub(super) fn new(opened: Arc<OpenCollection>) -> Self {
         Self {
-            reader: Reader::new(opened),
+            reader: Reader::with_access(opened, true),
         }
     }
 
@@ -406,12 +354,7 @@ impl<C: Collection> Writer<C> {
 
     /// See [`Group::release_guard`](crate::Group::release_guard).
     pub(crate) fn release_guard(&self) -> DropGuard {
-        self.opened().release_guard()
-    }
-
-    /// Returns the conditions of the underlying group.
-    pub(crate) fn group_when(&self) -> crate::groups::GroupConditions {
-        self.opened().when()
+        self.opened().group.release_guard()
     }
 
     /// Returns a reader that shares this writer's replica.
@@ -451,148 +394,6 @@ impl<C: Collection> Writer<C> {
     /// ```
     pub async fn online(&self) -> Result<(), OpenError> {
         self.opened().online().await
-    }
-
-    /// Forces a collection that has [lost quorum](Reader::missing_writers) to continue without the
-    /// missing writers. The collection resumes from the most recent state that any connected writer
-    /// has.
-    ///
-    /// Acknowledged writes that only the missing writers have are lost. If those writers are alive
-    /// and form a majority, both sides accept writes, and one side loses the
-    /// [conflict](GroupStatus::conflict) when they meet. Call this method only if the missing
-    /// writers will not return.
-    ///
-    /// The method returns once the request is accepted, and
-    /// [`CollectionConditions::generation_changed`] completes on every node after the recovery.
-    /// [`CollectionConfig::with_recover_after`](super::CollectionConfig::with_recover_after) forces
-    /// a recovery after a timeout instead.
-    ///
-    /// # Errors
-    /// Fails without effect if the collection has a leader, is still forming, or has stopped on
-    /// this node.
-    ///
-    /// # Examples
-    /// ```
-    /// use smalti::collections::{Map, Writer};
-    /// use smalti::groups::OperationRefused;
-    /// use smalti::primitives::PeerId;
-    ///
-    /// fn force(prices: &Writer<Map<u64, u64>>, lost: &[PeerId]) -> Result<(), OperationRefused> {
-    ///     match prices.missing_writers() {
-    ///         Some(missing) if missing.iter().all(|it| lost.contains(it)) => prices.recover(),
-    ///         _ => Ok(()),
-    ///     }
-    /// }
-    /// ```
-    pub fn recover(&self) -> Result<(), OperationRefused> {
-        self.opened().recover()
-    }
-
-    /// Changes how willing this node is to lead the collection's group.
-    ///
-    /// See [`Group::set_leadership_preference`](crate::Group::set_leadership_preference) for the
-    /// details.
-    ///
-    /// # Errors
-    /// Fails without effect if the collection has stopped on this node.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// use smalti::groups::LeadershipPreference;
-    ///
-    /// // This node is overloaded.
-    /// prices.set_leadership_preference(LeadershipPreference::Reluctant { factor: 3 })?;
-    /// # Ok(()) }
-    /// ```
-    pub fn set_leadership_preference(
-        &self,
-        preference: LeadershipPreference,
-    ) -> Result<(), OperationRefused> {
-        self.opened().set_leadership_preference(preference)
-    }
-
-    /// Transfers leadership of the collection's group to `target`, or to the most preferred voter,
-    /// and returns the new leader.
-    ///
-    /// See [`Group::transfer_leadership`](crate::Group::transfer_leadership) for the details.
-    ///
-    /// # Errors
-    /// Fails if this node is not the leader, if the target cannot lead, or if the target is not
-    /// elected in time. In the last case, the leader may still change.
-    ///
-    /// # Cancel safety
-    /// The transfer continues if the future is dropped.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// match prices.transfer_leadership(None).await {
-    ///     Ok(leader) => println!("the new leader is {leader}"),
-    ///     Err(error) => eprintln!("{error}"),
-    /// }
-    /// # Ok(()) }
-    /// ```
-    pub async fn transfer_leadership(
-        &self,
-        target: Option<PeerId>,
-    ) -> Result<PeerId, TransferError> {
-        self.opened().transfer_leadership(target).await
-    }
-
-    /// Resolves a [conflict](GroupStatus::conflict) between two generations of a durable collection
-    /// by keeping one of them.
-    ///
-    /// **The writes of the other generation are removed from the collection**, after its members
-    /// have written backup files. Returns immediately. See
-    /// [`Group::resolve`](crate::groups::Group::resolve) for the details.
-    ///
-    /// # Errors
-    /// Fails without effect if this node knows of no conflict, or if `keep` is not part of it.
-    ///
-    /// # Examples
-    /// ```
-    /// use smalti::collections::{Map, Writer};
-    /// use smalti::groups::OperationRefused;
-    ///
-    /// fn keep_active(prices: &Writer<Map<String, u64>>) -> Result<(), OperationRefused> {
-    ///     match prices.status().conflict {
-    ///         Some(conflict) => prices.resolve(conflict.active),
-    ///         None => Ok(()),
-    ///     }
-    /// }
-    /// ```
-    pub fn resolve(&self, keep: Generation) -> Result<(), OperationRefused> {
-        self.opened().resolve(keep)
-    }
-
-    /// Deletes the collection and its data on all nodes. This cannot be undone.
-    ///
-    /// All handles of the collection stop, on every node. Opening the collection again creates an
-    /// empty one. See [`Group::delete`](crate::Group::delete) for details.
-    ///
-    /// # Errors
-    /// Fails if the collection has stopped on this node, or if no quorum of the bootstrap peers is
-    /// reachable within the command timeout. The collection may have been deleted in both cases.
-    ///
-    /// # Cancel safety
-    /// The deletion continues if the future is dropped.
-    ///
-    /// # Examples
-    /// ```
-    /// use smalti::collections::{Map, Writer};
-    /// use smalti::groups::DeleteError;
-    ///
-    /// async fn remove_tenant(orders: Writer<Map<u64, String>>) -> Result<(), DeleteError> {
-    ///     orders.delete().await
-    /// }
-    /// ```
-    pub async fn delete(&self) -> Result<(), DeleteError> {
-        self.opened().delete().await
     }
 
     /// Creates an empty batch for [`commit`](Self::commit).
@@ -681,6 +482,14 @@ impl<C: Collection> Deref for Writer<C> {
     }
 }
 
+impl<C: Collection> Deref for Reader<C> {
+    type Target = GroupAdmin;
+
+    fn deref(&self) -> &GroupAdmin {
+        &self.admin
+    }
+}
+
 impl<C: Collection> Clone for Reader<C> {
     fn clone(&self) -> Self {
         Self::new(self.opened.clone())
@@ -689,9 +498,7 @@ impl<C: Collection> Clone for Reader<C> {
 
 impl<C: Collection> Clone for Writer<C> {
     fn clone(&self) -> Self {
-        Self {
-            reader: self.reader.clone(),
-        }
+        Self::new(self.reader.opened.clone())
     }
 }
 

@@ -5,13 +5,12 @@
 
 use std::sync::Arc;
 
-use smalti_base::id::{PeerId, StoreId};
+use smalti_base::id::StoreId;
 use smalti_base::time::Duration;
 use smalti_collections::{
     Collection, CollectionMachine, Command, ElementEncodeError, Operations, Outcome,
 };
-use smalti_consensus::{LeadershipPreference, TransferError, Version};
-use tokio_util::sync::DropGuard;
+use smalti_consensus::{LeadershipPreference, Version};
 
 use super::changes::ChangeFollower;
 use super::config::CollectionConfig;
@@ -19,15 +18,11 @@ use super::error::{OpenError, WriteError};
 use super::export::ExportedCollection;
 use super::member::{CollectionMember, MemberShared};
 use super::view::ErasedView;
+use crate::Network;
 use crate::collections::kinds::{Batch, Results};
-use crate::groups::{
-    CommandError, Consistency, DeleteError, Executed, Generation, GenerationChange, Group,
-    GroupEvent, GroupStatus, OperationRefused, QueryError,
-};
+use crate::groups::{CommandError, Consistency, Executed, Group, QueryError};
 use crate::runtime::BoxFuture;
-use crate::task::events::Events;
 use crate::task::watched::{Edge, Watched};
-use crate::{Network, groups};
 
 /// The mode in which a collection is opened.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -52,7 +47,7 @@ pub(super) struct OpenCollection {
     /// See [`CollectionConfig::with_version`].
     application_version: u32,
     command_timeout: Duration,
-    group: Group,
+    pub(super) group: Group,
     shared: Arc<MemberShared>,
 }
 
@@ -270,69 +265,8 @@ impl OpenCollection {
         ChangeFollower::new(self.shared.clone(), status, since)
     }
 
-    /// See [`Group::release_guard`].
-    pub(super) fn release_guard(&self) -> DropGuard {
-        self.group.release_guard()
-    }
-
-    /// Returns a factory for conditions on the group.
-    pub(super) fn when(&self) -> groups::GroupConditions {
-        self.group.when()
-    }
-
     /// Returns a counter that increases whenever new contents are published.
     pub(super) fn published(&self) -> &Arc<Watched<u64>> {
         self.shared.snapshot.published()
-    }
-
-    /// Returns this node's status in the group.
-    pub(super) fn status(&self) -> GroupStatus {
-        self.group.status()
-    }
-
-    /// Subscribes to future events of the group on this node.
-    pub(super) fn events(&self) -> Events<GroupEvent> {
-        self.group.events()
-    }
-
-    /// See [`Reader::take_generation_changes`](super::Reader::take_generation_changes).
-    pub(super) fn take_generation_changes(&self) -> Vec<(u64, GenerationChange)> {
-        self.group.take_generation_changes()
-    }
-
-    /// See [`Writer::delete`](super::Writer::delete).
-    pub(super) fn delete(&self) -> BoxFuture<'_, Result<(), DeleteError>> {
-        Box::pin(self.group.delete())
-    }
-
-    /// See [`Writer::recover`](super::Writer::recover).
-    pub(super) fn recover(&self) -> Result<(), OperationRefused> {
-        self.group.recover()
-    }
-
-    /// See [`Writer::set_leadership_preference`](super::Writer::set_leadership_preference).
-    pub(super) fn set_leadership_preference(
-        &self,
-        preference: LeadershipPreference,
-    ) -> Result<(), OperationRefused> {
-        self.group.set_leadership_preference(preference)
-    }
-
-    /// See [`Writer::transfer_leadership`](super::Writer::transfer_leadership).
-    pub(super) fn transfer_leadership(
-        &self,
-        target: Option<PeerId>,
-    ) -> BoxFuture<'_, Result<PeerId, TransferError>> {
-        Box::pin(self.group.transfer_leadership(target))
-    }
-
-    /// See [`Writer::resolve`](super::Writer::resolve).
-    pub(super) fn resolve(&self, keep: Generation) -> Result<(), OperationRefused> {
-        self.group.resolve(keep)
-    }
-
-    /// See [`Reader::leave`](super::Reader::leave).
-    pub(super) fn leave(&self) -> BoxFuture<'_, Result<(), groups::LeaveError>> {
-        Box::pin(self.group.leave())
     }
 }

@@ -44,7 +44,7 @@ pub struct CollectionConditions<C: Collection> {
 impl<C: Collection> CollectionConditions<C> {
     pub(super) fn new(opened: &OpenCollection) -> Self {
         Self {
-            group: opened.when(),
+            group: opened.group.when(),
             published: opened.published().clone(),
             collection: PhantomData,
         }
@@ -112,7 +112,7 @@ impl<C: Collection> CollectionConditions<C> {
     /// Waits until the collection has lost quorum, so that writes cannot be committed.
     ///
     /// [`Reader::missing_writers`](super::Reader::missing_writers) lists the unreachable writers,
-    /// and [`Writer::recover`](super::Writer::recover) forces a recovery without them.
+    /// and [`recover`](crate::groups::GroupAdmin::recover) forces a recovery without them.
     ///
     /// # Errors
     /// Resolves to [`Stopped`] if the collection stops on this node before the condition is met.

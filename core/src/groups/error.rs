@@ -73,12 +73,12 @@ pub enum JoinError {
     ShuttingDown,
 }
 
-/// The error returned by [`Group::delete`](super::Group::delete).
+/// The error returned by [`delete`](super::GroupAdmin::delete).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DeleteError {
-    /// This node may only read the group. Nothing was deleted.
-    #[error("failed to delete the group: this node does not have the write key")]
+    /// The handle belongs to a reader, or this node lacks the write key. Nothing was deleted.
+    #[error("failed to delete the group: this node is a reader, or does not have the write key")]
     ReadOnly,
     /// The group requires a ticket that this node lacks or that has expired. Nothing was deleted.
     #[error("failed to delete the group: this node does not have a valid ticket")]
@@ -214,7 +214,7 @@ pub enum CommandError<C> {
     /// the leader of that term, or the term ended before the command was replicated. The command
     /// will never be applied.
     NotLeader(C),
-    /// This node's generation is sealed until an operator [resolves](super::Group::resolve) a
+    /// This node's generation is sealed until an operator [resolves](super::GroupAdmin::resolve) a
     /// conflict. The command was not sent.
     Conflict {
         /// The command.
@@ -494,7 +494,7 @@ pub enum QueryError {
     /// The queried generation was discarded in favor of another one.
     #[error("the queried generation was discarded after a split brain; try again")]
     Discarded,
-    /// This node's generation is sealed until an operator [resolves](super::Group::resolve) a
+    /// This node's generation is sealed until an operator [resolves](super::GroupAdmin::resolve) a
     /// conflict. Weak queries still read its state.
     #[error("the query was rejected: {0}")]
     Conflict(Conflict),

@@ -12,10 +12,10 @@ use super::adapter::state_of;
 use super::error::Stopped;
 use super::machine::Snapshot;
 
-/// An event of a group on this node, received from [`Group::events`](super::Group::events).
+/// An event of a group on this node, received from [`events`](super::GroupAdmin::events).
 ///
 /// In a durable group, an event that reports a generation change is delivered only once the change
-/// is on disk, so a crash cannot undo it. The [status](super::Group::status) may show the change
+/// is on disk, so a crash cannot undo it. The [status](super::GroupAdmin::status) may show the change
 /// slightly earlier.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -50,7 +50,7 @@ pub enum GroupEvent {
     ///
     /// Too many voters are unreachable to elect a leader, and there is no proof that they have
     /// failed permanently. The group resumes when they return, or when an operator calls
-    /// [`Group::recover`](super::Group::recover).
+    /// [`recover`](super::GroupAdmin::recover).
     QuorumLost {
         /// The generation of the group that the node belongs to.
         generation: Generation,

@@ -2,38 +2,36 @@
 
 use std::fmt;
 use std::marker::PhantomData;
+use std::ops::Deref;
 use std::sync::Arc;
 
 use smalti_base::id::{GroupId, PeerId};
-use smalti_consensus::{
-    Config, Generation, Index, LeadershipPreference, Position, ReplicatedState, Term, TransferError,
-};
+use smalti_consensus::{Config, Index, Position, ReplicatedState, Term};
 use tokio_util::sync::DropGuard;
 use tracing::Instrument;
 
 use super::adapter::Adapter;
+use super::admin_handle::GroupAdmin;
 use super::codec::CommandCodec;
-use super::error::{CommandError, DeleteError, LeaveError, QueryError};
-use super::event::GroupEvent;
+use super::error::{CommandError, QueryError};
 use super::generation_changes::GenerationChange;
 use super::inbox::Event;
 use super::machine::{NoOp, StateMachine};
 use super::membership::{Membership, SendMode};
-use super::operation::OperationRefused;
 use super::pending::{ExecuteResult, Executed, Pending, PendingMany, Submitted, SubmittedMany};
 use super::query::{self, Consistency, Queried};
-use super::view::{Bonds, GroupConditions, GroupStatus};
+use super::view::{Bonds, GroupStatus};
 use crate::observer::{Activity, Outcome, Span};
 use crate::runtime::coop::cooperate;
-use crate::runtime::oneshot;
-use crate::task::events::Events;
 use crate::task::watched::Watched;
 
 /// A handle of a Raft group, which executes commands, runs queries and reports the group's status.
 ///
+/// The handle dereferences to a [`GroupAdmin`], which provides the status and the administration.
+///
 /// Clones share one membership. When the last clone is dropped, the effect depends on the storage.
 /// If the group is in memory, the node leaves it. If the group is durable, it stops on this node as
-/// it would for a restart, and the node remains a member. Use [`leave`](Self::leave) to leave
+/// it would for a restart, and the node remains a member. Use [`leave`](GroupAdmin::leave) to leave
 /// permanently. In each case, the group can be [joined](super::GroupBuilder::join) again
 /// immediately. A [`Pending`] result counts as a handle.
 ///
@@ -48,7 +46,7 @@ use crate::task::watched::Watched;
 /// ```
 #[doc(alias("raft", "consensus"))]
 pub struct Group<M: StateMachine = NoOp> {
-    membership: Arc<Membership>,
+    admin: GroupAdmin,
     /// Makes the handle invariant in `M`, because the worker runs exactly this type.
     machine: PhantomData<fn(M) -> M>,
 }
@@ -56,6 +54,14 @@ pub struct Group<M: StateMachine = NoOp> {
 impl<M: StateMachine> Clone for Group<M> {
     fn clone(&self) -> Self {
         Self::new(self.membership.clone())
+    }
+}
+
+impl<M: StateMachine> Deref for Group<M> {
+    type Target = GroupAdmin;
+
+    fn deref(&self) -> &GroupAdmin {
+        &self.admin
     }
 }
 
@@ -69,9 +75,9 @@ impl<M: StateMachine> fmt::Debug for Group<M> {
 
 impl<M: StateMachine> Group<M> {
     /// Creates a handle of `membership`, whose worker must run an `M`.
-    pub(super) const fn new(membership: Arc<Membership>) -> Self {
+    pub(super) fn new(membership: Arc<Membership>) -> Self {
         Self {
-            membership,
+            admin: GroupAdmin::new(membership),
             machine: PhantomData,
         }
     }
@@ -115,20 +121,6 @@ impl<M: StateMachine> Group<M> {
     #[must_use]
     pub fn config(&self) -> &Config {
         &self.membership.config
-    }
-
-    /// Returns this node's current status in the group.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(group: smalti::Group) {
-    /// let status = group.status();
-    /// println!("{:?}, {} voters", status.role, status.voters.len());
-    /// # }
-    /// ```
-    #[must_use]
-    pub fn status(&self) -> GroupStatus {
-        self.membership.status.get()
     }
 
     /// Returns the leader that this node knows, if any. The result may be stale.
@@ -191,48 +183,9 @@ impl<M: StateMachine> Group<M> {
         self.status().last
     }
 
-    /// Returns a factory for conditions that wait for a state of the group.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
-    /// let leader = group.when().leader_elected().await?;
-    /// # Ok(()) }
-    /// ```
-    #[must_use]
-    pub fn when(&self) -> GroupConditions {
-        GroupConditions::new(
-            self.membership.status.clone(),
-            self.membership.events.clone(),
-        )
-    }
-
     /// Returns the watchable status.
     pub(crate) fn watched(&self) -> &Arc<Watched<GroupStatus>> {
         &self.membership.status
-    }
-
-    /// Subscribes to the group's future events.
-    ///
-    /// Earlier events are not replayed. Use [`status`](Self::status) for the current state, and
-    /// [`take_generation_changes`](Self::take_generation_changes) for past generation changes.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(group: smalti::Group) {
-    /// use smalti::groups::GroupEvent;
-    ///
-    /// let mut events = group.events();
-    /// while let Some(event) = events.recv().await {
-    ///     if let Ok(GroupEvent::QuorumLost { missing, .. }) = event {
-    ///         eprintln!("{} voters are unreachable", missing.len());
-    ///     }
-    /// }
-    /// # }
-    /// ```
-    #[must_use]
-    pub fn events(&self) -> Events<GroupEvent> {
-        Events::new(&self.membership.notices)
     }
 
     /// Removes and returns this node's generation changes, oldest first, with the discarded states.
@@ -240,10 +193,10 @@ impl<M: StateMachine> Group<M> {
     /// Each change has a sequence number, starting at 1 when the node joins.
     /// [`GroupStatus::generation_changes`] is the latest number.
     ///
-    /// Unlike [events](Self::events), changes are retained until they are taken. Use
-    /// [`GroupConditions::generation_changed`] to wait for one. Only the latest four are retained,
-    /// and a gap in the numbers indicates evicted changes. All handles share one queue, which does
-    /// not survive a restart of the node.
+    /// Unlike [events](GroupAdmin::events), changes are retained until they are taken. Use
+    /// [`generation_changed`](super::GroupConditions::generation_changed) to wait for one. Only the
+    /// latest four are retained, and a gap in the numbers indicates evicted changes. All handles
+    /// share one queue, which does not survive a restart of the node.
     ///
     /// # Examples
     /// ```no_run
@@ -334,7 +287,7 @@ impl<M: StateMachine> Group<M> {
     /// command can be applied after commands of its successor. This method never forwards the
     /// command and never retries it in another term. If the command is applied, its
     /// [`ApplyContext::term`](super::ApplyContext::term) is `term`, and it precedes all commands of
-    /// later terms. Read the term from [`status`](Self::status) before you compute the command.
+    /// later terms. Read the term from [`GroupAdmin::status`] before you compute the command.
     ///
     /// # Errors
     /// [`CommandError::NotLeader`] if this node does not lead `term`, or if the term ended and the
@@ -531,204 +484,6 @@ impl<M: StateMachine> Group<M> {
             Err(error) => Outcome::Failed(error),
         });
         result
-    }
-
-    /// Changes how willing this node is to lead, for example after a failed health check.
-    ///
-    /// The preference replaces that of [`StateMachine::leadership_preference`] until the node joins
-    /// the group again. Other members learn it asynchronously. A leader that becomes
-    /// [reluctant](LeadershipPreference::Reluctant) does not step down for that reason; call
-    /// [`transfer_leadership`](Self::transfer_leadership). A node that becomes an
-    /// [observer](LeadershipPreference::Observer) gives up its vote and its leadership as soon as
-    /// other members can take them.
-    ///
-    /// # Errors
-    /// Fails without effect if this node is read-only, or if the group has stopped on this node.
-    ///
-    /// # Examples
-    /// ```
-    /// use smalti::groups::{Group, LeadershipPreference, OperationRefused};
-    ///
-    /// fn report_health(group: &Group, is_healthy: bool) -> Result<(), OperationRefused> {
-    ///     group.set_leadership_preference(match is_healthy {
-    ///         true => LeadershipPreference::Normal,
-    ///         false => LeadershipPreference::Reluctant { factor: 3 },
-    ///     })
-    /// }
-    /// ```
-    pub fn set_leadership_preference(
-        &self,
-        preference: LeadershipPreference,
-    ) -> Result<(), OperationRefused> {
-        if self.membership.creation.is_none() {
-            return Err(OperationRefused::ReadOnly);
-        }
-        let is_sent = self.membership.send_event(Event::SetPreference(preference));
-        is_sent.then_some(()).ok_or(OperationRefused::NotAMember)
-    }
-
-    /// Transfers leadership from this node to another voter, and returns the new leader.
-    ///
-    /// If `target` is `None`, the leader selects the reachable voter with the best
-    /// [preference](Self::set_leadership_preference). If the leader's own preference is normal, the
-    /// selected voter may be reluctant. If the leader is reluctant, the voter must have a strictly
-    /// better preference than the leader, or the call fails with [`TransferError::NoCandidate`]. An
-    /// explicit `target` may be reluctant. Commands wait during the transfer, which usually takes
-    /// two round trips and at most two [election timeouts](Config::election_timeout).
-    ///
-    /// The new leader is exempt from [automatic placement](Config::auto_leader_placement) for as
-    /// long as it leads. To exempt the current leader, pass its own id.
-    ///
-    /// # Errors
-    /// Fails without effect if this node is not the leader, if the target cannot lead, or if a
-    /// transfer to another target is in progress. After [`TransferError::TimedOut`],
-    /// [`TransferError::OtherElected`] or [`TransferError::Stopped`], the leader may have changed.
-    ///
-    /// # Cancel safety
-    /// The transfer continues if the future is dropped. Another call with the same target waits for
-    /// the same transfer.
-    ///
-    /// # Examples
-    /// ```
-    /// async fn step_down(group: &smalti::Group) {
-    ///     match group.transfer_leadership(None).await {
-    ///         Ok(leader) => println!("{} leads now", leader.short()),
-    ///         Err(error) => eprintln!("{error}"),
-    ///     }
-    /// }
-    /// ```
-    pub async fn transfer_leadership(
-        &self,
-        target: Option<PeerId>,
-    ) -> Result<PeerId, TransferError> {
-        let (reply, result) = oneshot::channel();
-        // The sender is dropped if the group has stopped.
-        self.membership
-            .send_event(Event::TransferLeadership(target, reply));
-        result.await.unwrap_or(Err(TransferError::Stopped))
-    }
-
-    /// Forces the recovery of a group that [has lost its quorum](GroupEvent::QuorumLost), without
-    /// proof that the unreachable voters have failed. The group continues in a new generation, from
-    /// the most complete log among the connected members. Writes that only the unreachable voters
-    /// have are lost. If those voters are alive and form a majority, two generations exist. If both
-    /// generations have new writes when they reconnect, they [conflict](GroupStatus::conflict). The
-    /// recovered generation wins, because it has the higher epoch.
-    ///
-    /// The method returns once the request is accepted, and [`GroupEvent::Recovered`] reports the
-    /// recovery. No recovery takes place if the group elects a leader first.
-    ///
-    /// # Errors
-    /// Fails without effect if the group has a leader, if this node is
-    /// [read-only](super::GroupBuilder::with_write_verifier), or if the group is still forming or
-    /// has stopped on this node.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
-    /// // An operator has confirmed that the unreachable voters have failed permanently.
-    /// if group.status().quorum_lost.is_some() {
-    ///     group.recover()?;
-    ///     group.when().online().await?;
-    /// }
-    /// # Ok(()) }
-    /// ```
-    pub fn recover(&self) -> Result<(), OperationRefused> {
-        let membership = &self.membership;
-        self.status().check_recover(membership.creation.is_some())?;
-        let is_sent = membership.send_event(Event::Recover);
-        is_sent.then_some(()).ok_or(OperationRefused::NotAMember)
-    }
-
-    /// Resolves a [conflict](GroupStatus::conflict) by keeping one of its two generations.
-    ///
-    /// The kept generation accepts commands, even if it was sealed. The members of the discarded
-    /// generation switch to the kept one as soon as they can reach it. **Their writes are removed
-    /// from the group.** Before a member switches, it writes its state to a `.backup` file in its
-    /// data directory. [`Groups::restore`](super::Groups::restore) can restore that backup.
-    ///
-    /// Any writer of either generation can call this method. It returns immediately, and has no
-    /// effect if the kept generation has no reachable leader. Call it again if
-    /// [`GroupStatus::conflict`] is still set after a few seconds.
-    ///
-    /// # Errors
-    /// Fails without effect if this node is read-only or knows of no conflict, or if `keep` is not
-    /// part of the conflict.
-    ///
-    /// # Examples
-    /// ```
-    /// use smalti::groups::{Group, OperationRefused};
-    ///
-    /// fn keep_active(group: &Group) -> Result<(), OperationRefused> {
-    ///     match group.status().conflict {
-    ///         Some(conflict) => group.resolve(conflict.active),
-    ///         None => Ok(()),
-    ///     }
-    /// }
-    /// ```
-    pub fn resolve(&self, keep: Generation) -> Result<(), OperationRefused> {
-        let membership = &self.membership;
-        self.status()
-            .check_resolve(keep, membership.creation.is_some())?;
-        let is_sent = membership.send_event(Event::Resolve(keep));
-        is_sent.then_some(()).ok_or(OperationRefused::NotAMember)
-    }
-
-    /// Leaves the group permanently, and deletes this node's copy of its data.
-    ///
-    /// If this node votes, the leader first transfers the vote to a learner or reduces the number
-    /// of voters. That usually takes a few round trips. The group then stops on this node with
-    /// [`Stopped::Left`](super::Stopped::Left), and the node can join it again as a new member. An
-    /// in-memory group ends when its last member leaves.
-    ///
-    /// # Errors
-    /// Fails if this node has the last durable copy, or if the remaining voters would lack a
-    /// reachable majority. Before it fails, the call waits up to the [graceful departure
-    /// window](crate::discovery::Config::graceful_departure_window) for the situation to change. It
-    /// fails without waiting if no other member could take the data. After an error, nothing has
-    /// been deleted and the node remains a member. Use [`delete`](Self::delete) to remove the last
-    /// copy.
-    ///
-    /// # Cancel safety
-    /// The request continues if the future is dropped after its first poll. Another call of `leave`
-    /// or [`join`](super::GroupBuilder::join) waits for the outcome.
-    ///
-    /// # Examples
-    /// ```
-    /// async fn retire(group: smalti::Group, network: smalti::Network) {
-    ///     if let Err(error) = group.leave().await {
-    ///         eprintln!("do not discard the disk of this node: {error}");
-    ///     }
-    ///     network.shutdown().await;
-    /// }
-    /// ```
-    pub async fn leave(&self) -> Result<(), LeaveError> {
-        self.membership.leave().await
-    }
-
-    /// Deletes the group and its data on all nodes. This cannot be undone.
-    ///
-    /// The group does not need a quorum of its voters. The deletion is stored on a quorum of the
-    /// bootstrap peers, which forward it to the members. Each member stops with
-    /// [`Stopped::Deleted`](super::Stopped::Deleted) and removes its stored state; a member that is
-    /// down does so when it returns. Joining the group again creates an empty group.
-    ///
-    /// # Errors
-    /// [`DeleteError::ReadOnly`] if this node lacks the write key, and
-    /// [`DeleteError::MissingTicket`] if it lacks a required ticket. After any other error, the
-    /// group may or may not be deleted.
-    ///
-    /// # Cancel safety
-    /// The deletion continues if the future is dropped.
-    ///
-    /// # Examples
-    /// ```
-    /// async fn remove_tenant(tenant: smalti::Group) -> Result<(), smalti::groups::DeleteError> {
-    ///     tenant.delete().await
-    /// }
-    /// ```
-    pub async fn delete(&self) -> Result<(), DeleteError> {
-        self.membership.delete().await
     }
 
     /// Returns a guard that represents the application's use of the group. A wrapper such as leases

@@ -201,7 +201,7 @@ pub trait StateMachine: Send + 'static {
     }
 
     /// Returns this member's initial leadership preference. It is read once, when the node joins.
-    /// Use [`Group::set_leadership_preference`](super::Group::set_leadership_preference) to change
+    /// Use [`set_leadership_preference`](super::GroupAdmin::set_leadership_preference) to change
     /// it later. The default is [`LeadershipPreference::Normal`].
     fn leadership_preference(&self) -> LeadershipPreference {
         LeadershipPreference::Normal

@@ -182,7 +182,7 @@ impl Membership {
         events.send(event).is_ok().then_some(answer)
     }
 
-    /// See [`Group::leave`](super::Group::leave).
+    /// See [`leave`](super::GroupAdmin::leave).
     pub(super) async fn leave(&self) -> Result<(), LeaveError> {
         let (sender, refusal) = oneshot::channel();
         // A worker that ends drops the sender.
@@ -209,7 +209,7 @@ impl Membership {
         let _ = ended.wait_for(|ended| *ended).await;
     }
 
-    /// See [`Group::delete`](super::Group::delete).
+    /// See [`delete`](super::GroupAdmin::delete).
     pub(super) async fn delete(&self) -> Result<(), DeleteError> {
         let creation = self.creation.as_ref().ok_or(DeleteError::ReadOnly)?;
         // A handle of a stopped group deletes nothing. The node may have joined the group again

@@ -67,6 +67,7 @@
 // compiled once in this crate.
 
 mod adapter;
+mod admin_handle;
 mod announcement;
 mod authorization;
 mod backlog;
@@ -106,6 +107,7 @@ mod view;
 mod waiting;
 mod worker;
 
+pub use admin_handle::GroupAdmin;
 pub use authorization::GroupCredentials;
 pub(crate) use authorization::Keyring;
 pub use backup::{Backup, BackupError, InvalidBackup};

@@ -17,10 +17,10 @@ pub enum Operation {
     Remove(PeerId),
     /// Forces the recovery of a group that has lost its quorum, from the members that the node is
     /// connected to. **Writes that only the unreachable voters have are lost.** See
-    /// [`Group::recover`](super::Group::recover).
+    /// [`recover`](super::GroupAdmin::recover).
     Recover,
     /// Keeps this generation of a [conflict](super::GroupStatus::conflict). **The writes of the
-    /// other generation are removed.** See [`Group::resolve`](super::Group::resolve).
+    /// other generation are removed.** See [`resolve`](super::GroupAdmin::resolve).
     Resolve(Generation),
     /// Makes the node skip this log entry, beginning with its next start. The node accepts the
     /// command only if its own state machine has [panicked at the entry](super::Stopped::Poisoned).
@@ -31,7 +31,7 @@ pub enum Operation {
     /// [`Groups::create`](super::Groups::create).
     Create,
     /// Deletes the group on all nodes, and waits for the bootstrap quorum. See
-    /// [`Group::delete`](super::Group::delete).
+    /// [`delete`](super::GroupAdmin::delete).
     Delete,
 }
 

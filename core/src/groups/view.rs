@@ -21,7 +21,7 @@ use crate::task::watched::{Edge, Watched, outcome};
 /// An inclusive range of log indexes.
 pub type IndexRange = RangeInclusive<Index>;
 
-/// A snapshot of a node's status in a group, returned by [`Group::status`](super::Group::status).
+/// A snapshot of a node's status in a group, returned by [`status`](super::GroupAdmin::status).
 ///
 /// # Examples
 /// ```no_run
@@ -79,7 +79,7 @@ pub struct GroupStatus {
     /// The unreachable peers, if the group [has lost its quorum](super::GroupEvent::QuorumLost).
     pub quorum_lost: Option<Arc<[PeerId]>>,
     /// The conflict between two generations of a durable group, until an operator calls
-    /// [`resolve`](super::Group::resolve). One generation stays active, and the other is sealed.
+    /// [`resolve`](super::GroupAdmin::resolve). One generation stays active, and the other is sealed.
     /// Members of the active generation report the conflict only while they are connected to a
     /// member of the sealed generation.
     pub conflict: Option<Conflict>,
@@ -519,7 +519,7 @@ impl GroupConditions {
     /// Waits until the group has lost its quorum.
     ///
     /// [`GroupStatus::quorum_lost`] lists the unreachable peers. If they have failed permanently,
-    /// use [`recover`](super::Group::recover).
+    /// use [`recover`](super::GroupAdmin::recover).
     ///
     /// # Errors
     /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.

@@ -3,6 +3,7 @@
 use std::borrow::Borrow;
 use std::fmt;
 use std::future::Future;
+use std::ops::Deref;
 use std::sync::Arc;
 
 use smalti_base::id::StoreId;
@@ -16,7 +17,7 @@ use super::lease::Lease;
 use crate::Network;
 use crate::collections::kinds::TypedLeases;
 use crate::collections::{CollectionBuilder, CollectionConfig, OpenError, WriteError, Writer};
-use crate::groups::{CommandError, GroupConditions, GroupStatus, LeaveError, Stopped};
+use crate::groups::{CommandError, GroupAdmin, LeaveError, Stopped};
 
 const TTL_MIN: Duration = Duration::from_millis(100);
 
@@ -25,6 +26,8 @@ const TTL_MIN: Duration = Duration::from_millis(100);
 /// Clones share their state. The set is closed when the last clone and the last lease have been
 /// dropped, and can then be opened again immediately. If the set is durable, the node remains a
 /// member of its group until it calls [`leave`](Self::leave).
+///
+/// The handle dereferences to a [`GroupAdmin`], which monitors, recovers and deletes the group.
 ///
 /// # Examples
 /// ```no_run
@@ -354,6 +357,8 @@ impl<K: Key, V: Value> Leases<K, V> {
     /// Releases this node's leases, leaves the underlying group permanently, and deletes this
     /// node's copy. All handles on this node stop working.
     ///
+    /// [`GroupAdmin::leave`] does not release the leases, so their keys stay held for up to one TTL.
+    ///
     /// # Errors
     /// Fails if this node has the last durable copy, or if the remaining voters would lack a
     /// reachable majority. The leases are released in any case, and the call can be repeated.
@@ -373,38 +378,6 @@ impl<K: Key, V: Value> Leases<K, V> {
     pub async fn leave(&self) -> Result<(), LeaveError> {
         self.task.close().await;
         self.table.leave().await
-    }
-
-    /// Returns the status of the underlying group, such as its leader and whether it has a quorum.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::leases::Leases;
-    /// # async fn example(locks: Leases<String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// if locks.status().quorum_lost.is_some() {
-    ///     println!("locks cannot be acquired or renewed");
-    /// }
-    /// # Ok(()) }
-    /// ```
-    #[must_use]
-    pub fn status(&self) -> GroupStatus {
-        self.table.status()
-    }
-
-    /// Returns a factory for conditions on the underlying group, such as
-    /// [`online`](GroupConditions::online) and [`quorum_lost`](GroupConditions::quorum_lost).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::leases::Leases;
-    /// # async fn example(locks: Leases<String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// locks.when().quorum_lost().await?;
-    /// println!("locks cannot be acquired or renewed");
-    /// # Ok(()) }
-    /// ```
-    #[must_use]
-    pub fn when(&self) -> GroupConditions {
-        self.table.group_when()
     }
 }
 
@@ -450,6 +423,14 @@ impl<K: Key> Leases<K> {
     /// ```
     pub async fn try_lock(&self, key: K) -> Result<Option<Lease<K>>, LeaseError> {
         self.try_acquire(key, ()).await
+    }
+}
+
+impl<K: Key, V: Value> Deref for Leases<K, V> {
+    type Target = GroupAdmin;
+
+    fn deref(&self) -> &GroupAdmin {
+        &self.table
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::marker::PhantomData;
-use std::ops::Range;
+use std::ops::{Deref, Range};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -16,15 +16,13 @@ use super::member::{LogMember, offset};
 use super::outputs::OutputConsumerBuilder;
 use crate::Network;
 use crate::collections::{CollectionConfig, LOG_KIND};
-use crate::groups::{
-    Consistency, DeleteError, Generation, GroupBuilder, GroupConditions, GroupStatus, LeaveError,
-    OperationRefused, Retention,
-};
+use crate::groups::{Consistency, GroupAdmin, GroupBuilder, Retention};
 
 /// A replicated, append-only sequence of messages.
 ///
 /// Every node that opens the log stores its retained messages. Clones share one membership, and
-/// dropping the last clone has the same effect as for a [`Group`](crate::Group).
+/// dropping the last clone has the same effect as for a [`Group`](crate::Group). The handle
+/// dereferences to a [`GroupAdmin`], which monitors, recovers, leaves and deletes the log.
 ///
 /// Members store the bytes that the producer has encoded, and never decode them. `T` may therefore
 /// differ between nodes, and only readers need a type that can decode the messages.
@@ -359,116 +357,13 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     pub fn consumer(&self) -> OutputConsumerBuilder<T> {
         self.member.group.outputs()
     }
+}
 
-    /// Returns the id of the log's group, for admin commands and backups.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(log: smalti::logs::Log<String>) {
-    /// println!("smalti group backup {} audit.backup", log.group_id());
-    /// # }
-    /// ```
-    #[must_use]
-    pub fn group_id(&self) -> smalti_base::id::GroupId {
-        self.member.group.id()
-    }
+impl<T> Deref for Log<T> {
+    type Target = GroupAdmin;
 
-    /// Returns this node's status in the log's group.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(log: smalti::logs::Log<String>) {
-    /// if !log.status().has_quorum() {
-    ///     eprintln!("appends are waiting for a quorum");
-    /// }
-    /// # }
-    /// ```
-    #[must_use]
-    pub fn status(&self) -> GroupStatus {
-        self.member.group.status()
-    }
-
-    /// Returns a factory for conditions that wait for a state of the log's group.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
-    /// let leader = log.when().leader_elected().await?;
-    /// # Ok(()) }
-    /// ```
-    #[must_use]
-    pub fn when(&self) -> GroupConditions {
-        self.member.group.when()
-    }
-
-    /// Forces a recovery after the log has lost its quorum, like
-    /// [`Group::recover`](crate::Group::recover). Messages that only the unreachable voters have
-    /// are lost.
-    ///
-    /// # Errors
-    /// Fails without effect if the log has a leader, or if this node may only read.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
-    /// // Do this only if the missing voters have failed permanently.
-    /// log.when().quorum_lost().await?;
-    /// log.recover()?;
-    /// # Ok(()) }
-    /// ```
-    pub fn recover(&self) -> Result<(), OperationRefused> {
-        self.member.group.recover()
-    }
-
-    /// Resolves a conflict by keeping one of its two generations, like
-    /// [`Group::resolve`](crate::Group::resolve).
-    ///
-    /// # Errors
-    /// Fails without effect if `keep` is not part of a conflict, or if this node may only read.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(log: smalti::logs::Log<String>, keep: smalti::groups::Generation)
-    /// #     -> Result<(), smalti::Error> {
-    /// // `smalti inspect` lists the two generations.
-    /// log.resolve(keep)?;
-    /// # Ok(()) }
-    /// ```
-    pub fn resolve(&self, keep: Generation) -> Result<(), OperationRefused> {
-        self.member.group.resolve(keep)
-    }
-
-    /// Leaves the log permanently and deletes this node's copy, like
-    /// [`Group::leave`](crate::Group::leave).
-    ///
-    /// # Errors
-    /// Fails without effect if this node has the last durable copy, or if the remaining voters
-    /// would lack a majority.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
-    /// log.leave().await?;
-    /// # Ok(()) }
-    /// ```
-    pub async fn leave(&self) -> Result<(), LeaveError> {
-        self.member.group.leave().await
-    }
-
-    /// Deletes the log and its messages on all nodes, like
-    /// [`Group::delete`](crate::Group::delete).
-    ///
-    /// # Errors
-    /// Fails if this node may only read. After a timeout, the log may still be deleted.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
-    /// log.delete().await?;
-    /// # Ok(()) }
-    /// ```
-    pub async fn delete(&self) -> Result<(), DeleteError> {
-        self.member.group.delete().await
+    fn deref(&self) -> &GroupAdmin {
+        &self.member.group
     }
 }
 
