@@ -14,7 +14,8 @@
 //   admin
 //   leases
 //   collections
-//   groups, streams, functions
+//   groups
+//   streams, functions
 //   tickets, relays
 //   discovery
 //   connections, store

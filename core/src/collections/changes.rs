@@ -14,7 +14,7 @@ use smalti_consensus::{Generation, Index, Version};
 use super::member::MemberShared;
 use super::view::{CollectionView, ErasedView};
 use crate::groups::GroupStatus;
-use crate::task::watched::{Edge, Watched};
+use crate::watch::{self, Waiter};
 
 /// The maximum number of changes of unwatched keys that one poll skips before it yields to other
 /// tasks. This equals the capacity of the history, so that yielding does not make a watch lag.
@@ -116,8 +116,8 @@ pub struct Changes<C: Collection> {
 /// A type-erased change stream.
 pub(crate) struct ChangeFollower {
     shared: Arc<MemberShared>,
-    published: Edge<u64>,
-    status: Edge<GroupStatus>,
+    published: Waiter,
+    status: Waiter,
     cursor: ChangeCursor,
     /// The keys of a map whose changes are yielded, or `None` for all changes.
     keys: Option<WatchedKeys>,
@@ -191,13 +191,13 @@ impl<C: Collection> Changes<C> {
 impl ChangeFollower {
     pub(super) fn new(
         shared: Arc<MemberShared>,
-        status: Arc<Watched<GroupStatus>>,
+        status: &watch::Sender<GroupStatus>,
         since: Option<Version>,
     ) -> Self {
         Self {
-            published: Edge::new(shared.snapshot.published().clone()),
+            published: shared.snapshot.published().waiter(),
             shared,
-            status: Edge::new(status),
+            status: status.waiter(),
             cursor: ChangeCursor::new(since),
             keys: None,
         }
@@ -222,10 +222,10 @@ impl ChangeFollower {
         // Writers on other threads could keep an unbounded loop running indefinitely.
         while skipped < SKIPPED_MAX {
             // Read the status first, so that changes that precede the stop are not missed.
-            let has_stopped = self.status.watch(cx).0.stopped.is_some();
+            let has_stopped = self.status.register(cx).is_some();
             // The history is unavailable while commands are being applied. Register a wakeup, so
             // that the stream is polled again once the changes of those commands are published.
-            self.published.watch(cx);
+            self.published.register(cx);
             let cursor = &mut self.cursor;
             let advance =
                 self.shared.snapshot.with_history(|history, version, view| {

@@ -11,7 +11,7 @@ use super::member::MemberShared;
 use super::view::ErasedView;
 use super::{Cell, Map, Once, PriorityQueue, Set};
 use crate::groups::{GroupStatus, Groups};
-use crate::task::watched::Watched;
+use crate::watch;
 
 /// The kind of a collection.
 ///
@@ -66,7 +66,7 @@ impl CollectionKind {
 /// A collection of this node that remote readers can access. Does not keep the collection open.
 pub(crate) struct ExportedCollection {
     pub(crate) kind: CollectionKind,
-    pub(crate) status: Arc<Watched<GroupStatus>>,
+    pub(crate) status: watch::Sender<GroupStatus>,
     shared: Weak<MemberShared>,
 }
 
@@ -74,7 +74,7 @@ impl ExportedCollection {
     /// Registers a collection that has joined `group`.
     pub(super) fn register(
         groups: &Groups,
-        (group, status): (GroupId, &Arc<Watched<GroupStatus>>),
+        (group, status): (GroupId, &watch::Sender<GroupStatus>),
         kind: &str,
         shared: &Arc<MemberShared>,
     ) {
@@ -98,7 +98,7 @@ impl ExportedCollection {
     pub(crate) fn follow(&self) -> Option<(ErasedView, ChangeFollower)> {
         let shared = self.shared.upgrade()?;
         let seen = shared.snapshot.view();
-        let follower = ChangeFollower::new(shared, self.status.clone(), seen.version);
+        let follower = ChangeFollower::new(shared, &self.status, seen.version);
         Some((seen, follower))
     }
 }

@@ -99,7 +99,7 @@ pub use smalti_consensus::Version;
 pub use vec::{VecReader, VecWriter};
 pub use view::CollectionView;
 pub(crate) use view::ErasedView;
-pub use when::{CollectionConditions, Updated};
+pub use when::CollectionConditions;
 
 pub use self::declare::{CollectionDef, CollectionReader, CollectionWriter};
 pub use self::kinds::{Batch, Cell, Map, Once, PriorityQueue, ResultIndex, Results, Set, Vec};

@@ -20,9 +20,9 @@ use super::member::{CollectionMember, MemberShared};
 use super::view::ErasedView;
 use crate::Network;
 use crate::collections::kinds::{Batch, Results};
-use crate::groups::{CommandError, Consistency, Executed, Group, QueryError};
+use crate::groups::{CommandError, Condition, Consistency, Executed, Group, QueryError};
 use crate::runtime::BoxFuture;
-use crate::task::watched::{Edge, Watched};
+use crate::watch;
 
 /// The mode in which a collection is opened.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -157,8 +157,7 @@ impl OpenCollection {
 
     async fn wait_online(&self) -> Result<(), OpenError> {
         let reason = loop {
-            let mut edge = Edge::new(self.group.watched().clone());
-            let online = std::future::poll_fn(|cx| edge.poll(cx, |status| status.is_ready));
+            let online = Condition::when(self.group.watched(), |status| status.is_ready);
             if let Err(reason) = online.await {
                 break reason;
             }
@@ -261,12 +260,11 @@ impl OpenCollection {
 
     /// See [`Reader::changes`](super::Reader::changes).
     pub(super) fn changes(&self, since: Option<Version>) -> ChangeFollower {
-        let status = self.group.watched().clone();
-        ChangeFollower::new(self.shared.clone(), status, since)
+        ChangeFollower::new(self.shared.clone(), self.group.watched(), since)
     }
 
     /// Returns a counter that increases whenever new contents are published.
-    pub(super) fn published(&self) -> &Arc<Watched<u64>> {
+    pub(super) fn published(&self) -> &watch::Sender<u64> {
         self.shared.snapshot.published()
     }
 }

@@ -17,7 +17,7 @@ use smalti_collections::{AnyChange, CollectionMachine, History};
 use smalti_consensus::Version;
 
 use super::view::ErasedView;
-use crate::task::watched::Watched;
+use crate::watch;
 
 /// The published contents of a collection, shared by all handles on a node.
 pub(super) struct SharedSnapshot {
@@ -25,7 +25,7 @@ pub(super) struct SharedSnapshot {
     /// Notifies blocked readers when the state machine is returned.
     machine_returned: Condvar,
     /// The number of times that contents have been published.
-    published: Arc<Watched<u64>>,
+    published: watch::Sender<u64>,
 }
 
 /// The lock-protected state of a `SharedSnapshot`.
@@ -59,7 +59,7 @@ impl SharedSnapshot {
                 waiting: 0,
             }),
             machine_returned: Condvar::new(),
-            published: Arc::new(Watched::new(0)),
+            published: watch::Sender::new(0),
         }
     }
 
@@ -134,7 +134,7 @@ impl SharedSnapshot {
         if waiting > 0 {
             self.machine_returned.notify_all();
         }
-        self.published.set(published);
+        self.published.send_replace(published);
     }
 
     // Methods for the handles.
@@ -191,7 +191,7 @@ impl SharedSnapshot {
     }
 
     /// Returns a counter that increases whenever new contents are published.
-    pub(super) const fn published(&self) -> &Arc<Watched<u64>> {
+    pub(super) const fn published(&self) -> &watch::Sender<u64> {
         &self.published
     }
 

@@ -1,19 +1,15 @@
 //! Conditions on a collection.
 
 use std::fmt;
-use std::future::Future;
 use std::marker::PhantomData;
-use std::pin::Pin;
-use std::sync::Arc;
-use std::task::{Context, Poll};
 
 use smalti_collections::Collection;
 use smalti_consensus::Version;
 
 use super::opened::OpenCollection;
 use crate::groups;
-use crate::groups::{Condition, GroupStatus, Stopped};
-use crate::task::watched::{Edge, Watched, outcome};
+use crate::groups::{Condition, GroupStatus};
+use crate::watch;
 
 /// Creates conditions on a collection.
 ///
@@ -21,7 +17,8 @@ use crate::task::watched::{Edge, Watched, outcome};
 /// those of [groups](crate::groups::GroupConditions).
 ///
 /// # Errors
-/// If the collection has stopped on this node, a condition that is not met resolves to [`Stopped`].
+/// If the collection has stopped on this node, a condition that is not met resolves to
+/// [`Stopped`](groups::Stopped).
 ///
 /// # Examples
 /// ```no_run
@@ -36,8 +33,9 @@ use crate::task::watched::{Edge, Watched, outcome};
 #[derive(Clone)]
 pub struct CollectionConditions<C: Collection> {
     group: groups::GroupConditions,
+    status: watch::Sender<GroupStatus>,
     /// A counter that increases whenever new contents are published.
-    published: Arc<Watched<u64>>,
+    published: watch::Sender<u64>,
     collection: PhantomData<fn() -> C>,
 }
 
@@ -45,6 +43,7 @@ impl<C: Collection> CollectionConditions<C> {
     pub(super) fn new(opened: &OpenCollection) -> Self {
         Self {
             group: opened.group.when(),
+            status: opened.group.watched().clone(),
             published: opened.published().clone(),
             collection: PhantomData,
         }
@@ -57,7 +56,7 @@ impl<C: Collection> CollectionConditions<C> {
     /// acknowledged before a call, use [`Reader::online`](super::Reader::online).
     ///
     /// # Errors
-    /// Resolves to [`Stopped`] if the collection stops on this node before the condition is met.
+    /// Resolves to [`Stopped`](groups::Stopped) if the collection stops on this node first.
     ///
     /// # Examples
     /// ```no_run
@@ -75,7 +74,7 @@ impl<C: Collection> CollectionConditions<C> {
     /// Waits until this node is not [online](Self::online).
     ///
     /// # Errors
-    /// Resolves to [`Stopped`] if the collection stops on this node before the condition is met.
+    /// Resolves to [`Stopped`](groups::Stopped) if the collection stops on this node first.
     ///
     /// # Examples
     /// ```no_run
@@ -94,7 +93,7 @@ impl<C: Collection> CollectionConditions<C> {
     /// [groups](crate::groups::GroupConditions::safe_to_stop).
     ///
     /// # Errors
-    /// Resolves to [`Stopped`] if the collection stops on this node before the condition is met.
+    /// Resolves to [`Stopped`](groups::Stopped) if the collection stops on this node first.
     ///
     /// # Examples
     /// ```no_run
@@ -115,7 +114,7 @@ impl<C: Collection> CollectionConditions<C> {
     /// and [`recover`](crate::groups::GroupAdmin::recover) forces a recovery without them.
     ///
     /// # Errors
-    /// Resolves to [`Stopped`] if the collection stops on this node before the condition is met.
+    /// Resolves to [`Stopped`](groups::Stopped) if the collection stops on this node first.
     ///
     /// # Examples
     /// ```no_run
@@ -137,7 +136,7 @@ impl<C: Collection> CollectionConditions<C> {
     /// details.
     ///
     /// # Errors
-    /// Resolves to [`Stopped`] if the collection stops on this node before the condition is met.
+    /// Resolves to [`Stopped`](groups::Stopped) if the collection stops on this node first.
     ///
     /// # Examples
     /// ```no_run
@@ -161,7 +160,7 @@ impl<C: Collection> CollectionConditions<C> {
     /// [discarded](crate::groups::GroupEvent::Discarded).
     ///
     /// # Errors
-    /// Resolves to [`Stopped`] if the collection stops on this node before the condition is met.
+    /// Resolves to [`Stopped`](groups::Stopped) if the collection stops on this node first.
     ///
     /// # Examples
     /// ```no_run
@@ -183,7 +182,7 @@ impl<C: Collection> CollectionConditions<C> {
     /// The future can be awaited repeatedly, and completes each time there are further writes.
     ///
     /// # Errors
-    /// Resolves to [`Stopped`] if the collection stops on this node before the next write.
+    /// Resolves to [`Stopped`](groups::Stopped) if the collection stops on this node first.
     ///
     /// # Examples
     /// ```no_run
@@ -196,70 +195,13 @@ impl<C: Collection> CollectionConditions<C> {
     /// }
     /// # Ok(()) }
     /// ```
-    pub fn updated(&self) -> Updated<C> {
-        Updated {
-            seen: self.published.get(),
-            published: Edge::new(self.published.clone()),
-            status: self.group.status(),
-            collection: PhantomData,
-        }
+    pub fn updated(&self) -> Condition {
+        Condition::counted(&self.published, &self.status)
     }
 }
 
 impl<C: Collection> fmt::Debug for CollectionConditions<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("CollectionConditions")
-    }
-}
-
-/// A future that completes when a write is applied or the collection stops. See
-/// [`CollectionConditions::updated`].
-///
-/// # Examples
-/// ```no_run
-/// # use smalti::collections::MapWriter;
-/// # async fn example(prices: MapWriter<String, u64>)
-/// # -> Result<(), Box<dyn std::error::Error>> {
-/// let mut updated = prices.when().updated();
-/// while (&mut updated).await.is_ok() {
-///     println!("{} prices", prices.len());
-/// }
-/// # Ok(()) }
-/// ```
-#[must_use = "a condition does nothing unless it is awaited"]
-pub struct Updated<C: Collection> {
-    seen: u64,
-    published: Edge<u64>,
-    status: Edge<GroupStatus>,
-    collection: PhantomData<fn() -> C>,
-}
-
-impl<C: Collection> Clone for Updated<C> {
-    fn clone(&self) -> Self {
-        Self {
-            published: self.published.clone(),
-            status: self.status.clone(),
-            ..*self
-        }
-    }
-}
-
-impl<C: Collection> Future for Updated<C> {
-    type Output = Result<(), Stopped>;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        // Read the status first, so that an update that precedes the stop is not missed.
-        let (_, stopped) = self.status.watch(cx);
-        let (published, _) = self.published.watch(cx);
-        let is_updated = std::mem::replace(&mut self.seen, published) != published;
-        outcome(is_updated.then_some(()), stopped)
-    }
-}
-
-impl<C: Collection> fmt::Debug for Updated<C> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Updated")
-            .field("seen", &self.seen)
-            .finish_non_exhaustive()
     }
 }

@@ -23,7 +23,7 @@ use super::query::{self, Consistency, Queried};
 use super::view::{Bonds, GroupStatus};
 use crate::observer::{Activity, Outcome, Span};
 use crate::runtime::coop::cooperate;
-use crate::task::watched::Watched;
+use crate::watch;
 
 /// A handle of a Raft group, which executes commands, runs queries and reports the group's status.
 ///
@@ -184,7 +184,7 @@ impl<M: StateMachine> Group<M> {
     }
 
     /// Returns the watchable status.
-    pub(crate) fn watched(&self) -> &Arc<Watched<GroupStatus>> {
+    pub(crate) fn watched(&self) -> &watch::Sender<GroupStatus> {
         &self.membership.status
     }
 

@@ -32,7 +32,6 @@ use crate::runtime::{BoxFuture, run_blocking};
 use crate::store::GroupStore;
 use crate::task::Tasks;
 use crate::task::events::BACKLOG;
-use crate::task::watched::Watched;
 use crate::tickets::{Gate, Validators};
 use crate::watch;
 
@@ -186,7 +185,7 @@ impl JoinOptions {
         events: mpsc::UnboundedSender<Event>,
     ) -> Result<Registration, JoinError> {
         let name = self.name.clone().unwrap_or_else(|| group.short().into());
-        let status = Arc::new(Watched::new(GroupStatus::new()));
+        let status = watch::Sender::new(GroupStatus::new());
         let meter = Arc::new(GroupMeter::default());
         let (ended_sender, ended) = watch::channel(false);
         let gate = (self.groups.0.gates).open(name.clone(), self.validators.clone());
@@ -418,7 +417,7 @@ struct Registration {
     /// The ticket gate, if the group requires tickets.
     gate: Option<Gate>,
     events: mpsc::UnboundedSender<Event>,
-    status: Arc<Watched<GroupStatus>>,
+    status: watch::Sender<GroupStatus>,
     meter: Arc<GroupMeter>,
     closing: CancellationToken,
     departure: Departure,

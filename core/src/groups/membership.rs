@@ -1,6 +1,5 @@
 //! The state that all handles of a group share, independent of the state machine type.
 
-use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -27,7 +26,7 @@ use super::view::GroupStatus;
 use crate::runtime::coop::Budgeted;
 use crate::runtime::oneshot;
 use crate::task::Tasks;
-use crate::task::watched::{Edge, Watched};
+use crate::task::condition::Condition;
 use crate::tickets::Gate;
 use crate::watch;
 
@@ -54,7 +53,7 @@ pub(super) struct Membership {
     pub(super) outputs: Arc<EventStore>,
     pub(super) version_limit: Arc<Mutex<VersionLimit>>,
     pub(super) events: mpsc::UnboundedSender<Event>,
-    pub(super) status: Arc<Watched<GroupStatus>>,
+    pub(super) status: watch::Sender<GroupStatus>,
     pub(super) budget: Arc<Semaphore>,
     pub(super) backlog: Arc<CommandBacklog<Option<oneshot::ReplyReceiver<Outcomes>>>>,
     pub(super) notices: broadcast::WeakSender<GroupEvent>,
@@ -104,10 +103,9 @@ impl Membership {
         if self.knows_voters.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let mut edge = Edge::new(self.status.clone());
         let is_settled =
             |status: &GroupStatus| status.is_ready || status.awaits_vote || status.is_sealed();
-        let settled = poll_fn(|cx| edge.poll(cx, is_settled));
+        let settled = Condition::when(&self.status, is_settled);
         let limit = self.command_timeout;
         let in_time = self.tasks.timeout(limit, "group online", settled).await;
         // A stopped group is not reported here. The subsequent send reports it, with an error that

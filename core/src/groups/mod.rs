@@ -142,10 +142,9 @@ pub use smalti_consensus::{
     Position as Cursor, RestoreError, Role, StorageClass, StorageError, Term, TooManyTimers,
     TransferError, Version,
 };
-pub use view::{
-    Bond, Bonds, Committed, Condition, GroupConditions, GroupStatus, IndexRange, LeaderCondition,
-};
+pub use view::{Bond, Bonds, Committed, GroupConditions, GroupStatus, IndexRange};
 
 pub use crate::admin::inspection::GroupReport;
 pub use crate::admin::protocol::{OperationError, VerifiedMember};
 pub use crate::streams::Events;
+pub use crate::task::condition::Condition;

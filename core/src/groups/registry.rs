@@ -35,7 +35,6 @@ use crate::runtime::oneshot;
 use crate::store::Store;
 use crate::streams::Streams;
 use crate::task::Tasks;
-use crate::task::watched::Watched;
 use crate::tickets::Gates;
 use crate::watch;
 
@@ -91,7 +90,7 @@ pub(super) struct JoinedGroup {
     /// Whether the catalog lists another node that holds the group's log. This is the value that
     /// was last reported to the worker.
     pub(super) is_advertised: Option<bool>,
-    pub(super) status: Arc<Watched<GroupStatus>>,
+    pub(super) status: watch::Sender<GroupStatus>,
     pub(super) meter: Arc<GroupMeter>,
     pub(super) departure: Departure,
     pub(super) ended: watch::Receiver<bool>,

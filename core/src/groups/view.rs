@@ -16,7 +16,8 @@ use tokio::sync::mpsc;
 use super::error::Stopped;
 use super::inbox::Event;
 use super::operation::OperationRefused;
-use crate::task::watched::{Edge, Watched, outcome};
+use crate::task::condition::Condition;
+use crate::watch;
 
 /// An inclusive range of log indexes.
 pub type IndexRange = RangeInclusive<Index>;
@@ -288,10 +289,7 @@ impl GroupStatus {
 
 /// Creates conditions on a group.
 ///
-/// A condition is a future that resolves to `Ok` as soon as it is met. It can be polled again, and
-/// then resolves the next time it changes from unmet to met. It observes only the latest state, so
-/// it can miss a state that lasts for a very short time. Conditions are cancel safe. A clone
-/// behaves like a condition that has not been polled yet.
+/// A [`Condition`] is a cancel-safe future that resolves to `Ok` as soon as it is met.
 ///
 /// # Errors
 /// If the group has stopped on this node, a condition that is not met resolves to [`Stopped`].
@@ -311,29 +309,23 @@ impl GroupStatus {
 /// ```
 #[derive(Clone)]
 pub struct GroupConditions {
-    status: Arc<Watched<GroupStatus>>,
+    status: watch::Sender<GroupStatus>,
     events: mpsc::UnboundedSender<Event>,
 }
 
 impl GroupConditions {
     pub(super) const fn new(
-        status: Arc<Watched<GroupStatus>>,
+        status: watch::Sender<GroupStatus>,
         events: mpsc::UnboundedSender<Event>,
     ) -> Self {
         Self { status, events }
     }
 
-    /// Returns a watcher of the group's status.
-    pub(crate) fn status(&self) -> Edge<GroupStatus> {
-        Edge::new(self.status.clone())
-    }
-
-    fn condition(&self, kind: GroupPredicate) -> Condition {
-        Condition {
-            edge: self.status(),
-            kind,
-            negated: false,
-        }
+    fn condition(
+        &self,
+        is_met: impl Fn(&GroupStatus) -> bool + Send + Sync + 'static,
+    ) -> Condition {
+        Condition::when(&self.status, is_met)
     }
 
     /// Waits until this node knows a leader, and returns the leader.
@@ -348,12 +340,8 @@ impl GroupConditions {
     /// println!("{leader} is the leader");
     /// # Ok(()) }
     /// ```
-    pub fn leader_elected(&self) -> LeaderCondition {
-        LeaderCondition {
-            edge: self.status(),
-            previous: None,
-            resets_without_leader: true,
-        }
+    pub fn leader_elected(&self) -> Condition<PeerId> {
+        Condition::peer(&self.status, |status| status.leader)
     }
 
     /// Waits until a node other than the current leader is the leader, and returns that node.
@@ -372,12 +360,8 @@ impl GroupConditions {
     /// }
     /// # }
     /// ```
-    pub fn leader_changed(&self) -> LeaderCondition {
-        LeaderCondition {
-            edge: self.status(),
-            previous: self.status.get().leader,
-            resets_without_leader: false,
-        }
+    pub fn leader_changed(&self) -> Condition<PeerId> {
+        self.leader_elected().changed()
     }
 
     /// Waits until `peer` is the leader.
@@ -396,7 +380,7 @@ impl GroupConditions {
     /// # Ok(()) }
     /// ```
     pub fn leader_is(&self, peer: PeerId) -> Condition {
-        self.condition(GroupPredicate::LedBy(peer))
+        self.condition(move |status| status.leader == Some(peer))
     }
 
     /// Waits until this node is the leader.
@@ -414,7 +398,7 @@ impl GroupConditions {
     /// # Ok(()) }
     /// ```
     pub fn is_leader(&self) -> Condition {
-        self.condition(GroupPredicate::Leads)
+        self.condition(GroupStatus::is_leader)
     }
 
     /// Waits until another node is the leader.
@@ -430,7 +414,7 @@ impl GroupConditions {
     /// # Ok(()) }
     /// ```
     pub fn is_follower(&self) -> Condition {
-        self.condition(GroupPredicate::Follows)
+        self.condition(|status| status.leader.is_some() && !status.is_leader())
     }
 
     /// Waits until this node is online, which means that it serves commands and queries.
@@ -453,7 +437,7 @@ impl GroupConditions {
     /// # Ok(()) }
     /// ```
     pub fn online(&self) -> Condition {
-        self.condition(GroupPredicate::Online)
+        self.condition(|status| status.is_online)
     }
 
     /// Waits until this node is online. This is an alias of [`online`](Self::online).
@@ -513,7 +497,7 @@ impl GroupConditions {
     pub fn safe_to_stop(&self) -> Condition {
         // Sending fails only if the group has stopped.
         let _ = self.events.send(Event::RequestStop);
-        self.condition(GroupPredicate::SafeToStop)
+        self.condition(|status| status.may_stop)
     }
 
     /// Waits until the group has lost its quorum.
@@ -534,7 +518,7 @@ impl GroupConditions {
     /// # Ok(()) }
     /// ```
     pub fn quorum_lost(&self) -> Condition {
-        self.condition(GroupPredicate::QuorumLost)
+        self.condition(|status| status.quorum_lost.is_some())
     }
 
     /// Waits for the next generation change, which follows a recovery or a split brain.
@@ -553,7 +537,7 @@ impl GroupConditions {
     /// ```
     pub fn generation_changed(&self) -> Condition {
         let now = self.status.get().generation_changes;
-        self.condition(GroupPredicate::GenerationChanged(now))
+        self.condition(move |status| status.generation_changes > now)
     }
 
     /// Waits until this node has applied all entries up to `version`.
@@ -576,7 +560,10 @@ impl GroupConditions {
     /// # Ok(()) }
     /// ```
     pub fn reaches(&self, version: impl Into<Version>) -> Condition {
-        self.condition(GroupPredicate::Reached(version.into()))
+        let version = version.into();
+        self.condition(move |status| {
+            status.generation == Some(version.generation) && status.applied >= version.index
+        })
     }
 
     /// Waits until this node has applied another committed entry. Use [`Committed::reaches`] to
@@ -594,203 +581,16 @@ impl GroupConditions {
     /// ```
     pub fn committed(&self) -> Committed {
         let next = self.status.get().applied.next();
-        Committed(self.condition(GroupPredicate::Applied(next)))
+        Committed {
+            next: self.condition(move |status| status.applied >= next),
+            status: self.status.clone(),
+        }
     }
 }
 
 impl fmt::Debug for GroupConditions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("GroupConditions")
-    }
-}
-
-#[derive(Clone, Copy, Debug)]
-enum GroupPredicate {
-    LedBy(PeerId),
-    LeaderOtherThan(Option<PeerId>),
-    Leads,
-    Follows,
-    Online,
-    SafeToStop,
-    QuorumLost,
-    Applied(Index),
-    Reached(Version),
-    /// The number of generation changes exceeds this value.
-    GenerationChanged(u64),
-}
-
-impl GroupPredicate {
-    fn is_met(self, status: &GroupStatus) -> bool {
-        match self {
-            Self::LedBy(peer) => status.leader == Some(peer),
-            Self::LeaderOtherThan(previous) => status.leader.is_some() && status.leader != previous,
-            Self::Leads => status.is_leader(),
-            Self::Follows => status.leader.is_some() && !status.is_leader(),
-            Self::Online => status.is_online,
-            Self::SafeToStop => status.may_stop,
-            Self::QuorumLost => status.quorum_lost.is_some(),
-            Self::Applied(index) => status.applied >= index,
-            Self::GenerationChanged(times) => status.generation_changes > times,
-            Self::Reached(version) => status.version().is_some_and(|now| {
-                now.generation == version.generation && now.index >= version.index
-            }),
-        }
-    }
-}
-
-/// A future that resolves when a condition on a group is met, or the group stops. See
-/// [`GroupConditions`].
-///
-/// # Examples
-/// ```no_run
-/// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
-/// let online = group.when().online();
-/// if !online.is_condition_met() {
-///     println!("catching up");
-///     online.await?;
-/// }
-/// # Ok(()) }
-/// ```
-#[derive(Clone, Debug)]
-#[must_use = "a condition does nothing unless it is awaited"]
-pub struct Condition {
-    edge: Edge<GroupStatus>,
-    kind: GroupPredicate,
-    negated: bool,
-}
-
-impl Condition {
-    /// Returns the negated condition.
-    ///
-    /// # Errors
-    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
-    /// group.when().is_leader().unmet().await?;
-    /// println!("this node is not the leader");
-    /// # Ok(()) }
-    /// ```
-    pub const fn unmet(mut self) -> Self {
-        self.negated = !self.negated;
-        self
-    }
-
-    /// Returns whether the condition is met now.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(group: smalti::Group) {
-    /// if group.when().online().is_condition_met() {
-    ///     println!("ready to serve requests");
-    /// }
-    /// # }
-    /// ```
-    #[must_use]
-    pub fn is_condition_met(&self) -> bool {
-        self.kind.is_met(&self.edge.get()) != self.negated
-    }
-}
-
-impl Future for Condition {
-    type Output = Result<(), Stopped>;
-
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self {
-            edge,
-            kind,
-            negated,
-        } = self.get_mut();
-        edge.poll(cx, |status| kind.is_met(status) != *negated)
-    }
-}
-
-/// A condition that resolves to the leader of a group.
-///
-/// See [`GroupConditions::leader_elected`] and [`GroupConditions::leader_changed`].
-///
-/// # Examples
-/// ```no_run
-/// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
-/// let leader = group.when().leader_elected().await?;
-/// let successor = group.when().leader_changed().await?;
-/// println!("{successor} has replaced {leader}");
-/// # Ok(()) }
-/// ```
-#[derive(Debug)]
-#[must_use = "a condition does nothing unless it is awaited"]
-pub struct LeaderCondition {
-    edge: Edge<GroupStatus>,
-    /// The previous leader. Only a different leader meets the condition.
-    previous: Option<PeerId>,
-    /// Whether the same leader meets the condition again after a period without a leader.
-    resets_without_leader: bool,
-}
-
-impl LeaderCondition {
-    /// Returns the negated condition.
-    ///
-    /// # Errors
-    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
-    /// group.when().leader_elected().unmet().await?;
-    /// eprintln!("no leader is known");
-    /// # Ok(()) }
-    /// ```
-    pub fn unmet(self) -> Condition {
-        Condition {
-            kind: self.kind(),
-            edge: self.edge,
-            negated: true,
-        }
-    }
-
-    /// Returns whether the condition is met now.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(group: smalti::Group) {
-    /// let changed = group.when().leader_changed();
-    /// // Do some work here.
-    /// if changed.is_condition_met() {
-    ///     println!("another node has become the leader in the meantime");
-    /// }
-    /// # }
-    /// ```
-    #[must_use]
-    pub fn is_condition_met(&self) -> bool {
-        self.kind().is_met(&self.edge.get())
-    }
-
-    fn kind(&self) -> GroupPredicate {
-        GroupPredicate::LeaderOtherThan(self.previous.filter(|_| !self.resets_without_leader))
-    }
-}
-
-impl Clone for LeaderCondition {
-    fn clone(&self) -> Self {
-        Self {
-            edge: self.edge.clone(),
-            previous: self.previous.filter(|_| !self.resets_without_leader),
-            resets_without_leader: self.resets_without_leader,
-        }
-    }
-}
-
-impl Future for LeaderCondition {
-    type Output = Result<PeerId, Stopped>;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let (status, stopped) = self.edge.watch(cx);
-        let leader = status.leader.filter(|_| status.leader != self.previous);
-        if leader.is_some() || self.resets_without_leader {
-            self.previous = status.leader;
-        }
-        outcome(leader, stopped)
     }
 }
 
@@ -807,7 +607,10 @@ impl Future for LeaderCondition {
 /// ```
 #[derive(Clone, Debug)]
 #[must_use = "a condition does nothing unless it is awaited"]
-pub struct Committed(Condition);
+pub struct Committed {
+    next: Condition,
+    status: watch::Sender<GroupStatus>,
+}
 
 impl Committed {
     /// Waits until all entries up to `index` are committed and applied on this node.
@@ -826,10 +629,8 @@ impl Committed {
     /// # Ok(()) }
     /// ```
     pub fn reaches(self, index: impl Into<Index>) -> Condition {
-        Condition {
-            kind: GroupPredicate::Applied(index.into()),
-            ..self.0
-        }
+        let index = index.into();
+        Condition::when(&self.status, move |status| status.applied >= index)
     }
 }
 
@@ -837,7 +638,7 @@ impl Future for Committed {
     type Output = Result<(), Stopped>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.0).poll(cx)
+        Pin::new(&mut self.next).poll(cx)
     }
 }
 
@@ -1031,7 +832,7 @@ mod tests {
             ),
         ];
         for (name, make, expected) in table {
-            let watched = Arc::new(Watched::new(none.clone()));
+            let watched = watch::Sender::new(none.clone());
             let condition = make(&GroupConditions::new(
                 watched.clone(),
                 mpsc::unbounded_channel().0,
@@ -1040,7 +841,7 @@ mod tests {
                 .into_iter()
                 .zip(expected)
             {
-                watched.set(status.clone());
+                watched.send_replace(status.clone());
                 assert_eq!(condition.is_condition_met(), expected, "{name}: {status:?}");
             }
         }
@@ -1048,7 +849,7 @@ mod tests {
 
     #[test]
     fn a_condition_completes_each_time_it_becomes_true() {
-        let watched = Arc::new(Watched::new(status(Role::Leader, Some(peer(1)), 3)));
+        let watched = watch::Sender::new(status(Role::Leader, Some(peer(1)), 3));
         let when = GroupConditions::new(watched.clone(), mpsc::unbounded_channel().0);
         let (mut led, mut changed, mut more) = (
             when.leader_elected(),
@@ -1057,15 +858,15 @@ mod tests {
         );
         assert!(is_ready(&mut led) && !is_ready(&mut led));
         assert!(!is_ready(&mut changed) && !is_ready(&mut more));
-        watched.set(status(Role::Follower, None, 3));
+        watched.send_replace(status(Role::Follower, None, 3));
         assert!(!is_ready(&mut led) && !is_ready(&mut changed));
-        watched.set(status(Role::Follower, Some(peer(2)), 4));
+        watched.send_replace(status(Role::Follower, Some(peer(2)), 4));
         assert!(is_ready(&mut led) && is_ready(&mut changed) && is_ready(&mut more));
     }
 
     #[test]
     fn leader_conditions_return_each_new_leader_and_then_the_stop_reason() {
-        let watched = Arc::new(Watched::new(status(Role::Follower, None, 3)));
+        let watched = watch::Sender::new(status(Role::Follower, None, 3));
         let when = GroupConditions::new(watched.clone(), mpsc::unbounded_channel().0);
         let (mut elected, mut changed) = (when.leader_elected(), when.leader_changed());
         for (leader, is_elected, is_changed) in [
@@ -1077,13 +878,13 @@ mod tests {
             (Some(1), true, true),
         ] {
             let leader = leader.map(peer);
-            watched.set(status(Role::Follower, leader, 3));
+            watched.send_replace(status(Role::Follower, leader, 3));
             let expected = |is_ready: bool| leader.filter(|_| is_ready).map(Ok);
             assert_eq!((&mut elected).now_or_never(), expected(is_elected));
             assert_eq!((&mut changed).now_or_never(), expected(is_changed));
             assert_eq!(elected.clone().now_or_never(), leader.map(Ok));
         }
-        watched.set(watched.get().after_stop(Stopped::Deleted));
+        watched.send_replace(watched.get().after_stop(Stopped::Deleted));
         watched.end(Stopped::Deleted);
         assert_eq!(elected.now_or_never(), Some(Err(Stopped::Deleted)));
         assert_eq!(changed.now_or_never(), Some(Err(Stopped::Deleted)));

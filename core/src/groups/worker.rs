@@ -53,9 +53,9 @@ use crate::observer::{self, Span};
 use crate::runtime::{BoxFuture, oneshot};
 use crate::store::GroupStore;
 use crate::task::timer::Timer;
-use crate::task::watched::Watched;
 use crate::task::{Tasks, warn_limited};
 use crate::tickets::Gate;
+use crate::watch;
 
 /// The maximum number of events in one turn. In a turn, the worker handles queued events and then
 /// drains the outputs. The events of one turn share one append message per member and one disk
@@ -82,7 +82,7 @@ pub(super) struct GroupWorkerParts {
     pub(super) backups: Backups,
     pub(super) outputs: EventWriter,
     pub(super) groups: Groups,
-    pub(super) status: Arc<Watched<GroupStatus>>,
+    pub(super) status: watch::Sender<GroupStatus>,
     pub(super) meter: Arc<GroupMeter>,
     pub(super) notices: broadcast::Sender<GroupEvent>,
     pub(super) generation_changes: Arc<GenerationChanges>,
@@ -532,7 +532,7 @@ impl GroupWorker {
                 self.parts.multiplexer.seek(self.parts.group, targets);
             }
             self.published.clone_from(&status);
-            self.parts.status.set(status);
+            self.parts.status.send_replace(status);
         }
         self.log.progress(now, &self.parts.machine.status());
         self.publish_events();
@@ -722,7 +722,7 @@ impl GroupWorker {
             let mut published = self.published.clone();
             published.generation_changes = self.parts.generation_changes.add(change);
             self.published.clone_from(&published);
-            self.parts.status.set(published);
+            self.parts.status.send_replace(published);
         }
         self.notice(event);
     }

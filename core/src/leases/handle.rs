@@ -2,7 +2,6 @@
 
 use std::borrow::Borrow;
 use std::fmt;
-use std::future::Future;
 use std::ops::Deref;
 use std::sync::Arc;
 
@@ -17,7 +16,7 @@ use super::lease::Lease;
 use crate::Network;
 use crate::collections::kinds::TypedLeases;
 use crate::collections::{CollectionBuilder, CollectionConfig, OpenError, WriteError, Writer};
-use crate::groups::{CommandError, GroupAdmin, LeaveError, Stopped};
+use crate::groups::{CommandError, Condition, GroupAdmin, LeaveError};
 
 const TTL_MIN: Duration = Duration::from_millis(100);
 
@@ -335,7 +334,7 @@ impl<K: Key, V: Value> Leases<K, V> {
     /// Waits until a key is requested, renewed or released after this call.
     ///
     /// # Errors
-    /// Returns [`Stopped`] if the underlying group has stopped on this node.
+    /// Returns [`Stopped`](crate::groups::Stopped) if the underlying group has stopped on this node.
     ///
     /// # Cancel safety
     /// The returned future is cancel safe.
@@ -344,13 +343,13 @@ impl<K: Key, V: Value> Leases<K, V> {
     /// ```no_run
     /// # use smalti::leases::Leases;
     /// # async fn example(shards: Leases<u32, String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// let mut updated = std::pin::pin!(shards.updated());
+    /// let mut updated = shards.updated();
     /// while shards.get(&7).is_none() {
-    ///     updated.as_mut().await?;
+    ///     (&mut updated).await?;
     /// }
     /// # Ok(()) }
     /// ```
-    pub fn updated(&self) -> impl Future<Output = Result<(), Stopped>> + Clone + use<K, V> {
+    pub fn updated(&self) -> Condition {
         self.table.when().updated()
     }
 

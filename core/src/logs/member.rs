@@ -1,6 +1,5 @@
 //! The operations of an open log, which do not depend on the message type.
 
-use std::future::poll_fn;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -14,10 +13,9 @@ use super::error::LogError;
 use super::machine::{LogCommand, LogMachine, LogOperation, LogOutput, LogReply, Message};
 use crate::collections::{CollectionConfig, LOG_KIND};
 use crate::groups::{
-    CommandError, Consistency, Executed, Group, GroupStatus, Groups, LeadershipPreference,
-    Retention, Stopped,
+    CommandError, Condition, Consistency, Executed, Group, GroupStatus, Groups,
+    LeadershipPreference, Retention, Stopped,
 };
-use crate::task::watched::Edge;
 
 pub(super) type ClaimResult = Result<Executed<Vec<Claimed>>, LogError>;
 
@@ -112,10 +110,9 @@ impl LogMember {
     pub(super) async fn claim(self, name: Arc<str>, queue: Queue, limit: u32) -> ClaimResult {
         loop {
             // Claiming is a write, so wait until the local state shows a message.
-            let mut changes = Edge::new(self.group.watched().clone());
             let progress =
                 |status: &GroupStatus| (status.generation, status.applied, status.is_online);
-            let seen = progress(&changes.get());
+            let seen = progress(&self.group.status());
             let group = name.clone();
             let end = self.group.event_store().status().lineage.end();
             let status = self.query(Consistency::Weak, move |state| {
@@ -123,7 +120,8 @@ impl LogMember {
             });
             let (_, available) = status.await?.ok_or(LogRefusal::UnknownConsumerGroup)?;
             if !(self.claims).admit(seen, (name.clone(), queue), available, limit) {
-                poll_fn(|cx| changes.poll(cx, |status| progress(status) != seen)).await?;
+                let has_progressed = move |status: &GroupStatus| progress(status) != seen;
+                Condition::when(self.group.watched(), has_progressed).await?;
                 continue;
             }
             let claimed = self.control(&name, LogControl::Claim(queue, limit)).await;

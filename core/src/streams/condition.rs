@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use smalti_base::id::Tag;
@@ -12,8 +11,9 @@ use smalti_discovery::{OneOrMany, PeerEntry};
 
 use super::subscription_table::{SubscriptionKey, SubscriptionTable};
 use crate::discovery::PeerCondition;
+use crate::task::condition::Condition;
 use crate::task::stopped::Stopped;
-use crate::task::watched::{Edge, Watched};
+use crate::watch::{self, Waiter, outcome};
 
 /// A requirement on the peers that are subscribed at the other end of a stream.
 pub type Subscribers = PeerCondition;
@@ -63,14 +63,6 @@ impl MatchCache {
     }
 }
 
-impl fmt::Debug for MatchCache {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("MatchCache")
-            .field(&self.matching.len())
-            .finish()
-    }
-}
-
 /// Creates conditions on a producer or a consumer.
 ///
 /// A condition is a future that resolves to `Ok` as soon as it is met. It can be polled again, and
@@ -90,10 +82,10 @@ impl fmt::Debug for MatchCache {
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]
-pub struct StreamConditions(Arc<Watched<SubscriptionTable>>);
+pub struct StreamConditions(watch::Sender<SubscriptionTable>);
 
 impl StreamConditions {
-    pub(super) const fn new(subscriptions: Arc<Watched<SubscriptionTable>>) -> Self {
+    pub(super) const fn new(subscriptions: watch::Sender<SubscriptionTable>) -> Self {
         Self(subscriptions)
     }
 
@@ -112,8 +104,8 @@ impl StreamConditions {
     /// producer.try_send("hello".to_owned())?;
     /// # Ok(()) }
     /// ```
-    pub fn online(&self) -> Online {
-        Online(Edge::new(self.0.clone()), true)
+    pub fn online(&self) -> Condition {
+        Condition::when(&self.0, SubscriptionTable::is_online)
     }
 
     /// Returns a condition that is met while the stream is not online.
@@ -130,8 +122,8 @@ impl StreamConditions {
     /// eprintln!("too few consumers, pausing the feed");
     /// # Ok(()) }
     /// ```
-    pub fn offline(&self) -> Online {
-        Online(Edge::new(self.0.clone()), false)
+    pub fn offline(&self) -> Condition {
+        self.online().unmet()
     }
 
     /// Returns a condition that is met while there is at least one subscription.
@@ -152,7 +144,9 @@ impl StreamConditions {
     /// ```
     pub fn subscribed(&self) -> Subscribed {
         Subscribed {
-            edge: Edge::new(self.0.clone()),
+            table: self.0.clone(),
+            waiter: self.0.waiter(),
+            was_met: false,
             subscribers: Subscribers::default(),
             counted: MatchCache::default(),
         }
@@ -184,71 +178,6 @@ impl fmt::Debug for StreamConditions {
     }
 }
 
-/// A future that resolves when a stream goes online or offline. See [`StreamConditions`].
-///
-/// # Examples
-/// ```no_run
-/// # async fn example(producer: smalti::Producer<String>)
-/// #     -> Result<(), Box<dyn std::error::Error>> {
-/// let mut online = producer.when().online();
-/// while (&mut online).await.is_ok() {
-///     println!("the producer has come online");
-/// }
-/// # Ok(()) }
-/// ```
-#[derive(Clone, Debug)]
-#[must_use = "a condition does nothing unless it is awaited"]
-pub struct Online(Edge<SubscriptionTable>, bool);
-
-impl Online {
-    /// Negates the condition.
-    ///
-    /// # Errors
-    /// The condition resolves to [`Stopped`] if it is not met and the producer or consumer has
-    /// stopped.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(producer: smalti::Producer<String>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// let online = producer.when().online();
-    /// online.clone().await?;
-    /// online.unmet().await?;
-    /// eprintln!("the producer has gone offline");
-    /// # Ok(()) }
-    /// ```
-    pub const fn unmet(mut self) -> Self {
-        self.1 = !self.1;
-        self
-    }
-
-    /// Returns whether the condition is currently met.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(producer: smalti::Producer<String>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// let offline = producer.when().offline();
-    /// if offline.is_condition_met() {
-    ///     eprintln!("messages cannot be sent yet");
-    /// }
-    /// # Ok(()) }
-    /// ```
-    #[must_use]
-    pub fn is_condition_met(&self) -> bool {
-        self.0.get().is_online() == self.1
-    }
-}
-
-impl Future for Online {
-    type Output = Result<(), Stopped>;
-
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self(edge, online) = self.get_mut();
-        edge.poll(cx, |subscriptions| subscriptions.is_online() == *online)
-    }
-}
-
 /// A future that resolves when enough matching peers are subscribed. See [`StreamConditions`].
 ///
 /// # Examples
@@ -258,10 +187,11 @@ impl Future for Online {
 /// consumer.when().subscribed().minimum_of(2).with_tags("eu").await?;
 /// # Ok(()) }
 /// ```
-#[derive(Clone, Debug)]
 #[must_use = "a condition does nothing unless it is awaited"]
 pub struct Subscribed {
-    edge: Edge<SubscriptionTable>,
+    table: watch::Sender<SubscriptionTable>,
+    waiter: Waiter,
+    was_met: bool,
     subscribers: Subscribers,
     counted: MatchCache,
 }
@@ -362,7 +292,7 @@ impl Subscribed {
     /// ```
     #[must_use]
     pub fn is_condition_met(&self) -> bool {
-        self.subscribers.is_met(&self.edge.get())
+        self.subscribers.is_met(&self.table.get())
     }
 }
 
@@ -370,19 +300,42 @@ impl Future for Subscribed {
     type Output = Result<(), Stopped>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self {
-            edge,
-            subscribers,
-            counted,
-        } = self.get_mut();
-        edge.poll(cx, |subscriptions| {
-            subscribers.is_met_incrementally(counted, subscriptions)
-        })
+        let this = self.get_mut();
+        let stopped = this.waiter.register(cx);
+        // The table is copied so that it is not locked while the application's predicates run.
+        let table = this.table.get();
+        let is_met = this
+            .subscribers
+            .is_met_incrementally(&mut this.counted, &table);
+        let was_met = std::mem::replace(&mut this.was_met, is_met);
+        outcome((is_met && !was_met).then_some(()), stopped)
+    }
+}
+
+/// A clone behaves like a condition that has not been polled yet.
+impl Clone for Subscribed {
+    fn clone(&self) -> Self {
+        Self {
+            table: self.table.clone(),
+            waiter: self.waiter.clone(),
+            was_met: false,
+            subscribers: self.subscribers.clone(),
+            counted: self.counted.clone(),
+        }
+    }
+}
+
+impl fmt::Debug for Subscribed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Subscribed")
+            .field(&self.subscribers)
+            .finish()
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::task::Waker;
 
@@ -416,20 +369,20 @@ mod tests {
 
     #[test]
     fn a_condition_resolves_once_per_transition_to_met() {
-        let state = Arc::new(Watched::new(subscriptions(&[])));
+        let state = watch::Sender::new(subscriptions(&[]));
         let mut two = StreamConditions::new(state.clone())
             .subscribed()
             .minimum_of(2);
         assert!(!is_ready(&mut two));
-        state.set(subscriptions(&[&[], &[]]));
+        state.send_replace(subscriptions(&[&[], &[]]));
         assert!(two.is_condition_met());
         assert!(is_ready(&mut two));
         assert!(!is_ready(&mut two));
-        state.set(subscriptions(&[&[], &[], &[]]));
+        state.send_replace(subscriptions(&[&[], &[], &[]]));
         assert!(!is_ready(&mut two));
-        state.set(subscriptions(&[&[]]));
+        state.send_replace(subscriptions(&[&[]]));
         assert!(!is_ready(&mut two));
-        state.set(subscriptions(&[&[], &[]]));
+        state.send_replace(subscriptions(&[&[], &[]]));
         assert!(is_ready(&mut two));
     }
 
@@ -494,7 +447,7 @@ mod tests {
         let evaluations = Arc::new(AtomicUsize::new(0));
         let counted = evaluations.clone();
         let mut subscriptions = SubscriptionTable::default();
-        let state = Arc::new(Watched::new(subscriptions.clone()));
+        let state = watch::Sender::new(subscriptions.clone());
         let mut all = StreamConditions::new(state.clone())
             .subscribed()
             .minimum_of(usize::from(PEERS))
@@ -506,29 +459,29 @@ mod tests {
             assert!(!is_ready(&mut all));
             let entry = entry(n, &[]);
             subscriptions.set_subscribed_for_test((*entry.id(), 0), entry);
-            state.set(subscriptions.clone());
+            state.send_replace(subscriptions.clone());
         }
         assert!(is_ready(&mut all));
         assert_eq!(evaluations.load(Ordering::Relaxed), usize::from(PEERS));
         subscriptions.remove(&(PeerId::from_bytes([7; 32]), 0));
-        state.set(subscriptions.clone());
+        state.send_replace(subscriptions.clone());
         assert!(!is_ready(&mut all));
         let entry = entry(7, &["again"]);
         subscriptions.set_subscribed_for_test((*entry.id(), 0), entry);
-        state.set(subscriptions);
+        state.send_replace(subscriptions);
         assert!(is_ready(&mut all));
     }
 
     #[test]
     fn online_and_unsubscribed_follow_the_subscription_table() {
-        let state = Arc::new(Watched::new(subscriptions(&[])));
+        let state = watch::Sender::new(subscriptions(&[]));
         let when = StreamConditions::new(state.clone());
         let (mut online, mut offline) = (when.online(), when.offline());
         let mut unsubscribed = when.unsubscribed();
         assert!(!is_ready(&mut online) && is_ready(&mut offline) && is_ready(&mut unsubscribed));
         let mut with_one = subscriptions(&[&[]]);
         with_one.set_online(true);
-        state.set(with_one);
+        state.send_replace(with_one);
         assert!(is_ready(&mut online) && !is_ready(&mut offline) && !is_ready(&mut unsubscribed));
         assert!(online.unmet().unmet().is_condition_met());
     }

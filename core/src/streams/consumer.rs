@@ -36,8 +36,8 @@ use crate::runtime::Runtime;
 use crate::task::Tasks;
 use crate::task::events::{BACKLOG, Events};
 use crate::task::stopped::Stopped;
-use crate::task::watched::Watched;
 use crate::tickets::{TicketValidator, Validators};
+use crate::watch;
 
 /// The maximum number of messages per `recv_many` call. Without a limit, fast producers could
 /// prevent the call from returning.
@@ -81,7 +81,7 @@ pub struct Consumer<D> {
     skips_undecodable: bool,
     /// The error for the undecodable message at which the consumer has stopped.
     failure: Option<Stopped>,
-    pub(super) table: Arc<Watched<SubscriptionTable>>,
+    pub(super) table: watch::Sender<SubscriptionTable>,
     pub(super) events: broadcast::WeakSender<Event>,
     /// Cancelled to close the consumer.
     pub(super) close: CancellationToken,
@@ -460,7 +460,7 @@ impl<D> fmt::Debug for Consumer<D> {
 pub(super) struct ConsumerParts {
     stream: StreamId,
     pub(super) inbox: Arc<ConsumerInbox>,
-    pub(super) table: Arc<Watched<SubscriptionTable>>,
+    pub(super) table: watch::Sender<SubscriptionTable>,
     events: broadcast::WeakSender<Event>,
     pub(super) close: CancellationToken,
     runtime: Arc<dyn Runtime>,
@@ -952,7 +952,7 @@ impl Streams {
         ConsumerParts {
             stream,
             inbox: Arc::new(ConsumerInbox::new(capacity)),
-            table: Arc::new(Watched::new(SubscriptionTable::default())),
+            table: watch::Sender::new(SubscriptionTable::default()),
             events,
             close: self.0.shutdown.child_token(),
             runtime: self.0.tasks.runtime().clone(),

@@ -33,8 +33,8 @@ use crate::observer;
 use crate::runtime::TimeSource;
 use crate::task::Tasks;
 use crate::task::driver::{MachineHost, drive};
-use crate::task::watched::Watched;
 use crate::tickets::{Decisions, Gate, changes};
+use crate::watch;
 
 /// The capacity of the worker's event queue. Readers wait while it is full.
 const EVENTS_MAX: usize = 256;
@@ -50,7 +50,7 @@ pub(super) struct ConsumerWorkerParams {
     pub(super) preferences: Vec<Preference>,
     pub(super) online_when: Subscribers,
     pub(super) inbox: Arc<ConsumerInbox>,
-    pub(super) table: Arc<Watched<SubscriptionTable>>,
+    pub(super) table: watch::Sender<SubscriptionTable>,
     pub(super) app_events: broadcast::Sender<machine::Event>,
     pub(super) meter: Arc<StreamMeter>,
     /// Cancelled to close the consumer.
@@ -167,7 +167,7 @@ struct ConsumerWorker {
     preferences: Vec<Preference>,
     online_when: Subscribers,
     inbox: Arc<ConsumerInbox>,
-    published: Arc<Watched<SubscriptionTable>>,
+    published: watch::Sender<SubscriptionTable>,
     app_events: broadcast::Sender<machine::Event>,
     events: mpsc::Sender<Event>,
     catalog: Catalog,
@@ -412,7 +412,7 @@ impl ConsumerWorker {
         }
         let online = !self.closed && self.online_when.is_met(&self.table);
         self.table.set_online(online);
-        self.published.set(self.table.clone());
+        self.published.send_replace(self.table.clone());
     }
 }
 
@@ -422,7 +422,7 @@ impl Drop for ConsumerWorker {
         for subscription in self.attempts.values() {
             subscription.cancelled.cancel();
         }
-        self.published.set(SubscriptionTable::default());
+        self.published.send_replace(SubscriptionTable::default());
         // Set the stop reason before closing the inbox, so that the reason is available as soon as
         // the application sees that the inbox is closed.
         self.published.end(stop_reason(&self.shutdown));

@@ -27,7 +27,7 @@ use crate::meters::{Direction, StreamMeter};
 use crate::task::Tasks;
 use crate::task::events::BACKLOG;
 use crate::task::stopped::Stopped;
-use crate::task::watched::Watched;
+use crate::watch;
 
 /// A feed has only one subscription at a time.
 const ATTEMPT: AttemptId = AttemptId(0);
@@ -38,7 +38,7 @@ pub(crate) struct ConsumerFeed {
     /// The key of the single entry in the consumer's position.
     key: PeerId,
     inbox: Arc<ConsumerInbox>,
-    table: Arc<Watched<SubscriptionTable>>,
+    table: watch::Sender<SubscriptionTable>,
     events: broadcast::Sender<Event>,
     meter: Arc<StreamMeter>,
     /// The counters of the current source and of the earlier ones.
@@ -127,7 +127,7 @@ impl ConsumerFeed {
             table.set((*peer, 0), row);
         }
         table.set_online(source.is_some());
-        self.table.set(table);
+        self.table.send_replace(table);
     }
 
     /// Reports that `peer` lacks the next `messages` messages.

@@ -75,7 +75,7 @@ mod view;
 mod wakes;
 mod writer;
 
-pub use condition::{Online, StreamConditions, Subscribed, Subscribers};
+pub use condition::{StreamConditions, Subscribed, Subscribers};
 pub use consumer::{Consumer, ConsumerBuilder, Meta};
 pub use error::{ConsumerError, NotSynced, SendError, TryRecvError, TrySendError};
 pub(crate) use feed::ConsumerFeed;
@@ -98,5 +98,6 @@ pub use view::{StreamView, ViewBuilder};
 
 pub use crate::admin::inspection::{HistoryReport, StreamReport};
 pub use crate::discovery::EventsLagged;
+pub use crate::task::condition::Condition;
 pub use crate::task::events::Events;
 pub use crate::task::stopped::Stopped;

@@ -307,7 +307,7 @@ impl MachineHost for ProducerWorker {
             let online = !self.draining && self.online_when.is_met(&self.table);
             self.table.set_online(online);
             self.core.fanout.set_online(online);
-            self.core.table.set(self.table.clone());
+            self.core.table.send_replace(self.table.clone());
         }
         // Remove subscriptions from the queue only after updating the online status. Otherwise the
         // queue could be online without a subscription, and a `Sink` would send messages that no
@@ -503,7 +503,7 @@ impl Drop for ProducerWorker {
         for id in &self.leaving {
             self.core.fanout.unsubscribe(*id);
         }
-        self.core.table.set(SubscriptionTable::default());
+        self.core.table.send_replace(SubscriptionTable::default());
         self.core.table.end(stop_reason(&self.streams.0.shutdown));
     }
 }

@@ -23,7 +23,7 @@ use crate::encoder::MessageEncoder;
 use crate::meters::Retained;
 use crate::runtime::Runtime;
 use crate::task::stopped::Stopped;
-use crate::task::watched::Watched;
+use crate::watch;
 
 /// Keeps a producer open. The producer starts to drain when its last handle is dropped.
 pub(super) struct ProducerGuard(pub(super) Arc<ProducerCore>);
@@ -49,7 +49,7 @@ pub(super) fn stop_reason(shutdown: &CancellationToken) -> Stopped {
 pub(super) struct ProducerCore {
     pub(super) stream: StreamId,
     pub(super) fanout: Arc<Fanout>,
-    pub(super) table: Arc<Watched<SubscriptionTable>>,
+    pub(super) table: watch::Sender<SubscriptionTable>,
     pub(super) events: broadcast::WeakSender<Event>,
     /// Cancelled when the producer must drain and end.
     pub(super) retire: CancellationToken,
@@ -121,7 +121,7 @@ impl ProducerCore {
         Self {
             stream,
             fanout: Arc::new(fanout),
-            table: Arc::new(Watched::new(SubscriptionTable::default())),
+            table: watch::Sender::new(SubscriptionTable::default()),
             events,
             retire,
             runtime,

@@ -23,9 +23,9 @@ use super::inbox::Delivery;
 use super::subscription::Subscription;
 use super::subscription_table::SubscriptionTable;
 use crate::runtime::{Runtime, run_blocking};
+use crate::task::condition::Condition;
 use crate::task::events::Events;
 use crate::task::stopped::Stopped;
-use crate::task::watched::{Edge, Watched};
 use crate::tickets::TicketValidator;
 use crate::watch;
 
@@ -70,7 +70,7 @@ use crate::watch;
 pub struct StreamView<S> {
     states: Arc<ViewStates<S>>,
     changes: watch::Receiver<u64>,
-    table: Arc<Watched<SubscriptionTable>>,
+    table: watch::Sender<SubscriptionTable>,
     events: broadcast::WeakSender<Event>,
     _close_guard: Arc<ViewCloseGuard>,
 }
@@ -156,8 +156,7 @@ impl<S> StreamView<S> {
         if self.changes.changed().await.is_ok() {
             return Ok(());
         }
-        let mut table = Edge::new(self.table.clone());
-        match poll_fn(|cx| table.poll(cx, |_| false)).await {
+        match Condition::when(&self.table, |_| false).await {
             // While the view exists, only a panic closes its consumer.
             Err(Stopped::Closed) => Err(Stopped::Failed(
                 "the view panicked while it was folding or decoding a state".to_owned(),

@@ -2,6 +2,7 @@
 //! state machine.
 
 pub(crate) mod clock;
+pub(crate) mod condition;
 pub(crate) mod driver;
 pub(crate) mod events;
 pub(crate) mod log_limit;
@@ -10,7 +11,6 @@ pub(crate) mod stopped;
 pub(crate) mod tasks;
 pub(crate) mod timer;
 pub mod watch;
-pub(crate) mod watched;
 
 pub(crate) use self::log_limit::warn_limited;
 pub(crate) use self::tasks::Tasks;

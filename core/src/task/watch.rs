@@ -20,18 +20,20 @@
 //! # }).unwrap().unwrap();
 //! ```
 
+use std::collections::BTreeMap;
 use std::fmt;
+use std::future::poll_fn;
 use std::ops::Deref;
-use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::task::{Context, Poll, Waker};
 
 use smalti_base::sync::IgnorePoison;
-use tokio::sync::Notify;
 
 pub use super::stopped::Stopped;
 
 struct WatchChannel<T> {
     state: RwLock<WatchState<T>>,
-    changed: Notify,
+    signal: Signal,
 }
 
 struct WatchState<T> {
@@ -49,6 +51,93 @@ impl<T> WatchChannel<T> {
 
     fn write(&self) -> RwLockWriteGuard<'_, WatchState<T>> {
         self.state.write().ignore_poison()
+    }
+}
+
+/// The part of a channel that wakes tasks, and does not depend on the type of the value.
+#[derive(Clone, Default)]
+struct Signal(Arc<Mutex<SignalState>>);
+
+#[derive(Default)]
+struct SignalState {
+    /// The waiting tasks, in the order in which they began to wait.
+    wakers: BTreeMap<u64, Waker>,
+    last_position: u64,
+    /// Set once the value can no longer change.
+    stopped: Option<Stopped>,
+}
+
+impl Signal {
+    fn lock(&self) -> MutexGuard<'_, SignalState> {
+        self.0.lock().ignore_poison()
+    }
+
+    fn wake_all(&self) {
+        let wakers = std::mem::take(&mut self.lock().wakers);
+        wakers.into_values().for_each(Waker::wake);
+    }
+
+    fn waiter(&self) -> Waiter {
+        Waiter {
+            signal: self.clone(),
+            position: None,
+        }
+    }
+}
+
+/// Wakes a hand-written future when the value of a channel changes.
+pub(crate) struct Waiter {
+    signal: Signal,
+    /// The key of the waker that was last registered.
+    position: Option<u64>,
+}
+
+impl Waiter {
+    /// Wakes the task after the next change, and returns the stop reason if the value is final.
+    ///
+    /// Call this method before reading the value. Otherwise, a concurrent change could be missed,
+    /// or the stop could be reported instead of the last value.
+    pub(crate) fn register(&mut self, cx: &Context<'_>) -> Option<Stopped> {
+        let mut signal = self.signal.lock();
+        let waiting = self
+            .position
+            .filter(|position| signal.wakers.contains_key(position));
+        let position = waiting.unwrap_or_else(|| {
+            signal.last_position += 1;
+            signal.last_position
+        });
+        self.position = Some(position);
+        let previous = signal.wakers.insert(position, cx.waker().clone());
+        let stopped = signal.stopped.clone();
+        // Dropping a waker can drop a task, and with it another waiter of this channel.
+        drop(signal);
+        drop(previous);
+        stopped
+    }
+}
+
+/// A clone is not registered yet.
+impl Clone for Waiter {
+    fn clone(&self) -> Self {
+        self.signal.waiter()
+    }
+}
+
+impl Drop for Waiter {
+    fn drop(&mut self) {
+        if let Some(position) = self.position {
+            let waker = self.signal.lock().wakers.remove(&position);
+            drop(waker);
+        }
+    }
+}
+
+/// Returns the outcome of a wait. A result that is available takes precedence over a stop.
+pub(crate) fn outcome<T>(result: Option<T>, stopped: Option<Stopped>) -> Poll<Result<T, Stopped>> {
+    match (result, stopped) {
+        (Some(result), _) => Poll::Ready(Ok(result)),
+        (None, Some(reason)) => Poll::Ready(Err(reason)),
+        (None, None) => Poll::Pending,
     }
 }
 
@@ -87,7 +176,7 @@ impl<T> Sender<T> {
         };
         Self(Arc::new(WatchChannel {
             state: RwLock::new(state),
-            changed: Notify::new(),
+            signal: Signal::default(),
         }))
     }
 
@@ -128,9 +217,33 @@ impl<T> Sender<T> {
         if has_changed {
             state.version += 1;
             drop(state);
-            self.0.changed.notify_waiters();
+            self.0.signal.wake_all();
         }
         has_changed
+    }
+
+    /// Returns a copy of the current value.
+    pub(crate) fn get(&self) -> T
+    where
+        T: Clone,
+    {
+        self.borrow().clone()
+    }
+
+    /// Returns a waiter for changes of the value.
+    pub(crate) fn waiter(&self) -> Waiter {
+        self.0.signal.waiter()
+    }
+
+    /// Marks the value as final. Waits that it does not satisfy fail with `reason`.
+    pub(crate) fn end(&self, reason: Stopped) {
+        self.0.signal.lock().stopped = Some(reason);
+        self.0.signal.wake_all();
+    }
+
+    /// Returns the reason why the value can no longer change, if there is one.
+    pub(crate) fn stopped(&self) -> Option<Stopped> {
+        self.0.signal.lock().stopped.clone()
     }
 }
 
@@ -140,8 +253,8 @@ impl<T> Drop for Sender<T> {
         state.senders -= 1;
         let is_last = state.senders == 0;
         drop(state);
-        if is_last {
-            self.0.changed.notify_waiters();
+        if is_last && self.stopped().is_none() {
+            self.end(Stopped::Closed);
         }
     }
 }
@@ -203,21 +316,10 @@ impl<T> Receiver<T> {
     /// # Cancel safety
     /// This method is cancel safe. If the future is dropped, no value is marked as seen.
     pub async fn changed(&mut self) -> Result<(), Stopped> {
-        loop {
-            // Register before reading the value, so that a concurrent change is not missed.
-            let changed = self.shared.changed.notified();
-            {
-                let state = self.shared.read();
-                if state.version != self.seen {
-                    self.seen = state.version;
-                    return Ok(());
-                }
-                if state.senders == 0 {
-                    return Err(Stopped::Closed);
-                }
-            }
-            changed.await;
-        }
+        let seen = self.seen;
+        self.wait_until(|state| state.version != seen)
+            .await
+            .map(drop)
     }
 
     /// Waits until `condition` is true for the value, and returns the value.
@@ -234,21 +336,22 @@ impl<T> Receiver<T> {
         &mut self,
         mut condition: impl FnMut(&T) -> bool,
     ) -> Result<Ref<'_, T>, Stopped> {
-        loop {
-            // Register before reading the value, so that a concurrent change is not missed.
-            let changed = self.shared.changed.notified();
-            {
-                let state = self.shared.read();
-                self.seen = state.version;
-                if condition(&state.value) {
-                    return Ok(Ref(state));
-                }
-                if state.senders == 0 {
-                    return Err(Stopped::Closed);
-                }
-            }
-            changed.await;
-        }
+        self.wait_until(|state| condition(&state.value)).await
+    }
+
+    async fn wait_until(
+        &mut self,
+        mut is_met: impl FnMut(&WatchState<T>) -> bool,
+    ) -> Result<Ref<'_, T>, Stopped> {
+        let shared = &*self.shared;
+        let mut waiter = shared.signal.waiter();
+        poll_fn(|cx| {
+            let stopped = waiter.register(cx);
+            let state = shared.read();
+            self.seen = state.version;
+            outcome(is_met(&state).then_some(Ref(state)), stopped)
+        })
+        .await
     }
 }
 

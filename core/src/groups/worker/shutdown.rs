@@ -33,7 +33,7 @@ impl GroupWorker {
         // reason.
         self.parts
             .status
-            .set(self.published.after_stop(reason.clone()));
+            .send_replace(self.published.after_stop(reason.clone()));
         self.parts.status.end(reason.clone());
         self.parts.budget.close();
         self.parts.events.close();
