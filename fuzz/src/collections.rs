@@ -32,8 +32,8 @@ pub fn run(input: &[u8]) {
         1 => act::<List<u8>>(&mut script),
         2 => act::<Set<u8>>(&mut script),
         3 => act::<PriorityQueue<u8, u8, u8>>(&mut script),
-        4 => act::<Cell<u8>>(&mut script),
-        _ => act::<Once<u8>>(&mut script),
+        4 => act::<Cell<Option<u8>>>(&mut script),
+        _ => act::<Once<Option<u8>>>(&mut script),
     }
 }
 
@@ -43,11 +43,13 @@ pub fn seeds() -> Vec<Seed> {
     let kinds = ["map", "vec", "set", "queue", "cell", "once"];
     let named = kinds.into_iter().enumerate().map(|(kind, name)| {
         let mut input = vec![kind as u8];
+        // The key of a cell is nil, which is also a value of the cells below.
+        let element = if kind < 4 { 7 } else { 0xc0 };
         for operation in 0..8 {
             // Each element is a length and a number. Operations have up to three elements.
             for elements in 0..4 {
                 input.extend([0, 1, 0, 1 + 2 * elements, operation]);
-                input.extend([1, 7].repeat(elements.into()));
+                input.extend([1, element].repeat(elements.into()));
             }
             input.extend([1, 9]);
         }

@@ -266,6 +266,9 @@ impl ErasedElement<dyn Element> {
 }
 
 impl AnyKey {
+    /// The key of a cell's value.
+    pub const UNIT: Self = Self::Plain(Plain::Unit(()));
+
     /// Erases the type of a key.
     pub fn new<T: Key>(key: T) -> Self {
         match plain(&key) {

@@ -77,7 +77,7 @@ const fn parts(change: &AnyChange) -> Parts<'_> {
         AnyChange::Queue(QueueChange::Inserted(priority, key, value)) => {
             (Put, Some(key), Some(priority), Some(value))
         }
-        AnyChange::Cell(Some(value)) | AnyChange::Once(value) => (Put, None, None, Some(value)),
+        AnyChange::Cell(Some(value)) => (Put, None, None, Some(value)),
         AnyChange::Map(MapChange::Removed(key))
         | AnyChange::Set(SetChange::Removed(key))
         | AnyChange::Queue(QueueChange::Removed(key)) => (Remove, Some(key), None, None),
@@ -125,12 +125,7 @@ impl FrozenContents {
     pub fn as_changes(&self) -> Box<dyn Iterator<Item = AnyChange> + Send + '_> {
         let any: &dyn Any = &*self.contents;
         if let Some(map) = any.downcast_ref::<contents::Map>() {
-            Box::new(map.iter().map(|(key, value)| {
-                AnyChange::Map(MapChange::Inserted(key.clone(), value.clone()))
-            }))
-        } else if let Some(set) = any.downcast_ref::<contents::Set>() {
-            let keys = set.iter().cloned();
-            Box::new(keys.map(|key| AnyChange::Set(SetChange::Inserted(key))))
+            Box::new(map.as_changes())
         } else if let Some(vec) = any.downcast_ref::<contents::Vec>() {
             let items = (0..).zip(vec.iter().cloned());
             Box::new(items.map(|(at, item)| AnyChange::Vec(VecChange::Inserted(at, item))))
@@ -139,11 +134,6 @@ impl FrozenContents {
                 let change = QueueChange::Inserted(priority.clone(), key.clone(), value.clone());
                 AnyChange::Queue(change)
             }))
-        } else if let Some(cell) = any.downcast_ref::<contents::Cell>() {
-            let value = cell.value.iter().cloned();
-            Box::new(value.map(|value| AnyChange::Cell(Some(value))))
-        } else if let Some(once) = any.downcast_ref::<contents::Once>() {
-            Box::new(once.value().cloned().map(AnyChange::Once).into_iter())
         } else if let Some(table) = any.downcast_ref::<LeaseTable>() {
             Box::new(table.holders())
         } else {

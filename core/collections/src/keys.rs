@@ -33,6 +33,8 @@ impl Encode for AnyKey {
     fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
         if let Some(batch) = &mut to.batch {
             batch.has_keys = true;
+            // Every version can decode the key of a cell.
+            batch.requires_version |= *self != Self::UNIT;
             if let Self::Shared(key) = self {
                 if compare(self, self) != Some(Ordering::Equal) {
                     return Err(ElementEncodeError::Unordered);

@@ -52,8 +52,8 @@ pub use codec::{Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode,
 pub use collection::{Collection, Key, OutOfBounds, Reply, Value};
 pub use command::{Command, Outcome, RESULTS_LEN_MAX, Response};
 pub use contents::{
-    AnyChange, AnyEntry, CellOperation, Contents, Inserted, MapChange, MapOperation, OnceOperation,
-    QueueChange, QueueOperation, SetChange, SetOperation, VecChange, VecOperation,
+    AnyChange, AnyEntry, Contents, Inserted, MapChange, MapOperation, QueueChange, QueueOperation,
+    SetChange, VecChange, VecOperation,
 };
 pub use element::AnyKey;
 pub use export::{ChangeKind, Row};

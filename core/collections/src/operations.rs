@@ -26,7 +26,8 @@ pub struct Operations {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct BatchSummary {
     pub(crate) has_keys: bool,
-    pub(crate) has_values: bool,
+    /// Whether the batch has an element that an older version may be unable to decode.
+    pub(crate) requires_version: bool,
     pub(crate) has_pops: bool,
     pub(crate) expectations: Vec<Expectation>,
 }
@@ -130,11 +131,7 @@ impl Operations {
     pub fn command(&self, version: u32, unverified_keys: Option<Digest>) -> Command<'_> {
         let summary = &self.summary;
         Command {
-            version: if summary.has_keys || summary.has_values {
-                version
-            } else {
-                0
-            },
+            version: if summary.requires_version { version } else { 0 },
             unverified_keys: unverified_keys.filter(|_| summary.has_keys),
             conditions: summary
                 .expectations

@@ -26,6 +26,12 @@ pub trait Layout {
 /// The layout of a key, priority or value of type `T`.
 pub struct Stored<T>(PhantomData<T>);
 
+/// The layout of a set's previous entry, whose result is `true` if the item was present.
+pub struct WasPresent;
+
+/// The layout of a set's previous entry, whose result is `true` if the item was absent.
+pub struct WasAbsent;
+
 /// Decodes an entire reply.
 ///
 /// # Errors
@@ -71,6 +77,8 @@ layouts! {
     [] u64 => u64, |reply| take(reply);
     [] usize => usize, |reply| take(reply);
     [] Vec<u64> => Vec<u64>, |reply| take(reply);
+    [] WasPresent => bool, |reply| Ok(take::<Option<&[u8]>>(reply)?.is_some());
+    [] WasAbsent => bool, |reply| Ok(!WasPresent::take(reply)?);
     [T: Value] Stored<T> => T, |reply| element::decode(take(reply)?);
     [T: Layout] Option<T> => Option<T::Output>, |reply| match take(reply)? {
         false => Ok(None),

@@ -16,7 +16,7 @@ use smalti_base::{mutant, text};
 
 use super::codec::{Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder};
 use super::collection::Value;
-use super::element::{AnyKey, Element, ErasedElement, decode, downcast, is_builtin};
+use super::element::{AnyKey, Element, ErasedElement, Plain, decode, downcast, is_builtin};
 use super::operations::Expectation;
 
 /// A type-erased [`Value`]. Clones share the value.
@@ -49,6 +49,9 @@ impl<T> WithBytes<T> {
 pub struct ValueType(fn(&[u8]) -> AnyValue);
 
 impl ValueType {
+    /// The decoder for the values of a set. It ignores the bytes, so no value is undecodable.
+    pub(crate) const UNIT: Self = Self(|_| AnyValue::UNIT);
+
     /// Creates the decoder for values of type `T`.
     pub const fn of<T: Value>() -> Self {
         Self(|bytes| match decode::<T>(bytes) {
@@ -60,6 +63,9 @@ impl ValueType {
 }
 
 impl AnyValue {
+    /// The value of each item of a set.
+    pub const UNIT: Self = Self::Bare(ErasedElement::Plain(Plain::Unit(())));
+
     /// Erases the type of a value.
     pub fn new<T: Value>(value: T) -> Self {
         Self::Bare(ErasedElement::value(value))
@@ -168,7 +174,7 @@ impl fmt::Debug for AnyValue {
 impl Encode for AnyValue {
     fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
         if let Some(batch) = &mut to.batch {
-            batch.has_values = true;
+            batch.requires_version = true;
             if let Self::Bare(value) = self {
                 return to.element(|bytes| value.element().append_readable(bytes));
             }
@@ -222,6 +228,7 @@ impl UndecodableValue {
     #[doc(hidden)]
     #[must_use]
     pub fn new(key: Option<&AnyKey>, cause: DecodeError) -> Self {
+        let key = key.filter(|key| **key != AnyKey::UNIT);
         let bytes = key.and_then(|key| encoding(key.element()).ok());
         let key = bytes.map(|bytes| text::escape(&value::to_json(&bytes)));
         Self { key, cause }

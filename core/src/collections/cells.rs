@@ -1,7 +1,7 @@
 //! The read and write methods of `Cell` and `Once`.
 
 use smalti_collections::reply::Stored;
-use smalti_collections::{AnyValue, CellOperation, ExpectedValue, OnceOperation, Value};
+use smalti_collections::{AnyKey, AnyValue, ExpectedValue, MapOperation, Value};
 
 use super::handle::{Reader, Writer};
 use super::roles::{exchanges, roles, writes};
@@ -109,7 +109,7 @@ writes!([T: Value] Cell<T> {
         /// ```
     }
     fn write(value: T) -> Option<T> as Option<Stored<T>> =
-        CellOperation::Write(Some(AnyValue::new(value)));
+        MapOperation::Insert(AnyKey::UNIT, AnyValue::new(value));
 
     /// Sets the value and returns the previous value. This is an alias of [`write`](Self::write).
     writer {
@@ -134,7 +134,7 @@ writes!([T: Value] Cell<T> {
         /// ```
     }
     fn set(value: T) -> Option<T> as Option<Stored<T>> =
-        CellOperation::Write(Some(AnyValue::new(value)));
+        MapOperation::Insert(AnyKey::UNIT, AnyValue::new(value));
 
     /// Removes the value and returns it. O(1).
     writer {
@@ -161,7 +161,7 @@ writes!([T: Value] Cell<T> {
         /// ```
     }
     fn clear() -> Option<T> as Option<Stored<T>> =
-        CellOperation::Write(None);
+        MapOperation::Remove(AnyKey::UNIT);
 });
 
 exchanges!([T: Value] Cell<T> {
@@ -195,7 +195,8 @@ exchanges!([T: Value] Cell<T> {
     }
     fn compare_exchange(expected: Option<T>, new: Option<T>) -> Result<Option<T>, Option<T>>
         as Result<Option<Stored<T>>, Option<Stored<T>>> =
-        CellOperation::CompareExchange {
+        MapOperation::CompareExchange {
+            key: AnyKey::UNIT,
             expected: expected.map(ExpectedValue::new),
             new: new.map(AnyValue::new),
         };
@@ -317,7 +318,7 @@ exchanges!([T: Value] Once<T> {
         /// ```
     }
     fn write(value: T) -> Result<(), T> as Result<(), Stored<T>> =
-        OnceOperation::Write(AnyValue::new(value));
+        MapOperation::InsertIfAbsent(AnyKey::UNIT, AnyValue::new(value), None);
 
     /// Sets the value unless it is already set. This is an alias of [`write`](Self::write).
     writer {
@@ -344,7 +345,7 @@ exchanges!([T: Value] Once<T> {
         /// ```
     }
     fn set(value: T) -> Result<(), T> as Result<(), Stored<T>> =
-        OnceOperation::Write(AnyValue::new(value));
+        MapOperation::InsertIfAbsent(AnyKey::UNIT, AnyValue::new(value), None);
 });
 
 #[cfg(test)]

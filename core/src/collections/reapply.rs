@@ -13,8 +13,7 @@ use smalti_base::time::Duration;
 use smalti_base::value;
 use smalti_collections::reply::Stored;
 use smalti_collections::{
-    AnyEntry, AnyKey, AnyValue, CellOperation, Collection, Key, MapOperation, OnceOperation,
-    QueueOperation, Value, VecOperation,
+    AnyEntry, AnyKey, AnyValue, Collection, Key, MapOperation, QueueOperation, Value, VecOperation,
 };
 
 use super::error::WriteError;
@@ -392,7 +391,8 @@ impl<T: Value> Writer<Cell<T>> {
         self.write_each(
             discarded.into_any().into_iter().collect(),
             |batch, value| {
-                let exchange = CellOperation::CompareExchange {
+                let exchange = MapOperation::CompareExchange {
+                    key: AnyKey::UNIT,
                     expected: None,
                     new: Some(value.clone()),
                 };
@@ -437,7 +437,8 @@ impl<T: Value> Writer<Once<T>> {
         self.write_each(
             discarded.into_any().into_iter().collect(),
             |batch, value| {
-                batch.push::<Result<(), Stored<T>>>(&OnceOperation::Write(value.clone()))
+                let write = MapOperation::InsertIfAbsent(AnyKey::UNIT, value.clone(), None);
+                batch.push::<Result<(), Stored<T>>>(&write)
             },
             |value, result| reapplied.record((), value.into_owned(), result.err()),
         )

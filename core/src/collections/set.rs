@@ -2,7 +2,8 @@
 
 use std::borrow::Borrow;
 
-use smalti_collections::{AnyKey, Key, SetOperation as Operation};
+use smalti_collections::reply::{WasAbsent, WasPresent};
+use smalti_collections::{AnyKey, AnyValue, Key, MapOperation as Operation};
 
 use super::handle::{Reader, Writer};
 use super::roles::{roles, writes};
@@ -64,7 +65,7 @@ impl<T: Key> Reader<Set<T>> {
         self.view().contains(item)
     }
 
-    /// Returns whether `other` currently contains every item of this set. O(n) at most.
+    /// Returns whether `other` currently contains every item of this set. O(n log n) at most.
     ///
     /// # Examples
     /// ```no_run
@@ -126,7 +127,7 @@ writes!([T: Key] Set<T> {
         /// # Ok(()) }
         /// ```
     }
-    fn insert(item: T) -> bool = Operation::Insert(AnyKey::new(item));
+    fn insert(item: T) -> bool as WasAbsent = Operation::Insert(AnyKey::new(item), AnyValue::UNIT);
 
     /// Inserts several items atomically and returns the number of new items. O(log n) per item.
     writer {
@@ -151,8 +152,9 @@ writes!([T: Key] Set<T> {
         /// # Ok(()) }
         /// ```
     }
-    fn extend(items: impl IntoIterator<Item = T>) -> u64 =
-        Operation::Extend(items.into_iter().map(AnyKey::new).collect());
+    fn extend(items: impl IntoIterator<Item = T>) -> u64 = Operation::Extend(
+        items.into_iter().map(|item| (AnyKey::new(item), AnyValue::UNIT)).collect()
+    );
 
     /// Removes an item and returns whether it was present. O(log n).
     writer {
@@ -177,7 +179,7 @@ writes!([T: Key] Set<T> {
         /// # Ok(()) }
         /// ```
     }
-    fn remove(item: T) -> bool = Operation::Remove(AnyKey::new(item));
+    fn remove(item: T) -> bool as WasPresent = Operation::Remove(AnyKey::new(item));
 
     /// Removes several items atomically and returns the number that were present. O(log n) per
     /// item.

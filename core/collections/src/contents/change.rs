@@ -17,10 +17,8 @@ pub enum AnyChange {
     Vec(VecChange<AnyValue>),
     /// A change of a priority queue.
     Queue(QueueChange<AnyKey, AnyKey, AnyValue>),
-    /// The new value of a cell.
+    /// The new value of a cell, including a write-once cell.
     Cell(Option<AnyValue>),
-    /// The value of a write-once cell.
-    Once(AnyValue),
 }
 
 impl AnyChange {

@@ -1,4 +1,4 @@
-//! The type-erased contents and operations of a map.
+//! The type-erased contents and operations of a map, a set or a cell.
 
 use std::ops::Bound;
 
@@ -6,6 +6,7 @@ use smalti_base::time::Duration;
 
 use super::deadlines::{Deadlines, KeyExpiry};
 use super::kind::ContentsKind;
+use super::shape::MapShape;
 use super::{AnyChange, Probe};
 use crate::caller::CommandCaller;
 use crate::codec::{
@@ -28,13 +29,14 @@ type MapChanges = ChangeCollector<AnyChange>;
 /// The element types of a map.
 type MapTypes = (KeyType, ValueType);
 
-/// The type-erased contents of a map.
+/// The type-erased contents of a map, a set or a cell.
 #[derive(Clone)]
 pub struct Map {
     entries: im::OrdMap<AnyKey, AnyValue>,
     deadlines: Deadlines,
     /// The number of values that the local type cannot decode.
     undecodable: u64,
+    shape: MapShape,
     types: MapTypes,
 }
 
@@ -42,12 +44,32 @@ pub struct Map {
 pub type Entries<'a, E> = Box<dyn DoubleEndedIterator<Item = E> + Send + Sync + 'a>;
 
 impl Map {
-    /// Creates an empty collection.
+    /// Creates an empty map.
     pub fn new(types: MapTypes) -> Self {
+        Self::with_shape(MapShape::Map, types)
+    }
+
+    /// Creates an empty set.
+    pub fn set(item: KeyType) -> Self {
+        Self::with_shape(MapShape::Set, (item, ValueType::UNIT))
+    }
+
+    /// Creates an empty cell.
+    pub fn cell(value: ValueType) -> Self {
+        Self::with_shape(MapShape::Cell, (KeyType::of::<()>(0), value))
+    }
+
+    /// Creates an empty cell that can be written only once.
+    pub fn once(value: ValueType) -> Self {
+        Self::with_shape(MapShape::Once, (KeyType::of::<()>(0), value))
+    }
+
+    fn with_shape(shape: MapShape, types: MapTypes) -> Self {
         Self {
             entries: im::OrdMap::new(),
             deadlines: Deadlines::default(),
             undecodable: 0,
+            shape,
             types,
         }
     }
@@ -65,6 +87,27 @@ impl Map {
     /// Looks up `key`.
     pub fn get(&self, key: &Probe<'_>) -> Option<&AnyValue> {
         self.entries.get(key)
+    }
+
+    /// Returns the value of a cell.
+    pub fn cell_value(&self) -> Option<&AnyValue> {
+        self.entries.get(&AnyKey::UNIT)
+    }
+
+    /// Returns whether `other` contains every key of this map.
+    pub fn is_subset(&self, other: &Self) -> bool {
+        self.entries
+            .keys()
+            .all(|key| other.entries.contains_key(key))
+    }
+
+    /// Returns the changes that turn an empty collection into this one.
+    pub(crate) fn as_changes(&self) -> impl Iterator<Item = AnyChange> {
+        let entries = self.entries.iter();
+        entries.map(|(key, value)| {
+            self.shape
+                .change(MapChange::Inserted(key.clone(), value.clone()))
+        })
     }
 
     /// Returns an iterator over the elements, in order.
@@ -118,7 +161,13 @@ impl Map {
         changes: &mut MapChanges,
     ) -> Option<AnyValue> {
         self.deadlines.set(&key, expiry);
-        changes.push(|| AnyChange::Map(MapChange::Inserted(key.clone(), value.clone())));
+        // Inserting an existing item does not change a set.
+        if self.shape != MapShape::Set || !self.entries.contains_key(&key) {
+            changes.push(|| {
+                self.shape
+                    .change(MapChange::Inserted(key.clone(), value.clone()))
+            });
+        }
         self.undecodable += value.undecodable_count();
         let previous = self.entries.insert(key, value)?;
         self.undecodable -= previous.undecodable_count();
@@ -129,7 +178,7 @@ impl Map {
         let previous = self.entries.remove(&key)?;
         self.undecodable -= previous.undecodable_count();
         self.deadlines.set(&key, None);
-        changes.push(|| AnyChange::Map(MapChange::Removed(key)));
+        changes.push(|| self.shape.change(MapChange::Removed(key)));
         Some(previous)
     }
 
@@ -219,10 +268,13 @@ impl Encode for MapOperation {
 }
 
 impl Decode for MapOperation {
-    type Types = MapTypes;
+    type Types = (MapShape, MapTypes);
 
-    fn decode(from: &mut Decoder<'_>, (key, value): MapTypes) -> Result<Self, ElementDecodeError> {
-        Ok(match from.next()? {
+    fn decode(
+        from: &mut Decoder<'_>,
+        (shape, (key, value)): Self::Types,
+    ) -> Result<Self, ElementDecodeError> {
+        let operation = match from.next()? {
             0_u32 => Self::Insert(field(from, key)?, field(from, value)?),
             1 => Self::Extend(field(from, (key, value))?),
             2 => Self::CompareExchange {
@@ -241,7 +293,11 @@ impl Decode for MapOperation {
             8 => Self::InsertIfAbsent(field(from, key)?, field(from, value)?, field(from, ())?),
             9 => Self::SetTtl(field(from, key)?, field(from, ())?),
             _ => return Err(unknown_variant()),
-        })
+        };
+        shape
+            .allows(&operation)
+            .then_some(operation)
+            .ok_or_else(unknown_variant)
     }
 }
 
@@ -249,9 +305,9 @@ impl ContentsKind for Map {
     type Operation = MapOperation;
     type Item = (AnyKey, AnyValue, Option<KeyExpiry>);
 
-    fn types(&self) -> (MapTypes, <Self::Item as Decode>::Types) {
+    fn types(&self) -> ((MapShape, MapTypes), <Self::Item as Decode>::Types) {
         let (key, value) = self.types;
-        (self.types, (key, value, ((), ())))
+        ((self.shape, self.types), (key, value, ((), ())))
     }
 
     fn ordered_types(&self) -> Vec<KeyType> {
@@ -316,8 +372,8 @@ impl ContentsKind for Map {
             MapOperation::Clear => {
                 let before = self.len();
                 if before > 0 {
-                    *self = Self::new(self.types);
-                    changes.push(|| AnyChange::Map(MapChange::Cleared));
+                    *self = Self::with_shape(self.shape, self.types);
+                    changes.push(|| self.shape.change(MapChange::Cleared));
                 }
                 encoded(&(before as u64))
             }
@@ -347,6 +403,9 @@ impl ContentsKind for Map {
             return Err(ElementDecodeError::Malformed(
                 "the keys do not ascend in the order of the local type",
             ));
+        }
+        if expiry.is_some() && self.shape != MapShape::Map {
+            return Err(ElementDecodeError::Malformed("a set or a cell has a TTL"));
         }
         self.deadlines.set(&key, expiry);
         self.undecodable += value.undecodable_count();

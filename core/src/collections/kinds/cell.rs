@@ -27,7 +27,7 @@ use crate::collections::kinds::typed::TypedContents;
 /// # Ok(()) }
 /// ```
 #[derive(Clone, PartialEq, Eq)]
-pub struct Cell<T: Value>(TypedContents<contents::Cell, T>);
+pub struct Cell<T: Value>(TypedContents<contents::Map, T>);
 
 impl<T: Value> Cell<T> {
     /// Returns the value, or `None` if the cell is empty.
@@ -42,12 +42,12 @@ impl<T: Value> Cell<T> {
     /// ```
     #[must_use]
     pub fn read(&self) -> Option<&T> {
-        self.0.value.as_ref().map(AnyValue::get)
+        self.0.cell_value().map(AnyValue::get)
     }
 
     /// Returns the type-erased value, which retains its writer's encoding.
     pub(crate) fn into_any(self) -> Option<AnyValue> {
-        self.0.value.clone()
+        self.0.cell_value().cloned()
     }
 
     /// Returns whether the cell has no value.
@@ -64,7 +64,7 @@ impl<T: Value> Cell<T> {
     /// ```
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.0.value.is_none()
+        self.0.is_empty()
     }
 }
 
@@ -81,12 +81,12 @@ impl<T: Value> Default for Cell<T> {
 }
 
 impl<T: Value> Collection for Cell<T> {
-    const KIND: &'static str = "smalti cell 2";
+    const KIND: &'static str = "smalti cell 3";
     /// The new value of the cell.
     type Change = Option<T>;
 
     fn empty() -> Box<dyn Contents> {
-        Box::new(contents::Cell::new(ValueType::of::<T>()))
+        Box::new(contents::Map::cell(ValueType::of::<T>()))
     }
 
     fn of(contents: Arc<dyn Contents>) -> Self {

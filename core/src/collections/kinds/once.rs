@@ -27,7 +27,7 @@ use crate::collections::kinds::typed::TypedContents;
 /// # Ok(()) }
 /// ```
 #[derive(Clone, PartialEq, Eq)]
-pub struct Once<T: Value>(TypedContents<contents::Once, T>);
+pub struct Once<T: Value>(TypedContents<contents::Map, T>);
 
 impl<T: Value> Once<T> {
     /// Returns the value, or `None` if it has not been written.
@@ -44,12 +44,12 @@ impl<T: Value> Once<T> {
     /// ```
     #[must_use]
     pub fn read(&self) -> Option<&T> {
-        self.0.value().map(AnyValue::get)
+        self.0.cell_value().map(AnyValue::get)
     }
 
     /// Returns the type-erased value, which retains its writer's encoding.
     pub(crate) fn into_any(self) -> Option<AnyValue> {
-        self.0.value().cloned()
+        self.0.cell_value().cloned()
     }
 
     /// Returns whether the value has not been written yet.
@@ -66,7 +66,7 @@ impl<T: Value> Once<T> {
     /// ```
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.0.value().is_none()
+        self.0.is_empty()
     }
 }
 
@@ -83,12 +83,12 @@ impl<T: Value> Default for Once<T> {
 }
 
 impl<T: Value> Collection for Once<T> {
-    const KIND: &'static str = "smalti once 2";
+    const KIND: &'static str = "smalti once 3";
     /// The value that was written.
     type Change = T;
 
     fn empty() -> Box<dyn Contents> {
-        Box::new(contents::Once::new(ValueType::of::<T>()))
+        Box::new(contents::Map::once(ValueType::of::<T>()))
     }
 
     fn of(contents: Arc<dyn Contents>) -> Self {
@@ -97,7 +97,7 @@ impl<T: Value> Collection for Once<T> {
 
     fn change(change: AnyChange) -> T {
         match change {
-            AnyChange::Once(value) => value.into_owned(),
+            AnyChange::Cell(Some(value)) => value.into_owned(),
             _ => type_mismatch(),
         }
     }

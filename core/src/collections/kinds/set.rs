@@ -7,7 +7,7 @@ use std::sync::Arc;
 use smalti_collections::collection::{Collection, Key};
 use smalti_collections::contents::{AnyChange, Contents, Entries, Probe, comparator};
 use smalti_collections::element::{AnyKey, KeyType, type_mismatch};
-use smalti_collections::{SetChange, contents};
+use smalti_collections::{AnyValue, SetChange, contents};
 
 use crate::collections::kinds::typed::TypedContents;
 
@@ -27,7 +27,7 @@ use crate::collections::kinds::typed::TypedContents;
 /// # Ok(()) }
 /// ```
 #[derive(Clone, PartialEq, Eq)]
-pub struct Set<T: Key>(TypedContents<contents::Set, T>);
+pub struct Set<T: Key>(TypedContents<contents::Map, T>);
 
 impl<T: Key> Set<T> {
     /// Returns the number of items. O(1).
@@ -79,10 +79,10 @@ impl<T: Key> Set<T> {
     where
         T: Borrow<Q>,
     {
-        self.0.contains(&Probe::new(&comparator::<T, Q>(item)))
+        self.0.get(&Probe::new(&comparator::<T, Q>(item))).is_some()
     }
 
-    /// Returns whether `other` contains every item of this set. O(n) at most.
+    /// Returns whether `other` contains every item of this set. O(n log n) at most.
     ///
     /// # Examples
     /// ```no_run
@@ -113,7 +113,7 @@ impl<T: Key> Set<T> {
     /// # Ok(()) }
     /// ```
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &T> {
-        self.0.iter().map(AnyKey::get)
+        self.0.iter().map(|(item, _)| item.get())
     }
 }
 
@@ -131,21 +131,22 @@ impl<T: Key> Default for Set<T> {
 
 impl<T: Key> IntoIterator for Set<T> {
     type Item = T;
-    type IntoIter = std::iter::Map<Entries<'static, AnyKey>, fn(AnyKey) -> T>;
+    type IntoIter =
+        std::iter::Map<Entries<'static, (AnyKey, AnyValue)>, fn((AnyKey, AnyValue)) -> T>;
 
     /// Returns an iterator over the items, in ascending order. Shared items are cloned lazily.
     fn into_iter(self) -> Self::IntoIter {
-        let items = self.0.into_contents().into_items();
-        items.map(AnyKey::into_owned)
+        let entries = self.0.into_contents().into_entries();
+        entries.map(|(item, _)| item.into_owned())
     }
 }
 
 impl<T: Key> Collection for Set<T> {
-    const KIND: &'static str = "smalti set 2";
+    const KIND: &'static str = "smalti set 3";
     type Change = SetChange<T>;
 
     fn empty() -> Box<dyn Contents> {
-        Box::new(contents::Set::new(KeyType::of::<T>(0)))
+        Box::new(contents::Map::set(KeyType::of::<T>(0)))
     }
 
     fn of(contents: Arc<dyn Contents>) -> Self {

@@ -23,7 +23,7 @@ impl Model for CellModel {
     }
 
     fn expected(&self) -> Cell<u16> {
-        from_items(self.0.map(AnyValue::new)).unwrap()
+        from_items(self.0.map(snapshot_item)).unwrap()
     }
 }
 
@@ -55,8 +55,12 @@ impl Model for OnceModel {
     }
 
     fn expected(&self) -> Once<u16> {
-        from_items(self.0.map(AnyValue::new)).unwrap()
+        from_items(self.0.map(snapshot_item)).unwrap()
     }
+}
+
+fn snapshot_item(value: u16) -> impl Encode {
+    (AnyKey::UNIT, AnyValue::new(value), None::<()>)
 }
 
 fn cell_operations() -> BoxedStrategy<CellOperation<u16>> {
@@ -87,4 +91,28 @@ fn reads_return_the_written_values() {
     assert_eq!((cell.read(), cell.is_empty()), (Some(&7), false));
     assert_eq!((once.read(), once.is_empty()), (Some(&7), false));
     assert!(Cell::<u16>::default().is_empty() && Once::<u16>::default().is_empty());
+}
+
+#[test]
+fn once_rejects_the_other_operations_of_a_map() {
+    let mut machine = MachineUnderTest::<Once<u16>>::default();
+    machine.apply(Index(1), &command::<Once<u16>>(&[OnceOperation::Write(7)]));
+    for write in [CellOperation::Write(Some(8)), CellOperation::Write(None)] {
+        let outcome = machine.apply(Index(2), &command::<Cell<u16>>(&[write]));
+        assert_eq!(outcome, Outcome::Malformed);
+    }
+    assert_eq!(machine.contents().read(), Some(&7));
+    let expiry = Some((std::time::Duration::ZERO, std::time::Duration::ZERO));
+    assert!(from_items::<Once<u16>>([(AnyKey::UNIT, AnyValue::new(7_u16), expiry)]).is_err());
+}
+
+#[test]
+fn clearing_a_cell_requires_no_version() {
+    let version = |new| {
+        command::<Cell<u16>>(&[CellOperation::Write(new)])
+            .command(3, None)
+            .version
+    };
+    assert_eq!(version(Some(7)), 3);
+    assert_eq!(version(None), 0);
 }

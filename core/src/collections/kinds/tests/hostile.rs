@@ -167,7 +167,8 @@ enum Nested {
 fn deeply_nested_values_are_undecodable() {
     for branch in [&b"\x81\xa6Branch"[..], b"\x81\xa8Branches\x91"] {
         let deep = Bytes::from([&branch.repeat(1 << 18)[..], b"\xa4Leaf"].concat());
-        let write = wire::encode(&(0_u8, Some(deep))).unwrap();
+        let unit_key = [1_u8, 0xc0];
+        let write = wire::encode(&(0_u8, unit_key, deep)).unwrap();
         let mut machine = MachineUnderTest::<Cell<Nested>>::default();
         assert!(matches!(machine.apply_raw(1, &write), Outcome::Applied(_)));
         let restored = TypedSnapshot::<Cell<Nested>>::from_chunks(&machine.freeze().chunks(1));

@@ -94,15 +94,18 @@ impl<T: Key> HasOperations for Set<T> {
 
     fn erase(operation: Self::Operation) -> impl Encode {
         match operation {
-            SetOperation::Insert(item) => any::SetOperation::Insert(AnyKey::new(item)),
+            SetOperation::Insert(item) => {
+                any::MapOperation::Insert(AnyKey::new(item), AnyValue::UNIT)
+            }
             SetOperation::Extend(items) => {
-                any::SetOperation::Extend(items.into_iter().map(AnyKey::new).collect())
+                let entry = |item| (AnyKey::new(item), AnyValue::UNIT);
+                any::MapOperation::Extend(items.into_iter().map(entry).collect())
             }
-            SetOperation::Remove(item) => any::SetOperation::Remove(AnyKey::new(item)),
+            SetOperation::Remove(item) => any::MapOperation::Remove(AnyKey::new(item)),
             SetOperation::RemoveMany(items) => {
-                any::SetOperation::RemoveMany(items.into_iter().map(AnyKey::new).collect())
+                any::MapOperation::RemoveMany(items.into_iter().map(AnyKey::new).collect())
             }
-            SetOperation::Clear => any::SetOperation::Clear,
+            SetOperation::Clear => any::MapOperation::Clear,
         }
     }
 }
@@ -250,9 +253,13 @@ impl<T: Value> HasOperations for Cell<T> {
 
     fn erase(operation: Self::Operation) -> impl Encode {
         match operation {
-            CellOperation::Write(new) => any::CellOperation::Write(new.map(AnyValue::new)),
+            CellOperation::Write(Some(new)) => {
+                any::MapOperation::Insert(AnyKey::UNIT, AnyValue::new(new))
+            }
+            CellOperation::Write(None) => any::MapOperation::Remove(AnyKey::UNIT),
             CellOperation::CompareExchange { expected, new } => {
-                any::CellOperation::CompareExchange {
+                any::MapOperation::CompareExchange {
+                    key: AnyKey::UNIT,
                     expected: expected.map(ExpectedValue::new),
                     new: new.map(AnyValue::new),
                 }
@@ -271,7 +278,9 @@ impl<T: Value> HasOperations for Once<T> {
 
     fn erase(operation: Self::Operation) -> impl Encode {
         match operation {
-            OnceOperation::Write(item) => any::OnceOperation::Write(AnyValue::new(item)),
+            OnceOperation::Write(item) => {
+                any::MapOperation::InsertIfAbsent(AnyKey::UNIT, AnyValue::new(item), None)
+            }
         }
     }
 }

@@ -15,12 +15,12 @@ impl Model for SetModel {
     fn apply(&mut self, operation: Operation<String>) -> Result<Reply, OperationFailure> {
         let before = self.0.len();
         Ok(match operation {
-            Operation::Insert(item) => reply(self.0.insert(item)),
+            Operation::Insert(item) => previous_entry(!self.0.insert(item)),
             Operation::Extend(items) => {
                 self.0.extend(items);
                 reply((self.0.len() - before) as u64)
             }
-            Operation::Remove(item) => reply(self.0.remove(&item)),
+            Operation::Remove(item) => previous_entry(self.0.remove(&item)),
             Operation::RemoveMany(items) => {
                 self.0.retain(|item| !items.contains(item));
                 reply((before - self.0.len()) as u64)
@@ -46,8 +46,14 @@ impl Model for SetModel {
     }
 }
 
+/// Returns the reply with the previous value of an item, which is encoded as nil.
+fn previous_entry(was_present: bool) -> Reply {
+    Reply::from_static(if was_present { &[1, 1, 0xc0] } else { &[0] })
+}
+
 fn of<T: Key>(items: BTreeSet<T>) -> Set<T> {
-    from_items(items.into_iter().map(AnyKey::new)).unwrap()
+    let entry = |item| (AnyKey::new(item), AnyValue::UNIT, None::<()>);
+    from_items(items.into_iter().map(entry)).unwrap()
 }
 
 fn operations() -> BoxedStrategy<Operation<String>> {
