@@ -157,8 +157,8 @@ impl CollectionConfig {
     }
 
     /// Sets how long a collection that has [lost quorum](super::Reader::missing_writers) waits
-    /// before it [recovers](crate::groups::GroupAdmin::recover) without the missing writers. Acknowledged
-    /// writes that only those writers stored are lost.
+    /// before it [recovers](crate::groups::GroupAdmin::recover) without the missing writers.
+    /// Acknowledged writes that only those writers stored are lost.
     ///
     /// The default is [`recover_after`](Config::recover_after) of the consensus settings, which
     /// disables automatic recovery.

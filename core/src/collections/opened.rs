@@ -204,7 +204,7 @@ impl OpenCollection {
             if let Err(error) = self.group.wait_for_voters().await {
                 return Err(self.failed(error, operations));
             }
-            if self.status().undecodable_values > 0 {
+            if self.group.status().undecodable_values > 0 {
                 self.view().complete()?;
             }
         }

@@ -9,7 +9,7 @@
 //! applied, the member holds the state machine. A reader then receives the existing view if there
 //! is one, and otherwise blocks until the state machine is returned.
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::sync::{Condvar, Mutex, MutexGuard};
 
 use smalti_base::id::Digest;
 use smalti_base::sync::IgnorePoison;

@@ -164,10 +164,12 @@ impl GroupAdmin {
     /// selected voter may be reluctant. If the leader is reluctant, the voter must have a strictly
     /// better preference than the leader, or the call fails with [`TransferError::NoCandidate`]. An
     /// explicit `target` may be reluctant. Commands wait during the transfer, which usually takes
-    /// two round trips and at most two [election timeouts](super::ConsensusConfig::election_timeout).
+    /// two round trips and at most two [election
+    /// timeouts](super::ConsensusConfig::election_timeout).
     ///
-    /// The new leader is exempt from [automatic placement](super::ConsensusConfig::auto_leader_placement) for as
-    /// long as it leads. To exempt the current leader, pass its own id.
+    /// The new leader is exempt from [automatic
+    /// placement](super::ConsensusConfig::auto_leader_placement) for as long as it leads. To exempt
+    /// the current leader, pass its own id.
     ///
     /// # Errors
     /// Fails without effect if this node is not the leader, if the handle is read-only, if the

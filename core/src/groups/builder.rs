@@ -369,9 +369,9 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// [`GroupConditions::online`](super::GroupConditions::online) to wait for that.
     ///
     /// The group may still be stopping on this node, because the last handle was dropped or
-    /// [`leave`](super::GroupAdmin::leave) was called. In that case, this method first waits until the group
-    /// has stopped. The wait usually takes a few round trips, and is limited by the [graceful
-    /// departure window](crate::discovery::Config::graceful_departure_window).
+    /// [`leave`](super::GroupAdmin::leave) was called. In that case, this method first waits until
+    /// the group has stopped. The wait usually takes a few round trips, and is limited by the
+    /// [graceful departure window](crate::discovery::Config::graceful_departure_window).
     ///
     /// # Errors
     /// [`JoinError::AlreadyJoined`] if the group is running on this node and a handle of it exists,

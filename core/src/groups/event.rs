@@ -15,8 +15,8 @@ use super::machine::Snapshot;
 /// An event of a group on this node, received from [`events`](super::GroupAdmin::events).
 ///
 /// In a durable group, an event that reports a generation change is delivered only once the change
-/// is on disk, so a crash cannot undo it. The [status](super::GroupAdmin::status) may show the change
-/// slightly earlier.
+/// is on disk, so a crash cannot undo it. The [status](super::GroupAdmin::status) may show the
+/// change slightly earlier.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum GroupEvent {

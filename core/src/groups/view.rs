@@ -80,9 +80,9 @@ pub struct GroupStatus {
     /// The unreachable peers, if the group [has lost its quorum](super::GroupEvent::QuorumLost).
     pub quorum_lost: Option<Arc<[PeerId]>>,
     /// The conflict between two generations of a durable group, until an operator calls
-    /// [`resolve`](super::GroupAdmin::resolve). One generation stays active, and the other is sealed.
-    /// Members of the active generation report the conflict only while they are connected to a
-    /// member of the sealed generation.
+    /// [`resolve`](super::GroupAdmin::resolve). One generation stays active, and the other is
+    /// sealed. Members of the active generation report the conflict only while they are connected
+    /// to a member of the sealed generation.
     pub conflict: Option<Conflict>,
     /// Whether the leader has permitted this node to stop. See [`GroupConditions::safe_to_stop`].
     pub may_stop: bool,

@@ -334,7 +334,8 @@ impl<K: Key, V: Value> Leases<K, V> {
     /// Waits until a key is requested, renewed or released after this call.
     ///
     /// # Errors
-    /// Returns [`Stopped`](crate::groups::Stopped) if the underlying group has stopped on this node.
+    /// Returns [`Stopped`](crate::groups::Stopped) if the underlying group has stopped on this
+    /// node.
     ///
     /// # Cancel safety
     /// The returned future is cancel safe.
@@ -356,7 +357,7 @@ impl<K: Key, V: Value> Leases<K, V> {
     /// Releases this node's leases, leaves the underlying group permanently, and deletes this
     /// node's copy. All handles on this node stop working.
     ///
-    /// [`GroupAdmin::leave`] does not release the leases, so their keys stay held for up to one TTL.
+    /// [`GroupAdmin::leave`] does not release the leases, which then expire after their TTL.
     ///
     /// # Errors
     /// Fails if this node has the last durable copy, or if the remaining voters would lack a
