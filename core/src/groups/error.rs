@@ -139,6 +139,7 @@ impl From<StopReason> for Stopped {
             StopReason::Snapshot(reason) => Self::Snapshot(reason),
             StopReason::Differs(difference) => Self::Incompatible(difference),
             StopReason::Diverged(index) => Self::Diverged(index),
+            StopReason::EventsDiffer { offset } => Self::EventsDiffer { offset },
         }
     }
 }

@@ -100,6 +100,22 @@ pub enum Stopped {
         "state diverged from the majority at log index {0}; check that `apply` is deterministic"
     )]
     Diverged(Index),
+    /// The state machine has emitted other events than a majority of the voters, or than this
+    /// member stored before it restarted. The member's data is intact.
+    ///
+    /// The usual cause is a new version of the application that emits other events for old
+    /// commands. Roll that version back, and emit the new events only if the version in
+    /// [`ApplyContext`](crate::groups::ApplyContext) permits them. If only this member stops again,
+    /// it has stored events that the other members lack, and needs an empty data directory.
+    #[error(
+        "this node's events differ from those of the group, at or after offset {offset}; roll back \
+         the version that changed the events, and gate new events on the version in \
+         `ApplyContext`; if only this node stops again, replace its data directory"
+    )]
+    EventsDiffer {
+        /// The offset from which the events may differ.
+        offset: u64,
+    },
     /// The state machine [rejects](crate::groups::StateMachine::refusal) the group's state.
     #[error("this node's state machine rejects the group's state: {0}")]
     Refused(String),

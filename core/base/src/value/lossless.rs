@@ -1,12 +1,12 @@
 //! Compares the contents of encodings that may differ in order and in nil fields.
 
 use std::fmt;
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 
 use bytes::BytesMut;
 use serde::Serialize;
 use serde::de::{DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 
+use super::hash::{combine, of_bytes};
 use super::{bounded, encode, is_encoded_as};
 
 /// Returns whether the encoding of `decoded` contains all data in `written`.
@@ -25,7 +25,7 @@ pub fn is_lossless<T: Serialize + ?Sized>(written: &[u8], decoded: &T) -> bool {
 /// Returns whether the encoded value `whole` contains all data in `part`. See [`is_lossless`].
 #[must_use]
 pub fn is_contained(part: &[u8], whole: &[u8]) -> bool {
-    let (Some(part), Some(whole)) = (leaves(part, false), leaves(whole, false)) else {
+    let (Some(part), Some(whole)) = (leaves(part), leaves(whole)) else {
         return false;
     };
     let mut whole = whole.iter();
@@ -34,133 +34,159 @@ pub fn is_contained(part: &[u8], whole: &[u8]) -> bool {
 
 /// Returns a hash of an encoded value that ignores nil fields and the order of maps, but not the
 /// order of sequences. Returns `None` if `bytes` are not a value.
-///
-/// The hash may differ between builds, so it must not be stored or sent.
 #[must_use]
 pub fn state_fingerprint(bytes: &[u8]) -> Option<u64> {
-    leaves(bytes, true).map(hash)
+    bounded::decode(Walk::new(true), bytes).ok()
+}
+
+/// Returns a hash of an encoded event that ignores nil fields and the order of hash collections.
+/// Bytes that are not a value are hashed as they are.
+///
+/// A set is encoded like any other sequence, so the order of all sequences is ignored. The hash is
+/// equal on all platforms and in all releases.
+#[must_use]
+pub fn event_fingerprint(bytes: &[u8]) -> u64 {
+    bounded::decode(Walk::new(false), bytes).unwrap_or_else(|_| of_bytes(bytes))
 }
 
 /// Returns the sorted hashes of all parts of a value, each combined with the path to that part.
-fn leaves(bytes: &[u8], is_ordered: bool) -> Option<Vec<u64>> {
-    let mut found = Vec::new();
+fn leaves(bytes: &[u8]) -> Option<Vec<u64>> {
+    let mut leaves = Vec::new();
     let walk = Walk {
-        path: 0,
-        is_ordered,
-        found: &mut found,
+        leaves: Some(&mut leaves),
+        ..Walk::new(false)
     };
     bounded::decode(walk, bytes).ok()?;
-    found.sort_unstable();
-    Some(found)
+    leaves.sort_unstable();
+    Some(leaves)
 }
 
-fn hash(value: impl Hash) -> u64 {
-    BuildHasherDefault::<DefaultHasher>::default().hash_one(value)
+/// The hash of nil.
+const NIL: u64 = 0;
+
+/// The kinds of values. The numbers are part of stored fingerprints.
+#[derive(Clone, Copy)]
+enum Leaf {
+    Bool = 1,
+    Unsigned = 2,
+    Negative = 3,
+    Float = 4,
+    String = 5,
+    Bytes = 6,
+    Sequence = 7,
+    Map = 8,
 }
 
-#[derive(Hash)]
-enum Leaf<'a> {
-    Bool(bool),
-    Integer(i128),
-    Float(u64),
-    String(&'a str),
-    Bytes(&'a [u8]),
-    Sequence { len: usize },
-    Map,
-}
-
+/// Computes the hash of a value, and optionally lists its parts.
 struct Walk<'a> {
-    /// The hash of the keys and indexes that lead to the current value.
+    /// The hash of the keys that lead to the current value.
     path: u64,
-    /// Whether paths include the indexes of sequences.
+    /// Whether the order of sequences matters.
     is_ordered: bool,
-    found: &'a mut Vec<u64>,
+    leaves: Option<&'a mut Vec<u64>>,
 }
 
 impl Walk<'_> {
-    fn child(&mut self, step: impl Hash) -> Walk<'_> {
-        Walk {
-            path: hash((self.path, step)),
-            is_ordered: self.is_ordered,
-            found: self.found,
+    const fn new(is_ordered: bool) -> Self {
+        Self {
+            path: 0,
+            is_ordered,
+            leaves: None,
         }
     }
 
-    fn record<E>(self, leaf: &Leaf<'_>) -> Result<(), E> {
-        self.found.push(hash((self.path, leaf)));
-        Ok(())
+    fn child(&mut self, step: u64) -> Walk<'_> {
+        Walk {
+            path: combine(self.path, step),
+            is_ordered: self.is_ordered,
+            leaves: self.leaves.as_deref_mut(),
+        }
+    }
+
+    /// Lists a part of the value, and returns its hash.
+    fn record(self, kind: Leaf, content: u64) -> u64 {
+        let hash = combine(kind as u64, content);
+        if let Some(leaves) = self.leaves {
+            leaves.push(combine(self.path, hash));
+        }
+        hash
     }
 }
 
 impl<'de> DeserializeSeed<'de> for Walk<'_> {
-    type Value = ();
+    type Value = u64;
 
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<u64, D::Error> {
         deserializer.deserialize_any(self)
     }
 }
 
 impl<'de> Visitor<'de> for Walk<'_> {
-    type Value = ();
+    type Value = u64;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a value")
     }
 
-    fn visit_unit<E>(self) -> Result<(), E> {
-        Ok(())
+    fn visit_unit<E>(self) -> Result<u64, E> {
+        Ok(NIL)
     }
 
-    fn visit_bool<E>(self, value: bool) -> Result<(), E> {
-        self.record(&Leaf::Bool(value))
+    fn visit_bool<E>(self, value: bool) -> Result<u64, E> {
+        Ok(self.record(Leaf::Bool, value.into()))
     }
 
-    fn visit_i64<E>(self, value: i64) -> Result<(), E> {
-        self.record(&Leaf::Integer(value.into()))
+    fn visit_i64<E>(self, value: i64) -> Result<u64, E> {
+        let kind = if value < 0 {
+            Leaf::Negative
+        } else {
+            Leaf::Unsigned
+        };
+        Ok(self.record(kind, value.unsigned_abs()))
     }
 
-    fn visit_u64<E>(self, value: u64) -> Result<(), E> {
-        self.record(&Leaf::Integer(value.into()))
+    fn visit_u64<E>(self, value: u64) -> Result<u64, E> {
+        Ok(self.record(Leaf::Unsigned, value))
     }
 
-    fn visit_f64<E>(self, value: f64) -> Result<(), E> {
-        self.record(&Leaf::Float(value.to_bits()))
+    fn visit_f64<E>(self, value: f64) -> Result<u64, E> {
+        // The bits of a computed NaN depend on the platform.
+        let bits = if value.is_nan() {
+            u64::MAX
+        } else {
+            value.to_bits()
+        };
+        Ok(self.record(Leaf::Float, bits))
     }
 
-    fn visit_str<E>(self, value: &str) -> Result<(), E> {
-        self.record(&Leaf::String(value))
+    fn visit_str<E>(self, value: &str) -> Result<u64, E> {
+        Ok(self.record(Leaf::String, of_bytes(value.as_bytes())))
     }
 
-    fn visit_bytes<E>(self, value: &[u8]) -> Result<(), E> {
-        self.record(&Leaf::Bytes(value))
+    fn visit_bytes<E>(self, value: &[u8]) -> Result<u64, E> {
+        Ok(self.record(Leaf::Bytes, of_bytes(value)))
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(mut self, mut elements: A) -> Result<(), A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(mut self, mut elements: A) -> Result<u64, A::Error> {
         let mut len = 0;
-        loop {
-            let index = self.is_ordered.then_some(len);
-            if elements.next_element_seed(self.child(index))?.is_none() {
-                return self.record(&Leaf::Sequence { len });
-            }
+        let mut sum = 0_u64;
+        while let Some(element) = elements.next_element_seed(self.child(NIL))? {
+            let index = if self.is_ordered { len } else { 0 };
+            sum = sum.wrapping_add(combine(index, element));
             len += 1;
         }
+        Ok(combine(self.record(Leaf::Sequence, len), sum))
     }
 
-    fn visit_map<A: MapAccess<'de>>(mut self, mut entries: A) -> Result<(), A::Error> {
-        let mut key = Vec::new();
-        loop {
-            key.clear();
-            // The keys `(1, 2)` and `(2, 1)` must lead to different paths.
-            let walk = Walk {
-                path: 0,
-                is_ordered: true,
-                found: &mut key,
-            };
-            if entries.next_key_seed(walk)?.is_none() {
-                return self.record(&Leaf::Map);
+    fn visit_map<A: MapAccess<'de>>(mut self, mut entries: A) -> Result<u64, A::Error> {
+        let mut sum = 0_u64;
+        // The keys `(1, 2)` and `(2, 1)` must have different hashes.
+        while let Some(key) = entries.next_key_seed(Walk::new(true))? {
+            let value = entries.next_value_seed(self.child(key))?;
+            if value != NIL {
+                sum = sum.wrapping_add(combine(key, value));
             }
-            key.sort_unstable();
-            entries.next_value_seed(self.child(&key))?;
         }
+        Ok(combine(self.record(Leaf::Map, 0), sum))
     }
 }

@@ -8,6 +8,7 @@
 mod bounded;
 mod checked;
 mod error;
+pub mod hash;
 mod json;
 mod lossless;
 
@@ -22,7 +23,7 @@ pub use self::bounded::DEPTH_MAX;
 use self::checked::Checked;
 pub use self::error::{DecodeError, EncodeError, type_name};
 pub use self::json::{opaque_json, to_json};
-pub use self::lossless::{is_contained, is_lossless, state_fingerprint};
+pub use self::lossless::{event_fingerprint, is_contained, is_lossless, state_fingerprint};
 
 /// Appends the encoding of `value` to `out`, without checking that it can be decoded.
 ///

@@ -174,6 +174,47 @@ fn fingerprint_ignores_the_order_of_maps_but_not_of_sequences() {
 }
 
 #[test]
+fn an_event_fingerprint_ignores_only_nil_fields_and_order() {
+    let of = |json: &str| {
+        let event: Value = serde_json::from_str(json).unwrap();
+        value::event_fingerprint(&encoded(&event))
+    };
+    assert_eq!(
+        of(r#"{"ids": [1, 2, {"a": 3}]}"#),
+        of(r#"{"ids": [{"a": 3, "b": null}, 2, 1], "note": null}"#)
+    );
+    assert_eq!(
+        value::event_fingerprint(b"\x82\x01\x02\x03\x04"),
+        value::event_fingerprint(b"\x82\x03\x04\x01\x02")
+    );
+    let distinct = [
+        "null",
+        "0",
+        "1",
+        "-1",
+        "1.0",
+        "true",
+        r#""""#,
+        "[]",
+        "{}",
+        "[null]",
+        "[1, 4]",
+        "[2, 3]",
+        "[1, 1]",
+        "[2, 2]",
+        r#"[{"a": 1, "b": 2}, {"a": 3, "b": 4}]"#,
+        r#"[{"a": 1, "b": 4}, {"a": 3, "b": 2}]"#,
+    ];
+    let hashes = std::collections::BTreeSet::from(distinct.map(of));
+    assert_eq!(hashes.len(), distinct.len());
+    // These bytes are not values.
+    assert_ne!(
+        value::event_fingerprint(b"\x01\x02"),
+        value::event_fingerprint(b"\x01\x03")
+    );
+}
+
+#[test]
 fn hostile_input_is_rejected() {
     let tree = |levels: u32| [&b"\x81\xa4Node".repeat(levels as usize)[..], b"\xa4Leaf"].concat();
     assert!(decode::<Tree>(&tree(DEPTH_MAX - 1)).is_ok());

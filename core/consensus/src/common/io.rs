@@ -271,6 +271,12 @@ pub enum StopReason {
     Differs(Difference),
     /// The local state differs from that of a majority of the voters at this log index.
     Diverged(Index),
+    /// The state machine has emitted other events than a majority of the voters, or than this
+    /// member has stored.
+    EventsDiffer {
+        /// The offset from which the events may differ.
+        offset: u64,
+    },
 }
 
 /// The reason why a member cannot leave its group.

@@ -296,7 +296,10 @@ fn stop(node: &mut Node, ledger: &mut Ledger, members: MemberBehavior, reason: &
             node.disk.has_failed(),
             "a node stops although its disk has not failed: {error}"
         ),
-        StopReason::Snapshot(_) | StopReason::Differs(_) | StopReason::Diverged(_) => assert!(
+        StopReason::Snapshot(_)
+        | StopReason::Differs(_)
+        | StopReason::Diverged(_)
+        | StopReason::EventsDiffer { .. } => assert!(
             members != MemberBehavior::Compatible,
             "a node stops although all members are compatible: {reason:?}"
         ),
