@@ -16,8 +16,8 @@ use crate::leases::LeaseError;
 use crate::logs::{LogError, LogRefusal};
 use crate::network::LinkError;
 use crate::streams::{
-    ConsumerError, DecodeError, EncodeError, EventsLagged, NotSynced, ProducerError, SendError,
-    TryRecvError, TrySendError,
+    ConsumerError, DecodeError, EncodeError, EventsLagged, ProducerError, SendError, TryRecvError,
+    TrySendError,
 };
 use crate::tickets::InvalidTicket;
 use crate::{discovery, network};
@@ -318,13 +318,10 @@ classify! {
     }
 
     for<D> type ProducerError<D> {
-        Self::AlreadyExists(_) | Self::HistoryInUse { .. } => AlreadyExists,
+        Self::AlreadyExists(_) => AlreadyExists,
         Self::TypeDiffers { .. } => Incompatible,
         Self::NoEgress
-        | Self::HistoryAndUndelivered
-        | Self::FoldWithDurableHistory
-        | Self::NoDataDir
-        | Self::HistoryName { .. } => InvalidInput,
+        | Self::HistoryAndUndelivered => InvalidInput,
         Self::TooMany { .. } => LimitExceeded,
         Self::ShuttingDown => Stopped,
     }
@@ -346,10 +343,6 @@ classify! {
         Self::Encode { .. } | Self::TooLarge { .. } => InvalidInput,
     }
 
-    type NotSynced {
-        Self::InMemory => FailedPrecondition,
-        Self::Ended => Stopped,
-    } applied if |error| *error == Self::Ended;
 
     for<E> type CallError<E> {
         Self::Application(_) | Self::NoReply | Self::UnencodableReply(_) => Application,

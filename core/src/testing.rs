@@ -8,7 +8,7 @@ use smalti_base::wire::{decode, encode};
 
 use crate::admin::{inspection, protocol, reads};
 use crate::relays;
-pub use crate::streams::archive::testing::StoredHistory;
+pub use crate::store::records::{RecordReader, encode_record};
 
 /// Decodes a message and encodes it again. Returns `None` if the bytes are not a message.
 pub type Transcoder = fn(&[u8]) -> Option<Vec<u8>>;

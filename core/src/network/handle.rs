@@ -768,7 +768,6 @@ impl Supervisor {
             store.close().await;
         }
         self.tasks.ended().await;
-        self.streams.close_disk();
         self.groups.close_disk().await;
     }
 

@@ -1,6 +1,5 @@
 //! Smaller defaults with which a simulation reaches rarely executed code.
 
-use smalti_base::time::Duration;
 use smalti_consensus::Config;
 
 /// Replacements for default settings. With the production defaults, a short test would never reach
@@ -26,9 +25,6 @@ pub struct Variation {
     pub small_state_len: Option<usize>,
     /// The number of messages in the queue of a stream's producer or consumer.
     pub queue_len: Option<usize>,
-    /// The minimum time for which a durable history buffers a message before writing it, unless
-    /// the application waits for the write.
-    pub write_delay: Option<Duration>,
 }
 
 impl Variation {

@@ -98,8 +98,8 @@ pub struct Meta {
     /// The sequence number of the message. Missed and filtered messages leave gaps.
     ///
     /// For a [log](crate::logs) or the outputs of a group, this is the message's offset. Otherwise,
-    /// a restarted producer starts again at 0, even with a durable history. To resume later, store
-    /// the consumer's [position](Consumer::position) instead.
+    /// a restarted producer starts again at 0. To resume later, store the consumer's
+    /// [position](Consumer::position) instead.
     pub sequence: u64,
     /// The producer's wall-clock time when it started the batch that contains the message. At high
     /// message rates, this is slightly before the message was sent.

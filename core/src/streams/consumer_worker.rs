@@ -212,9 +212,6 @@ impl MachineHost for ConsumerWorker {
             Event::Waiting { attempt, max } => Some(Input::Waiting { attempt, max }),
             Event::Accepted { attempt, accepted } => Some(Input::Subscribed { attempt, accepted }),
             Event::Live(attempt) => Some(Input::Live(attempt)),
-            Event::RunChanged { attempt, position } => {
-                Some(Input::RunChanged { attempt, position })
-            }
             Event::Refused { attempt, refusal } => {
                 self.attempts.remove(&attempt);
                 Some(Input::Refused { attempt, refusal })

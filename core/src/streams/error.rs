@@ -9,18 +9,6 @@ use smalti_messaging::streams::segment::DATUM_LEN_MAX;
 use super::fanout::PushError;
 use crate::task::stopped::Stopped;
 
-/// An error from [`Producer::synced`](super::Producer::synced).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum NotSynced {
-    /// The producer has no [durable history](crate::streams::History::durable).
-    #[error("the producer has no durable history; configure one with `History::durable`")]
-    InMemory,
-    /// The producer ended before all sent messages were durable.
-    #[error("the producer ended before all messages were durable")]
-    Ended,
-}
-
 /// An error from building a consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -42,8 +30,8 @@ pub enum TrySendError<D> {
     /// is subscribed.
     #[error("the producer is offline: not enough consumers are subscribed")]
     Offline(D),
-    /// The queue is full, because the slowest consumer has fallen behind, or because a durable
-    /// history or a fold has a backlog of 64 MiB.
+    /// The queue is full, because the slowest consumer has fallen behind, or because a fold has a
+    /// backlog of 64 MiB.
     #[error("the queue is full")]
     Full(D),
     /// The producer was closed, has stopped or could not be created.

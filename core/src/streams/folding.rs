@@ -16,7 +16,6 @@ use smalti_base::id::Digest;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::value;
 use smalti_messaging::datum::Datum;
-use smalti_messaging::streams::history::Follower;
 use smalti_messaging::streams::producer::SubscriptionId;
 use smalti_messaging::streams::segment::segments;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -190,7 +189,7 @@ impl Folding {
         runtime: Arc<dyn Runtime>,
         retire: CancellationToken,
     ) {
-        while poll_fn(|cx| fanout.poll_backlog(Follower::Fold, cx)).await {
+        while poll_fn(|cx| fanout.poll_backlog(cx)).await {
             let pause = runtime.sleep_until(runtime.now() + INTERVAL, "fold batch delay");
             crate::select! {
                 () = retire.cancelled() => {},
@@ -201,7 +200,7 @@ impl Folding {
             if folded.await != Some(true) {
                 // The application's fold has failed, which has already been reported. The stream
                 // continues without it.
-                fanout.remove_follower(Follower::Fold);
+                fanout.detach_fold();
                 return;
             }
         }
@@ -263,7 +262,7 @@ fn catch_up(state: &mut dyn ErasedFold, fanout: &Fanout) -> Option<u64> {
     let until = fanout.next();
     let mut folded = 0;
     loop {
-        let (frames, end) = fanout.take_backlog(Follower::Fold, BATCH_LEN)?;
+        let (frames, end) = fanout.take_backlog(BATCH_LEN)?;
         if frames.is_empty() || folded >= until {
             // A batch that was taken but not marked as processed is returned again next time.
             return Some(if frames.is_empty() { end } else { folded });
@@ -273,7 +272,7 @@ fn catch_up(state: &mut dyn ErasedFold, fanout: &Fanout) -> Option<u64> {
                 state.fold(message)?;
             }
         }
-        fanout.mark_processed(Follower::Fold, end);
+        fanout.mark_processed(end);
         folded = end;
     }
 }

@@ -11,7 +11,7 @@ use smalti_base::id::{Digest, PeerId, StreamId};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
 use smalti_base::value;
-use smalti_base::wire::{Alpn, CloseCode};
+use smalti_base::wire::Alpn;
 use smalti_discovery::{EntryVersion, LocalChange};
 use smalti_messaging::datum::{Datum, serde_schema};
 use smalti_messaging::streams::{
@@ -20,7 +20,6 @@ use smalti_messaging::streams::{
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::archive::{Archive, DataDir};
 use super::json::Json;
 use super::reply_writer::ReplyWriter;
 use super::request::{Event, SubscriptionRequest};
@@ -29,7 +28,6 @@ use crate::connections::link::{Access, Link, Protocol};
 use crate::connections::{Connections, Listener, Permit};
 use crate::discovery::Discovery;
 use crate::meters::{Direction, StreamMeters, StreamMetrics};
-use crate::runtime::Disk;
 use crate::task::{Tasks, warn_limited};
 use crate::tickets::{Gate, Gates};
 
@@ -79,8 +77,6 @@ pub(super) struct StreamsShared {
     registry: Mutex<ProducerRegistry>,
     pub(super) consumers: AtomicU64,
     pub(super) meters: StreamMeters,
-    /// The data directory, if the node has one.
-    pub(super) disk: DataDir,
     pub(super) shutdown: CancellationToken,
 }
 
@@ -88,8 +84,6 @@ pub(super) struct StreamsShared {
 #[derive(Default)]
 pub(super) struct ProducerRegistry {
     pub(super) producers: BTreeMap<StreamId, RegisteredProducer>,
-    /// For each durable history, a token that is cancelled when its newest writer has finished.
-    pub(super) histories: BTreeMap<String, CancellationToken>,
     pub(super) generations: u64,
 }
 
@@ -98,12 +92,9 @@ pub(super) struct RegisteredProducer {
     pub(super) type_id: TypeId,
     pub(super) type_name: &'static str,
     pub(super) schema: Digest,
-    /// The name of the durable history.
-    pub(super) history: Option<String>,
     pub(super) handle: Weak<ProducerGuard>,
     pub(super) requests: mpsc::Sender<Event>,
     pub(super) admission: Admission,
-    pub(super) archive: Option<Arc<Archive>>,
     /// The digest of the folded state's type name.
     pub(super) state: Option<Digest>,
     pub(super) generation: u64,
@@ -123,7 +114,6 @@ struct ProducerInfo {
     schema: Digest,
     requests: mpsc::Sender<Event>,
     admission: Admission,
-    archive: Option<Arc<Archive>>,
     state: Option<Digest>,
 }
 
@@ -133,7 +123,6 @@ pub(crate) fn start(
     connections: &Connections,
     discovery: &Discovery,
     gates: &Gates,
-    disk: Option<Arc<dyn Disk>>,
     listener: Listener<Subscriptions>,
 ) -> Streams {
     let streams = Streams(Arc::new(StreamsShared {
@@ -144,7 +133,6 @@ pub(crate) fn start(
         registry: Mutex::default(),
         consumers: AtomicU64::new(0),
         meters: StreamMeters::new(tasks),
-        disk: DataDir::new(disk),
         shutdown: CancellationToken::new(),
     }));
     tasks.spawn("accept subscriptions", streams.clone().accept(listener));
@@ -164,11 +152,6 @@ impl Streams {
     pub(crate) async fn shut_down(&self) {
         self.0.shutdown.cancel();
         self.0.tasks.ended().await;
-    }
-
-    /// Releases the data directory. Call this after all tasks of the node have ended.
-    pub(crate) fn close_disk(&self) {
-        self.0.disk.close();
     }
 
     /// Unregisters a producer that is closing, so that a new producer can replace it.
@@ -197,7 +180,7 @@ impl Streams {
                 && let Some(registered) = registry.producers.get(&stream.stream)
                 && let Some(handle) = registered.handle.upgrade()
             {
-                stream.retained = handle.0.retained();
+                stream.retained = handle.0.fanout.retained();
             }
         }
         streams
@@ -219,7 +202,7 @@ impl Streams {
             tickets,
         } = request;
         let produced = self.produced(&subscribe.stream);
-        let mut request = SubscriptionRequest {
+        let request = SubscriptionRequest {
             peer,
             subscribe,
             start_at,
@@ -254,17 +237,6 @@ impl Streams {
         }
         self.await_admission(&peer, tickets, &produced.admission)
             .await;
-        let is_past = start_at != StartAt::Now;
-        if let Some(archive) = produced.archive.filter(|_| is_past) {
-            let (opened, reason) = (archive.opened(), "history files to open");
-            let opened = self.0.tasks.timeout(ADMISSION_TIMEOUT, reason, opened);
-            if opened.await.is_none() {
-                // The files are not open yet. Reset the stream so that the consumer retries,
-                // because accepting it now would skip the history.
-                request.reply_writer.send.reset(CloseCode::TIMED_OUT);
-                return;
-            }
-        }
         let event = Event::SubscriptionRequest(Box::new(request));
         let sent = produced.requests.send(event).await;
         if let Err(mpsc::error::SendError(Event::SubscriptionRequest(request))) = sent {
@@ -312,7 +284,6 @@ impl Streams {
             schema: registered.schema,
             requests: registered.requests.clone(),
             admission: registered.admission.clone(),
-            archive: registered.archive.clone(),
             state: registered.state,
         })
     }

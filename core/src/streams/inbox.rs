@@ -119,19 +119,8 @@ impl ConsumerInbox {
     /// Registers a subscription, so that it can push segments.
     pub(super) fn begin(&self, attempt: AttemptId, accepted: ProducerPosition) {
         let next = accepted.next;
-        let span = Span {
-            first_run: accepted.instance,
-            accepted,
-            next,
-        };
+        let span = Span { accepted, next };
         self.lock().spans.insert(attempt, span);
-    }
-
-    /// Records that a subscription continues in another run of the producer.
-    pub(super) fn enter(&self, attempt: AttemptId, accepted: ProducerPosition) {
-        if let Some(span) = self.lock().spans.get_mut(&attempt) {
-            (span.accepted, span.next) = (accepted, accepted.next);
-        }
     }
 
     /// Unregisters a subscription. Returns the range that it has enqueued, or `None` if it never

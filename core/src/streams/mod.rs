@@ -6,7 +6,7 @@
 //! that type.
 //!
 //! - [`Criteria`] filter messages at the producer.
-//! - A [`History`] retains messages in memory or on disk, for late and slow consumers.
+//! - A [`History`] retains messages in memory, for late and slow consumers.
 //! - A [`StreamView`] replicates a state that a producer computes from its messages with a
 //!   [`Fold`].
 //!
@@ -48,7 +48,6 @@
 // blocks the stage before it, so backpressure propagates from the receiving application to the
 // producer.
 
-pub(crate) mod archive;
 mod capacity;
 mod condition;
 mod consumer;
@@ -77,7 +76,7 @@ mod writer;
 
 pub use condition::{StreamConditions, Subscribed, Subscribers};
 pub use consumer::{Consumer, ConsumerBuilder, Meta};
-pub use error::{ConsumerError, NotSynced, SendError, TryRecvError, TrySendError};
+pub use error::{ConsumerError, SendError, TryRecvError, TrySendError};
 pub(crate) use feed::ConsumerFeed;
 pub use folding::{Fold, Keyed, Latest};
 pub use handle::Streams;

@@ -17,15 +17,13 @@ use smalti_messaging::streams::ProducerInstance;
 use smalti_messaging::streams::history::History;
 use smalti_messaging::streams::producer::{Config, Event, ProducerMachine};
 use tokio::sync::broadcast;
-use tokio_util::sync::CancellationToken;
 
-use super::archive::{ArchiveWriterParams, DataDir};
 use super::capacity::Capacity;
 use super::condition::{StreamConditions, Subscribers};
-use super::error::{NotSynced, SendError, TrySendError};
+use super::error::{SendError, TrySendError};
 use super::fanout::PushError;
 use super::folding::{Fold, Folding};
-use super::handle::{Admission, ProducerRegistry, RegisteredProducer, Streams, name};
+use super::handle::{Admission, RegisteredProducer, Streams, name};
 use super::shared::{ProducerCore, ProducerCoreConfig, ProducerGuard, selects};
 use super::subscription_table::Stats;
 use super::undelivered::UndeliveredSink;
@@ -55,8 +53,7 @@ const SEND_BATCH_LEN: usize = 256;
 /// are transmitted automatically, so flushing has no effect.
 ///
 /// When the last handle is dropped or closed, the stream is no longer announced, and consumers have
-/// 5 s to receive the queued messages. A new producer of the stream can be built immediately, even
-/// with the same durable history.
+/// 5 s to receive the queued messages. A new producer of the stream can be built immediately.
 ///
 /// # Cancel safety
 /// If the future of `SinkExt::send` is dropped before it completes, the message is dropped and has
@@ -291,38 +288,6 @@ impl<D> Producer<D> {
     #[must_use]
     pub fn consumers(&self) -> Vec<PeerId> {
         self.core.table.get().peers().collect()
-    }
-
-    /// Waits until all messages that any handle sent before this call are durable.
-    ///
-    /// The messages are synced immediately, without the usual batching delay. If the disk is full
-    /// or failing, this method waits indefinitely, so use a timeout.
-    ///
-    /// # Errors
-    /// - [`NotSynced::InMemory`] if the producer has no durable history.
-    /// - [`NotSynced::Ended`] if the producer ended first. Some of the messages may be durable.
-    ///
-    /// # Cancel safety
-    /// This method is cancel safe.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// use smalti::streams::History;
-    ///
-    /// let history = History::durable("audit");
-    /// let producer = network.streams().producer::<String>().with_history(history).build()?;
-    /// producer.try_send("user created".to_owned())?;
-    /// producer.synced().await?;
-    /// # Ok(()) }
-    /// ```
-    pub async fn synced(&self) -> Result<(), NotSynced> {
-        let archive = self.core.archive.as_ref().ok_or(NotSynced::InMemory)?;
-        if archive.synced(self.core.fanout.next()).await {
-            Ok(())
-        } else {
-            Err(NotSynced::Ended)
-        }
     }
 
     /// Returns a receiver of future events, such as new, ended and refused subscriptions.
@@ -662,7 +627,8 @@ impl<D: Datum> ProducerBuilder<D> {
     ///
     /// Consumers that [start](super::ConsumerBuilder::start) in the past receive the history,
     /// followed by live messages. Consumers that reconnect or fall behind catch up from it. The
-    /// history is available for as long as the producer exists.
+    /// history is stored in memory, and is available for as long as the producer exists. Use a
+    /// durable [log](crate::logs) for messages that must survive a restart.
     ///
     /// A producer with a history can send without consumers, unless
     /// [`online_when`](Self::online_when) is set. A consumer with the default start position does
@@ -689,15 +655,14 @@ impl<D: Datum> ProducerBuilder<D> {
     ///
     /// A [view](super::Streams::view) receives a snapshot of the state, followed by the later
     /// messages. The producer retains up to one million messages and 64 MiB for views that are
-    /// catching up. An in-memory [history](Self::with_history) overrides these limits.
+    /// catching up. A [history](Self::with_history) overrides these limits.
     ///
     /// The state is held in memory and starts as `S::default()`. Its encoding must not exceed 64
     /// MiB. The fold runs in the background, and applies backpressure once its backlog reaches 64
     /// MiB. If the fold panics or cannot decode a message, views are refused from then on, but
     /// ordinary consumers are unaffected.
     ///
-    /// This option cannot be combined with a durable history or with
-    /// [`with_undelivered_sink`](Self::with_undelivered_sink).
+    /// This option cannot be combined with [`with_undelivered_sink`](Self::with_undelivered_sink).
     ///
     /// See [`StreamView`](super::StreamView) for a complete example.
     ///
@@ -740,10 +705,8 @@ impl<D: Datum> ProducerBuilder<D> {
     /// # Errors
     /// - [`ProducerError::AlreadyExists`], which contains a handle to the existing producer, or
     ///   [`ProducerError::TypeDiffers`] if this node already produces the stream.
-    /// - [`ProducerError::NoEgress`], [`ProducerError::HistoryAndUndelivered`] or
-    ///   [`ProducerError::FoldWithDurableHistory`] if the options are invalid.
-    /// - [`ProducerError::NoDataDir`], [`ProducerError::HistoryName`] or
-    ///   [`ProducerError::HistoryInUse`] if the durable history cannot be used.
+    /// - [`ProducerError::NoEgress`] or [`ProducerError::HistoryAndUndelivered`] if the options are
+    ///   invalid.
     /// - [`ProducerError::TooMany`] if the node cannot announce another stream.
     /// - [`ProducerError::ShuttingDown`] if the node is shutting down.
     ///
@@ -793,19 +756,6 @@ pub enum ProducerError<D> {
     /// A history or a fold was combined with a sink for undelivered messages.
     #[error("a sink for undelivered messages cannot be combined with a history or a fold")]
     HistoryAndUndelivered,
-    /// A fold was combined with a durable history.
-    #[error("a fold cannot be combined with a durable history; use an in-memory history")]
-    FoldWithDurableHistory,
-    /// The history is durable, but the node has no
-    /// [data directory](crate::NetworkBuilder::with_data_dir).
-    #[error("a durable history requires a data directory; set one with `with_data_dir`")]
-    NoDataDir,
-    /// The name of the durable history is invalid.
-    #[error("invalid history name {0:?}: use 1 to 64 letters, digits, '-' and '_'")]
-    HistoryName(String),
-    /// Another producer on this node uses a durable history with this name.
-    #[error("history {0:?} is in use by another producer on this node; choose another name")]
-    HistoryInUse(String),
     /// The node produces the maximum number of streams that its catalog entry can list.
     #[error("this node already produces {0} streams and cannot announce more")]
     TooMany(usize),
@@ -878,9 +828,6 @@ impl Streams {
         if history.is_some() && settings.undelivered.is_some() {
             return Err(ProducerError::HistoryAndUndelivered);
         }
-        if settings.folding.is_some() && history.as_ref().is_some_and(|it| it.name.is_some()) {
-            return Err(ProducerError::FoldWithDurableHistory);
-        }
         if self.0.shutdown.is_cancelled() {
             return Err(ProducerError::ShuttingDown);
         }
@@ -903,7 +850,6 @@ impl Streams {
         }
         let generation = registry.generations;
         registry.generations += 1;
-        let stored = self.stored::<D>(history.as_ref(), &registry)?;
         // Update the catalog entry under the registry's lock, so that the entry and the registry
         // change in the same order.
         let change = LocalChange::SetStream(stream, StreamInfo { schema });
@@ -925,7 +871,6 @@ impl Streams {
                 collects_undelivered: settings.undelivered.is_some(),
                 history,
                 folding: settings.folding.map(Arc::new),
-                disk: self.0.disk.clone(),
                 selects: selects::<D>,
                 schema,
             },
@@ -945,22 +890,6 @@ impl Streams {
                 core.retire.clone(),
             );
             self.0.tasks.spawn("fold messages", folding);
-        }
-        if let (Some(archive), Some(name)) = (&core.archive, &stored) {
-            registry
-                .histories
-                .retain(|_, writer| !writer.is_cancelled());
-            let finished = CancellationToken::new();
-            let writing = archive.clone().write(ArchiveWriterParams {
-                fanout: core.fanout.clone(),
-                retire: core.retire.clone(),
-                schema,
-                instance,
-                predecessor: registry.histories.insert(name.clone(), finished.clone()),
-                _finished: finished.drop_guard(),
-            });
-            // The task ends when all messages are durable.
-            self.0.tasks.spawn_until_done("write a history", writing);
         }
         let name = name::<D>(stream);
         let admission = Admission {
@@ -982,46 +911,21 @@ impl Streams {
                 meter: self.0.meters.open((stream, Direction::Produced), &name),
             },
         );
-        let archive = core.archive.clone();
         let state = core.folding.as_ref().map(|folding| folding.digest);
         let handle = Arc::new(ProducerGuard(core));
         let registered = RegisteredProducer {
             schema,
             type_id: TypeId::of::<D>(),
             type_name: type_name::<D>(),
-            history: stored,
             handle: Arc::downgrade(&handle),
             requests,
             admission,
-            archive,
             state,
             generation,
         };
         registry.producers.insert(stream, registered);
         drop(registry);
         Ok(Producer::new(handle))
-    }
-
-    /// Validates and returns the name of the history if it is durable.
-    fn stored<D>(
-        &self,
-        history: Option<&History>,
-        registry: &ProducerRegistry,
-    ) -> Result<Option<String>, ProducerError<D>> {
-        let Some((history, name)) = history.and_then(|it| Some((it, it.name.clone()?))) else {
-            return Ok(None);
-        };
-        if !history.has_valid_name() {
-            return Err(ProducerError::HistoryName(name));
-        }
-        let mut others = registry.producers.values();
-        if others.any(|it| it.history.as_ref() == Some(&name) && it.handle.strong_count() > 0) {
-            return Err(ProducerError::HistoryInUse(name));
-        }
-        if self.0.disk.get().is_none() {
-            return Err(ProducerError::NoDataDir);
-        }
-        Ok(Some(name))
     }
 
     fn core(
@@ -1042,7 +946,6 @@ impl Streams {
             collects_undelivered: false,
             history: None,
             folding: None,
-            disk: DataDir::default(),
             selects: selects::<D>,
             schema: D::schema(),
         };

@@ -8,7 +8,6 @@ use smalti_base::id::{PeerId, UniqueId};
 use smalti_base::time::WallTime;
 use smalti_base::wire::CloseCode;
 use smalti_discovery::Catalog;
-use smalti_messaging::streams::history::Origin;
 use smalti_messaging::streams::producer::{Input, Output, ProducerMachine, SubscriptionId};
 use smalti_messaging::streams::{
     Criteria, ProducerPosition, StartAt, Subscribe, producer as machine,
@@ -146,7 +145,8 @@ struct ActiveSubscription {
 enum HistoryStart {
     NotRequested,
     Unavailable,
-    From(Origin),
+    /// The subscription starts at this sequence number.
+    From(u64),
 }
 
 /// A consumer on the waiting list.
@@ -380,11 +380,10 @@ impl ProducerWorker {
         let counters = Arc::new(SubscriptionCounters::new(self.meter.clone()));
         let criteria = subscribe.criteria;
         let history_start = self.start_in_history(id, criteria.as_ref(), start_at, instance);
-        let origin = match history_start {
-            HistoryStart::From(origin) => origin,
+        let next = match history_start {
+            HistoryStart::From(next) => next,
             HistoryStart::NotRequested | HistoryStart::Unavailable => {
-                let next = self.core.fanout.subscribe(id, criteria.clone());
-                ProducerPosition { instance, next }.into()
+                self.core.fanout.subscribe(id, criteria.clone())
             }
         };
         let row = SubscriptionRow {
@@ -406,8 +405,7 @@ impl ProducerWorker {
             tasks: self.tasks.clone(),
             core: self.core.clone(),
             id,
-            origin,
-            instance,
+            start: ProducerPosition { instance, next },
             criteria,
             lacks_history: matches!(history_start, HistoryStart::Unavailable),
             folding: (self.core.folding.clone()).filter(|_| matches!(start_at, StartAt::State(_))),
@@ -440,32 +438,12 @@ impl ProducerWorker {
             // The start position is set later, from the snapshot that the view receives.
             let now = WallTime::default();
             let next = core.fanout.subscribe_from(id, None, &start_at, now);
-            return next.map_or(HistoryStart::Unavailable, |next| {
-                HistoryStart::From(ProducerPosition { instance, next }.into())
-            });
-        }
-        if let Some(archive) = &core.archive {
-            // Do not wait for the files to open, because the request has already waited for them
-            // before it reached the worker.
-            let Some(index) = archive.index() else {
-                return HistoryStart::Unavailable;
-            };
-            let now = TimeSource::wall(&*core.runtime);
-            let offset = core.fanout.subscribe_stored(id, criteria, |next_offset| {
-                index.start_at(&start_at, archive.limits(), next_offset, now)
-            });
-            let Some(origin) = offset.and_then(|offset| index.origin(&start_at, offset)) else {
-                core.fanout.unsubscribe(id);
-                return HistoryStart::Unavailable;
-            };
-            return HistoryStart::From(origin);
+            return next.map_or(HistoryStart::Unavailable, HistoryStart::From);
         }
         let start_at = start_at.within_run(instance);
         let now = TimeSource::wall(&*core.runtime);
         let first = core.fanout.subscribe_from(id, criteria, &start_at, now);
-        first.map_or(HistoryStart::Unavailable, |next| {
-            HistoryStart::From(ProducerPosition { instance, next }.into())
-        })
+        first.map_or(HistoryStart::Unavailable, HistoryStart::From)
     }
 
     fn add_to_waiting_list(&mut self, id: SubscriptionId, max: u64) {

@@ -209,12 +209,6 @@ impl SubscriptionReader {
     ) -> Result<(), SubscriptionEnd> {
         let (end, is_live) = match marker {
             Marker::Until { end, is_live } => (end, is_live),
-            Marker::Run { position, missing } => {
-                self.report_missing(missing).await?;
-                *progress = Progress::new(position.next);
-                self.switch_run(position).await;
-                return Ok(());
-            }
             Marker::State {
                 chunk: part,
                 is_last,
@@ -239,16 +233,6 @@ impl SubscriptionReader {
             self.emit(Event::Live(self.subscription.attempt)).await;
         }
         Ok(())
-    }
-
-    /// Switches to another run of the producer.
-    async fn switch_run(&mut self, position: ProducerPosition) {
-        let attempt = self.subscription.attempt;
-        let in_new_run = self.subscription.for_run(position.instance);
-        self.subscription = Arc::new(in_new_run);
-        self.inbox.enter(attempt, position);
-        self.put(Segment::empty(position.next)).await;
-        self.emit(Event::RunChanged { attempt, position }).await;
     }
 
     /// Reports missing messages. A gap invalidates the state of a view, so its subscription ends

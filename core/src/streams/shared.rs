@@ -8,19 +8,17 @@ use smalti_base::id::{Digest, StreamId};
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::Criteria;
 use smalti_messaging::streams::egress::BURST;
-use smalti_messaging::streams::history::{Follower, History, Selects};
+use smalti_messaging::streams::history::{History, Selects};
 use smalti_messaging::streams::producer::Event;
 use smalti_messaging::streams::segment::SEGMENT_LEN;
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
-use super::archive::{Archive, DataDir};
 use super::capacity::Capacity;
 use super::fanout::Fanout;
 use super::folding::Folding;
 use super::subscription_table::SubscriptionTable;
 use crate::encoder::MessageEncoder;
-use crate::meters::Retained;
 use crate::runtime::Runtime;
 use crate::task::stopped::Stopped;
 use crate::watch;
@@ -59,8 +57,6 @@ pub(super) struct ProducerCore {
     /// Evaluates criteria on retained messages.
     pub(super) selects: Selects,
     pub(super) schema: Digest,
-    /// The files of the history, if it is durable.
-    pub(super) archive: Option<Arc<Archive>>,
     /// The state into which the messages are folded, if there is one.
     pub(super) folding: Option<Arc<Folding>>,
     /// The id of the next handle.
@@ -74,7 +70,6 @@ pub(super) struct ProducerCoreConfig {
     pub(super) collects_undelivered: bool,
     pub(super) history: Option<History>,
     pub(super) folding: Option<Arc<Folding>>,
-    pub(super) disk: DataDir,
     pub(super) selects: Selects,
     pub(super) schema: Digest,
 }
@@ -107,16 +102,8 @@ impl ProducerCore {
         let segment_len = queue.segment_len();
         let mut fanout = Fanout::new(queue.capacity, segment_len, queue.collects_undelivered)
             .with_encoder(MessageEncoder::new(&*runtime));
-        let mut archive = None;
         if let Some(history) = &queue.history {
-            let disk = history.name.as_ref().map(|_| Follower::Disk);
-            let fold = queue.folding.as_ref().map(|_| Follower::Fold);
-            let followers: Vec<Follower> = disk.into_iter().chain(fold).collect();
-            fanout = fanout.with_history(history.clone(), &followers);
-            archive = history.name.clone().map(|name| {
-                let (runtime, disk) = (runtime.clone(), queue.disk.clone());
-                Arc::new(Archive::new(runtime, disk, name, history.clone()))
-            });
+            fanout = fanout.with_history(history.clone(), queue.folding.is_some());
         }
         Self {
             stream,
@@ -128,21 +115,8 @@ impl ProducerCore {
             max_egress: queue.max_egress,
             selects: queue.selects,
             schema: queue.schema,
-            archive,
             folding: queue.folding.clone(),
             senders: AtomicU64::new(0),
         }
-    }
-
-    /// Returns the size of the history, if the producer has one.
-    pub(super) fn retained(&self) -> Option<Retained> {
-        let Some(archive) = &self.archive else {
-            return self.fanout.retained();
-        };
-        let index = archive.index().unwrap_or_default();
-        Some(Retained {
-            messages: index.end() - index.first(),
-            bytes: index.bytes(),
-        })
     }
 }

@@ -136,10 +136,6 @@ pub(super) enum Event {
         accepted: ProducerPosition,
     },
     Live(AttemptId),
-    RunChanged {
-        attempt: AttemptId,
-        position: ProducerPosition,
-    },
     Refused {
         attempt: AttemptId,
         refusal: SubscriptionRefusal,

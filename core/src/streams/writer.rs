@@ -9,14 +9,13 @@ use bytes::Bytes;
 use smalti_base::time::Duration;
 use smalti_base::wire::CloseCode;
 use smalti_messaging::streams::egress::Egress;
-use smalti_messaging::streams::history::{Index, Origin, Replay};
+use smalti_messaging::streams::history::Replay;
 use smalti_messaging::streams::producer::SubscriptionId;
 use smalti_messaging::streams::segment::marker;
-use smalti_messaging::streams::{Criteria, Marker, ProducerInstance, Reply, SubscriptionRefusal};
+use smalti_messaging::streams::{Criteria, Marker, ProducerPosition, Reply, SubscriptionRefusal};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::archive::ArchiveReader;
 use super::fanout::{BATCH_LEN, NextBatch};
 use super::folding::{FoldSnapshot, Folding};
 use super::reply_writer::ReplyWriter;
@@ -77,9 +76,8 @@ pub(super) struct AcceptedSubscription {
     pub(super) tasks: Tasks,
     pub(super) core: Arc<ProducerCore>,
     pub(super) id: SubscriptionId,
-    pub(super) origin: Origin,
-    /// The current run of the producer.
-    pub(super) instance: ProducerInstance,
+    /// The position at which the subscription starts.
+    pub(super) start: ProducerPosition,
     pub(super) criteria: Option<Criteria>,
     /// Whether the consumer requested past messages but the producer has no history.
     pub(super) lacks_history: bool,
@@ -213,7 +211,7 @@ async fn write(
     reply_writer: &mut ReplyWriter,
 ) -> Result<bool, StreamError> {
     let core = &subscription.core;
-    let mut accepted = subscription.origin.position;
+    let mut accepted = subscription.start;
     let mut snapshot = None;
     if let Some(folding) = &subscription.folding {
         let (folding, fanout) = (folding.clone(), core.fanout.clone());
@@ -290,14 +288,7 @@ impl SubscriptionSender<'_> {
         let core = &subscription.core;
         let burst_len = self.egress.as_ref().map_or(usize::MAX, Egress::burst_len);
         let limit = burst_len.min(BATCH_LEN);
-        let mut reader = ArchiveReader::default();
-        let mut replay = Replay::new(
-            subscription.origin,
-            subscription.instance,
-            core.schema,
-            subscription.criteria.clone(),
-            core.selects,
-        );
+        let mut replay = Replay::new(subscription.criteria.clone(), core.selects);
         let mut chunks = Vec::new();
         loop {
             let taken = poll_fn(|cx| {
@@ -320,18 +311,7 @@ impl SubscriptionSender<'_> {
                 } => {
                     // Yield to the executor, because the history is always ready and may be large.
                     yield_now().await;
-                    let index = core.archive.as_ref().and_then(|archive| archive.index());
-                    let run = index.as_deref().and_then(Index::current_run);
-                    replay.convert_buffered(run, from, live, messages, &mut chunks)
-                }
-                NextBatch::Stored(offset) => {
-                    let Some(archive) = &core.archive else {
-                        return Ok(());
-                    };
-                    let found = archive.read(&mut reader, offset, limit).await;
-                    let (messages, next) = replay.push_stored(offset, found, &mut chunks);
-                    core.fanout.read_up_to(subscription.id, next);
-                    messages
+                    replay.convert(from, live, messages, &mut chunks)
                 }
                 NextBatch::End => return Ok(()),
             };

@@ -1,28 +1,22 @@
 //! Measures the cost of retaining messages and of replaying them to late consumers.
 
-use std::fs::File;
-use std::io::Write;
-use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::SinkExt;
-use smalti::Network;
 use smalti::streams::{History, Raw, Start};
 
 use super::cpu::cpu_time;
-use super::{loopback, node};
+use super::node;
 
 /// The number of back-to-back pairs of runs. The median is reported.
 const PAIRS: usize = 20;
 const RETAINED: u64 = 10_000_000;
-/// The number of bytes to write to disk.
-const STORED: usize = 1 << 30;
 /// The size limit of the history in the measurement of live messages. The history is already full
 /// when that measurement begins.
 const RETAINED_BYTES: u64 = 32 << 20;
 
 pub(crate) fn measure() {
-    println!("CPU time per message, both ends, without and with an in-memory history");
+    println!("CPU time per message, both ends, without and with a history");
     for (len, messages) in [(64, 2_000_000), (1_024, 400_000)] {
         let mut plain = Vec::new();
         let mut with_history = Vec::new();
@@ -55,51 +49,6 @@ pub(crate) fn measure() {
         "live {live_nanos:.0} ns, late {late_nanos:.0} ns per message: ratio {:.2}",
         late_nanos / live_nanos
     );
-    let directory = std::env::temp_dir().join(format!("smalti-bench-{}", std::process::id()));
-    std::fs::create_dir(&directory).expect("failed to create the directory");
-    println!("1 KiB messages to disk, compared with a file written and synced 8 MiB at a time");
-    let disk = sequential(&directory);
-    let history = run(durable(&directory));
-    println!(
-        "history {history:.0} MB/s, file {disk:.0} MB/s: {:.0}%",
-        100.0 * history / disk
-    );
-    std::fs::remove_dir_all(&directory).expect("failed to remove the directory");
-}
-
-/// Returns the sequential write throughput of a plain file, in MB/s.
-fn sequential(directory: &Path) -> f64 {
-    let mut file = File::create(directory.join("file")).expect("failed to write");
-    let batch = vec![7; 8 << 20];
-    let begun = Instant::now();
-    for _ in 0..STORED / batch.len() {
-        file.write_all(&batch).expect("failed to write");
-        file.sync_data().expect("disk I/O failed");
-    }
-    STORED as f64 / 1e6 / begun.elapsed().as_secs_f64()
-}
-
-/// Returns the write throughput of a durable history, in MB/s.
-async fn durable(directory: &Path) -> f64 {
-    let network = Network::builder("bench")
-        .no_auto_bootstrap()
-        .with_addresses([loopback()])
-        .with_data_dir(directory.join("node"));
-    let network = network.build().await.expect("failed to bind on loopback");
-    let producer = network.streams().producer::<Raw>();
-    let history = History::durable("bench").max_bytes(4 << 30);
-    let producer = producer.with_history(history).build();
-    let mut producer = producer.expect("failed to create the producer");
-    let message = Raw::from(vec![7; 1_024]);
-    let begun = Instant::now();
-    for _ in 0..STORED / message.len() {
-        let sent = producer.feed(message.clone()).await;
-        sent.expect("failed to send");
-    }
-    producer.synced().await.expect("disk I/O failed");
-    let took = begun.elapsed();
-    network.shutdown().await;
-    STORED as f64 / 1e6 / took.as_secs_f64()
 }
 
 /// Runs `future` on one thread, to exclude contention between threads.

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use smalti::network::Error;
-use smalti::streams::{ConsumerEvent, History, Start};
 use smalti::{Network, NetworkBuilder, SecretKey};
 use smalti_consensus::StorageError;
 
@@ -180,61 +179,5 @@ async fn nodes_rediscover_each_other_after_a_restart_without_their_bootstrap_pee
     }
     for node in nodes {
         bounded(node.shutdown()).await;
-    }
-}
-
-#[tokio::test]
-async fn a_consumer_is_notified_of_a_message_in_a_corrupt_history() {
-    let message = |number: u64| format!("message {number}");
-    for (name, corrupt) in [("first", 0), ("middle", 2), ("last", 4)] {
-        let scratch = NodeScratchDir::new(&format!("history-{name}"));
-        let start = async |numbers: std::ops::Range<u64>| {
-            let network = bounded(scratch.node().build()).await.unwrap();
-            let producer = network.streams().producer::<String>();
-            let producer = producer.with_history(History::durable("orders"));
-            let producer = producer.build().unwrap();
-            for number in numbers {
-                bounded(producer.when().online()).await.unwrap();
-                producer.try_send(message(number)).unwrap();
-                bounded(producer.synced()).await.unwrap();
-            }
-            (network, producer)
-        };
-        let (network, producer) = start(0..5).await;
-        drop(producer);
-        bounded(network.shutdown()).await;
-
-        let file = scratch.0.join("stream-orders-0000000000");
-        let mut bytes = std::fs::read(&file).unwrap();
-        let text = message(corrupt);
-        let mut windows = bytes.windows(text.len());
-        let at = windows.position(|it| it == text.as_bytes()).unwrap();
-        // Corrupt the record's length field, which starts 81 bytes before the text of the record's
-        // first message.
-        assert_eq!(usize::from(bytes[at - 81]), 77 + text.len());
-        bytes[at - 81] ^= 2;
-        std::fs::write(&file, bytes).unwrap();
-
-        let (network, _producer) = start(5..6).await;
-        let other = Network::builder("data")
-            .no_auto_bootstrap()
-            .with_addresses([SocketAddr::from((Ipv4Addr::LOCALHOST, 0))])
-            .with_bootstrap(network.local().addr());
-        let other = bounded(other.build()).await.unwrap();
-        let consumer = other.streams().consumer::<String>().start(Start::Oldest);
-        let mut consumer = consumer.build().unwrap();
-        let mut events = consumer.events();
-        for number in (0..6).filter(|number| *number != corrupt) {
-            assert_eq!(bounded(consumer.recv()).await, Some(message(number)));
-        }
-        let missing = loop {
-            let event = bounded(events.recv()).await.unwrap().unwrap();
-            if let ConsumerEvent::Lagged { messages, .. } = event {
-                break messages;
-            }
-        };
-        assert_eq!(missing, 1);
-        bounded(other.shutdown()).await;
-        bounded(network.shutdown()).await;
     }
 }

@@ -4,8 +4,6 @@
 //! take a snapshot, compact a log or fill a queue. FoundationDB varies its settings for the same
 //! reason (Zhou et al., SIGMOD 2021, section 4).
 
-use std::time::Duration;
-
 use smalti_core::runtime::Variation;
 
 use crate::rng::{Streams, below};
@@ -20,10 +18,6 @@ pub(super) fn generate(streams: &Streams) -> Variation {
     variation.fetch_batch_size = pick([None, None, Some(16), Some(128)]);
     variation.chunk_len = pick([None, None, Some(16), Some(1_024)]).map(|len| len as usize);
     variation.queue_len = pick([None, None, Some(2), Some(32)]).map(|len| len as usize);
-    // The delay is at most 100 ms, because a durable stream history guarantees to start each write
-    // within that time.
-    let millis = pick([None, Some(50), Some(100), Some(100)]);
-    variation.write_delay = millis.map(|millis| Duration::from_millis(millis.into()));
     variation.small_state_len = pick([None, None, None, Some(32)]).map(|len| len as usize);
     variation
 }
@@ -40,7 +34,6 @@ pub(crate) fn describe(variation: &Variation) -> Vec<String> {
         show("chunk_len", variation.chunk_len),
         show("small_state_len", variation.small_state_len),
         show("queue_len", variation.queue_len),
-        show("write_delay", variation.write_delay),
     ];
     all.into_iter().flatten().collect()
 }

@@ -8,7 +8,6 @@ use futures_util::SinkExt;
 use smalti_core::collections::{CollectionConfig, Map, OpenError, Writer};
 use smalti_core::groups::{Group, GroupKey, JoinError, LeaveError, Storage};
 use smalti_core::leases::{LeaseConfig, Leases};
-use smalti_core::streams::{History, Start};
 use smalti_core::{Network, NetworkBuilder};
 use smalti_sim::{AppResult, Simulation, check, sleep, timeout};
 
@@ -283,45 +282,6 @@ fn a_dropped_send_sends_nothing_and_a_dropped_close_loses_nothing() {
                 for expected in 0.. {
                     match consumer.recv().await {
                         Some(END) => break,
-                        received => assert_eq!(received, Some(expected)),
-                    }
-                }
-                Ok(())
-            })
-    });
-}
-
-#[test]
-fn rebuilt_producers_append_to_their_durable_history_in_order() {
-    const END: u64 = u64::MAX;
-    check(SEEDS, |seed| {
-        Simulation::new(seed)
-            .service_with("producer", with_disk, |network| async move {
-                let build = || {
-                    let producer = network.streams().producer::<u64>();
-                    producer.with_history(History::durable("numbers")).build()
-                };
-                let mut next = 0;
-                at_every_poll(async |point| {
-                    let producer = build()?;
-                    producer.try_send(next)?;
-                    next += 1;
-                    point.run(producer.synced()).await.transpose()?;
-                    Ok(())
-                })
-                .await?;
-                let producer = build()?;
-                producer.try_send(END)?;
-                promptly(producer.synced()).await??;
-                pending().await
-            })
-            .host("consumer", |network| async move {
-                sleep(STARTUP).await;
-                let consumer = network.streams().consumer::<u64>();
-                let mut consumer = consumer.start(Start::Oldest).build()?;
-                for expected in 0.. {
-                    match promptly(consumer.recv()).await? {
-                        Some(END) if expected > 2 => break,
                         received => assert_eq!(received, Some(expected)),
                     }
                 }

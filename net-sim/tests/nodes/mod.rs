@@ -34,5 +34,4 @@ mod threat_model;
 mod ticket_calls;
 mod ticket_renewal;
 mod tickets;
-mod unsynced_history;
 mod waits;

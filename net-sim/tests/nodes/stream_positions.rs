@@ -14,29 +14,20 @@ const SECONDS: fn(u64) -> Duration = Duration::from_secs;
 
 #[derive(Clone, Copy, PartialEq)]
 enum NewRun {
-    /// The node restarts, and the history was in memory.
-    Memory,
-    /// The application builds the producer again, and the history was in memory.
+    /// The node restarts.
+    Restarted,
+    /// The application builds the producer again.
     Rebuilt,
-    /// The node restarts with its durable history.
-    Disk,
-    /// The node restarts with an empty durable history.
-    EmptyDisk,
 }
 
-/// In the first run, sends `0..100`, and then sends `100..end` once the consumer has left. In the
+/// In the first run, sends `0..100`, and then sends `100..110` once the consumer has left. In the
 /// next run, sends `200..205`.
-async fn produce(network: Network, new_run: NewRun, end: u32, is_first: bool) -> AppResult {
+async fn produce(network: Network, is_first: bool) -> AppResult {
     let build = || {
-        let history = match new_run {
-            NewRun::Memory | NewRun::Rebuilt => History::last(1_000),
-            NewRun::EmptyDisk if !is_first => History::durable("empty"),
-            NewRun::Disk | NewRun::EmptyDisk => History::durable("orders"),
-        };
         network
             .streams()
             .producer::<u32>()
-            .with_history(history)
+            .with_history(History::last(1_000))
             .build()
             .unwrap()
     };
@@ -44,7 +35,7 @@ async fn produce(network: Network, new_run: NewRun, end: u32, is_first: bool) ->
     if is_first {
         orders.send_many(0..100).await.unwrap();
         sleep(SECONDS(20)).await;
-        orders.send_many(100..end).await.unwrap();
+        orders.send_many(100..110).await.unwrap();
         sleep(SECONDS(30)).await;
         drop(orders);
         sleep(SECONDS(1)).await;
@@ -54,7 +45,7 @@ async fn produce(network: Network, new_run: NewRun, end: u32, is_first: bool) ->
     std::future::pending().await
 }
 
-async fn consume(network: Network, new_run: NewRun, end: u32) -> AppResult {
+async fn consume(network: Network) -> AppResult {
     let consumer = |start| network.streams().consumer::<u32>().start(start).build();
     let mut orders = consumer(Start::Oldest)?;
     for number in 0..100 {
@@ -63,14 +54,9 @@ async fn consume(network: Network, new_run: NewRun, end: u32) -> AppResult {
     let mut position = orders.position();
     drop(orders);
     sleep(SECONDS(55)).await;
-    let is_lost = new_run != NewRun::Disk;
-    let retained = if is_lost { 100..100 } else { 100..end };
     // The consumer resumes twice. The second time, its position belongs to the producer's new run,
     // so no loss is reported and no message is delivered again.
-    for expected in [
-        (retained.chain(200..205).collect(), usize::from(is_lost)),
-        (Vec::new(), 0),
-    ] {
+    for expected in [((200..205).collect(), 1), (Vec::new(), 0)] {
         let mut orders = consumer(Start::After(position))?;
         let (mut events, mut received, mut lost) = (orders.events(), Vec::new(), 0);
         while let Some(Some(number)) = timeout(SECONDS(5), orders.recv()).await {
@@ -86,15 +72,15 @@ async fn consume(network: Network, new_run: NewRun, end: u32) -> AppResult {
     Ok(())
 }
 
-fn resume(new_run: NewRun, end: u32) {
+fn resume(new_run: NewRun) {
     let is_first = Rc::new(Cell::new(true));
     Simulation::new(0)
         .duration(SECONDS(180))
-        .host("consumer", move |network| consume(network, new_run, end))
+        .host("consumer", consume)
         .service_with(
             "producer",
             |builder| builder.with_data_dir("data"),
-            move |network| produce(network, new_run, end, is_first.replace(false)),
+            move |network| produce(network, is_first.replace(false)),
         )
         .script(move |control| async move {
             control.sleep(SECONDS(30)).await;
@@ -109,14 +95,7 @@ fn resume(new_run: NewRun, end: u32) {
 
 #[test]
 fn a_position_in_a_lost_history_is_reported() {
-    for new_run in [NewRun::Memory, NewRun::Rebuilt, NewRun::EmptyDisk] {
-        resume(new_run, 110);
+    for new_run in [NewRun::Restarted, NewRun::Rebuilt] {
+        resume(new_run);
     }
-}
-
-#[test]
-fn a_position_in_a_durable_history_survives_a_restart() {
-    resume(NewRun::Disk, 110);
-    // The position is at the very end of the first run.
-    resume(NewRun::Disk, 100);
 }

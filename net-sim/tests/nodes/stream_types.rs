@@ -10,10 +10,7 @@ use std::time::Duration;
 
 use futures_util::SinkExt;
 use serde::{Deserialize, Serialize};
-use smalti_core::Network;
-use smalti_core::streams::{
-    ConsumerEvent, Criteria, Events, Fold, History, Start, SubscriptionRefusal,
-};
+use smalti_core::streams::{ConsumerEvent, Events, Fold, SubscriptionRefusal};
 use smalti_sim::Simulation;
 
 mod old {
@@ -201,68 +198,4 @@ fn a_view_reports_a_state_of_another_type() {
         })
         .run()
         .unwrap();
-}
-
-#[test]
-fn history_written_by_several_type_versions_is_readable() {
-    const EACH: u64 = 5;
-    let old = |id| old::Order {
-        id,
-        side: old::Side::Sell,
-    };
-    let new = |id: u64| new::Order {
-        side: new::Side::Buy,
-        flags: 1,
-        id: id.into(),
-        note: None,
-    };
-    let history = || History::durable("orders");
-    let read = move |network: Network, after: u64| async move {
-        tokio::time::sleep(Duration::from_secs(after)).await;
-        let orders = network.streams().consumer::<new::Order>();
-        let mut all = orders.start(Start::Oldest).build()?;
-        let wanted = Criteria::field("id").is(3) | Criteria::field("id").is(8);
-        let orders = network.streams().consumer::<new::Order>();
-        let mut some = orders.start(Start::Oldest).with_criteria(wanted).build()?;
-        for id in 0..2 * EACH {
-            let order = all.recv().await.ok_or("the stream has ended")?;
-            let (side, flags) = match id < EACH {
-                true => (new::Side::Sell, 0),
-                false => (new::Side::Buy, 1),
-            };
-            assert_eq!(
-                (order.id, order.side, order.flags),
-                (id.into(), side, flags)
-            );
-        }
-        for id in [3, 8] {
-            assert_eq!(some.recv().await.ok_or("the stream has ended")?.id, id);
-        }
-        Ok(())
-    };
-    Simulation::new(1)
-        .service_with(
-            "producer",
-            |builder| builder.with_data_dir("data"),
-            move |network| async move {
-                let producer = network.streams().producer::<old::Order>();
-                let producer = producer.with_history(history()).build()?;
-                for id in 0..EACH {
-                    producer.try_send(old(id))?;
-                }
-                producer.synced().await?;
-                drop(producer);
-                // Simulate a restart with a new version of the application.
-                let producer = network.streams().producer::<new::Order>();
-                let producer = producer.with_history(history()).build()?;
-                for id in EACH..2 * EACH {
-                    producer.try_send(new(id))?;
-                }
-                std::future::pending().await
-            },
-        )
-        .host("follower", move |network| read(network, 0))
-        .host("late", move |network| read(network, 20))
-        .run()
-        .expect("all orders are read");
 }

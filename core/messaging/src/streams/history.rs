@@ -4,21 +4,12 @@
 //! without I/O:
 //!
 //! - [`Buffer`] retains segments in memory and enforces the limits.
-//! - [`Index`] describes the files of a durable history, and [`Record`] is their format.
 //! - [`Cursor`] tracks a subscription until it has caught up.
-//! - [`Scan`] assembles records into batches, and [`Replay`] converts batches into the frames for
-//!   one consumer.
-//!
-//! Sequence numbers restart at zero in each [`Run`] of a producer. A durable history therefore
-//! addresses messages by their *offset*, which counts the messages of all runs.
+//! - [`Replay`] converts segments into the frames for one consumer.
 
 mod buffer;
 mod cursor;
-pub mod framing;
-mod index;
-mod record;
 mod replay;
-mod scan;
 #[cfg(test)]
 mod tests;
 
@@ -28,23 +19,18 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
 use smalti_base::time::Duration;
 
-pub use self::buffer::{BLOCK_LEN, Buffer, Follower, RETAINED_MIN, RetainedSegment, SEGMENT_SPAN};
-pub use self::cursor::{CatchUp, Cursor, Source};
-pub use self::index::{FileInfo, Index, Origin};
-pub use self::record::{Record, Run};
+pub use self::buffer::{BLOCK_LEN, Buffer, RETAINED_MIN, RetainedSegment, SEGMENT_SPAN};
+pub use self::cursor::{CatchUp, Cursor};
 pub use self::replay::{Replay, Selects};
-pub use self::scan::{Batch, Scan, ScanResult, ScanStep};
 use super::{ProducerPosition, StartAt};
 
-/// The default size limit of an in-memory history, 256 MiB.
+/// The default size limit of a history, 256 MiB.
 const BYTES_MAX: u64 = 256 << 20;
-/// The default size limit of a durable history, 1 GiB.
-const STORED_BYTES_MAX: u64 = 1 << 30;
 
 /// The retention policy of a producer, which lets late or slow consumers replay past messages.
 ///
-/// A history is stored [in memory](Self::last) or [on disk](Self::durable). The oldest messages are
-/// removed when any limit is exceeded.
+/// A history is stored in memory and ends with its producer. The oldest messages are removed when
+/// any limit is exceeded. Use a durable `Log` for messages that must survive a restart.
 ///
 /// # Examples
 /// ```
@@ -59,16 +45,13 @@ const STORED_BYTES_MAX: u64 = 1 << 30;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct History {
-    /// The name on disk, or `None` for an in-memory history.
-    #[doc(hidden)]
-    pub name: Option<String>,
     messages: u64,
     age: Duration,
     bytes: u64,
 }
 
 impl History {
-    /// Creates an in-memory history of the last `messages` messages. Zero is treated as one.
+    /// Creates a history of the last `messages` messages. Zero is treated as one.
     ///
     /// By default, the size limit is 256 MiB and there is no age limit.
     ///
@@ -82,7 +65,6 @@ impl History {
     /// ```
     pub const fn last(messages: u64) -> Self {
         Self {
-            name: None,
             messages: if messages == 0 { 1 } else { messages },
             age: Duration::MAX,
             bytes: BYTES_MAX,
@@ -96,62 +78,9 @@ impl History {
         Self::last(1_000_000).max_bytes(BYTES_MAX / 4)
     }
 
-    /// Creates a history that is stored in the node's data directory and survives restarts.
-    ///
-    /// The name consists of 1 to 64 ASCII letters, digits, `-` and `_`, and only one producer can
-    /// use it at a time. By default, the size limit is 1 GiB and there are no other limits.
-    ///
-    /// Messages are synced every 100 ms, and `Producer::synced` waits until they are durable. A
-    /// crash loses the unsynced messages, some of which consumers may already have received. If the
-    /// disk is slow, full or failing, the producer applies backpressure once 64 MiB are unsynced.
-    ///
-    /// Retention removes whole files, usually of 16 MiB, so the history can exceed its limits
-    /// slightly. The files of an unused history are not removed. To delete them, stop the node and
-    /// remove `stream-NAME-*`.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub use smalti_messaging::streams::history as streams; }
-    /// use smalti::streams::History;
-    ///
-    /// let history = History::durable("orders").max_bytes(10 << 30);
-    /// ```
-    pub fn durable(name: impl Into<String>) -> Self {
-        Self {
-            name: Some(name.into()),
-            messages: u64::MAX,
-            age: Duration::MAX,
-            bytes: STORED_BYTES_MAX,
-        }
-    }
-
-    /// Sets the maximum number of retained messages. Zero is treated as one.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub use smalti_messaging::streams::history as streams; }
-    /// use smalti::streams::History;
-    ///
-    /// let history = History::durable("orders").max_messages(1_000_000);
-    /// ```
-    pub const fn max_messages(mut self, messages: u64) -> Self {
-        self.messages = if messages == 0 { 1 } else { messages };
-        self
-    }
-
-    /// Returns whether the name, if any, is valid for a durable history.
-    #[doc(hidden)]
-    pub fn has_valid_name(&self) -> bool {
-        let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
-        self.name
-            .as_ref()
-            .is_none_or(|name| (1..=64).contains(&name.len()) && name.bytes().all(is_valid))
-    }
-
     /// Sets the maximum age of retained messages, measured with the node's wall clock.
     ///
-    /// By default, there is no age limit. A durable history expires whole files, each of which
-    /// covers at most an eighth of `age`.
+    /// By default, there is no age limit.
     ///
     /// # Examples
     /// ```
@@ -159,8 +88,8 @@ impl History {
     /// use std::time::Duration;
     /// use smalti::streams::History;
     ///
-    /// // Retains the orders of the last 24 hours.
-    /// let history = History::durable("orders").within(Duration::from_secs(24 * 3_600));
+    /// // Retains the messages of the last hour, but at most one million.
+    /// let history = History::last(1_000_000).within(Duration::from_secs(3_600));
     /// ```
     pub const fn within(mut self, age: Duration) -> Self {
         self.age = age;

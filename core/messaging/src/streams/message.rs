@@ -58,8 +58,8 @@ pub enum StartAt {
     Now,
     /// Starts with this many of the most recent messages.
     Last(u64),
-    /// Starts at this position, or with the oldest message if the position belongs to a run that is
-    /// no longer retained.
+    /// Starts at this position, or with the oldest message if the position belongs to another
+    /// run.
     At(ProducerPosition),
     /// Starts with the oldest retained message.
     Oldest,
@@ -77,13 +77,6 @@ pub enum Marker {
         end: u64,
         /// Whether the consumer has caught up with the history, so that live messages follow.
         is_live: bool,
-    },
-    /// The following messages belong to another run of the producer.
-    Run {
-        /// The position at which the subscription continues.
-        position: ProducerPosition,
-        /// The number of messages that are missing before that position.
-        missing: u64,
     },
     /// A chunk of the producer's folded state. The complete state covers every message that
     /// precedes the subscription's next message.

@@ -1,7 +1,7 @@
 //! The files that hold a group's events. All calls block.
 //!
 //! A file is named `events-GROUP-OFFSET-ELAPSED` after its first event, and is a sequence of
-//! [records](smalti_messaging::streams::history::framing). Files are never truncated or reopened
+//! [records](crate::store::records). Files are never truncated or reopened
 //! for writing. Instead, a file's events end where the next file starts.
 //!
 //! The Raft log makes an event durable, so appends are not synced individually. The files are
@@ -11,18 +11,15 @@
 use std::io;
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use smalti_base::id::GroupId;
 use smalti_base::wire;
 use smalti_consensus::events::{EventBatch, EventLineage};
 use smalti_consensus::group::{EventStatus, ExcessEvents};
-use smalti_messaging::streams::history::framing;
 
 use super::retention::Retention;
 use crate::runtime::{Disk, DiskFile};
-
-/// The minimum number of bytes that one read fetches.
-const READ_LEN: u64 = 1 << 20;
+use crate::store::records::{RecordReader, encode_record};
 
 /// The number of unsynced bytes at which a file is synced. This bounds the time for which the sync
 /// before a snapshot delays the Raft log.
@@ -82,10 +79,7 @@ pub(super) struct FileCursor {
     pub(super) name: Arc<str>,
     /// The offset after the last batch that was read.
     pub(super) next: u64,
-    file: Arc<dyn DiskFile>,
-    /// The position of the next record, and the bytes that were read from there on.
-    position: u64,
-    buffer: Bytes,
+    records: RecordReader,
 }
 
 impl FileCursor {
@@ -93,15 +87,13 @@ impl FileCursor {
         Ok(Self {
             name: info.name.clone(),
             next: info.first,
-            file: disk.open(&info.name)?,
-            position: 0,
-            buffer: Bytes::new(),
+            records: RecordReader::new(disk.open(&info.name)?),
         })
     }
 
     /// Returns the next batch, or `None` at the end of the file and at damaged bytes.
     pub(super) fn next_batch(&mut self, info: &EventFile) -> io::Result<Option<EventBatch>> {
-        let Some(payload) = self.next_record(info.len)? else {
+        let Some(payload) = self.records.next_record(info.len)? else {
             return Ok(None);
         };
         match wire::decode::<EventBatch>(&payload) {
@@ -111,30 +103,6 @@ impl FileCursor {
             }
             _ => Ok(None),
         }
-    }
-
-    fn next_record(&mut self, file_len: u64) -> io::Result<Option<Bytes>> {
-        self.fill(framing::PREFIX_LEN, file_len)?;
-        let Some(len) = framing::decode_len(self.position, &self.buffer) else {
-            return Ok(None);
-        };
-        self.fill(len, file_len)?;
-        if self.buffer.len() < len {
-            return Ok(None);
-        }
-        self.position += len as u64;
-        Ok(framing::payload(&self.buffer.split_to(len)))
-    }
-
-    /// Ensures that the buffer has `wanted` bytes, or the rest of the file.
-    fn fill(&mut self, wanted: usize, file_len: u64) -> io::Result<()> {
-        let left = file_len.saturating_sub(self.position);
-        if self.buffer.len() < wanted && (self.buffer.len() as u64) < left {
-            let mut bytes = vec![0; left.min(READ_LEN.max(wanted as u64)) as usize];
-            self.file.read_at(self.position, &mut bytes)?;
-            self.buffer = bytes.into();
-        }
-        Ok(())
     }
 }
 
@@ -317,7 +285,7 @@ impl EventFiles {
         };
         self.end = events.end();
         last.newest = elapsed;
-        framing::encode(last.len, &mut open.buffer, |out| {
+        encode_record(last.len, &mut open.buffer, |out| {
             wire::encode_into(&events, out).expect("numbers and bytes can always be encoded");
         });
         Ok(())

@@ -151,17 +151,10 @@ impl NetworkBuilder {
             listener: listeners.registrations,
             local_discovery,
             disk: state.disk.clone(),
-            stored: groups::read_registrations(&*runtime, state.disk.clone()).await,
+            stored: groups::read_registrations(&*runtime, state.disk).await,
         };
         let gates = tickets::start(&tasks, &connections, &discovery, listeners.tickets);
-        let streams = streams::start(
-            &tasks,
-            &connections,
-            &discovery,
-            &gates,
-            state.disk,
-            listeners.streams,
-        );
+        let streams = streams::start(&tasks, &connections, &discovery, &gates, listeners.streams);
         let functions = functions::start(functions::FunctionDependencies {
             tasks: &tasks,
             connections: &connections,

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use smalti_base::time::Duration;
 use smalti_base::wire::FrameBuffer;
 use smalti_messaging::datum::Raw;
-use smalti_messaging::streams::history::{History, Replay};
+use smalti_messaging::streams::history::{Buffer, History, Replay};
 use smalti_messaging::streams::segment::{
     FRAME_LEN_MAX, Progress, SEGMENT_LEN, Segment, parse_marker,
 };
@@ -26,17 +26,7 @@ fn with_history(history: History, segment_len: usize, spare: u64) -> Fanout {
 }
 
 fn replay(criteria: Option<Criteria>) -> Replay {
-    let position = ProducerPosition {
-        instance: INSTANCE,
-        next: 0,
-    };
-    Replay::new(
-        position.into(),
-        INSTANCE,
-        Raw::schema(),
-        criteria,
-        selects::<Raw>,
-    )
+    Replay::new(criteria, selects::<Raw>)
 }
 
 /// A simulated consumer that decodes the frames sent to it.
@@ -90,10 +80,8 @@ impl SimulatedConsumer {
                 messages,
                 live,
             }) => {
-                self.replay
-                    .convert_buffered(None, from, live, messages, &mut frames);
+                self.replay.convert(from, live, messages, &mut frames);
             }
-            Poll::Ready(NextBatch::Stored(_)) => panic!("nothing is on disk"),
             Poll::Ready(NextBatch::End) | Poll::Pending => return false,
         }
         let mut buffer = FrameBuffer::new(FRAME_LEN_MAX);
@@ -102,7 +90,7 @@ impl SimulatedConsumer {
             let due = self.progress.next();
             if let Some((first, marker)) = parse_marker(&frame).unwrap() {
                 let Marker::Until { end, is_live } = marker else {
-                    panic!("the producer has only one run");
+                    panic!("the producer has no fold");
                 };
                 let missing = self.progress.skip(first, end).unwrap();
                 self.miss(due, missing);

@@ -33,7 +33,7 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::time::WallTime;
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::Criteria;
-use smalti_messaging::streams::history::{self, Buffer};
+use smalti_messaging::streams::history;
 use smalti_messaging::streams::producer::SubscriptionId;
 use smalti_messaging::streams::segment::{DATUM_LEN_MAX, DatumTooLarge};
 use tokio::sync::Notify;
@@ -66,8 +66,6 @@ pub(super) enum NextBatch {
         /// The next sequence number, if the subscription has caught up and joined the live queue.
         live: Option<u64>,
     },
-    /// The next message must be read from disk at this offset.
-    Stored(u64),
     /// The subscription has received its last message.
     End,
 }
@@ -281,7 +279,7 @@ impl Fanout {
     /// Ends a subscription after the messages that are currently queued for it.
     pub(super) fn finish(&self, id: SubscriptionId) {
         let mut state = self.lock();
-        let end = state.next + state.all.history.as_ref().map_or(0, Buffer::base);
+        let end = state.next;
         if let Some(reader) = state.readers.get_mut(&id) {
             reader.cursor.finish(end);
         }

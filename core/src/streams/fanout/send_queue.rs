@@ -157,7 +157,7 @@ impl SendQueue {
 
     pub(super) fn bytes(&self) -> usize {
         let open = self.awaited().map_or(0, SegmentWriter::len);
-        let backlog = self.history.as_ref().map_or(0, Buffer::backlog_max);
+        let backlog = self.history.as_ref().and_then(Buffer::backlog).unwrap_or(0);
         self.sealed_bytes + open + backlog as usize
     }
 

@@ -8,7 +8,6 @@ mod cluster;
 mod history;
 mod hosts;
 mod kill_all;
-mod kill_producer;
 mod node;
 mod runs;
 mod schedule;
@@ -36,8 +35,8 @@ Each node runs in a network namespace on an isolated bridge, which requires root
 iproute2. The namespaces are removed at the end. If a run fails, its logs and history are retained.
 SMALTI_LOG sets the log filter, for example `smalti_core=debug`.
 
-The schedules kill-all, kill-producer and versions have their own workloads and checks, and always
-use durable storage. They run on loopback and require neither root nor network namespaces.
+The schedules kill-all and versions have their own workloads and checks, and always use durable
+storage. They run on loopback and require neither root nor network namespaces.
 
 Exit codes:
   0  all runs passed
@@ -78,7 +77,7 @@ struct Options {
     /// The number of nodes
     #[arg(long, value_name = "NUMBER", default_value_t = 5, value_parser = clap::value_parser!(u32).range(3..=50))]
     nodes: u32,
-    /// The number of kills in the schedules `kill-all` and `kill-producer`
+    /// The number of kills in the schedule `kill-all`
     #[arg(long, value_name = "NUMBER", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=900))]
     rounds: u32,
 }

@@ -16,7 +16,7 @@ use tracing_subscriber::EnvFilter;
 
 use crate::history::{Event, ranges};
 use crate::settings::Settings;
-use crate::{NodeOptions, Result, kill_all, kill_producer, versions};
+use crate::{NodeOptions, Result, kill_all, versions};
 
 /// The interval between two writes.
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
@@ -41,8 +41,6 @@ pub(crate) enum Workload {
     #[default]
     Map,
     Ledger,
-    Producer,
-    Consumer,
     OldVersion,
     NewVersion,
 }
@@ -76,8 +74,6 @@ pub(crate) fn run(options: &NodeOptions) -> Result<()> {
             match options.workload {
                 Workload::Map => client(&network, options, settings.consensus, requests).await,
                 Workload::Ledger => kill_all::client(&network, first, requests).await,
-                Workload::Producer => kill_producer::produce(&network, first).await,
-                Workload::Consumer => kill_producer::consume(&network).await,
                 Workload::OldVersion => versions::client::<Old>(&network, first, requests).await,
                 Workload::NewVersion => versions::client::<New>(&network, first, requests).await,
             }

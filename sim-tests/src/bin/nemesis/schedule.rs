@@ -8,7 +8,7 @@ use smalti_sim::rng::{below, between};
 
 use crate::checker::{CheckReport, check};
 use crate::cluster::{ProcessCluster, RESUME_TIMEOUT, StartParameters};
-use crate::{Failure, kill_all, kill_producer, settings, versions};
+use crate::{Failure, kill_all, settings, versions};
 
 /// How long new faults are injected. The last fault may end later.
 const FAULT_PHASE: Duration = Duration::from_secs(20);
@@ -57,8 +57,6 @@ pub(crate) enum Schedule {
     BootstrapLate,
     /// Kill all members of a durable group together under full load, and restart them
     KillAll,
-    /// Kill and restart the producer of a stream with a durable history while it is sending
-    KillProducer,
     /// Upgrade, roll back and upgrade again an application whose types change, one node at a time
     Versions,
 }
@@ -72,7 +70,7 @@ impl Schedule {
     /// Returns whether the schedule has its own workload. Such a schedule requires durable storage
     /// and runs on loopback.
     pub(crate) const fn has_own_workload(self) -> bool {
-        matches!(self, Self::KillAll | Self::KillProducer | Self::Versions)
+        matches!(self, Self::KillAll | Self::Versions)
     }
 
     /// Runs the schedule and checks the result.
@@ -84,7 +82,6 @@ impl Schedule {
     ) -> Result<CheckReport, Failure> {
         match self {
             Self::KillAll => kill_all::run(cluster, rounds),
-            Self::KillProducer => kill_producer::run(cluster, rounds),
             Self::Versions => versions::run(cluster),
             _ => {
                 self.inject_faults(cluster, rng)?;

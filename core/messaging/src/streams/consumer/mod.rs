@@ -31,8 +31,8 @@
 //! resumes there. Messages that are no longer available are reported as missing, even if the
 //! producer has restarted. A position belongs to one *run* of the producer, which lasts from the
 //! producer's creation until it closes or crashes. When a producer accepts a subscription, it names
-//! a run. If the producer still knows the requested position, it names the run of that position. If
-//! it names another run, the consumer reports that the history is lost.
+//! its run. If that is not the run of the requested position, the consumer reports that the history
+//! is lost.
 
 mod cost;
 mod positions;
@@ -100,9 +100,7 @@ pub struct AttemptId(pub u64);
 /// The part of a producer's sequence that a subscription has received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
-    /// The run in which the producer accepted the subscription.
-    pub first_run: ProducerInstance,
-    /// The start of the subscription within its latest run.
+    /// The start of the subscription.
     pub accepted: ProducerPosition,
     /// The next expected sequence number when the subscription ended.
     pub next: u64,
@@ -144,14 +142,6 @@ pub enum Input {
     },
     /// The subscription has caught up with the producer's history.
     Live(AttemptId),
-    /// The following messages belong to another run of the producer. Any gap before them is
-    /// reported separately.
-    RunChanged {
-        /// The attempt.
-        attempt: AttemptId,
-        /// The position at which the subscription continues.
-        position: ProducerPosition,
-    },
     /// A producer has refused the subscription.
     Refused {
         /// The attempt.
@@ -276,10 +266,9 @@ pub enum Event {
     },
     /// The consumer's position belongs to a history that the producer no longer has.
     ///
-    /// The producer was restarted or rebuilt without a durable history, or the durable history was
-    /// deleted or has expired. Any messages that followed the position in that history are lost,
-    /// and their number is unknown. The consumer continues with the oldest message that the
-    /// producer retains, and receives no message twice.
+    /// The producer was restarted or rebuilt. Any messages that followed the position in the old
+    /// history are lost, and their number is unknown. The consumer continues with the oldest
+    /// message that the producer retains, and receives no message twice.
     HistoryLost {
         /// The producer.
         peer: PeerId,
@@ -783,7 +772,7 @@ impl ConsumerMachine {
         code: Option<CloseCode>,
     ) {
         if let Some(&peer) = self.leaving.get(&attempt).or(self.attempts.get(&attempt)) {
-            self.check_history(attempt, peer, span.map(|span| span.first_run));
+            self.check_history(attempt, peer, span.map(|span| span.accepted.instance));
         }
         if let Some(peer) = self.leaving.remove(&attempt) {
             self.record_end(peer, span);
@@ -900,12 +889,6 @@ impl smalti_base::Machine for ConsumerMachine {
             }
             Input::Waiting { attempt, max } => self.waiting(attempt, max),
             Input::Subscribed { attempt, accepted } => self.subscribed(now, attempt, accepted),
-            Input::RunChanged { attempt, position } => {
-                let peer = self.attempts.get(&attempt).or(self.leaving.get(&attempt));
-                if let Some(&peer) = peer {
-                    self.positions.insert(peer, (position, self.next_attempt));
-                }
-            }
             Input::Live(attempt) => {
                 if let Some(&peer) = self.attempts.get(&attempt) {
                     self.outputs.push_back(Output::Event(Event::Live { peer }));

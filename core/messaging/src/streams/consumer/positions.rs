@@ -52,7 +52,7 @@ impl ConsumerMachine {
 
     /// Records the range of messages that a subscription to `peer` has received.
     pub(super) fn record_end(&mut self, peer: PeerId, span: Option<Span>) {
-        let Some(Span { accepted, next, .. }) = span else {
+        let Some(Span { accepted, next }) = span else {
             return;
         };
         // If the start of the subscription has already been recorded, `missing` is zero, so no gap

@@ -92,11 +92,7 @@ fn span(instance: ProducerInstance, first: u64, next: u64) -> Option<Span> {
         instance,
         next: first,
     };
-    Some(Span {
-        first_run: instance,
-        accepted,
-        next,
-    })
+    Some(Span { accepted, next })
 }
 
 fn lost(attempt: u64, span: Option<Span>) -> Input {
@@ -335,7 +331,7 @@ fn messages_missed_after_a_producer_restart_are_counted() {
 #[test]
 fn a_cancelled_attempt_reports_a_lost_history_only_if_it_was_accepted_in_another_run() {
     let other = ProducerInstance::from_bytes([3; 32]);
-    for (first_run, is_lost) in [(RUN, false), (other, true)] {
+    for (run, is_lost) in [(RUN, false), (other, true)] {
         let (mut machine, mut now) = (machine(), Instant::ZERO);
         listed(&mut machine, now, &[candidate(1)]);
         handle(&mut machine, now, subscribed(0, RUN, 0));
@@ -346,7 +342,7 @@ fn a_cancelled_attempt_reports_a_lost_history_only_if_it_was_accepted_in_another
             ..candidate(1)
         };
         listed(&mut machine, now, &[rejected]);
-        let ended = span(other, 0, 5).map(|span| Span { first_run, ..span });
+        let ended = span(run, 0, 5);
         let event = Output::Event(Event::HistoryLost { peer: peer(1) });
         assert_eq!(
             handle(&mut machine, now, lost(1, ended)),

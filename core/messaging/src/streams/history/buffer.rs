@@ -1,4 +1,4 @@
-//! The in-memory part of a history.
+//! The retained segments of a history.
 //!
 //! The buffer retains the same segments that live consumers receive, so retaining a message needs
 //! no copy. A consumer that reads from the buffer has no slot in the producer's queue and cannot
@@ -43,28 +43,16 @@ pub struct Buffer {
     short: usize,
     messages: u64,
     bytes: u64,
-    /// The offset of this run's first message, which is zero unless the history is durable.
-    base: u64,
-    /// The progress of each [`Follower`], indexed by its discriminant.
-    followers: [Option<FollowerProgress>; 2],
-    /// The largest backlog of any follower. It is cached because every send reads it.
-    backlog_max: u64,
+    /// The progress of the producer's fold, which must process every message before the buffer may
+    /// evict it.
+    fold: Option<FoldProgress>,
     /// The deliberate bug to enable.
     #[cfg(feature = "testing")]
     pub mutant: Option<smalti_base::Mutant>,
 }
 
-/// A task that must process every message before the buffer may evict it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Follower {
-    /// Writes messages to disk.
-    Disk,
-    /// Folds messages into a state.
-    Fold,
-}
-
 #[derive(Debug, Default)]
-struct FollowerProgress {
+struct FoldProgress {
     /// The sequence number of the first unprocessed message.
     next: u64,
     /// The size of the unprocessed segments in bytes.
@@ -120,7 +108,7 @@ impl RetainedSegment {
 }
 
 impl StartAt {
-    /// Adapts the request to an in-memory history, which contains only the run `instance`.
+    /// Adapts the request to a history, which contains only the run `instance`.
     ///
     /// A position in another run becomes [`Oldest`](Self::Oldest), because the consumer has not
     /// received any message of this run.
@@ -145,23 +133,21 @@ impl Buffer {
             short: 0,
             messages: 0,
             bytes: 0,
-            base: 0,
-            followers: [None, None],
-            backlog_max: 0,
+            fold: None,
             #[cfg(feature = "testing")]
             mutant: None,
         }
     }
 
-    /// Registers `follower`. Call this before the first segment is pushed.
-    pub fn add_follower(&mut self, follower: Follower) {
-        self.followers[follower as usize] = Some(FollowerProgress::default());
+    /// Retains every message until the fold has processed it. Call this before the first segment is
+    /// pushed.
+    pub fn attach_fold(&mut self) {
+        self.fold = Some(FoldProgress::default());
     }
 
-    /// Stops retaining messages for `follower`.
-    pub fn remove_follower(&mut self, follower: Follower) {
-        self.followers[follower as usize] = None;
-        self.update_backlog();
+    /// Stops retaining messages for the fold.
+    pub const fn detach_fold(&mut self) {
+        self.fold = None;
     }
 
     /// Returns the number of retained messages.
@@ -176,29 +162,17 @@ impl Buffer {
         self.bytes
     }
 
-    /// Returns the offset of this run's first message.
-    #[must_use]
-    pub const fn base(&self) -> u64 {
-        self.base
-    }
-
-    /// Sets the offset of this run's first message, and returns by how much it has grown.
-    pub const fn set_base(&mut self, base: u64) -> u64 {
-        base - std::mem::replace(&mut self.base, base)
-    }
-
     /// Appends a segment and evicts the segments that exceed the limits.
     pub fn push(&mut self, segment: RetainedSegment) {
         let now = segment.at();
         self.messages += u64::from(segment.count);
         self.bytes += segment.cost();
-        for follower in self.followers.iter_mut().flatten() {
-            follower.backlog += segment.cost();
+        if let Some(fold) = &mut self.fold {
+            fold.backlog += segment.cost();
         }
         self.segments.push_back(segment);
         self.merge_short();
         self.evict(now);
-        self.update_backlog();
     }
 
     /// Merges consecutive short segments. Otherwise the overhead per segment would dominate the
@@ -241,8 +215,8 @@ impl Buffer {
         };
         let saved = before - merged.cost();
         self.bytes -= saved;
-        for follower in self.followers.iter_mut().flatten() {
-            follower.backlog -= saved;
+        if let Some(fold) = &mut self.fold {
+            fold.backlog -= saved;
         }
         self.segments.drain(range.start + 1..range.end);
         self.segments[range.start] = merged;
@@ -253,13 +227,13 @@ impl Buffer {
         self.free.take().filter(|block| block.capacity() >= len)
     }
 
-    /// Evicts the oldest segments while they are durable or exceed the limits. A segment is evicted
-    /// only after every follower has processed it.
+    /// Evicts the oldest segments while they exceed the limits. A segment is evicted only after the
+    /// fold has processed it.
     fn evict(&mut self, now: WallTime) {
         while let Some(front) = self.segments.front()
             && self.bytes - front.cost() >= self.retained_min
-            && (self.followers.iter().flatten()).all(|follower| front.end() <= follower.next)
-            && (self.is_durable() || !self.is_within(front, self.messages, self.bytes, now))
+            && (self.fold.as_ref()).is_none_or(|fold| front.end() <= fold.next)
+            && !self.is_within(front, self.messages, self.bytes, now)
         {
             self.messages -= u64::from(front.count);
             self.bytes -= front.cost();
@@ -320,7 +294,9 @@ impl Buffer {
 
     /// Returns the segments that contain sequence number `next` or later ones.
     fn segments_from(&self, next: u64) -> impl Iterator<Item = &RetainedSegment> {
-        let first = self.segments.partition_point(|it| it.end() <= next);
+        let first = self
+            .segments
+            .partition_point(|segment| segment.end() <= next);
         self.segments.range(first..)
     }
 
@@ -346,37 +322,18 @@ impl Buffer {
         (messages, after)
     }
 
-    const fn is_durable(&self) -> bool {
-        self.followers[Follower::Disk as usize].is_some()
-    }
-
-    /// Returns the number of bytes that `follower` has not processed, if it is registered.
+    /// Returns the number of bytes that the fold has not processed, if one is attached.
     #[must_use]
-    pub fn backlog(&self, follower: Follower) -> Option<u64> {
-        Some(self.followers[follower as usize].as_ref()?.backlog)
+    pub fn backlog(&self) -> Option<u64> {
+        Some(self.fold.as_ref()?.backlog)
     }
 
-    /// Returns the number of bytes that the slowest follower has not processed.
-    #[must_use]
-    pub const fn backlog_max(&self) -> u64 {
-        self.backlog_max
-    }
-
-    fn update_backlog(&mut self) {
-        let backlogs = self.followers.iter().flatten().map(|it| it.backlog);
-        self.backlog_max = backlogs.max().unwrap_or(0);
-    }
-
-    /// Returns about `limit` bytes of the segments that `follower` has not processed, and the
+    /// Returns about `limit` bytes of the segments that the fold has not processed, and the
     /// sequence number after them. Each segment consists of one or two chunks. Returns `None` if
-    /// the follower is not registered.
-    pub fn unprocessed(
-        &mut self,
-        follower: Follower,
-        limit: usize,
-    ) -> Option<(Vec<Vec<Bytes>>, u64)> {
+    /// no fold is attached.
+    pub fn unprocessed(&mut self, limit: usize) -> Option<(Vec<Vec<Bytes>>, u64)> {
         let (mut segments, mut len) = (Vec::new(), 0);
-        let mut end = self.followers[follower as usize].as_ref()?.next;
+        let mut end = self.fold.as_ref()?.next;
         for segment in self.segments_from(end) {
             if len >= limit {
                 break;
@@ -387,19 +344,18 @@ impl Buffer {
             end = segment.end();
         }
         // Prevent the existing segments from being merged with later ones. If a merged segment
-        // spanned `end`, the follower would process some messages twice.
+        // spanned `end`, the fold would process some messages twice.
         self.short = 0;
         Some((segments, end))
     }
 
-    /// Records that `follower` has processed all messages before sequence number `end`.
-    pub fn processed(&mut self, follower: Follower, end: u64) {
+    /// Records that the fold has processed all messages before sequence number `end`.
+    pub fn processed(&mut self, end: u64) {
         let backlog = self.segments_from(end).map(RetainedSegment::cost).sum();
-        let Some(progress) = &mut self.followers[follower as usize] else {
+        let Some(progress) = &mut self.fold else {
             return;
         };
-        *progress = FollowerProgress { next: end, backlog };
-        self.update_backlog();
+        *progress = FoldProgress { next: end, backlog };
         // The time is unknown here, so the age limit applies at the next push.
         self.evict(WallTime::default());
     }
@@ -414,14 +370,5 @@ impl Buffer {
     #[must_use]
     pub fn has_more(&self, next: u64) -> bool {
         self.segments.back().is_some_and(|last| last.end() > next)
-    }
-
-    /// Returns whether the message at `offset` can be read only from disk.
-    pub(super) fn is_only_on_disk(&self, offset: u64) -> bool {
-        let Some(disk) = &self.followers[Follower::Disk as usize] else {
-            return false;
-        };
-        let oldest = self.segments.front().map_or(disk.next, |front| front.first);
-        offset < self.base + oldest
     }
 }

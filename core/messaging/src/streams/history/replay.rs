@@ -1,27 +1,19 @@
 //! Converts retained messages into the frames that one consumer receives.
 
 use bytes::{Bytes, BytesMut};
-use smalti_base::id::Digest;
 
-use super::{Origin, Run, ScanResult};
 use crate::streams::segment::{DatumTooLarge, Segment, SegmentWriter, marker, segments};
-use crate::streams::{Criteria, Marker, ProducerInstance, ProducerPosition};
+use crate::streams::{Criteria, Marker};
 
 /// Evaluates criteria on an encoded message. Returns `None` if the message cannot be decoded.
 pub type Selects = fn(&Criteria, Bytes) -> Option<bool>;
 
 /// The replay of a history to one consumer.
 ///
-/// A replay applies the consumer's criteria, and inserts the markers that announce another run,
-/// filtered messages and the end of the history.
+/// A replay applies the consumer's criteria, and inserts the markers that announce filtered
+/// messages and the end of the history.
 #[derive(Debug)]
 pub struct Replay {
-    /// The run whose messages the consumer expects, or `None` if a marker must come first.
-    announced: Option<ProducerInstance>,
-    /// The producer's current schema digest.
-    schema: Digest,
-    /// The number of lost messages that the next run marker reports.
-    skipped: u64,
     filter: Option<Filter>,
 }
 
@@ -37,22 +29,10 @@ struct Filter {
 }
 
 impl Replay {
-    /// Creates the replay for a subscription that starts at `origin`. `current` and `schema`
-    /// describe the producer's current run.
+    /// Creates the replay for a subscription.
     #[must_use]
-    pub fn new(
-        origin: Origin,
-        current: ProducerInstance,
-        schema: Digest,
-        criteria: Option<Criteria>,
-        selects: Selects,
-    ) -> Self {
-        // Only a run marker can carry an earlier run's id or the number of missing messages.
-        let needs_marker = origin.position.instance != current || origin.missing > 0;
+    pub fn new(criteria: Option<Criteria>, selects: Selects) -> Self {
         Self {
-            announced: (!needs_marker).then_some(current),
-            schema,
-            skipped: origin.missing,
             filter: criteria.map(|criteria| Filter {
                 criteria,
                 selects,
@@ -62,79 +42,12 @@ impl Replay {
         }
     }
 
-    /// Appends the frames for the result of reading the files at `offset`. Returns the number of
-    /// messages for the consumer and the next offset to read.
-    pub fn push_stored(
-        &mut self,
-        offset: u64,
-        found: ScanResult,
-        frames: &mut Vec<Bytes>,
-    ) -> (u64, u64) {
-        let mut batch = match found {
-            ScanResult::Messages(batch) => batch,
-            ScanResult::Nothing(until) => {
-                self.skipped += until - offset;
-                return (0, until);
-            }
-        };
-        if batch.run.schema != self.schema {
-            tracing::warn!("skipping retained messages that have another encoding");
-            self.skipped += batch.next - offset;
-            return (0, batch.next);
-        }
-        let sequence = batch.first - batch.run.first;
-        self.enter(&batch.run, sequence, batch.first - offset, frames);
-        self.skipped = 0;
-        let messages = self.filter(sequence, None, batch.messages, &mut batch.frames);
-        frames.append(&mut batch.frames);
-        (messages, batch.next)
-    }
-
-    /// Converts `frames`, which hold `messages` messages that were read from memory at sequence
-    /// number `from`. Returns the number of messages for the consumer.
+    /// Applies the criteria to `frames`, which hold `messages` messages from sequence number `from`
+    /// on. Returns the number of messages for the consumer.
     ///
-    /// `run` is the current run if the history is durable. `live` is the next sequence number if
-    /// the subscription has joined the live queue.
-    pub fn convert_buffered(
-        &mut self,
-        run: Option<&Run>,
-        from: u64,
-        live: Option<u64>,
-        messages: u64,
-        frames: &mut Vec<Bytes>,
-    ) -> u64 {
-        let mut read = std::mem::take(frames);
-        if let Some(run) = run {
-            self.enter(run, from, 0, frames);
-        }
-        let messages = self.filter(from, live, messages, &mut read);
-        frames.append(&mut read);
-        messages
-    }
-
-    /// Announces `run` at sequence number `next`, unless the consumer already expects that run.
-    fn enter(&mut self, run: &Run, next: u64, missing: u64, frames: &mut Vec<Bytes>) {
-        if self.announced == Some(run.instance) {
-            return;
-        }
-        if let Some(filter) = &mut self.filter {
-            let mut out = BytesMut::new();
-            filter.report_filtered(&mut out);
-            frames.extend((!out.is_empty()).then(|| out.freeze()));
-            filter.restart_at(next);
-        }
-        let instance = run.instance;
-        self.announced = Some(instance);
-        let entered = Marker::Run {
-            position: ProducerPosition { instance, next },
-            missing: missing + std::mem::take(&mut self.skipped),
-        };
-        frames.push(marker(next, &entered));
-    }
-
-    /// Applies the criteria to `frames` in place, and marks the end of the history if `live` is
-    /// set. Returns the number of remaining messages.
-    fn filter(
+    /// `live` is the next sequence number if the subscription has joined the live queue. A marker
+    /// then reports the end of the history.
+    pub fn convert(
         &mut self,
         from: u64,
         live: Option<u64>,
