@@ -187,11 +187,10 @@ impl Cluster {
                     ),
                     storage: [StorageClass::Volatile, StorageClass::Durable][script.below(2)],
                     join_only: false,
-                    has_readers: false,
                     needs_ticket: false,
                 };
                 self.input(node, Input::Join(group(), Box::new(settings)));
-                let claim = GroupInput::Claim(Claim::Candidate { has_state: false });
+                let claim = GroupInput::Claim(Claim::Candidate);
                 self.input(node, Input::Group(group(), claim));
             }
             3 => self.input(node, Input::Group(group(), GroupInput::Delete)),

@@ -178,8 +178,6 @@ mutants! {
         "the effect of an entry depends only on the log, not on the member's settings",
     ReaderMessagesUnrestricted: "a read-only member may send only messages that concern itself",
     ReaderRelays: "only members with write access relay messages",
-    ReaderStateNotVerified:
-        "state from a read-only member is accepted only with a valid certificate",
     TicketNotRequired: "a group that requires a ticket admits no member without one",
     LostCallRetried: "a non-idempotent call is not retried if it may have run",
     CallRerunAfterRestart:

@@ -239,11 +239,11 @@ impl CollectionConfig {
     /// reader that lacks the secret. If no reader has the secret, the writers must therefore serve
     /// all readers.
     ///
-    /// If all writers of an in-memory collection have stopped, the next writer restores the
-    /// contents from the readers. This does not require trust in the readers, because the writers
-    /// have certified the contents with the secret. However, a write is lost if every reachable
-    /// reader withholds it or has not received it. All contents are lost if no reader is reachable
-    /// when the writer starts.
+    /// Readers without the secret are not trusted, so they cannot preserve the contents. If all
+    /// nodes with the secret have stopped, an in-memory collection starts empty, and its readers
+    /// report their previous contents as a
+    /// [generation change](super::CollectionGenerationChange). To preserve the contents, use
+    /// [durable storage](Self::with_storage), or run a reader that has the secret.
     ///
     /// # Examples
     /// ```

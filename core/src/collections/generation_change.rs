@@ -53,6 +53,9 @@ pub struct CollectionGenerationChange<C: Collection> {
 pub enum GenerationChangeCause {
     /// The collection existed on both sides of a split brain. When the sides met, the side with
     /// more writes continued, and the writes of this node's side were discarded.
+    ///
+    /// A reader without the write secret also reports this cause if all writers have stopped and a
+    /// new writer has created the collection again.
     SplitBrain,
     /// The collection lost quorum and was recovered from the surviving state.
     LostQuorum {

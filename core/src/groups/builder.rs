@@ -151,6 +151,11 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// nodes with different verifiers are in different groups. By default, every node that has the
     /// group key may write.
     ///
+    /// If all members with the write key have stopped, an in-memory group starts empty, and its
+    /// read-only members report their previous state as [discarded](super::GroupEvent::Discarded).
+    /// To preserve the state, use [durable storage](Self::with_storage), or run an observer that
+    /// has the write key.
+    ///
     /// # Examples
     /// ```no_run
     /// # use smalti::{Network, groups::JoinError};

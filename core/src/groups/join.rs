@@ -241,7 +241,6 @@ impl JoinOptions {
             prover: Prover::new(&self.key, access, node.secret_key.clone()),
             storage: self.config.storage,
             join_only: self.join_only,
-            has_readers: access.verifier().is_some(),
             needs_ticket: registration.gate.is_some(),
         };
         let (gate, worker) = (registration.gate.clone(), registration.events.clone());
@@ -296,9 +295,8 @@ impl JoinOptions {
             .with_readiness_check()
             .with_durable_events();
         Ok(match access {
-            WriteAccess::Open => machine,
+            WriteAccess::Open | WriteAccess::Writer(_) => machine,
             WriteAccess::Reader(_) => machine.read_only(),
-            WriteAccess::Writer(key) => machine.with_write_key(key.clone()),
         })
     }
 

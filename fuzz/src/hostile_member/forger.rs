@@ -9,11 +9,11 @@ use smalti_base::time::{Duration, WallTime};
 use smalti_base::wire::{decode, encode};
 use smalti_consensus::testing::{Packet, peer};
 use smalti_consensus::{
-    Append, AppendOutcome, AppendReply, Batch, Certificate, CertifiedMessage, Commands,
-    CommandsBuilder, Configuration, Entry, Envelope, Generation, Genesis, Hello, Index, Intent,
-    LeadershipPreference, Manifest, Member, Merge, Message, Offer, Payload, Position, ProbeMessage,
-    Relay, Rules, Run, Runs, Sequence, SessionId, SessionOwner, SharedOptions, Status,
-    StorageClass, Term, Vote, VoteRequest, VoterChange, Winner,
+    Append, AppendOutcome, AppendReply, Batch, Commands, CommandsBuilder, Configuration, Entry,
+    Envelope, Generation, Genesis, Hello, Index, Intent, LeadershipPreference, Manifest, Member,
+    Merge, Message, Payload, Position, ProbeMessage, Relay, Rules, Run, Runs, Sequence, SessionId,
+    SessionOwner, SharedOptions, Status, StorageClass, Term, Vote, VoteRequest, VoterChange,
+    Winner,
 };
 
 use super::Group;
@@ -656,9 +656,6 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
                 }
                 ProbeMessage::Response { .. } => return None,
             },
-            Message::Certified(certified) => {
-                Message::Certified(Box::new(self.certified(certified)?))
-            }
         };
         Some(answer)
     }
@@ -669,46 +666,6 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
             round: self.number(1),
             leader_timeout: Duration::from_millis(self.number(1)),
         }
-    }
-
-    /// Returns a forged response to a member with write access that is restoring the group from
-    /// read-only members.
-    fn certified(&mut self, incoming: &CertifiedMessage) -> Option<CertifiedMessage> {
-        Some(match incoming {
-            CertifiedMessage::RequestOffer => {
-                let manifest = self.manifest();
-                let certificate = Certificate {
-                    generation: manifest.generation,
-                    at: self.position(),
-                    segments: Vec::new(),
-                    proof: Digest::of("made up", &[]),
-                };
-                CertifiedMessage::Offer(Some(Box::new(Offer {
-                    certificate,
-                    segment: self.number(0) as u32,
-                    manifest: self.chance(2).then_some(manifest),
-                })))
-            }
-            CertifiedMessage::FetchChunks { first, .. } => CertifiedMessage::Chunks {
-                first: *first,
-                chunks: vec![Bytes::from_static(b"made up")],
-            },
-            CertifiedMessage::FetchEntries { first, .. } => match self.fetched(*first) {
-                Message::Fetched { first, entries, .. } => {
-                    CertifiedMessage::Entries { first, entries }
-                }
-                _ => return None,
-            },
-            CertifiedMessage::Certificate(certificate) => CertifiedMessage::RequestPoint {
-                lacking: certificate.at.index,
-            },
-            CertifiedMessage::RequestPoint { .. }
-            | CertifiedMessage::Offer(_)
-            | CertifiedMessage::Chunks { .. }
-            | CertifiedMessage::Entries { .. } => {
-                return None;
-            }
-        })
     }
 
     fn message(&mut self) -> Message {

@@ -10,7 +10,7 @@ use futures_util::future::{self, join_all};
 use smalti_base::id::UniqueId;
 use smalti_core::collections::{CollectionConfig, Map};
 use smalti_core::groups::{
-    ApplyContext, ConsensusConfig, Group, RestoreError, Snapshot, StateMachine, Storage, WriteKey,
+    ApplyContext, ConsensusConfig, Group, RestoreError, Snapshot, StateMachine, Storage,
 };
 use smalti_core::{GroupKey, Network};
 use smalti_sim::{Simulation, sleep};
@@ -67,74 +67,6 @@ fn a_new_member_receives_a_large_map_that_survives_a_power_loss() {
         });
         simulation.duration(120 * SECOND).run().unwrap();
     }
-}
-
-/// Crashes the only writer once the reader has `keys` keys, and checks that the reader restores
-/// them. The reader joins after `delay`, and the writer crashes `linger` after the last write.
-fn restore_from_reader(keys: u32, delay: Duration, linger: Duration) {
-    let secret = || WriteKey::from_bytes([7; 32]);
-    let config = || CollectionConfig::default().with_consensus_config(consensus());
-    let (boots, seen) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(false)));
-    let (of_writer, of_reader) = (boots.clone(), seen.clone());
-    let reader = move |node: Network| {
-        let seen = of_reader.clone();
-        async move {
-            sleep(delay).await;
-            let config = config().with_write_verifier(secret().verifier());
-            let map = Map::<u32, String>::builder(&node, "map").with_config(config);
-            let map = map.online_reader().await?;
-            while map.len() < keys as usize {
-                map.when().updated().await?;
-            }
-            seen.set(true);
-            pending().await
-        }
-    };
-    let writer = move |node: Network| {
-        let boots = of_writer.clone();
-        async move {
-            let config = config().with_write_secret(secret());
-            let map = Map::<u32, String>::builder(&node, "map").with_config(config);
-            let map = map.online_writer().await?;
-            for key in (0..keys).filter(|_| boots.get() == 0) {
-                map.insert(key, value(key)).await?;
-            }
-            assert_eq!(map.len(), keys as usize);
-            boots.set(boots.get() + 1);
-            pending().await
-        }
-    };
-    let simulation = Simulation::new(keys.into()).without_tokio_timers();
-    let simulation = simulation
-        .service("reader", reader)
-        .service("writer", writer);
-    let simulation = simulation.script(move |control| {
-        let (boots, seen) = (boots.clone(), seen.clone());
-        async move {
-            control.wait_until(|| seen.get() && boots.get() == 1).await;
-            control.sleep(linger).await;
-            control.crash("writer");
-            control.restart("writer");
-            control.wait_until(|| boots.get() == 2).await;
-        }
-    });
-    simulation
-        .duration(120 * SECOND)
-        .run()
-        .expect("the reader should restore the state");
-}
-
-#[test]
-fn a_reader_restores_a_large_state_while_the_leader_hashes_the_next_base() {
-    // The state becomes large at the 21st key.
-    for keys in [20, 23, 26, 29, 33, 60] {
-        restore_from_reader(keys, Duration::ZERO, Duration::ZERO);
-    }
-}
-
-#[test]
-fn a_reader_that_joins_with_a_snapshot_restores_a_large_state() {
-    restore_from_reader(60, 20 * SECOND, 3 * SECOND);
 }
 
 #[test]

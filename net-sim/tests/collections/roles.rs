@@ -51,12 +51,7 @@ fn readers_follow_through_loss_of_all_writers() {
                 .await?;
             let boot = *boots.borrow() + 1;
             *boots.borrow_mut() = boot;
-            let expected_len = if boot == 1 { 0 } else { 50 };
-            assert_eq!(
-                map.len(),
-                expected_len,
-                "the writer should be restored from the readers"
-            );
+            assert_eq!(map.len(), 0, "a writer should not trust the readers");
             for key in 0..50 {
                 map.insert(key, boot).await?;
             }
@@ -101,7 +96,7 @@ fn readers_follow_through_loss_of_all_writers() {
 }
 
 #[test]
-fn new_writer_is_restored_from_readers() {
+fn a_reader_with_the_write_secret_preserves_the_contents_for_a_new_writer() {
     let has_left: Rc<RefCell<bool>> = Rc::default();
     let read: Rc<RefCell<u32>> = Rc::default();
     let (of_first, of_reader, of_second) = (read.clone(), read.clone(), read);
@@ -111,7 +106,7 @@ fn new_writer_is_restored_from_readers() {
             let read = of_reader.clone();
             async move {
                 let map = Numbers::builder(&network, ID)
-                    .with_config(reading())
+                    .with_config(writing())
                     .online_reader()
                     .await?;
                 for key in [49, 50] {

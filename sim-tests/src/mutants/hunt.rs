@@ -145,7 +145,6 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         // The disabled rule is only an optimization. Without it, a member that submits a request
         // still detects the failed leader soon.
         | Mutant::SuspectedLeaderIgnored
-        | Mutant::ReaderStateNotVerified
         | Mutant::ReaderRelays
         | Mutant::RecoveryUnconfirmed
         | Mutant::CreationUnconfirmed

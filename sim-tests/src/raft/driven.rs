@@ -142,9 +142,7 @@ fn summarize_input(input: &Input) -> InputSummary {
 fn summarize_message(peer: PeerId, envelope: &Envelope) -> ReceivedMessage {
     let summary = match &envelope.message {
         Message::Hello(_) => MessageSummary::Hello,
-        Message::Merge(_) | Message::Recovery(_) | Message::Certified(_) => {
-            MessageSummary::Generations
-        }
+        Message::Merge(_) | Message::Recovery(_) => MessageSummary::Generations,
         // A member that switches to another generation fetches that generation's state first.
         Message::FetchManifest
         | Message::FetchState { .. }

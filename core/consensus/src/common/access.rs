@@ -7,7 +7,6 @@
 //! their requests. An honest read-only member sends nothing else, so any other message is a
 //! protocol violation that ends the bond.
 
-use super::certificate::CertifiedMessage;
 use super::config::LeadershipPreference;
 use super::messages::{Hello, Message};
 use super::types::Index;
@@ -28,15 +27,6 @@ pub(crate) const fn reader_may_send(message: &Message) -> bool {
         | Message::FetchChunk { .. } => true,
         // The sender has left or wants to stop.
         Message::Leave | Message::RequestStop => true,
-        // A reader may offer the state that it has retained, because the receiver verifies that
-        // state against a certificate.
-        Message::Certified(certified) => matches!(
-            **certified,
-            CertifiedMessage::Offer(_)
-                | CertifiedMessage::Chunks { .. }
-                | CertifiedMessage::Entries { .. }
-                | CertifiedMessage::RequestPoint { .. }
-        ),
         // Commands.
         Message::Forward { .. }
         | Message::ForwardProbe { .. }

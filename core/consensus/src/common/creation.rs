@@ -11,14 +11,8 @@ pub enum Claim {
     /// The node neither holds the group's log as a writer nor can create the group.
     #[default]
     None,
-    /// The node is a reader that holds [certified](crate::Certificate) state, from which a writer
-    /// can create the group again.
-    Certified,
     /// The node belongs to no generation and can create one.
-    Candidate {
-        /// Whether the node has fetched certified state from a reader.
-        has_state: bool,
-    },
+    Candidate,
     /// The node may write and holds the log of a generation.
     Member(Registration),
 }

@@ -360,12 +360,6 @@ impl Effects {
         (state.trimmed, state.limits) = (state.first_retained(0), EventLimits { floor, ..limits });
     }
 
-    /// Records that all events so far are lost.
-    pub(crate) fn discard_events(&self) {
-        let state = &mut self.0.borrow_mut().state;
-        state.trimmed = state.lineage.end();
-    }
-
     pub(super) fn set_timer(&self, id: u64, delay: Duration) -> Result<(), TooManyTimers> {
         self.cancel_timer(id);
         let state = &mut self.0.borrow_mut().state;

@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, Incarnation, PeerId};
 use smalti_base::time::Duration;
 
-use super::certificate::CertifiedMessage;
 use super::config::LeadershipPreference;
 use super::conflict::{Seal, Summary, Winner};
 use super::entry::{Batch, Entry};
@@ -69,13 +68,9 @@ impl Envelope {
         match &self.message {
             Message::Append(append) => append.can_wait,
             Message::AppendReply(reply) => reply.can_wait,
-            // `Quiesce` and `Certificate` are sent along with an append, and may be delayed with
-            // it. If that append is urgent, the transport sends them immediately, ahead of the
-            // append.
+            // `Quiesce` is sent along with an append, and may be delayed with it. If that append is
+            // urgent, the transport sends `Quiesce` immediately, ahead of the append.
             Message::Quiesce { .. } => true,
-            Message::Certified(certified) => {
-                matches!(**certified, CertifiedMessage::Certificate(_))
-            }
             _ => false,
         }
     }
@@ -248,8 +243,6 @@ pub enum Message {
     /// The leave message, which ends the sender's incarnation. The sender neither votes nor
     /// acknowledges entries afterwards.
     Leave,
-    /// A message about the certified state of read-only members. Processed in any generation.
-    Certified(Box<CertifiedMessage>),
     /// The group is idle, so the leader suspends its regular heartbeats. Sent only if the failure
     /// detector monitors all members.
     Quiesce {
@@ -395,12 +388,6 @@ impl Message {
                     let part = surviving.log.as_ref();
                     part.map(|part| part.last.term.max(part.commit.term))
                 }
-            },
-            Self::Certified(certified) => match &**certified {
-                CertifiedMessage::Certificate(certificate) => Some(certificate.at.term),
-                CertifiedMessage::Offer(Some(offer)) => Some(offer.certificate.at.term),
-                CertifiedMessage::Entries { entries, .. } => Some(of_last(entries)),
-                _ => None,
             },
             _ => None,
         }

@@ -2,7 +2,6 @@
 
 pub(crate) mod access;
 mod apply_context;
-mod certificate;
 mod chunk;
 mod config;
 mod configuration;
@@ -24,7 +23,6 @@ mod surviving_state;
 mod types;
 
 pub use apply_context::{ApplyContext, EmitError, TooManyTimers};
-pub use certificate::{Certificate, CertifiedMessage, LogSegment, Offer};
 pub use chunk::{Chunk, ChunkHandle, ChunkReader, InstallError};
 pub(crate) use config::TIME_MAX;
 pub use config::{Config, ConfigError, LeadershipPreference, StorageClass, VOTERS_MAX};

@@ -7,6 +7,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, GroupId, Incarnation};
+use smalti_base::wire;
 
 use super::chunk::Chunk;
 use super::configuration::Configuration;
@@ -62,6 +63,15 @@ pub struct Manifest {
     /// The digest of each chunk, in order. The first chunks hold the sessions, and the rest hold
     /// the application state.
     pub chunks: Vec<Digest>,
+}
+
+impl Manifest {
+    /// Returns the position and digest that uniquely identify this manifest.
+    pub(crate) fn name(&self) -> (Position, Digest) {
+        let encoded = wire::encode(self).expect("numbers and digests can be encoded");
+        let digest = Digest::of("smalti snapshot manifest", &[&encoded]);
+        (self.position, digest)
+    }
 }
 
 /// Returns the digest that identifies a chunk in a manifest.

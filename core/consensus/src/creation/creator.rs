@@ -23,8 +23,6 @@ const RETRY: Backoff = Backoff::exponential(Duration::from_millis(40), Duration:
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a candidate tries to reach members that only the catalog lists.
 const ADVERTISED_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a candidate tries to fetch certified state from readers.
-const READERS_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a recovered generation waits for the bootstrap quorum.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -141,8 +139,8 @@ impl Creator {
             GroupInput::Claim(claim) => {
                 let is_member = |claim: &Claim| matches!(claim, Claim::Member(_));
                 // Restart the timeouts only if the node is or was a member. A candidate's claim
-                // changes briefly whenever it queries a reader, and the timeouts must keep running
-                // in that case.
+                // changes briefly if an incompatible member connects, and the timeouts must keep
+                // running in that case.
                 if is_member(&claim) || is_member(&self.claim) {
                     self.since = now;
                 }
@@ -158,7 +156,7 @@ impl Creator {
                 self.was_registered |= is_advertised;
             }
             GroupInput::Admitted => self.settings.needs_ticket = false,
-            GroupInput::Force { is_restore } if matches!(self.claim, Claim::Candidate { .. }) => {
+            GroupInput::Force { is_restore } if matches!(self.claim, Claim::Candidate) => {
                 let known = self.registered().map(|(epoch, _)| epoch);
                 let epoch = known
                     .max(self.tombstones.epoch())
@@ -212,9 +210,9 @@ impl Creator {
     /// Returns whether the creator waits for a timeout or for the quorum.
     pub(super) fn is_busy(&self) -> bool {
         let is_waiting = match &self.claim {
-            Claim::Candidate { .. } => true,
+            Claim::Candidate => true,
             Claim::Member(own) => own.unconfirmed.is_some() && !self.is_confirmed,
-            Claim::None | Claim::Certified => false,
+            Claim::None => false,
         };
         is_waiting || self.deletion.is_some()
     }
@@ -230,9 +228,9 @@ impl Creator {
         let waiting = match self.claim.clone() {
             _ if !self.is_busy() => None,
             _ if self.deletion.is_some() => self.delete(now, peers),
-            Claim::Candidate { has_state } => self.create(now, peers, has_state, rng),
+            Claim::Candidate => self.create(now, peers, rng),
             Claim::Member(own) => self.confirm(now, peers, &own),
-            Claim::None | Claim::Certified => None,
+            Claim::None => None,
         };
         if waiting != self.waiting {
             self.waiting.clone_from(&waiting);
@@ -244,7 +242,7 @@ impl Creator {
         // A node that has lost its only bootstrap peer falls back to the highest-ranked nodes. That
         // quorum need not intersect the original one, so it may be unaware of an existing
         // generation. Do not use it to create a group that may already have data.
-        let is_new = !self.was_registered || !matches!(self.claim, Claim::Candidate { .. });
+        let is_new = !self.was_registered || !matches!(self.claim, Claim::Candidate);
         let allows_fallback = self.settings.storage == StorageClass::Volatile && is_new;
         peers.has_quorum(
             agreeing,
@@ -258,17 +256,11 @@ impl Creator {
         views.map(|(peer, _)| *peer).collect()
     }
 
-    fn create(
-        &mut self,
-        now: Instant,
-        peers: &Peers,
-        has_state: bool,
-        rng: &mut ChaCha8Rng,
-    ) -> Option<Waiting> {
+    fn create(&mut self, now: Instant, peers: &Peers, rng: &mut ChaCha8Rng) -> Option<Waiting> {
         let is_failed = match &mut self.phase {
             CreatorPhase::Idle(retry_at) => {
                 let is_due = now >= *retry_at;
-                return self.query(now, peers, has_state, is_due);
+                return self.query(now, peers, is_due);
             }
             CreatorPhase::Creating(until) => now >= *until,
             CreatorPhase::Attempting {
@@ -302,13 +294,7 @@ impl Creator {
     }
 
     /// Begins an attempt if a quorum reports that the group does not exist.
-    fn query(
-        &mut self,
-        now: Instant,
-        peers: &Peers,
-        has_state: bool,
-        is_due: bool,
-    ) -> Option<Waiting> {
+    fn query(&mut self, now: Instant, peers: &Peers, is_due: bool) -> Option<Waiting> {
         if let Some(waiting) = self.obstacle(peers) {
             return Some(waiting);
         }
@@ -323,10 +309,6 @@ impl Creator {
             return self.missing_quorum(now, peers);
         }
         let waited = now.since(self.since);
-        let has_readers = self.views.values().any(|view| view.has_readers);
-        if self.settings.has_readers && has_readers && !has_state && waited < READERS_TIMEOUT {
-            return Some(Waiting::Readers);
-        }
         // The catalog may list a member that this quorum does not know, for example because the
         // member's registration has expired. Such a catalog entry delays the attempt but does not
         // prevent it. The entry does not prove that the group exists, because it is not signed by a

@@ -103,8 +103,6 @@ pub struct GroupSettings {
     pub storage: StorageClass,
     /// Whether only an operator may create the group.
     pub join_only: bool,
-    /// Whether readers can hold certified state, which requires a write key.
-    pub has_readers: bool,
     /// Whether the node waits for [`GroupInput::Admitted`] before it creates the group.
     pub needs_ticket: bool,
 }

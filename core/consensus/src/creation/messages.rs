@@ -113,8 +113,6 @@ pub(super) struct View {
     /// once the registrar has stored it and knows of no rival generation.
     pub(super) is_accepted: bool,
     pub(super) obstacle: Option<Obstacle>,
-    /// Whether a connected reader holds certified state.
-    pub(super) has_readers: bool,
 }
 
 /// The reason why a registrar refuses an attempt or a confirmation.

@@ -264,7 +264,7 @@ impl Registrar {
             || mutant!(self.config, ClaimNotVerified);
         let claim = match statement.claim {
             Claim::Member(it) if it.replaces.len() >= GENERATIONS_MAX => Claim::None,
-            claim if watch.is_writer || claim == Claim::Certified => claim,
+            claim if watch.is_writer => claim,
             _ => Claim::None,
         };
         let attempt = statement.attempt.filter(|_| watch.is_writer);
@@ -525,13 +525,12 @@ impl Registrar {
             };
             let is_serving = self.status.stage.serves(slot.row.storage);
             match &slot.row.claim {
-                Claim::Candidate { .. } => {
+                Claim::Candidate => {
                     self.contended.insert(group);
                     view.obstacle = entry.obstacle(*peer);
                     let is_free = is_serving && view.obstacle.is_none();
                     view.version = is_free.then_some(entry.version.max(self.synced_at));
                     view.is_accepted = watch.is_accepted;
-                    view.has_readers = entry.has_readers();
                 }
                 Claim::Member(own) if own.unconfirmed.is_some() => {
                     self.contended.insert(group);

@@ -170,11 +170,6 @@ impl GroupRows {
         registered(record, members)
     }
 
-    pub(super) fn has_readers(&self) -> bool {
-        let mut slots = self.slots.values();
-        slots.any(|slot| slot.last_contact.is_none() && slot.row.claim == Claim::Certified)
-    }
-
     /// Returns the blocking rows. `silence` returns the time since the last message from a slot's
     /// node.
     pub(super) fn export(&self, silence: impl Fn(&PeerId, &TrackedRow) -> Duration) -> Export {

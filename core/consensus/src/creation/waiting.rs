@@ -44,8 +44,6 @@ pub enum Waiting {
     },
     /// The node's generation is not confirmed, because these nodes have registered another one.
     CompetingGeneration(Arc<[PeerId]>),
-    /// The group has no writer, and the node is waiting up to 30 s for a reader's certified state.
-    Readers,
     /// The group does not exist, and the node is configured with `join_only`.
     JoinOnly,
     /// The group was created by a restore that has not completed.
@@ -109,9 +107,6 @@ impl fmt::Display for Waiting {
                 "another generation of the group is registered{}; restore the connection to its \
                  members",
                 ids(members)
-            ),
-            Self::Readers => f.write_str(
-                "the group has no writer; waiting up to 30 s for a reader that holds its state",
             ),
             Self::JoinOnly => f.write_str(
                 "the group does not exist and join_only is set; run `smalti group create` or \

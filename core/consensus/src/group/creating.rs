@@ -43,22 +43,12 @@ impl Group {
         matches!(self.stage, GroupStage::Forming)
             && !self.raft.is_observer()
             && self.raft.intent().stays()
-            && !self.observer_restore.is_busy()
             && !self.has_incompatible_member()
     }
 
     /// Creates a generation with this node as its only voter.
     pub(super) fn create(&mut self, now: Instant, creation: Creation) {
         if !self.is_candidate() {
-            return;
-        }
-        if let Some(parent) = self
-            .observer_restore
-            .generation()
-            .filter(|_| !creation.is_restore)
-        {
-            let genesis = self.recovery_genesis(parent);
-            self.observer_restore.schedule_creation(genesis);
             return;
         }
         let mut nonce = [0; 32];
@@ -152,10 +142,7 @@ impl Group {
                 Some(registration) => Claim::Member(registration),
                 None => return,
             },
-            generation if self.certificates.belong_to(generation) => Claim::Certified,
-            _ if self.is_candidate() => Claim::Candidate {
-                has_state: self.observer_restore.generation().is_some(),
-            },
+            _ if self.is_candidate() => Claim::Candidate,
             _ => Claim::None,
         };
         if claim != self.claim {

@@ -2,7 +2,6 @@
 
 mod background;
 mod catching_up;
-mod certified_state;
 mod clock;
 mod commands;
 mod conflicts;
@@ -36,7 +35,6 @@ pub use self::large_snapshots::{ChunkRead, EncodeJob, EncodedPart};
 use self::leadership::TransferRequest;
 pub use self::slow_steps::RequiredEvents;
 use self::switching::GenerationSwitch;
-use super::certificates::{Certifier, RetainedBases};
 use super::departed::DepartedMember;
 use super::divergence::StateDigests;
 use super::held_events::HeldEvents;
@@ -45,7 +43,6 @@ use super::reads::{PendingReads, ReadOrigin};
 use super::shared_options::Capabilities;
 use super::state::Group;
 use super::versions::Versions;
-use crate::keys::WriteKey;
 use crate::raft::{CatchUp, Liveness, ReadIndexOrigin, SnapshotCache, SnapshotWriter};
 use crate::replica::{Replica, SessionClient};
 use crate::{
@@ -79,8 +76,6 @@ pub struct GroupMachine {
     /// The download of another generation's snapshot, if this member is switching generations.
     switch: Option<GenerationSwitch>,
     clock: LogClock,
-    certifier: Certifier,
-    bases: RetainedBases,
     snapshot_cache: SnapshotCache,
     saving: SnapshotWriter,
     large: LargeSnapshots,
@@ -179,8 +174,6 @@ impl GroupMachine {
             catch_up: None,
             switch: None,
             clock: LogClock::default(),
-            certifier: Certifier::default(),
-            bases: RetainedBases::default(),
             saving: SnapshotWriter::new(storage, saved),
             large: LargeSnapshots::default(),
             background: Background::default(),
@@ -213,16 +206,6 @@ impl GroupMachine {
     #[must_use]
     pub fn read_only(mut self) -> Self {
         self.group.raft.set_read_only();
-        self
-    }
-
-    /// Sets the group's write key.
-    ///
-    /// Read-only members retain the state in case all writers fail. With the key, this member
-    /// certifies that state as a leader, and verifies it before restoring the group from it.
-    #[must_use]
-    pub fn with_write_key(mut self, key: WriteKey) -> Self {
-        self.group.write_key = Some(key);
         self
     }
 
@@ -467,7 +450,6 @@ impl GroupMachine {
         self.compacted = (Index::ZERO, 0);
         self.large.reset();
         self.clock.reset();
-        self.bases = RetainedBases::default();
         self.background.counted = (Index::ZERO, 0);
         self.saving = SnapshotWriter::new(self.group.config.storage, Index::ZERO);
     }

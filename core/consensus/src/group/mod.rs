@@ -14,7 +14,6 @@
 //! | Recovering from quorum loss | `recovery`, `recovery_probe` |
 //! | Recognizing a restarted node by its name | `successors` |
 //! | The hello handshake and rollback detection | `peers` |
-//! | Restoring the state from read-only members | `observer_restore`, `certificates` |
 //! | Leaving permanently, and answering afterwards | `leaving`, `departed` |
 //! | Permission to stop during a rolling restart | `stopping` |
 //! | Options that members must share | `shared_options` |
@@ -28,7 +27,6 @@
 //! `state` defines the state that these modules share. [`raft`](super::raft) implements consensus
 //! within one generation.
 
-mod certificates;
 mod conflicts;
 mod creating;
 mod departed;
@@ -38,7 +36,6 @@ mod held_events;
 mod leaving;
 mod machine;
 mod merging;
-mod observer_restore;
 mod peers;
 mod readiness;
 mod reads;

@@ -70,8 +70,6 @@ const fn is_relayable(message: &Message) -> bool {
         | Message::Manifest(_)
         | Message::FetchChunk { .. }
         | Message::Chunk { .. } => false,
-        // These messages concern read-only members, whose messages are never relayed.
-        Message::Certified(_) => false,
         // These messages apply only to directly connected peers.
         Message::AppVersion(_) | Message::StateDigest { .. } | Message::Quiesce { .. } => false,
         // These messages are not exchanged between a leader and a member of its generation.

@@ -7,15 +7,12 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{Digest, GroupId, PeerId};
 use smalti_base::time::{Duration, Instant};
 
-use super::certificates::Certificates;
 use super::creating::CreationState;
 use super::leaving::Departure;
-use super::observer_restore::ObserverRestore;
 use super::peers::first_ping;
 use super::recovery_probe::ProbeAnswer;
 use super::shared_options::Capabilities;
 use super::stopping::StopPermission;
-use crate::keys::WriteKey;
 use crate::raft::{Context, DiskWriter, Names, Raft, RaftPeer, RoleState};
 use crate::replica::ConflictState;
 use crate::{
@@ -58,11 +55,6 @@ pub(crate) struct Group {
     pub(super) creating: CreationState,
     pub(super) merging: MergeState,
     pub(super) recovering: RecoveryState,
-    /// The group's write key, if the group has one and this member knows it.
-    pub(super) write_key: Option<WriteKey>,
-    pub(super) observer_restore: ObserverRestore,
-    /// The certificates with which a read-only member proves its state.
-    pub(super) certificates: Certificates,
     pub(super) departure: Departure,
     /// Whether the member still waits for the leader before it first becomes ready.
     pub(super) is_starting: bool,
@@ -337,9 +329,6 @@ impl Group {
             creating: CreationState::default(),
             merging: MergeState::default(),
             recovering: RecoveryState::new(now),
-            write_key: None,
-            observer_restore: ObserverRestore::default(),
-            certificates: Certificates::default(),
             departure: Departure::default(),
             is_starting: false,
             stopping: StopPermission::default(),
@@ -470,7 +459,6 @@ impl Group {
             (hello.filter(|at| *at < Instant::FAR_FUTURE), "hello"),
             (self.departure.due_at(), "departure"),
             (self.recovery_due_at(), "recovering"),
-            (self.observer_restore.due_at(), "regaining"),
             (self.stopping_due_at(), "stopping"),
         ];
         let all = all.into_iter().filter_map(|(at, label)| Some((at?, label)));

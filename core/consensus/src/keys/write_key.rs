@@ -3,7 +3,7 @@
 use std::fmt;
 
 use rand::Rng;
-use smalti_base::id::{Digest, InvalidSignature, PeerId, SecretKey, Signature, UniqueId};
+use smalti_base::id::{InvalidSignature, PeerId, SecretKey, Signature, UniqueId};
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
 use super::key::{derive_from_name, derive_from_secret};
@@ -172,13 +172,6 @@ impl WriteKey {
     #[must_use]
     pub fn verifier(&self) -> WriteVerifier {
         WriteVerifier(*self.signer().peer_id().as_bytes())
-    }
-
-    /// Returns a MAC of `message`, which only holders of this key can create or verify.
-    pub(crate) fn authenticate(&self, message: &[u8]) -> Digest {
-        let domain = "smalti 1 certificate of a log";
-        let key = Zeroizing::new(blake3::derive_key(domain, &self.0));
-        Digest::from_bytes(*blake3::keyed_hash(&key, message).as_bytes())
     }
 
     /// Returns the signing key for write proofs, which is derived for this purpose only.

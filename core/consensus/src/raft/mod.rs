@@ -68,7 +68,6 @@ pub(crate) use self::catch_up::{CatchUp, CatchUpOutput, Gap, SnapshotCache, fetc
 pub(crate) use self::context::{Context, Liveness, Path, RaftPeer};
 pub(crate) use self::disk::DiskWriter;
 pub(crate) use self::leader::ReadIndexOrigin;
-pub(crate) use self::log::Log;
 pub use self::log_metadata::LogMetadata;
 pub use self::memory::{InMemoryStorage, StoreImage};
 pub(crate) use self::names::Names;

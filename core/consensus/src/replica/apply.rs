@@ -56,8 +56,6 @@ pub(crate) struct Replica {
     /// The latest release of the rules that this member supports.
     supported_release: u16,
     latest: Option<SnapshotPoint>,
-    /// The point at the last [`Payload::SnapshotPoint`], until the member takes it.
-    explicit: Option<SnapshotPoint>,
     /// The total size of the entries that were applied in this generation.
     log_bytes: u64,
     /// Durable states that restores have replaced, and that have no backup yet.
@@ -117,7 +115,6 @@ impl Replica {
             rules,
             supported_release: RULES_RELEASE,
             latest: None,
-            explicit: None,
             log_bytes: 0,
             replaced: Vec::new(),
         }
@@ -214,7 +211,7 @@ impl Replica {
         self.generation = None;
         self.configuration = Configuration::default();
         self.configured_at = Index::ZERO;
-        (self.latest, self.explicit) = (None, None);
+        self.latest = None;
         self.log_bytes = 0;
     }
 
@@ -236,7 +233,6 @@ impl Replica {
             conflict_state: self.conflict_state.clone(),
             configuration: self.configuration.clone(),
             latest: None,
-            explicit: None,
             replaced: Vec::new(),
             ..*self
         }
@@ -247,7 +243,6 @@ impl Replica {
         let before = std::mem::replace(self, lent);
         self.owner = before.owner;
         self.latest = self.latest.take().or(before.latest);
-        self.explicit = self.explicit.take().or(before.explicit);
     }
 
     pub(crate) const fn is_lent(&self) -> bool {
@@ -321,15 +316,6 @@ impl Replica {
         self.latest.as_ref().map(SnapshotPoint::position)
     }
 
-    pub(crate) const fn latest_point(&self) -> Option<&SnapshotPoint> {
-        self.latest.as_ref()
-    }
-
-    /// Returns the last point that a leader has requested with an entry, once.
-    pub(crate) const fn take_explicit_point(&mut self) -> Option<SnapshotPoint> {
-        self.explicit.take()
-    }
-
     /// Applies the next committed entry, and reports its effects on this node's calls.
     pub(crate) fn apply(&mut self, entry: &Entry, report: &mut impl FnMut(Applied)) {
         debug_assert_eq!(
@@ -385,10 +371,6 @@ impl Replica {
         self.log_bytes = self.log_bytes.saturating_add(entry.size() as u64);
         if is_point {
             self.freeze();
-        }
-        let is_explicit = matches!(entry.payload, Payload::SnapshotPoint);
-        if is_explicit && self.snapshot_position() == Some(self.applied) {
-            self.explicit.clone_from(&self.latest);
         }
     }
 
@@ -571,7 +553,7 @@ impl Replica {
         // Skip this snapshot point if the state is not restorable, because the log below a snapshot
         // is compacted.
         if frozen.state.is_restorable(CHUNK_LEN) {
-            self.latest = Some(SnapshotPoint::Frozen(Arc::new(frozen)));
+            self.latest = Some(SnapshotPoint::Frozen(Box::new(frozen)));
         }
     }
 
@@ -632,7 +614,7 @@ impl Replica {
         if let Some(generation) = self.generation {
             let mut frozen = self.frozen(generation);
             frozen.may_be_large = self.state().may_be_large();
-            self.latest = Some(SnapshotPoint::Frozen(Arc::new(frozen)));
+            self.latest = Some(SnapshotPoint::Frozen(Box::new(frozen)));
         }
     }
 
@@ -722,7 +704,7 @@ impl Replica {
     fn set_encoded(&mut self, snapshot: &Arc<Snapshot>) {
         let summary = self.conflict_state.summary(snapshot.manifest.generation);
         let point = SnapshotPoint::Encoded(Arc::clone(snapshot), Box::new(summary));
-        (self.latest, self.explicit) = (Some(point), None);
+        self.latest = Some(point);
     }
 }
 

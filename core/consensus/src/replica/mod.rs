@@ -23,4 +23,4 @@ pub(crate) use self::apply::testing;
 pub(crate) use self::apply::{Applied, Replica};
 pub(crate) use self::calls::SessionClient;
 pub(crate) use self::conflict_state::ConflictState;
-pub(crate) use self::snapshot::{SnapshotOrigin, SnapshotPoint, lineage_of};
+pub(crate) use self::snapshot::{SnapshotOrigin, lineage_of};

@@ -16,17 +16,17 @@ use crate::{
     Snapshot, Summary, chunk_digest,
 };
 
-/// The state at a log position at which all members can take a snapshot. Cloning is cheap.
-#[derive(Clone, Debug)]
-pub(crate) enum SnapshotPoint {
+/// The state at a log position at which all members can take a snapshot.
+#[derive(Debug)]
+pub(super) enum SnapshotPoint {
     /// The state is frozen, but has not been encoded yet.
-    Frozen(Arc<Frozen>),
+    Frozen(Box<Frozen>),
     /// The snapshot was encoded or installed.
     Encoded(Arc<Snapshot>, Box<Summary>),
 }
 
 impl SnapshotPoint {
-    pub(crate) fn position(&self) -> Position {
+    pub(super) fn position(&self) -> Position {
         match self {
             Self::Frozen(frozen) => frozen.position,
             Self::Encoded(snapshot, _) => snapshot.manifest.position,
@@ -41,7 +41,7 @@ impl SnapshotPoint {
     }
 
     /// Returns the frozen state if it is large and is not encoded in memory.
-    pub(crate) fn as_large(&self) -> Option<&Frozen> {
+    pub(super) fn as_large(&self) -> Option<&Frozen> {
         match self {
             Self::Frozen(frozen) if frozen.may_be_large || frozen.state.is_large() => Some(frozen),
             _ => None,
@@ -50,7 +50,7 @@ impl SnapshotPoint {
 
     /// Returns the snapshot, or `None` if the state could not be restored from it. The first call
     /// encodes the state, in time proportional to its size.
-    pub(crate) fn encode(&mut self) -> Option<Arc<Snapshot>> {
+    pub(super) fn encode(&mut self) -> Option<Arc<Snapshot>> {
         let snapshot = match self {
             Self::Frozen(frozen) => Arc::new(frozen.to_snapshot()?),
             Self::Encoded(snapshot, _) => return Some(snapshot.clone()),

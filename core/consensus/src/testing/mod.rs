@@ -61,7 +61,6 @@ pub use seen::LastStatus;
 use seen::check_index_order;
 
 use crate::group::{DepartedMember, DepartedReply, GroupMachine};
-use crate::keys::WriteKey;
 use crate::raft::StoreImage;
 use crate::{
     AppendOutcome, ApplyContext, CallId, Claim, Config, Configuration, Creation, Discarded, Entry,

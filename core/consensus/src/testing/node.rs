@@ -10,17 +10,15 @@ use smalti_base::time::Instant;
 use super::{
     CallId, Claim, Config, DepartedMember, Disk, Generation, GroupMachine, Identity, Image,
     LastStatus, LeadershipPreference, Outcome, RULES_RELEASE, ReadFloor, ReadId, Recovered,
-    ReplicatedState, RestoreError, StopReason, Version, WriteKey,
+    ReplicatedState, RestoreError, StopReason, Version,
 };
 
 /// The write permission of a node.
 #[derive(Clone, Default)]
 pub enum Access {
-    /// The node may write, and the group has no write key.
+    /// The node may write.
     #[default]
     Open,
-    /// The node knows the write key.
-    Writer(WriteKey),
     /// The node is read-only.
     Reader,
     /// The node behaves like a writer, but cannot prove to its peers that it may write.
@@ -94,7 +92,6 @@ impl<S: ReplicatedState> Boot<S> {
         }
         Ok(match self.access {
             Access::Open | Access::Impostor => machine,
-            Access::Writer(key) => machine.with_write_key(key),
             Access::Reader => machine.read_only(),
         })
     }
@@ -142,7 +139,7 @@ impl Node {
     /// Returns whether the node claims that it can create the group.
     #[must_use]
     pub const fn is_candidate(&self) -> bool {
-        matches!(self.claim, Claim::Candidate { .. }) && !self.is_stopped()
+        matches!(self.claim, Claim::Candidate) && !self.is_stopped()
     }
 
     /// Returns the generation for which the node waits to be confirmed.

@@ -11,7 +11,6 @@ use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
 use smalti_base::id::{Digest, GroupId, Incarnation};
 use smalti_base::time::Duration;
-use smalti_consensus::keys::WriteKey;
 use smalti_consensus::testing::{
     Access, Boot, Cluster, Harness, Image, LedgerOptions, List, MemberBehavior, peer,
 };
@@ -239,24 +238,13 @@ impl Interpreter {
     }
 
     /// Starts members from their disks, and bonds them with all running members unless `apart` is
-    /// set. The words `reader`, `posing` and `writer` select the [`Access`]. A `forging` member
-    /// serves forged state, and a `probed` member performs the readiness check. A `named` member
-    /// has a node name. For such a member, `as=N` selects the name of node `nN`, and `uptime=S`
-    /// sets the uptime in seconds.
+    /// set. The words `reader` and `posing` select the [`Access`]. A `probed` member performs the
+    /// readiness check. A `named` member has a node name. For such a member, `as=N` selects the
+    /// name of node `nN`, and `uptime=S` sets the uptime in seconds.
     fn start(&mut self, words: &[&str]) -> CommandResult {
-        let kinds = [
-            "apart", "observer", "reader", "posing", "writer", "forging", "probed", "named",
-        ];
-        let [
-            apart,
-            observes,
-            reads,
-            poses,
-            writes,
-            forges,
-            is_probed,
-            is_named,
-        ] = kinds.map(|it| words.contains(&it));
+        let kinds = ["apart", "observer", "reader", "posing", "probed", "named"];
+        let [apart, observes, reads, poses, is_probed, is_named] =
+            kinds.map(|it| words.contains(&it));
         let (alias, uptime) = (value(words, "as")?, value(words, "uptime")?.unwrap_or(0));
         for word in words
             .iter()
@@ -278,18 +266,15 @@ impl Interpreter {
                 name: NodeName::of(&alias.unwrap_or(node + 1).to_string()),
                 since: self.cluster.now - Duration::from_secs(uptime as u64),
             });
-            boot.access = match (reads, poses, writes) {
-                (true, ..) => Access::Reader,
-                (_, true, _) => Access::Impostor,
-                (.., true) => Access::Writer(WriteKey::from_bytes([7; 32])),
+            boot.access = match (reads, poses) {
+                (true, _) => Access::Reader,
+                (_, true) => Access::Impostor,
                 _ => Access::Open,
             };
             self.observers.extend(observes.then_some(node));
             if self.observers.contains(&node) {
                 boot.identity.preference = LeadershipPreference::Observer;
             }
-            self.cluster.hooks.forgers.remove(&node);
-            self.cluster.hooks.forgers.extend(forges.then_some(node));
             if let Err(error) = self.cluster.start(boot) {
                 let line = format!("  {word} does not start: {error}");
                 self.cluster.hooks.line(Detail::Events, &line);

@@ -42,14 +42,8 @@ scripts! {
         a_sole_voter_does_not_wait_for_a_reader
         a_reader_that_poses_as_a_writer_is_rejected
         a_reader_that_was_a_voter_no_longer_leads
-        forged_state_from_a_reader_is_rejected
-        a_reader_that_withholds_entries_restores_an_older_state
-        a_writer_restores_the_state_from_readers
-        a_writer_restores_a_snapshot_and_log_from_a_reader
-        one_of_two_writers_restores_the_state_from_readers
         readers_follow_a_recovery
         readers_follow_a_writer_that_restarts_empty
-        the_latest_state_is_restored_from_readers
     }
     catch_up {
         all_members_take_identical_snapshots

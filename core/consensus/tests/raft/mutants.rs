@@ -242,10 +242,6 @@ const CAUGHT: &[(Mutant, &str)] = &[
         "recovery/a_returning_member_waits_for_voters_added_in_its_absence",
     ),
     (
-        Mutant::ReaderStateNotVerified,
-        "access/forged_state_from_a_reader_is_rejected",
-    ),
-    (
         Mutant::CreationUnconfirmed,
         "forming/a_new_generation_waits_for_its_confirmation",
     ),

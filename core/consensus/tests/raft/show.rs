@@ -3,9 +3,9 @@
 use smalti_consensus::group::GroupMachine;
 use smalti_consensus::testing::{List, node_of};
 use smalti_consensus::{
-    Append, AppendOutcome, AppendReply, CertifiedMessage, Discarded, Entry, Event, GenerationPhase,
-    Index, Member, Merge, Message, Outcome, Payload, ProbeMessage, QuorumLoss, Recovery, Rejection,
-    Status, Summary, SurvivingState, TransferError, Vote, VoteRequest, Write,
+    Append, AppendOutcome, AppendReply, Discarded, Entry, Event, GenerationPhase, Index, Member,
+    Merge, Message, Outcome, Payload, ProbeMessage, QuorumLoss, Recovery, Rejection, Status,
+    Summary, SurvivingState, TransferError, Vote, VoteRequest, Write,
 };
 
 use crate::raft::names::{Names, name, position};
@@ -54,31 +54,16 @@ pub(crate) const fn kind(message: &Message) -> &'static str {
         Message::RequestStop => "may I stop",
         Message::MayStop => "you may stop",
         Message::Quiesce { .. } => "sleep",
-        Message::Certified(certified) => match **certified {
-            CertifiedMessage::RequestPoint { .. } => "request a point",
-            CertifiedMessage::Certificate(_) => "certificate",
-            CertifiedMessage::RequestOffer => "askkept",
-            CertifiedMessage::Offer(_) => "offer",
-            CertifiedMessage::FetchChunks { .. } | CertifiedMessage::FetchEntries { .. } => {
-                "fetchkept"
-            }
-            CertifiedMessage::Chunks { .. } | CertifiedMessage::Entries { .. } => "kept",
-        },
     }
 }
 
 /// The message kinds that the command parser accepts.
-pub(crate) const KINDS: [&str; 36] = [
+pub(crate) const KINDS: [&str; 31] = [
     "heartbeat",
     "alive",
     "probe",
     "probed",
     "sleep",
-    "certificate",
-    "askkept",
-    "offer",
-    "fetchkept",
-    "kept",
     "hello",
     "prevote",
     "vote",
@@ -207,16 +192,6 @@ impl Names {
             }
             Message::Merge(Merge::Summary { summary, .. }) => self.summary(summary),
             Message::Recovery(recover) => self.recover(kind, recover),
-            Message::Certified(certified) => match &**certified {
-                CertifiedMessage::Certificate(certificate) => {
-                    format!("{kind} {}", position(certificate.at))
-                }
-                CertifiedMessage::Offer(Some(offer)) => {
-                    format!("{kind} {}", position(offer.certificate.at))
-                }
-                CertifiedMessage::Offer(None) => format!("{kind} nothing"),
-                _ => kind.to_owned(),
-            },
             Message::Merge(Merge::Request { .. } | Merge::Resolve { .. })
             | Message::OpenSession { .. }
             | Message::AppVersion { .. }

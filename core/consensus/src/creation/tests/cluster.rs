@@ -16,7 +16,6 @@ use crate::{Claim, Generation, Registration, StorageClass, Unconfirmed};
 
 const KEY: GroupKey = GroupKey::from_bytes([1; 32]);
 const WRITE_KEY: WriteKey = WriteKey::from_bytes([2; 32]);
-pub(super) const CANDIDATE: Claim = Claim::Candidate { has_state: false };
 
 fn group() -> GroupId {
     KEY.group_id(Some(&WRITE_KEY.verifier()))
@@ -87,7 +86,6 @@ impl CreationCluster {
                 prover: Prover::new(&KEY, &WriteAccess::Writer(WRITE_KEY), author()),
                 storage: StorageClass::Volatile,
                 join_only: false,
-                has_readers: true,
                 needs_ticket: false,
             },
             dns: Vec::new(),

@@ -5,7 +5,7 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::time::Duration;
 use smalti_base::{Mutant, MutantTest, assert_noticed};
 
-use self::cluster::{CANDIDATE, CreationCluster, dns_name, list, registration};
+use self::cluster::{CreationCluster, dns_name, list, registration};
 use super::{GroupInput, GroupOutput, Input, Waiting};
 use crate::{Claim, Registration, Unconfirmed};
 
@@ -19,7 +19,7 @@ fn started(count: usize, peers: usize, mutant: Option<Mutant>) -> CreationCluste
 }
 
 fn create(cluster: &mut CreationCluster, node: usize) {
-    cluster.open(node, CANDIDATE);
+    cluster.open(node, Claim::Candidate);
     cluster.run(1.0);
     assert!(
         cluster.is_serving(node),
@@ -31,7 +31,7 @@ fn create(cluster: &mut CreationCluster, node: usize) {
 /// Opens the group on `node`, which must wait for `seconds` without creating it.
 fn assert_waits(cluster: &mut CreationCluster, node: usize, seconds: f64) -> Waiting {
     let before = cluster.created.len();
-    cluster.open(node, CANDIDATE);
+    cluster.open(node, Claim::Candidate);
     cluster.run(seconds);
     assert_eq!(cluster.created.len(), before, "a second generation exists");
     cluster.nodes[node].waiting.clone().unwrap()
@@ -72,14 +72,14 @@ fn a_sync_invalidates_versions(mutant: Option<Mutant>) {
     cluster.partition(&[3], &[2]);
     cluster.partition(&[4], &[1]);
     cluster.holds_attempt = Some((3, 1));
-    cluster.open(3, CANDIDATE);
+    cluster.open(3, Claim::Candidate);
     cluster.run(0.5);
     cluster.start(&[0]);
     cluster.run(0.5);
     cluster.holds_attempt = None;
     cluster.run(0.1);
     cluster.partition(&[3], &[0]);
-    cluster.open(4, CANDIDATE);
+    cluster.open(4, Claim::Candidate);
     cluster.run(15.0);
     assert_eq!(cluster.created, [(4, false)]);
 }
@@ -90,7 +90,7 @@ fn a_peer_replies_after_its_table_is_durable(mutant: Option<Mutant>) {
     cluster.start(&[0, 1, 2]);
     cluster.run(1.0);
     cluster.nodes[0].is_disk_stalled = true;
-    cluster.open(1, CANDIDATE);
+    cluster.open(1, Claim::Candidate);
     cluster.run(1.0);
     cluster.partition(&[1], &[0]);
     cluster.start(&[0]);
@@ -153,7 +153,7 @@ fn assert_created_once(cluster: &CreationCluster) {
 
 fn nodes_that_fall_back_together_create_one_generation(mutant: Option<Mutant>) {
     let mut cluster = orphaned(6, &[1, 2, 3, 4, 5], mutant);
-    (1..6).for_each(|node| cluster.claim(node, CANDIDATE));
+    (1..6).for_each(|node| cluster.claim(node, Claim::Candidate));
     cluster.run(62.0);
     assert_created_once(&cluster);
 }
@@ -167,7 +167,7 @@ fn the_fallback_requires_a_node_without_a_list(mutant: Option<Mutant>) {
     cluster.join_network(&[1, 2, 3, 4]);
     cluster.run(65.0);
     cluster.holds_attempt = Some((1, 4));
-    cluster.claim(1, CANDIDATE);
+    cluster.claim(1, Claim::Candidate);
     cluster.run(0.1);
     create(&mut cluster, 4);
     cluster.holds_attempt = None;
@@ -180,7 +180,7 @@ fn the_fallback_requires_a_node_without_a_list(mutant: Option<Mutant>) {
 fn a_node_that_has_just_joined_does_not_fall_back(mutant: Option<Mutant>) {
     let mut cluster = CreationCluster::new(3, &list(&[0]), mutant);
     cluster.start(&[1, 2]);
-    (1..3).for_each(|node| cluster.open(node, CANDIDATE));
+    (1..3).for_each(|node| cluster.open(node, Claim::Candidate));
     cluster.run(100.0);
     cluster.start(&[0]);
     (1..3).for_each(|node| cluster.input(node, Input::CatalogSynced));
@@ -305,7 +305,7 @@ fn random_restarts_and_delays_never_split_a_group() {
             cluster.nodes[node].config.has_disk = rng.random_ratio(1, 4);
             cluster.nodes[node].config.name = Some(format!("node-{node}").into());
             cluster.start(&[node]);
-            cluster.open(node, CANDIDATE);
+            cluster.open(node, Claim::Candidate);
         }
         // The run is shorter than the failure timeout, after which a partition may split a group.
         for _ in 0..40 {
@@ -313,7 +313,7 @@ fn random_restarts_and_delays_never_split_a_group() {
             match rng.random_range(0..6) {
                 0 => {
                     cluster.start(&[node]);
-                    cluster.open(node, CANDIDATE);
+                    cluster.open(node, Claim::Candidate);
                 }
                 1 => cluster.partition(&[node], &[(node + 1) % 3]),
                 2 => cluster.partitions.clear(),
@@ -352,7 +352,10 @@ fn random_crashes_never_split_a_group_in_the_fallback() {
         let mut idle = vec![1, 2, 3, 4, 5];
         let mut crashed = Vec::new();
         while !idle.is_empty() {
-            cluster.open(idle.swap_remove(rng.random_range(0..idle.len())), CANDIDATE);
+            cluster.open(
+                idle.swap_remove(rng.random_range(0..idle.len())),
+                Claim::Candidate,
+            );
             for _ in 0..rng.random_range(0..40) {
                 cluster.step(rng.random_range(0..64));
             }
@@ -375,7 +378,7 @@ fn random_crashes_never_split_a_group_in_the_fallback() {
 #[test]
 fn concurrent_candidates_create_one_generation_quickly() {
     let mut cluster = started(5, 3, None);
-    (0..5).for_each(|node| cluster.open(node, CANDIDATE));
+    (0..5).for_each(|node| cluster.open(node, Claim::Candidate));
     cluster.run(0.5);
     assert_eq!(cluster.created.len(), 1);
     assert!(cluster.is_serving(cluster.created[0].0));
@@ -397,7 +400,7 @@ fn an_in_memory_registration_ends_with_a_leave_a_successor_or_a_timeout() {
             cluster.run(0.0);
         }
         cluster.start(&[1]);
-        cluster.open(1, CANDIDATE);
+        cluster.open(1, Claim::Candidate);
         cluster.run(f64::max(seconds - 1.0, 0.0));
         assert_eq!(cluster.is_serving(1), leaves, "{name:?}");
         cluster.run(3.0);
@@ -450,7 +453,7 @@ fn a_missing_peer_delays_an_in_memory_group_and_blocks_a_durable_one() {
 fn a_creator_whose_attempt_has_expired_is_not_confirmed() {
     let mut cluster = started(3, 1, None);
     cluster.make_durable();
-    cluster.open(1, CANDIDATE);
+    cluster.open(1, Claim::Candidate);
     while cluster.created.is_empty() {
         assert!(cluster.step(0));
     }
@@ -549,7 +552,7 @@ fn the_fallback_skips_a_crashed_node() {
     let mut cluster = orphaned(5, &[1, 2, 3, 4], None);
     cluster.run(65.0);
     cluster.crash(1);
-    (2..5).for_each(|node| cluster.claim(node, CANDIDATE));
+    (2..5).for_each(|node| cluster.claim(node, Claim::Candidate));
     cluster.run(12.0);
     assert_created_once(&cluster);
 }
@@ -563,7 +566,7 @@ fn the_fallback_counts_nodes_whose_own_peer_is_running() {
     }
     cluster.start(&[1, 2, 3]);
     cluster.join_network(&[1, 2, 3]);
-    (1..4).for_each(|node| cluster.open(node, CANDIDATE));
+    (1..4).for_each(|node| cluster.open(node, Claim::Candidate));
     cluster.run(65.0);
     assert_created_once(&cluster);
 }
@@ -575,7 +578,7 @@ fn a_node_falls_back_if_the_name_of_its_peer_does_not_resolve() {
     cluster.nodes[1].dns = vec![0];
     cluster.start(&[1, 2]);
     cluster.join_network(&[1, 2]);
-    cluster.open(1, CANDIDATE);
+    cluster.open(1, Claim::Candidate);
     cluster.run(65.0);
     assert_created_once(&cluster);
 }
@@ -593,15 +596,4 @@ fn options_delay_the_creation() {
     cluster.group_input(0, GroupInput::Admitted);
     cluster.run(0.0);
     assert!(cluster.is_serving(0));
-}
-
-#[test]
-fn a_writer_waits_for_readers_with_certified_state() {
-    let mut cluster = started(3, 1, None);
-    cluster.make_reader(1);
-    cluster.open(1, Claim::Certified);
-    cluster.run(1.0);
-    assert_eq!(assert_waits(&mut cluster, 2, 29.0), Waiting::Readers);
-    cluster.run(2.0);
-    assert!(cluster.is_serving(2));
 }

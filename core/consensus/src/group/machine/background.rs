@@ -113,7 +113,6 @@ impl GroupMachine {
             !self.background.deferred.is_empty()
                 || self.client.owner().member != self.group.raft.me()
                 || self.group.recovering.has_decided()
-                || self.group.observer_restore.is_scheduled()
         };
         self.has_slow_step()
             || self.background.installing.is_some()

@@ -39,9 +39,9 @@ pub struct EncodeJob {
 /// The result of an [`EncodeJob`].
 pub struct EncodedPart {
     /// `None` if the state could not be restored from its chunks.
-    pub(super) chunks: Option<Vec<(Digest, Bytes)>>,
+    chunks: Option<Vec<(Digest, Bytes)>>,
     /// The remaining chunks, or `None` after the last one.
-    pub(super) rest: Option<ChunkStream>,
+    rest: Option<ChunkStream>,
 }
 
 impl EncodeJob {
@@ -100,14 +100,6 @@ enum EncodingStage {
     Complete,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum EncodePurpose {
-    /// The snapshot is saved or sent to another member.
-    Snapshot,
-    /// Only the digests are needed, for the certificates of read-only members.
-    Certificate,
-}
-
 /// The sizes that determine when a saved snapshot is replaced.
 #[derive(Clone, Copy)]
 pub(super) struct SavedSnapshot {
@@ -131,9 +123,9 @@ pub(super) struct LargeSnapshots {
     encoded: Option<(Position, Summary)>,
     /// The peers that wait for a manifest, each with the lowest position that it accepts.
     waiting: BTreeMap<PeerId, Position>,
-    /// The purpose of the running job, whose snapshot may have been abandoned. No other job starts
-    /// until it has finished, so its chunks cannot be mistaken for those of the next snapshot.
-    job: Option<EncodePurpose>,
+    /// Whether a job is running. Its snapshot may have been abandoned. No other job starts until it
+    /// has finished, so its chunks cannot be mistaken for those of the next snapshot.
+    has_job: bool,
     reads: VecDeque<ChunkRead>,
     /// The number of requests at the front of `reads` that the driver has started.
     started_reads: usize,
@@ -216,7 +208,7 @@ impl GroupMachine {
 
     /// Returns the next job that encodes a part of a snapshot.
     pub fn poll_encode_job(&mut self) -> Option<EncodeJob> {
-        if self.large.job.is_some() || self.group.is_stopped() {
+        if self.large.has_job || self.group.is_stopped() {
             return None;
         }
         let bytes = self.replica.small_len_max().min(STEP_BYTES);
@@ -227,13 +219,8 @@ impl GroupMachine {
                 matches!(encoding.stage, EncodingStage::Idle(_, it) if disk.is_durable(it));
             is_idle && encoding.start.is_none()
         };
-        // Snapshots go first, because readers are not trusted and can request certificates.
-        let Some(encoding) = self.large.encoding.as_mut().filter(is_ready) else {
-            let stream = self.certifier.next_base.as_mut()?.stream.take()?;
-            self.large.job = Some(EncodePurpose::Certificate);
-            return Some(EncodeJob { stream, bytes });
-        };
-        self.large.job = Some(EncodePurpose::Snapshot);
+        let encoding = self.large.encoding.as_mut().filter(is_ready)?;
+        self.large.has_job = true;
         match std::mem::replace(&mut encoding.stage, EncodingStage::Running) {
             EncodingStage::Idle(stream, _) => Some(EncodeJob { stream, bytes }),
             EncodingStage::Running | EncodingStage::Complete => None,
@@ -243,9 +230,7 @@ impl GroupMachine {
     /// Stores the chunks that a job has encoded.
     pub fn encode_job_finished(&mut self, now: Instant, part: EncodedPart) {
         (self.now, self.is_turn_open) = (now, true);
-        if self.large.job.take() == Some(EncodePurpose::Certificate) {
-            return self.base_part_hashed(part);
-        }
+        self.large.has_job = false;
         let is_current = |it: &&mut Encoding| matches!(it.stage, EncodingStage::Running);
         let encoding = self.large.encoding.as_mut().filter(is_current);
         let Some(encoding) = encoding.filter(|_| !self.group.is_stopped()) else {

@@ -90,8 +90,8 @@ impl GroupMachine {
         }
     }
 
-    /// Handles a message about merging, recovering or restoring generations. Returns any other
-    /// message unchanged.
+    /// Handles a message about merging or recovering generations. Returns any other message
+    /// unchanged.
     fn group_message(
         &mut self,
         now: Instant,
@@ -104,10 +104,6 @@ impl GroupMachine {
             Message::FetchState { above } => self.serve_snapshot(now, from, above.as_deref()),
             Message::Recovery(inquiry) => {
                 group.on_recovery(now, from, envelope.generation, *inquiry);
-            }
-            Message::Certified(certified) => {
-                let is_ours = envelope.generation == group.raft.generation();
-                self.on_certified_state(now, from, is_ours, *certified);
             }
             _ => return Some(envelope),
         }
@@ -254,8 +250,7 @@ impl GroupMachine {
             | Message::StateDigest { .. }
             | Message::Merge(_)
             | Message::FetchState { .. }
-            | Message::Recovery(_)
-            | Message::Certified(_) => {}
+            | Message::Recovery(_) => {}
         }
     }
 

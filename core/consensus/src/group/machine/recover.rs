@@ -15,9 +15,6 @@ impl GroupMachine {
         }
         if let Some(decision) = self.group.recovering.take_decision() {
             self.run_step(now, SlowStep::Recover(decision), self.is_either_large(None));
-        } else if let Some(scheduled) = self.group.observer_restore.take_scheduled() {
-            let is_large = self.is_either_large(scheduled.1.snapshot.as_ref());
-            self.run_step(now, SlowStep::Restore(Box::new(scheduled)), is_large);
         }
         if self.has_slow_step() {
             return;

@@ -9,27 +9,21 @@
 //! result, a member that acknowledges an index has all retained events up to that index, and
 //! membership changes preserve the events in the same way as the state.
 
-use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
 
 use super::GroupMachine;
+use crate::Snapshot;
 use crate::events::EventLineage;
 use crate::group::merging::SwitchTarget;
-use crate::group::observer_restore::VerifiedState;
 use crate::group::state::RecoveryDecision;
 use crate::replica::lineage_of;
-use crate::{Genesis, Snapshot};
 
 /// A step whose duration is proportional to the size of the state.
 pub(super) enum SlowStep {
     /// Starts a generation from this member's log.
     Recover(RecoveryDecision),
-    /// Starts a generation from the state of a reader.
-    Restore(Box<(Genesis, VerifiedState)>),
     /// Switches to the generation of a downloaded snapshot.
     Switch(Box<(SwitchTarget, Snapshot)>),
-    /// Offers a reader's certified state to a writer.
-    Offer(PeerId),
     /// Installs a snapshot of the current generation.
     Install(Box<Snapshot>),
 }
@@ -85,9 +79,7 @@ impl GroupMachine {
         match step {
             _ if is_slow => self.background.slow_step = Some(step),
             SlowStep::Recover(decision) => self.recover(now, decision),
-            SlowStep::Restore(it) => self.create_from_verified_state(now, &it.0, it.1),
             SlowStep::Switch(it) => self.switch_generation(now, &it.0, it.1),
-            SlowStep::Offer(peer) => self.send_offer(peer),
             SlowStep::Install(snapshot) => self.start_install(now, *snapshot),
         }
     }

@@ -112,10 +112,6 @@ impl GroupMachine {
         let mut covered = covered
             .or(self.large.encoding_index())
             .unwrap_or(point.index);
-        // A reader can return its certified state to a writer only with the log after the base.
-        if let Some(base) = (self.bases).needed_after(&group.certificates, group.raft.log()) {
-            covered = covered.min(base);
-        }
         if mutant!(group.config, CompactBeyondDurableSnapshot) {
             covered = self.replica.applied().index;
         }

@@ -22,7 +22,6 @@ impl GroupMachine {
             self.fail_pending();
             return;
         }
-        self.group.advance_observer_restore(now);
         self.group.log_confirmation();
         self.advance_recovery(now);
         if self.is_paused() {
@@ -40,7 +39,6 @@ impl GroupMachine {
             self.commit_and_apply(now);
             self.request_read_indexes(now);
             let last = self.group.raft.last();
-            self.request_certified_base();
             self.request_point_after_deletions();
             self.tick(now);
             self.group.advance_stop_request(now);
@@ -58,7 +56,6 @@ impl GroupMachine {
         self.group.advance_start(now);
         self.group.send_due_hellos(now);
         self.group.update_claim();
-        self.certify(now);
         self.group.raft.release_early_reads();
         let may_quiesce = self.may_quiesce();
         self.group

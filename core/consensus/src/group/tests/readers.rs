@@ -159,23 +159,6 @@ fn writer_only_messages(victim: &Status<'_>) -> Vec<Message> {
             round: 1,
             surviving,
         })),
-        Message::Certified(Box::new(CertifiedMessage::Certificate(Box::new(
-            Certificate {
-                generation: ours,
-                at: victim.last,
-                segments: Vec::new(),
-                proof: Digest::from_bytes([1; 32]),
-            },
-        )))),
-        Message::Certified(Box::new(CertifiedMessage::RequestOffer)),
-        Message::Certified(Box::new(CertifiedMessage::FetchChunks {
-            position: victim.last,
-            first: 0,
-        })),
-        Message::Certified(Box::new(CertifiedMessage::FetchEntries {
-            first: Index(1),
-            last,
-        })),
     ]
 }
 

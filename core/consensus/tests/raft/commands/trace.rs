@@ -1,13 +1,11 @@
 //! Records the outputs of the members as text.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use smalti_consensus::group::GroupMachine;
-use smalti_consensus::testing::{Hooks, Ledger, Packet, node_of};
-use smalti_consensus::{
-    CertifiedMessage, CommandsBuilder, Event, Message, Outcome, Output, Payload, ReadError,
-};
+use smalti_consensus::testing::{Hooks, Ledger, node_of};
+use smalti_consensus::{Event, Outcome, Output, ReadError};
 
 use crate::raft::names::{Names, name};
 use crate::raft::show::{list, text};
@@ -35,8 +33,6 @@ pub(super) struct Trace {
     pub(super) reads: Vec<String>,
     /// Nodes whose writes only become durable with the `persist` command.
     pub(super) stalled: BTreeSet<usize>,
-    /// Nodes that serve forged state.
-    pub(super) forgers: BTreeSet<usize>,
 }
 
 impl Trace {
@@ -111,40 +107,7 @@ impl Hooks for Trace {
         self.line(detail, &format!("  {me} {line}"));
     }
 
-    fn send(&mut self, mut packet: Packet, wire: &mut VecDeque<Packet>) {
-        if self.forgers.contains(&packet.from) {
-            forge(&mut packet.envelope.message);
-        }
-        wire.push_back(packet);
-    }
-
     fn syncs_immediately(&self, node: usize) -> bool {
         !self.stalled.contains(&node)
-    }
-}
-
-/// Replaces the state that a read-only member returns with different state of the same length.
-fn forge(message: &mut Message) {
-    let Message::Certified(certified) = message else {
-        return;
-    };
-    let entries = match &mut **certified {
-        CertifiedMessage::Entries { entries, .. } => entries,
-        CertifiedMessage::Chunks { chunks, .. } => {
-            for chunk in chunks {
-                *chunk = vec![b'x'; chunk.len()].into();
-            }
-            return;
-        }
-        _ => return,
-    };
-    for entry in entries {
-        if let Payload::Commands(batch) = &mut entry.payload {
-            let mut forged = CommandsBuilder::default();
-            for command in batch.commands.iter().flatten() {
-                forged.push(&vec![b'x'; command.len()]);
-            }
-            batch.commands = forged.take();
-        }
     }
 }
