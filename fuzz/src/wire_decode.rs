@@ -244,7 +244,7 @@ fn event_replies(input: &[u8]) {
                 // A consumer panics if accepted events do not form a segment.
                 assert!(Segment::from_parts(header, &events.bytes).is_ok());
             }
-            Ok(FollowStep::Live) => {}
+            Ok(FollowStep::Live | FollowStep::Idle) => {}
             Err(end) => follower.ended(CONTEXT.acceptor, end),
         }
     }
@@ -486,6 +486,7 @@ fn event_messages() -> (EventRequest, Vec<EventReply>) {
             count: 2,
             epoch: at(7).epoch,
             time: consensus::LogTime::default(),
+            digests: consensus::events::BatchDigests::default(),
             bytes: Bytes::from_static(b"\x03\0\0\0one\0\0\0\0"),
         }),
         EventReply::Live,

@@ -66,8 +66,8 @@ pub enum GroupEvent {
     /// A peer that knows the group's key has an incompatible option, so the two nodes ignore each
     /// other in this group.
     Incompatible(PeerId, Difference),
-    /// A member's state differs from this node's, although both have applied the same entries up to
-    /// this index.
+    /// A member's state or events differ from this node's, although both have applied the same
+    /// entries up to this index.
     ///
     /// This event is reported only if neither state is known to match that of a majority of the
     /// voters. Once the majority's state is known, a node with a different state stops instead.

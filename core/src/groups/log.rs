@@ -161,7 +161,7 @@ impl GroupLog {
                     %group,
                     peer = %peer.short(),
                     %index,
-                    "state differs from that of another member"
+                    "state or events differ from those of another member"
                 );
             }
             _ => {}

@@ -263,6 +263,11 @@ impl Groups {
         let members = self.members();
         let metrics = members.iter().map(|(group, joined)| {
             let status = joined.status.get();
+            let read_stall = joined
+                .outputs
+                .as_ref()
+                .and_then(|store| store.reads.stall());
+            let stall = stall.max(read_stall);
             GroupMetrics {
                 group: *group,
                 name: joined.name.clone(),

@@ -270,6 +270,9 @@ impl OutputWorker {
         loop {
             match self.client.next().await {
                 Followed::Step(peer, step) => self.step(peer, step).await,
+                Followed::Ended(_, FollowEnd::Differs(offset)) => {
+                    return Stopped::SourcesDiffer { offset };
+                }
                 Followed::Ended(peer, end) => match end.position_error() {
                     Some(PositionError::Reused(offset)) => {
                         return Stopped::OffsetsReused { offset };
@@ -301,6 +304,7 @@ impl OutputWorker {
                 (position, Segment::empty(position.next))
             }
             FollowStep::Live => return self.feed.emit(ConsumerEvent::Live { peer }),
+            FollowStep::Idle => return,
         };
         self.push(peer, position, segment).await;
     }

@@ -24,6 +24,7 @@ use smalti_base::id::GroupId;
 use smalti_consensus::{DownloadPart, Position, Recovered, Storage, StorageError, Write, WriteId};
 
 use self::round::StoreJob;
+pub(crate) use self::watchdog::ReadWatchdog;
 use self::write_queue::{StoreRequest, WriteQueue};
 use super::meters::HistogramSnapshot;
 use crate::runtime::oneshot;

@@ -1,8 +1,12 @@
 //! Detects a disk that stops responding without returning an error.
 
-use smalti_base::time::Duration;
+use std::sync::{Arc, Mutex, Weak};
+
+use smalti_base::sync::IgnorePoison;
+use smalti_base::time::{Duration, Instant};
 
 use super::Store;
+use crate::runtime::{Runtime, run_blocking};
 use crate::task::Tasks;
 
 /// A disk operation that is pending for this long counts as a stall.
@@ -39,5 +43,52 @@ impl Store {
             }
             was_stalled = stall.is_some();
         }
+    }
+}
+
+/// Runs reads that bypass the store's queue, and detects those that hang.
+pub(crate) struct ReadWatchdog {
+    runtime: Arc<dyn Runtime>,
+    /// The start times of the reads, oldest first. Each read owns its time until it returns, even
+    /// if its caller has stopped waiting.
+    started: Mutex<Vec<Weak<Instant>>>,
+}
+
+impl ReadWatchdog {
+    pub(crate) fn new(tasks: &Tasks) -> Self {
+        Self {
+            runtime: tasks.runtime().clone(),
+            started: Mutex::default(),
+        }
+    }
+
+    /// Runs `read` on a blocking thread. Returns `None` if the runtime has shut down.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        name: &'static str,
+        read: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        let start = self.begin();
+        let result = run_blocking(&*self.runtime, name, move || (read(), start));
+        result.await.map(|(output, _)| output)
+    }
+
+    fn begin(&self) -> Arc<Instant> {
+        let mut started = self.started.lock().ignore_poison();
+        let start = Arc::new(self.runtime.now());
+        started.retain(|start| start.strong_count() > 0);
+        started.push(Arc::downgrade(&start));
+        start
+    }
+
+    /// Returns how long the oldest read has been pending, if that counts as a stall.
+    pub(crate) fn stall(&self) -> Option<Duration> {
+        let oldest = self
+            .started
+            .lock()
+            .ignore_poison()
+            .iter()
+            .find_map(Weak::upgrade)?;
+        Some(self.runtime.now().since(*oldest)).filter(|pending| *pending >= STALL_AFTER)
     }
 }

@@ -129,6 +129,16 @@ pub enum Stopped {
         /// The offset from which the group's history may differ from the consumer's.
         offset: u64,
     },
+    /// A consumer of a group's outputs has switched to a member whose earlier events differ from
+    /// those that the consumer has received. The consumer has received no event of that member.
+    #[error(
+        "members of the group have emitted different events before offset {offset}; roll back the \
+         version that changed the events, check the received events, and start a new consumer"
+    )]
+    SourcesDiffer {
+        /// The offset of the consumer's next event.
+        offset: u64,
+    },
     /// A consumer of a log or of a group's outputs cannot decode its next message. The consumer's
     /// position is before that message.
     #[error(

@@ -511,6 +511,26 @@ impl Control {
             .for_each(|node| self.enqueue(Fault::SlowDisk(node, times)));
     }
 
+    /// Sets whether reads of stored log messages and group outputs hang on the hosts, as they do on
+    /// a disk with bad sectors. The reads complete once `hangs` is `false` again.
+    ///
+    /// Other files are unaffected, and a member serves its newest 4 MiB from memory.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example(control: smalti_sim::Control) {
+    /// control.hang_event_reads("a", true);
+    /// control.sleep(Duration::from_secs(30)).await;
+    /// control.hang_event_reads("a", false);
+    /// # }
+    /// ```
+    pub fn hang_event_reads(&self, hosts: impl HostNames, hangs: bool) {
+        self.nodes(hosts)
+            .into_iter()
+            .for_each(|node| self.enqueue(Fault::HangEventReads(node, hangs)));
+    }
+
     /// Makes the disks of the hosts full, so that no file can grow.
     ///
     /// # Examples

@@ -20,6 +20,8 @@ enum FaultTarget {
     Disk(NodeIndex),
     /// Delayed operations on the disk of a node.
     SlowDisk(NodeIndex),
+    /// Hanging reads on the disk of a node.
+    HangingReads(NodeIndex),
     /// The tasks of a paused node.
     Pause(NodeIndex),
     /// The tasks of a slow node.
@@ -57,6 +59,7 @@ impl Effects {
             | Fault::FailRead(node)
             | Fault::FillDisk(node) => activate(FaultTarget::Disk(*node)),
             Fault::SlowDisk(node, _) => activate(FaultTarget::SlowDisk(*node)),
+            Fault::HangEventReads(node, _) => activate(FaultTarget::HangingReads(*node)),
             Fault::Pause(node) => activate(FaultTarget::Pause(*node)),
             Fault::SlowNode(node, _) => activate(FaultTarget::SlowNode(*node)),
             Fault::Buggify(_) => activate(FaultTarget::Buggify),
@@ -107,6 +110,11 @@ impl Effects {
     /// Counts a disk operation.
     pub(super) fn disk_used(&mut self, node: NodeIndex) {
         self.add_effect(FaultTarget::SlowDisk(node), 1);
+    }
+
+    /// Counts a read that hangs.
+    pub(super) fn read_hangs(&mut self, node: NodeIndex) {
+        self.add_effect(FaultTarget::HangingReads(node), 1);
     }
 
     /// Counts a step that a paused node has skipped.

@@ -440,6 +440,7 @@ impl<'a> ActiveRun<'a> {
             Fault::FailRead(node) => self.disk(node).fail_next_read(),
             Fault::Corrupt(node, bits) => self.run.lock().host(node).disk.corrupt(bits),
             Fault::SlowDisk(node, times) => self.disk(node).slow_down(times),
+            Fault::HangEventReads(node, hangs) => self.disk(node).hang_event_reads(hangs),
             Fault::FillDisk(node) => self.disk(node).set_full(true),
             Fault::FreeDisk(node) => self.disk(node).set_full(false),
             Fault::ForgetMappings(node) => {

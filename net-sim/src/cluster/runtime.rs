@@ -145,6 +145,7 @@ impl Spawner for SimRuntime {
         };
         let failures = disk.failures();
         let end = work();
+        let hangs = disk.take_hanging_read();
         let failures = disk.failures() - failures;
         let (counts, mut cost) = (disk.counts(), disk.take_cost());
         if name.starts_with("group: ") {
@@ -155,6 +156,9 @@ impl Spawner for SimRuntime {
         {
             let mut state = run.lock();
             state.effects.disk_used(boot.node);
+            if hangs {
+                state.effects.read_hangs(boot.node);
+            }
             if failures > 0 {
                 state.effects.disk_failed(boot.node, failures);
                 let failed = &mut state.host_mut(boot.node).disk_failures_by_job;
@@ -169,6 +173,9 @@ impl Spawner for SimRuntime {
         let wait = async move {
             if !cost.is_zero() {
                 sleep(cost).await;
+            }
+            while hangs && disk.do_event_reads_hang() {
+                sleep(std::time::Duration::from_millis(100)).await;
             }
             run.lock().host(boot.node).disk.end_syncs(counts.changes());
             end();

@@ -235,6 +235,8 @@ struct DiskState {
     lost: u64,
     /// Whether files are prevented from growing.
     is_full: bool,
+    /// The number of hanging reads since the last check, or `None` if reads do not hang.
+    hanging_reads: Option<u64>,
     /// The factor by which all latencies are multiplied.
     slowdown: u32,
     /// Whether a sync completes when it returns. Otherwise it completes in [`SimDisk::end_syncs`].
@@ -265,6 +267,7 @@ impl SimDisk {
             failures: 0,
             lost: 0,
             is_full: false,
+            hanging_reads: None,
             slowdown: 1,
             syncs_complete_immediately: true,
             ended: 0,
@@ -339,6 +342,24 @@ impl SimDisk {
     /// Multiplies all latencies by `times`. A factor of 0 or 1 restores the normal speed.
     pub fn slow_down(&self, times: u32) {
         self.lock().slowdown = times.max(1);
+    }
+
+    /// Sets whether reads of event files hang. The runtime delays the job that contains the read.
+    pub(crate) fn hang_event_reads(&self, hangs: bool) {
+        self.lock().hanging_reads = hangs.then_some(0);
+    }
+
+    pub(crate) fn do_event_reads_hang(&self) -> bool {
+        self.lock().hanging_reads.is_some()
+    }
+
+    /// Returns whether a read has begun to hang since the last call.
+    pub(crate) fn take_hanging_read(&self) -> bool {
+        let mut state = self.lock();
+        state
+            .hanging_reads
+            .as_mut()
+            .is_some_and(|count| std::mem::take(count) > 0)
     }
 
     /// Sets whether the disk is full. No file can grow on a full disk.

@@ -70,10 +70,11 @@ impl Mount {
         }
     }
 
-    fn file(&self, state: &Arc<Mutex<FileState>>) -> Arc<dyn DiskFile> {
+    fn file(&self, name: &str, state: &Arc<Mutex<FileState>>) -> Arc<dyn DiskFile> {
         Arc::new(MountedFile {
             disk: self.disk.clone(),
             boot: self.boot,
+            holds_events: name.starts_with("events-"),
             state: Arc::clone(state),
         })
     }
@@ -100,13 +101,13 @@ impl Disk for Mount {
         }
         let found = state.files.get(&self.path(name));
         found
-            .map(|file| self.file(file))
+            .map(|file| self.file(name, file))
             .ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         self.change(|state| match state.files.entry(self.path(name)) {
-            Entry::Vacant(vacant) => Ok(self.file(vacant.insert(Arc::default()))),
+            Entry::Vacant(vacant) => Ok(self.file(name, vacant.insert(Arc::default()))),
             Entry::Occupied(_) => Err(io::ErrorKind::AlreadyExists.into()),
         })
     }
@@ -153,6 +154,7 @@ impl Disk for Mount {
 struct MountedFile {
     disk: SimDisk,
     boot: u64,
+    holds_events: bool,
     state: Arc<Mutex<FileState>>,
 }
 
@@ -168,6 +170,11 @@ impl DiskFile for MountedFile {
     fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
         if self.disk.lock().begin(self.boot, DiskOperation::Read)? {
             return Err(injected_error());
+        }
+        if self.holds_events
+            && let Some(count) = &mut self.disk.lock().hanging_reads
+        {
+            *count += 1;
         }
         let state = lock(&self.state);
         let from = usize::try_from(offset).ok();

@@ -14,6 +14,7 @@ enum Component<'a> {
     WallClock(NodeIndex),
     DiskSpeed(NodeIndex),
     DiskSpace(NodeIndex),
+    EventReads(NodeIndex),
     Partition(&'a [NodeIndex], &'a [NodeIndex]),
     OneWay(&'a [NodeIndex], &'a [NodeIndex]),
     Path(NodeIndex, NodeIndex),
@@ -35,6 +36,7 @@ fn component(fault: &Fault) -> Option<Component<'_>> {
         Fault::Drift(node, _) => Component::ClockRate(*node),
         Fault::Jump(node, _) => Component::WallClock(*node),
         Fault::SlowDisk(node, _) => Component::DiskSpeed(*node),
+        Fault::HangEventReads(node, _) => Component::EventReads(*node),
         Fault::FillDisk(node) | Fault::FreeDisk(node) => Component::DiskSpace(*node),
         Fault::Partition(left, right) | Fault::EndPartition(left, right) => {
             Component::Partition(left, right)

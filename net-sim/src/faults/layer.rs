@@ -140,6 +140,7 @@ impl FaultLayer {
             | Fault::FailRead(_)
             | Fault::Corrupt(..)
             | Fault::SlowDisk(..)
+            | Fault::HangEventReads(..)
             | Fault::FillDisk(_)
             | Fault::FreeDisk(_)
             | Fault::ForgetMappings(_)

@@ -276,6 +276,9 @@ pub enum Fault {
     /// Multiplies the disk latency of the node by this factor. A factor of 1 restores the normal
     /// speed.
     SlowDisk(NodeIndex, u32),
+    /// Sets whether reads of the files that hold the messages of logs and the outputs of groups
+    /// hang on the node. The reads complete when the fault ends.
+    HangEventReads(NodeIndex, bool),
     /// Makes the disk of the node full.
     FillDisk(NodeIndex),
     /// Frees the space on a disk that was filled with [`FillDisk`](Self::FillDisk).
@@ -307,6 +310,7 @@ impl Fault {
             | Self::FailRead(node)
             | Self::Corrupt(node, _)
             | Self::SlowDisk(node, _)
+            | Self::HangEventReads(node, _)
             | Self::FillDisk(node)
             | Self::FreeDisk(node)
             | Self::ForgetMappings(node)
@@ -377,6 +381,10 @@ impl Fault {
             Self::SlowDisk(node, times) => {
                 format!("slow the disk of {} by a factor of {times}", name(*node))
             }
+            Self::HangEventReads(node, hangs) => {
+                let action = if *hangs { "hang" } else { "resume" };
+                format!("{action} the reads of event files on {}", name(*node))
+            }
             Self::FillDisk(node) => format!("fill the disk of {}", name(*node)),
             Self::FreeDisk(node) => format!("free the disk of {}", name(*node)),
             Self::ForgetMappings(node) => format!("reset the NAT of {}", name(*node)),
@@ -412,7 +420,7 @@ impl FaultEvent {
             Fault::SlowDisk(_, times) => times > 1,
             Fault::SlowNode(_, cost) => !cost.is_zero(),
             Fault::Drift(_, ppm) => ppm != 0,
-            Fault::Buggify(is_enabled) => is_enabled,
+            Fault::Buggify(is_enabled) | Fault::HangEventReads(_, is_enabled) => is_enabled,
             Fault::RepairOneWay(..)
             | Fault::Repair(..)
             | Fault::EndPartitionOneWay(..)

@@ -495,6 +495,7 @@ impl<M: Machine, E: Environment<M>> EventLoop<M, E> {
             | Fault::FailRead(_)
             | Fault::Corrupt(..)
             | Fault::SlowDisk(..)
+            | Fault::HangEventReads(..)
             | Fault::FillDisk(_)
             | Fault::FreeDisk(_)
             | Fault::ForgetMappings(_)

@@ -129,6 +129,12 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::TimersLostInSnapshot
         | Mutant::EventEpochIgnored
         | Mutant::StaleSourceRetained
+        | Mutant::HangingSourceRetained
+        | Mutant::SealedMemberServesEvents
+        | Mutant::EventDigestsIgnored
+        | Mutant::EventDigestsNotExchanged
+        | Mutant::EventDigestLostInSnapshot
+        | Mutant::SourceDigestIgnored
         | Mutant::ReadErrorIsDamage
         | Mutant::StaleRetryAccepted
         // The sans-IO campaigns have no bootstrap peers, readers or members with other options.

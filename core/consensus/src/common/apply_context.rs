@@ -103,6 +103,10 @@ impl ApplyContext<'_> {
     /// events by the names of their fields and variants, so the type may change between versions of
     /// the application. Use one type for all events of a group.
     ///
+    /// A member stops if its events differ from those of the majority. The comparison ignores
+    /// fields that are `None`, and the order of maps and sequences. Emit a new event or field only
+    /// if [`highest_required_version`](Self::highest_required_version) permits it.
+    ///
     /// # Errors
     ///
     /// Fails without effect if the event cannot be encoded or exceeds 8 MiB.
@@ -122,15 +126,17 @@ impl ApplyContext<'_> {
         E: Serialize + DeserializeOwned + 'static,
     {
         self.effects.map_or(Ok(0), |effects| {
-            effects.push(&mut |out| value::encode_readable(event, out).map(drop))
+            effects.push(false, &mut |out| {
+                value::encode_readable(event, out).map(drop)
+            })
         })
     }
 
-    /// Emits an event that is already encoded.
+    /// Emits an event that is already encoded. All members must pass the same bytes.
     #[doc(hidden)]
     pub fn emit_encoded(&self, event: &[u8]) -> Result<u64, EmitError> {
         self.effects.map_or(Ok(0), |effects| {
-            effects.push(&mut |out| {
+            effects.push(true, &mut |out| {
                 out.extend_from_slice(event);
                 Ok(())
             })

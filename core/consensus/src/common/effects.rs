@@ -1,6 +1,7 @@
 //! The time, the timers and the events of a state machine.
 
 use std::cell::RefCell;
+use std::collections::VecDeque;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::de::DeserializeOwned;
@@ -11,7 +12,9 @@ use smalti_base::{value, wire};
 use super::apply_context::{ApplyContext, EmitError, TIMERS_MAX, TooManyTimers};
 use super::entry::{EventLimits, LogTime};
 use super::types::{Index, Term};
-use crate::events::{EVENT_LEN_MAX, EventBatch, EventEpoch, EventLineage};
+use crate::events::{
+    BatchDigests, EVENT_LEN_MAX, EventBatch, EventDigest, EventEpoch, EventLineage,
+};
 
 /// The size in bytes at which a batch takes no further event.
 const BATCH_LEN: usize = 64 << 10;
@@ -19,12 +22,30 @@ const BATCH_LEN: usize = 64 << 10;
 /// The size in bytes of the events that a member emits before the driver must take them.
 const UNTAKEN_MAX: usize = 16 << 20;
 
+/// The interval of the log clock, in microseconds, at which members compare their events.
+const CHECKPOINT_INTERVAL: u64 = 1_000_000;
+
+/// The maximum number of checkpoints that wait to be taken. A digest covers all earlier events, so
+/// the older checkpoints are dropped.
+const CHECKPOINTS_MAX: usize = 4;
+
+/// A summary of all events up to a log entry, which members compare.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct EventCheckpoint {
+    /// The offset of the next event.
+    pub end: u64,
+    /// The digest of the events before `end`.
+    pub digest: EventDigest,
+}
+
 /// The replicated part of the effects. Cloning is cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct EffectsState {
     /// The latest time in the log.
     pub(crate) time: LogTime,
     pub(crate) lineage: EventLineage,
+    /// The digest of all events that this history has emitted.
+    pub(crate) digest: EventDigest,
     /// The state machine's clock in microseconds. It advances with `time`, but restoring a backup
     /// also restores this clock, so that the deadlines in the backup remain meaningful.
     elapsed: u64,
@@ -136,6 +157,12 @@ struct EffectsInner {
     /// The events that are not in a batch yet, and their number.
     buffer: BytesMut,
     count: u32,
+    /// The digest before the events in the buffer, and whether those events are opaque.
+    digest_before: EventDigest,
+    is_opaque: bool,
+    /// Whether the current entry is the first in its [`CHECKPOINT_INTERVAL`].
+    is_checkpoint_due: bool,
+    checkpoints: VecDeque<(Index, EventCheckpoint)>,
 }
 
 fn micros(duration: Duration) -> u64 {
@@ -154,6 +181,11 @@ impl EffectsInner {
             count,
             epoch: self.epoch,
             time: self.state.time,
+            digests: BatchDigests {
+                before: self.digest_before,
+                after: self.state.digest,
+                is_opaque: self.is_opaque,
+            },
             bytes: self.buffer.split().freeze(),
         };
         self.batches_len += batch.bytes.len();
@@ -276,12 +308,36 @@ impl Effects {
         inner.seal();
         inner.epoch = epoch;
         let state = &mut inner.state;
+        inner.is_checkpoint_due =
+            time.elapsed / CHECKPOINT_INTERVAL > state.time.elapsed / CHECKPOINT_INTERVAL;
         let delta = time.elapsed.saturating_sub(state.time.elapsed);
         state.time = LogTime {
             wall: time.wall,
             elapsed: state.time.elapsed + delta,
         };
         state.elapsed = state.elapsed.saturating_add(delta);
+    }
+
+    /// Ends the entry at `index`. The times in the log alone determine which entries have a
+    /// checkpoint, so all members select the same entries.
+    pub(crate) fn end_entry(&self, index: Index) {
+        let inner = &mut *self.0.borrow_mut();
+        if !std::mem::take(&mut inner.is_checkpoint_due) {
+            return;
+        }
+        if inner.checkpoints.len() == CHECKPOINTS_MAX {
+            inner.checkpoints.pop_front();
+        }
+        let checkpoint = EventCheckpoint {
+            end: inner.state.lineage.end(),
+            digest: inner.state.digest,
+        };
+        inner.checkpoints.push_back((index, checkpoint));
+    }
+
+    /// Returns the newest checkpoints since the last call.
+    pub(crate) fn take_checkpoints(&self) -> VecDeque<(Index, EventCheckpoint)> {
+        std::mem::take(&mut self.0.borrow_mut().checkpoints)
     }
 
     /// Returns the id of each pending timer, with the elapsed time at which the timer is due.
@@ -324,11 +380,16 @@ impl Effects {
 
     pub(super) fn push(
         &self,
+        is_opaque: bool,
         encode: &mut dyn FnMut(&mut BytesMut) -> Result<(), value::EncodeError>,
     ) -> Result<u64, EmitError> {
         let inner = &mut *self.0.borrow_mut();
-        if inner.buffer.len() >= BATCH_LEN {
+        if inner.buffer.len() >= BATCH_LEN || inner.is_opaque != is_opaque {
             inner.seal();
+        }
+        if inner.count == 0 {
+            inner.digest_before = inner.state.digest;
+            inner.is_opaque = is_opaque;
         }
         let start = inner.buffer.len();
         inner.buffer.put_u32_le(0);
@@ -341,6 +402,8 @@ impl Effects {
         }
         inner.buffer[start..start + 4].copy_from_slice(&(len as u32).to_le_bytes());
         inner.count += 1;
+        let event = &inner.buffer[start + 4..];
+        inner.state.digest = inner.state.digest.extended(event, is_opaque);
         let offset = inner.state.lineage.end();
         inner.state.lineage.extend(inner.epoch, 1);
         Ok(offset)

@@ -365,8 +365,8 @@ pub enum Event {
     Recovered(Box<Recovery>),
     /// A peer has incompatible options, so the two nodes ignore each other.
     Differs(PeerId, Difference),
-    /// The state of this voter differs from the local state at this log index, and no majority
-    /// shows which one is correct. Reported once per peer and generation.
+    /// The state or the events of this voter differ from the local ones at this log index, and no
+    /// majority shows which are correct. Reported once per peer and generation.
     Diverged(PeerId, Index),
 }
 

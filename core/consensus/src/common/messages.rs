@@ -9,6 +9,7 @@ use smalti_base::time::Duration;
 
 use super::config::LeadershipPreference;
 use super::conflict::{Seal, Summary, Winner};
+use super::effects::EventCheckpoint;
 use super::entry::{Batch, Entry};
 use super::name::NodeName;
 use super::rules::SharedOptions;
@@ -120,14 +121,12 @@ pub enum Message {
     Hello(Box<Hello>),
     /// The version of a member's application. Processed in any generation and incarnation.
     AppVersion(Box<VersionAnnouncement>),
-    /// A digest of the sender's state at a log index. Processed in any incarnation.
+    /// A digest of the sender's replica at a log index. Processed in any incarnation.
     StateDigest {
         /// The index of the last entry that the state includes.
         index: Index,
-        /// See [`ReplicatedState::encoding_version`](crate::ReplicatedState::encoding_version).
-        version: u32,
-        /// The digest of the state.
-        digest: Digest,
+        /// The digest of the state or of the events.
+        digest: ReplicaDigest,
     },
     /// Requests a pre-vote, which changes neither member's term (Ongaro 2014, section 9.6).
     PreVote(VoteRequest),
@@ -417,6 +416,16 @@ pub struct VersionAnnouncement {
     pub run: Run,
     /// The version.
     pub version: u32,
+}
+
+/// A digest that members compare to detect that a replica has diverged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum ReplicaDigest {
+    /// The [encoding version](crate::ReplicatedState::encoding_version) and the digest of the
+    /// state. Only digests of equal versions are comparable.
+    State(u32, Digest),
+    /// The emitted events, which must be equal in all versions.
+    Events(EventCheckpoint),
 }
 
 /// The lifecycle phase of a member, which the leader considers when it selects the voters.

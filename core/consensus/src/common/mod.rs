@@ -33,7 +33,7 @@ pub use conflict::{
     Ancestor, Conflict, GenerationPhase, LastWrite, SEALS, Seal, Seals, Summary, Winner,
 };
 pub use creation::{Claim, Creation, Registration, Unconfirmed};
-pub use effects::{Effects, emitted_events};
+pub use effects::{Effects, EventCheckpoint, emitted_events};
 pub(crate) use effects::{EffectsState, StoredEffects};
 pub(crate) use entry::SEQUENCE_MAX;
 pub use entry::{
@@ -46,7 +46,8 @@ pub use io::{
 };
 pub use messages::{
     Append, AppendOutcome, AppendReply, Envelope, ForceReason, Hello, Intent, Merge, Message,
-    Priority, ProbeMessage, RecoveryPromise, Relay, VersionAnnouncement, Vote, VoteRequest,
+    Priority, ProbeMessage, RecoveryPromise, Relay, ReplicaDigest, VersionAnnouncement, Vote,
+    VoteRequest,
 };
 pub(crate) use name::SharedNames;
 pub use name::{LocalName, NodeName};

@@ -3,6 +3,7 @@
 use bytes::{Buf, Bytes};
 use serde::{Deserialize, Serialize};
 
+use super::digest::{BatchDigests, EventDigest};
 use super::lineage::{EventEpoch, EventPosition};
 use crate::LogTime;
 
@@ -20,6 +21,8 @@ pub struct EventBatch {
     pub epoch: EventEpoch,
     /// The time of the entry.
     pub time: LogTime,
+    /// The running digests before and after the events.
+    pub digests: BatchDigests,
     /// The events, each prefixed with its length as a little-endian `u32`.
     pub bytes: Bytes,
 }
@@ -62,6 +65,18 @@ impl EventBatch {
         self.count > 0 && has_offsets && is_complete && rest.is_empty()
     }
 
+    /// Returns the digest of the events before `offset`, which must be within the batch or at its
+    /// end.
+    fn digest_at(&self, offset: u64) -> EventDigest {
+        if offset == self.end() {
+            return self.digests.after;
+        }
+        let earlier = self.iter().take((offset - self.first) as usize);
+        earlier.fold(self.digests.before, |digest, (_, event)| {
+            digest.extended(&event, self.digests.is_opaque)
+        })
+    }
+
     /// Returns the events with offsets in `from..until`, or `None` if there are none.
     #[must_use]
     pub fn slice(&self, from: u64, until: u64) -> Option<Self> {
@@ -80,8 +95,63 @@ impl EventBatch {
         Some(Self {
             first,
             count: (end - first) as u32,
+            digests: BatchDigests {
+                before: self.digest_at(first),
+                after: self.digest_at(end),
+                ..self.digests
+            },
             bytes: self.bytes.slice(byte_at(first)..byte_at(end)),
             ..*self
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{Effects, Index, Term};
+
+    /// Emits one event for each number, and returns the batches. With `are_separate`, each event
+    /// has its own batch. The numbers from 3 on are opaque.
+    fn emit(numbers: std::ops::Range<u8>, are_separate: bool) -> Vec<super::EventBatch> {
+        let effects = Effects::default();
+        let mut batches = Vec::new();
+        for number in numbers {
+            let context = effects.context(Index(1), Term(1));
+            let emitted = match number {
+                ..3 => context.emit(&number),
+                _ => context.emit_encoded(&[number]),
+            };
+            assert!(emitted.is_ok());
+            if are_separate {
+                batches.extend(effects.take_batches());
+            }
+        }
+        batches.extend(effects.take_batches());
+        batches
+    }
+
+    #[test]
+    fn a_slice_has_the_digests_of_its_offsets() {
+        let batches = emit(0..6, false);
+        assert_eq!(batches.len(), 2);
+        for single in emit(0..6, true) {
+            let batch = &batches[single.first as usize / 3];
+            assert_eq!(batch.slice(single.first, single.end()), Some(single));
+        }
+    }
+
+    #[test]
+    fn the_digest_is_equal_in_all_builds() {
+        let effects = Effects::default();
+        let context = effects.context(Index(1), Term(1));
+        let fields = std::collections::BTreeMap::from([(1_u8, vec![-2_i8, 3])]);
+        let event = (fields, true, 0.5_f32, "more than eight bytes".to_owned());
+        assert!(context.emit(&event).is_ok());
+        assert!(context.emit_encoded(b"an opaque message").is_ok());
+        let digests = effects.take_batches()[1].digests;
+        assert_eq!(
+            format!("{:?}", digests.after),
+            "EventDigest(13593119146547778531)"
+        );
     }
 }

@@ -5,6 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 use smalti_base::id::GroupId;
+use smalti_base::time::Duration;
 use smalti_base::wire::Alpn;
 
 use super::batch::EventBatch;
@@ -13,6 +14,9 @@ use crate::keys::{MemberProof, OperatorProof};
 
 /// The ALPN of the protocol.
 pub const EVENTS_ALPN: Alpn = Alpn::new("/smalti/events/1");
+
+/// The time without further events after which a member sends [`EventReply::Idle`].
+pub const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The first event of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,7 +50,7 @@ pub enum EventRefusal {
     Unauthorized,
     /// The member lacks the write key, so the reader cannot trust its events.
     ReadOnly,
-    /// The member has stopped, is behind, or has no leader.
+    /// The member has stopped, is behind or sealed, has no leader, or has a stalled disk.
     Unavailable,
     /// The member should have the next events, but cannot read them.
     Damaged {
@@ -74,4 +78,6 @@ pub enum EventReply {
     Live,
     /// The subscription has ended.
     Refused(EventRefusal),
+    /// The member is healthy, and has no further events.
+    Idle,
 }

@@ -1,18 +1,22 @@
-//! Detection of replicas whose state has diverged.
+//! Detection of replicas whose state or events have diverged.
 //!
 //! A state machine that reads a clock, iterates over a hash map or runs on faulty memory can reach
 //! a different state on one member. Raft does not notice this. Members therefore hash their state
 //! at each snapshot point, which is the same log index on all of them, and exchange the digests. A
 //! member that differs from a majority of the voters stops.
+//!
+//! Members compare the running digests of their events in the same way, about once per second of
+//! the log clock. That comparison also detects a new version of the application that emits other
+//! events for the same commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use smalti_base::id::{Digest, PeerId};
 
-use crate::{Generation, Index};
+use crate::{EventCheckpoint, Generation, Index};
 
 /// The number of recent digests that are retained for each member.
-const DIGESTS_MAX: usize = 4;
+const DIGESTS_MAX: usize = 16;
 
 /// A difference between the local state and that of other members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,24 +27,37 @@ pub(super) enum Divergence {
     FromPeer(Index, PeerId),
 }
 
-/// The recent state digests of all members of one generation.
+/// The recent digests of the state and of the events.
 #[derive(Debug, Default)]
-pub(super) struct StateDigests {
+pub(super) struct ReplicaDigests {
+    pub(super) state: DigestTable<Digest>,
+    pub(super) events: DigestTable<EventCheckpoint>,
+}
+
+/// The recent digests of all members of one generation.
+#[derive(Debug)]
+pub(super) struct DigestTable<D> {
     generation: Option<Generation>,
-    own: BTreeMap<Index, Digest>,
-    others: BTreeMap<PeerId, BTreeMap<Index, Digest>>,
+    own: BTreeMap<Index, D>,
+    others: BTreeMap<PeerId, BTreeMap<Index, D>>,
     /// The peers for which [`Divergence::FromPeer`] has been returned.
     reported: BTreeSet<PeerId>,
 }
 
-impl StateDigests {
+impl<D> Default for DigestTable<D> {
+    fn default() -> Self {
+        Self {
+            generation: None,
+            own: BTreeMap::new(),
+            others: BTreeMap::new(),
+            reported: BTreeSet::new(),
+        }
+    }
+}
+
+impl<D: Copy + Eq> DigestTable<D> {
     /// Records a digest of the local state in `generation`.
-    pub(super) fn record_own(
-        &mut self,
-        generation: Option<Generation>,
-        index: Index,
-        digest: Digest,
-    ) {
+    pub(super) fn record_own(&mut self, generation: Option<Generation>, index: Index, digest: D) {
         self.enter(generation);
         insert_bounded(&mut self.own, index, digest);
     }
@@ -51,7 +68,7 @@ impl StateDigests {
         generation: Option<Generation>,
         peer: PeerId,
         index: Index,
-        digest: Digest,
+        digest: D,
     ) {
         self.enter(generation);
         insert_bounded(self.others.entry(peer).or_default(), index, digest);
@@ -59,28 +76,62 @@ impl StateDigests {
 
     /// Compares the local digests with those of `voters`, which includes this member if it votes.
     pub(super) fn compare(&mut self, voters: &[PeerId]) -> Option<Divergence> {
-        let majority = voters.len() / 2 + 1;
         for (index, own) in self.own.iter().rev() {
-            let mut differing = Vec::new();
-            let mut counts: BTreeMap<&Digest, usize> = BTreeMap::new();
-            for peer in voters {
-                if let Some(theirs) = self.others.get(peer).and_then(|all| all.get(index))
-                    && theirs != own
-                {
-                    differing.push(*peer);
-                    *counts.entry(theirs).or_default() += 1;
-                }
-            }
+            let differing = || {
+                self.digests_at(*index, voters)
+                    .filter(|(_, theirs)| theirs != own)
+            };
             // Only a majority identifies the faulty member. If a single differing peer were enough,
             // one faulty member would stop all correct ones.
-            if counts.values().any(|count| *count >= majority) {
+            if differing().any(|(_, theirs)| self.has_majority(*index, theirs, voters)) {
                 return Some(Divergence::FromMajority(*index));
             }
-            if let Some(peer) = differing.into_iter().find(|it| self.reported.insert(*it)) {
+            let unreported = differing().find(|(peer, _)| !self.reported.contains(peer));
+            if let Some((peer, _)) = unreported {
+                self.reported.insert(peer);
                 return Some(Divergence::FromPeer(*index, peer));
             }
         }
         None
+    }
+
+    /// Returns the latest local digest before `index` that a majority of `voters` has confirmed.
+    pub(super) fn confirmed_before(&self, index: Index, voters: &[PeerId]) -> Option<D> {
+        let mut earlier = self.own.range(..index);
+        let confirmed = earlier.rfind(|(index, own)| self.has_majority(**index, **own, voters));
+        confirmed.map(|(_, own)| *own)
+    }
+
+    /// Returns the latest local digest of `generation`.
+    pub(super) fn latest(&self, generation: Option<Generation>) -> Option<(Index, D)> {
+        let (index, digest) = self.own.last_key_value()?;
+        (self.generation == generation).then_some((*index, *digest))
+    }
+
+    /// Returns whether `peer` has sent a digest.
+    pub(super) fn knows(&self, peer: &PeerId) -> bool {
+        self.others.contains_key(peer)
+    }
+
+    /// Returns whether any peer has sent a digest.
+    pub(super) fn knows_any_peer(&self) -> bool {
+        !self.others.is_empty()
+    }
+
+    /// Discards the digests of the peers for which `is_retained` returns `false`.
+    pub(super) fn retain_peers(&mut self, is_retained: impl Fn(&PeerId) -> bool) {
+        self.others.retain(|peer, _| is_retained(peer));
+    }
+
+    /// Returns the digests that `voters` have sent for `index`.
+    fn digests_at(&self, index: Index, voters: &[PeerId]) -> impl Iterator<Item = (PeerId, D)> {
+        let digest_of = move |peer: &PeerId| Some((*peer, *self.others.get(peer)?.get(&index)?));
+        voters.iter().filter_map(digest_of)
+    }
+
+    fn has_majority(&self, index: Index, digest: D, voters: &[PeerId]) -> bool {
+        let digests = self.digests_at(index, voters);
+        digests.filter(|(_, theirs)| *theirs == digest).count() > voters.len() / 2
     }
 
     /// Discards the digests of an earlier generation, whose log indexes are unrelated.
@@ -94,7 +145,7 @@ impl StateDigests {
     }
 }
 
-fn insert_bounded(digests: &mut BTreeMap<Index, Digest>, index: Index, digest: Digest) {
+fn insert_bounded<D>(digests: &mut BTreeMap<Index, D>, index: Index, digest: D) {
     digests.insert(index, digest);
     if digests.len() > DIGESTS_MAX {
         digests.pop_first();
@@ -117,7 +168,7 @@ mod tests {
 
     /// Returns the result on voter 0 if the voters have these states at index 7.
     fn compare(states: &[u8]) -> Option<Divergence> {
-        let mut digests = StateDigests::default();
+        let mut digests = DigestTable::default();
         digests.record_own(GENERATION, Index(7), digest(states[0]));
         for (n, state) in (0..).zip(states).skip(1) {
             digests.record_peer(GENERATION, peer(n), Index(7), digest(*state));
@@ -140,7 +191,7 @@ mod tests {
 
     #[test]
     fn only_digests_of_voters_at_the_same_index_and_generation_are_compared() {
-        let mut digests = StateDigests::default();
+        let mut digests = DigestTable::default();
         let voters = [0, 1, 2].map(peer);
         digests.record_own(GENERATION, Index(7), digest(1));
         for voter in [1, 2] {
@@ -156,10 +207,23 @@ mod tests {
     }
 
     #[test]
+    fn a_digest_is_confirmed_only_by_a_majority() {
+        let mut digests = DigestTable::default();
+        let voters = [0, 1, 2].map(peer);
+        for (index, states) in [(1, [1, 1, 1]), (2, [2, 2, 9]), (3, [3, 9, 9])] {
+            digests.record_own(GENERATION, Index(index), states[0]);
+            digests.record_peer(GENERATION, peer(1), Index(index), states[1]);
+            digests.record_peer(GENERATION, peer(2), Index(index), states[2]);
+        }
+        assert_eq!(digests.confirmed_before(Index(3), &voters), Some(1));
+        assert_eq!(digests.confirmed_before(Index(1), &voters), None);
+    }
+
+    #[test]
     fn each_differing_peer_is_reported_once() {
-        let mut digests = StateDigests::default();
+        let mut digests = DigestTable::default();
         let voters = [0, 1].map(peer);
-        for index in 1..9 {
+        for index in 1..40 {
             digests.record_own(GENERATION, Index(index), digest(1));
             digests.record_peer(GENERATION, peer(1), Index(index), digest(2));
             assert_eq!(digests.compare(&voters).is_some(), index == 1);

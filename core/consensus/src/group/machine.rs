@@ -36,7 +36,7 @@ use self::leadership::TransferRequest;
 pub use self::slow_steps::RequiredEvents;
 use self::switching::GenerationSwitch;
 use super::departed::DepartedMember;
-use super::divergence::StateDigests;
+use super::divergence::ReplicaDigests;
 use super::held_events::HeldEvents;
 use super::readiness::ReadinessCheck;
 use super::reads::{PendingReads, ReadOrigin};
@@ -81,7 +81,7 @@ pub struct GroupMachine {
     large: LargeSnapshots,
     background: Background,
     versions: Versions,
-    digests: StateDigests,
+    digests: ReplicaDigests,
     readiness: Option<ReadinessCheck>,
     held_events: Option<HeldEvents>,
     /// The application's state before any command. It is retained from a restart until the member
@@ -178,7 +178,7 @@ impl GroupMachine {
             large: LargeSnapshots::default(),
             background: Background::default(),
             versions: Versions::new(identity.peer),
-            digests: StateDigests::default(),
+            digests: ReplicaDigests::default(),
             readiness: None,
             held_events: None,
             initial_state,
@@ -492,6 +492,7 @@ impl GroupMachine {
         self.group.connected(now, peer, may_write);
         self.versions.connection_changed(peer);
         self.announce_versions(peer);
+        self.exchange_event_digests(peer);
         self.sources_changed(now);
     }
 

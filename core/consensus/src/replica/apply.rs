@@ -12,7 +12,7 @@ use super::conflict_state::ConflictState;
 use super::restoring::PendingRestore;
 use super::sessions::{Session, Sessions};
 use super::snapshot::{Frozen, ParsedSnapshot, SnapshotPoint, parse};
-use crate::events::EventEpoch;
+use crate::events::{EventDigest, EventEpoch};
 use crate::{
     Ancestor, ApplyContext, Batch, CHUNK_LEN, ChunkReader, CommandsIter, Config, Configuration,
     ConflictDecision, Effects, EffectsState, Entry, Generation, Index, InstallError, LogTime,
@@ -367,6 +367,7 @@ impl Replica {
             Payload::Blank | Payload::SnapshotPoint => {}
         }
         self.applied = entry.position();
+        self.effects.end_entry(entry.index);
         let is_point = self.is_snapshot_point(entry);
         self.log_bytes = self.log_bytes.saturating_add(entry.size() as u64);
         if is_point {
@@ -687,6 +688,10 @@ impl Replica {
         // Without the timers, this member would not change its state when the others do.
         if mutant!(self.config, TimersLostInSnapshot) {
             effects.restore(&crate::StoredEffects::default());
+        }
+        // Without the digest, this member would appear to have other events than the others.
+        if mutant!(self.config, EventDigestLostInSnapshot) {
+            effects.digest = EventDigest::default();
         }
         self.effects = Effects::from_state(effects);
         self.commands = header.commands;

@@ -9,7 +9,7 @@ use smalti_base::wire;
 use super::conflict_state::ConflictState;
 use super::restoring::PendingRestore;
 use super::sessions::Sessions;
-use crate::events::EventLineage;
+use crate::events::{EventDigest, EventLineage};
 use crate::{
     Ancestor, CHUNK_LEN, Chunk, ChunkReader, ChunkStream, Configuration, EffectsState, EventLimits,
     FrozenState, Generation, Index, InstallError, LogTime, Manifest, Position, RestoreError, Rules,
@@ -92,6 +92,7 @@ pub(super) struct SnapshotHeader {
     pub(super) log_bytes: u64,
     time: LogTime,
     lineage: EventLineage,
+    event_digest: EventDigest,
     limits: EventLimits,
     trimmed: u64,
     /// The number of chunks, including the first, that hold the sessions, the timers and any
@@ -146,6 +147,7 @@ impl Frozen {
             limits: self.effects.limits,
             trimmed: self.effects.trimmed,
             lineage: self.effects.lineage.clone(),
+            event_digest: self.effects.digest,
             session_chunks: parts.len() as u32,
         };
         let mut first = wire::encode(&header).expect("numbers and names can always be encoded");
@@ -238,6 +240,7 @@ pub(super) fn parse(snapshot: &Snapshot) -> Result<ParsedSnapshot, InstallError>
     let mut effects = EffectsState::default();
     (effects.time, effects.lineage) = (header.time, header.lineage.clone());
     (effects.limits, effects.trimmed) = (header.limits, header.trimmed);
+    effects.digest = header.event_digest;
     effects.restore(&stored.map_err(|error| unreadable(&error))?);
     let restoring = PendingRestore::decode(rest).map_err(|error| unreadable(&error))?;
     Ok(ParsedSnapshot {

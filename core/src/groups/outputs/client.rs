@@ -1,9 +1,13 @@
 //! Reads a group's events from its members, and fails over between them.
 
+use std::collections::BTreeSet;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use smalti_base::id::{Digest, GroupId, PeerId};
 use smalti_base::liveness::Traffic;
-use smalti_base::time::Duration;
-use smalti_base::wire;
+use smalti_base::time::{Duration, Instant};
+use smalti_base::{mutant, wire};
 use smalti_consensus::events::EventRefusal::{ReadOnly, Unauthorized, Unavailable};
 use smalti_consensus::events::{
     EventBatch, EventEpoch, EventFollower, EventLineage, EventPosition, EventReply, EventRequest,
@@ -15,6 +19,7 @@ use super::server::{EventProtocol, REPLY_LEN_MAX, session};
 use crate::connections::link::{LinkReceiver, LinkSender};
 use crate::connections::{LinkError, PeerWatch};
 use crate::groups::{GroupCredentials, Groups};
+use crate::runtime::BoxFuture;
 use crate::task::warn_limited;
 use crate::tickets::Gate;
 
@@ -24,6 +29,12 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The time without a received byte after which a member stops copying events from other members.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The interval at which the number of concurrent requests doubles until a member accepts one.
+const HEDGE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The maximum number of concurrent requests.
+const REQUESTS_MAX: usize = 64;
 
 /// The time without a member after which a warning is logged.
 const SEARCH_WARNING: Duration = Duration::from_secs(10);
@@ -44,6 +55,7 @@ struct EventSubscription {
 }
 
 /// The group to read from, and the credentials for it.
+#[derive(Clone)]
 struct EventTarget {
     groups: Groups,
     group: GroupId,
@@ -53,11 +65,21 @@ struct EventTarget {
     required: Option<EventPosition>,
 }
 
+/// The requests for a subscription that members have not answered yet.
+#[derive(Default)]
+struct PendingRequests {
+    peers: BTreeSet<PeerId>,
+    answers: FuturesUnordered<BoxFuture<'static, (PeerId, Result<EventSubscription, FollowEnd>)>>,
+    /// The time at which the current search for a member began.
+    since: Option<Instant>,
+}
+
 /// The driver of an [`EventFollower`].
 pub(crate) struct EventClient {
     target: EventTarget,
     follower: EventFollower,
     source: Option<EventSubscription>,
+    requests: PendingRequests,
     /// The member that has ended the last subscription.
     previous: Option<PeerId>,
 }
@@ -76,6 +98,7 @@ impl EventClient {
             },
             follower: EventFollower::new(start),
             source: None,
+            requests: PendingRequests::default(),
             previous: None,
         }
     }
@@ -134,7 +157,7 @@ impl EventClient {
         }
     }
 
-    /// Waits for progress, or for the end of a subscription. Cancel safe while subscribed.
+    /// Waits for progress, or for the end of a subscription. Cancel safe.
     pub(crate) async fn next(&mut self) -> Followed {
         loop {
             let Some(source) = &mut self.source else {
@@ -144,15 +167,28 @@ impl EventClient {
                 }
             };
             let (peer, receiver) = (source.peer, &mut source.receiver);
-            let reply = self.target.unless_suspected(peer, receive(receiver)).await;
+            let timeout = self.follower.progress_timeout(peer);
+            let reply = self.target.receive_within(timeout, receiver);
+            let reply = self.target.unless_suspected(peer, reply).await;
             let is_admitted = self
                 .target
                 .gate
                 .as_ref()
                 .is_none_or(|gate| gate.admits(&peer));
-            let reply = reply.and_then(Result::ok).filter(|_| is_admitted);
-            match reply.map_or(Err(FollowEnd::Lost), |it| self.follower.handle(it)) {
-                Ok(step) => return Followed::Step(peer, step),
+            let reply = reply
+                .filter(|_| is_admitted)
+                .unwrap_or(Err(FollowEnd::Lost));
+            let start = self.follower.start();
+            match reply.and_then(|reply| self.follower.handle(reply)) {
+                Ok(step) => {
+                    // The other requests remain pending until this member has proved useful.
+                    // Otherwise, a fast member that always fails could starve a slow one.
+                    let has_progressed = step == FollowStep::Live || self.follower.start() != start;
+                    if has_progressed && !self.requests.peers.is_empty() {
+                        self.requests = PendingRequests::default();
+                    }
+                    return Followed::Step(peer, step);
+                }
                 Err(end) => {
                     if let FollowEnd::Violation(reason) = end {
                         (source.receiver).violation(LinkError::Violation(reason.to_owned()));
@@ -170,15 +206,36 @@ impl EventClient {
     }
 
     /// Subscribes to the next member. Returns `None` if there is nothing to report.
+    ///
+    /// Any node can announce members that do not exist or never answer. The requests are therefore
+    /// hedged, and the first member with a valid proof becomes the source.
     async fn subscribe(&mut self) -> Option<Followed> {
         let groups = self.target.groups.clone();
         let (node, mut catalog) = (&groups.0, groups.0.discovery.catalog_watch());
         catalog.mark_seen();
         let members = self.target.members();
         if let Some((peer, step)) = self.previous.zip(self.follower.skip_damaged(&members)) {
+            self.requests = PendingRequests::default();
             return Some(Followed::Step(peer, step));
         }
-        let Some((peer, delay)) = self.follower.select(&members) else {
+        let now = node.tasks.runtime().now();
+        let searched = now.since(*self.requests.since.get_or_insert(now));
+        let doublings = searched.as_millis() / HEDGE_INTERVAL.as_millis();
+        let requests_max = 1 << doublings.min(REQUESTS_MAX.ilog2().into());
+        while self.requests.peers.len() < requests_max
+            && let Some((peer, delay)) = self.follower.select(&members, &self.requests.peers)
+        {
+            let answer = self
+                .target
+                .clone()
+                .subscribe(peer, self.follower.start(), delay);
+            self.requests.peers.insert(peer);
+            self.requests
+                .answers
+                .push(Box::pin(async move { (peer, answer.await) }));
+        }
+        if self.requests.peers.is_empty() {
+            self.requests.since = None;
             let changed =
                 node.tasks
                     .timeout(SEARCH_WARNING, "members of a group", catalog.changed());
@@ -192,7 +249,33 @@ impl EventClient {
                 ),
             }
             return None;
-        };
+        }
+        let answer = self.requests.answers.next();
+        let (peer, answer) = node
+            .tasks
+            .timeout(HEDGE_INTERVAL, "hedged request", answer)
+            .await??;
+        self.requests.peers.remove(&peer);
+        match answer {
+            Ok(source) => {
+                self.source = Some(source);
+                self.requests.since = None;
+                None
+            }
+            Err(end) => Some(self.ended(peer, end)),
+        }
+    }
+}
+
+impl EventTarget {
+    /// Requests a subscription from `peer` after `delay`.
+    async fn subscribe(
+        self,
+        peer: PeerId,
+        start: EventStart,
+        delay: Duration,
+    ) -> Result<EventSubscription, FollowEnd> {
+        let node = &self.groups.0;
         if !delay.is_zero() {
             let runtime = node.tasks.runtime();
             runtime
@@ -200,21 +283,38 @@ impl EventClient {
                 .await;
         }
         let watch = node.connections.liveness().watch(peer, Traffic::Probes);
-        let request = node.tasks.timeout(
-            REQUEST_TIMEOUT,
-            "request for events",
-            self.target.request(peer, self.follower.start(), watch),
-        );
-        match self.target.unless_suspected(peer, request).await.flatten() {
-            Some(Ok(Ok(source))) => self.source = Some(source),
-            Some(Ok(Err(end))) => return Some(self.ended(peer, end)),
-            Some(Err(_)) | None => return Some(self.ended(peer, FollowEnd::Lost)),
-        }
-        None
+        let request = self.request(peer, start, watch);
+        let request = node
+            .tasks
+            .timeout(REQUEST_TIMEOUT, "request for events", request);
+        let answer = self.unless_suspected(peer, request).await.flatten();
+        answer.and_then(Result::ok).unwrap_or(Err(FollowEnd::Lost))
     }
-}
 
-impl EventTarget {
+    /// Receives the next reply, unless no byte arrives for `timeout`.
+    ///
+    /// Safety: a member whose disk hangs still answers the failure detector, and would keep its
+    /// readers waiting forever. A healthy member sends a reply even while it is idle. A part of a
+    /// reply counts too, because one large event can take longer than any timeout on a slow link.
+    async fn receive_within(
+        &self,
+        timeout: Duration,
+        receiver: &mut LinkReceiver<EventProtocol>,
+    ) -> Result<EventReply, FollowEnd> {
+        let tasks = &self.groups.0.tasks;
+        loop {
+            let buffered = receiver.buffered();
+            if let Some(reply) = tasks.timeout(timeout, "events", receive(receiver)).await {
+                return reply.map_err(|_| FollowEnd::Lost);
+            }
+            if receiver.buffered() == buffered
+                && !mutant!(self.groups.default_config(), HangingSourceRetained)
+            {
+                return Err(FollowEnd::Stalled);
+            }
+        }
+    }
+
     /// Returns the members that hold the group's log, in order of preference.
     fn members(&self) -> Vec<PeerId> {
         let node = &self.groups.0;
@@ -229,10 +329,11 @@ impl EventTarget {
         let mut members: Vec<PeerId> = listed.map(|entry| *entry.id()).collect();
         members.retain(|peer| self.required.is_none() || *peer != node.local);
         members.sort_by_cached_key(|peer| {
-            // The digest spreads the readers over members at about the same distance.
+            // The digest spreads the readers over members at about the same distance. A member
+            // without a measured distance may not exist.
             let distance = catalog
                 .rtt(peer)
-                .map_or(0, |rtt| (rtt.as_millis() / 5 + 1).ilog2());
+                .map_or(u32::MAX, |rtt| (rtt.as_millis() / 5 + 1).ilog2());
             let spread = Digest::of("event source", &[node.local.as_bytes(), peer.as_bytes()]);
             (
                 *peer != node.local,

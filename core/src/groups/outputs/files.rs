@@ -396,6 +396,7 @@ mod tests {
             count,
             epoch: EventEpoch([epoch; 32]),
             time: LogTime::default(),
+            digests: smalti_consensus::events::BatchDigests::default(),
             bytes: vec![0; 4 * count as usize].into(),
         };
         lineage.extend(events.epoch, count.into());

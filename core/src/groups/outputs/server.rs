@@ -8,6 +8,7 @@ use smalti_base::time::Duration;
 use smalti_base::wire::{self, Alpn};
 use smalti_consensus::events::{
     EVENT_LEN_MAX, EVENTS_ALPN, EventPosition, EventRefusal, EventReply, EventRequest, EventStart,
+    IDLE_INTERVAL,
 };
 use smalti_consensus::group::EventStatus;
 use smalti_consensus::keys::{AdminSession, MemberProof};
@@ -116,6 +117,20 @@ fn queue(sender: &mut LinkSender<EventProtocol>, reply: &EventReply) -> Result<(
     sender.queue_payload(&encoded, REPLY_LEN_MAX)
 }
 
+/// Returns whether `request` is from a consumer, and this member's generation is sealed.
+///
+/// Safety: the events of a sealed generation conflict with those of the active one, to which all
+/// producers append. A consumer that received them would have to stop.
+fn is_sealed(groups: &Groups, store: &EventStore, request: &EventRequest) -> bool {
+    // A sealed member is never current, so a healthy member avoids the lookup of its status.
+    let is_current = store.view.borrow().is_current;
+    let status = || groups.status_and_access(request.group);
+    !is_current
+        && request.required.is_none()
+        && status().is_some_and(|(status, _)| status.is_sealed())
+        && !mutant!(groups.default_config(), SealedMemberServesEvents)
+}
+
 /// Returns the position at which the subscription starts, and the status that it belongs to.
 async fn resolve(
     groups: &Groups,
@@ -133,7 +148,13 @@ async fn resolve(
     loop {
         let status = store.status();
         let lacks = |position| status.lineage.check(position).is_err();
-        if status.generation.is_none() || request.required.is_some_and(lacks) {
+        // Each further read from a stalled disk would block another thread.
+        let is_stalled = store.reads.stall().is_some();
+        if status.generation.is_none()
+            || request.required.is_some_and(lacks)
+            || is_stalled
+            || is_sealed(groups, store, request)
+        {
             return Err(EventRefusal::Unavailable);
         }
         match (status.lineage.resolve(start, status.first), start) {
@@ -173,7 +194,7 @@ async fn send_events(
         let read = reader.read(next).await;
         // The position may be invalid in another generation, so the reader must subscribe again.
         let status = store.status();
-        if status.generation != started.generation {
+        if status.generation != started.generation || is_sealed(groups, &store, request) {
             return Ok(EventRefusal::Unavailable);
         }
         match read {
@@ -222,7 +243,10 @@ async fn send_events(
                 // A partitioned member would otherwise keep its readers waiting while the other
                 // members commit further events.
                 if was_current || mutant!(groups.default_config(), StaleSourceRetained) {
-                    changed.await;
+                    let changed = store.tasks.timeout(IDLE_INTERVAL, "new events", changed);
+                    if changed.await.is_none() {
+                        queue(sender, &EventReply::Idle)?;
+                    }
                 } else {
                     let changed = store.tasks.timeout(OFFLINE_TIMEOUT, "leader", changed);
                     if changed.await.is_none() {

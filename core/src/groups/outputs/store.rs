@@ -9,7 +9,8 @@ use smalti_consensus::events::{EventBatch, EventEpoch, EventLineage, EventPositi
 use smalti_consensus::group::EventStatus;
 
 use super::files::{EventFile, FileCursor};
-use crate::runtime::{Disk, run_blocking};
+use crate::runtime::Disk;
+use crate::store::ReadWatchdog;
 use crate::task::{Tasks, warn_limited};
 use crate::watch;
 
@@ -82,6 +83,8 @@ pub(crate) struct EventStore {
     pub(super) name: Arc<str>,
     /// The directory, which readers must not keep open after the group has stopped.
     pub(super) disk: Weak<dyn Disk>,
+    /// Runs all reads of the files for consumers.
+    pub(crate) reads: ReadWatchdog,
     pub(super) view: watch::Sender<StoreView>,
 }
 
@@ -159,7 +162,7 @@ impl EventReader {
         let (store, name) = (self.store.clone(), info.name.clone());
         let is_usable = |it: &FileCursor| Arc::ptr_eq(&it.name, &name) && it.next <= offset;
         let (mut cursor, disk) = (self.cursor.take().filter(is_usable), store.disk.clone());
-        let read = run_blocking(&**store.tasks.runtime(), "read events", move || {
+        let read = store.reads.run("read events", move || {
             let read = read_file(&mut cursor, &disk, &info, offset..until, &lineage);
             (cursor, read)
         });

@@ -79,6 +79,7 @@ impl EventStore {
             tasks: tasks.clone(),
             name,
             disk: Arc::downgrade(&disk),
+            reads: crate::store::ReadWatchdog::new(tasks),
             view: watch::Sender::new(view),
         });
         let writer = EventWriter {

@@ -313,6 +313,7 @@ impl<P> Links<P> {
             | Fault::FailRead(_)
             | Fault::Corrupt(..)
             | Fault::SlowDisk(..)
+            | Fault::HangEventReads(..)
             | Fault::FillDisk(_)
             | Fault::FreeDisk(_)
             | Fault::ForgetMappings(_)

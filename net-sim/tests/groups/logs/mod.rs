@@ -7,6 +7,7 @@ mod access;
 mod appending;
 mod cluster;
 mod consumer_groups;
+mod event_digests;
 mod failover;
 #[cfg(feature = "testing")]
 mod mutants;

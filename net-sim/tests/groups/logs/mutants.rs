@@ -3,7 +3,7 @@
 use smalti_base::{Mutant, assert_noticed};
 use smalti_core::groups::ConsensusConfig;
 
-use super::{appending, consumer_groups, failover, reused_offsets, storage, timers};
+use super::{appending, consumer_groups, event_digests, failover, reused_offsets, storage, timers};
 
 fn assert_detected(mutant: Mutant, test: fn(ConsensusConfig)) {
     assert_noticed(&[(mutant, test)], |mutant| {
@@ -104,5 +104,45 @@ fn read_error_is_damage() {
     assert_detected(
         Mutant::ReadErrorIsDamage,
         storage::assert_read_errors_are_retried,
+    );
+}
+
+#[test]
+fn hanging_source_retained() {
+    assert_detected(
+        Mutant::HangingSourceRetained,
+        failover::assert_hanging_source_is_replaced,
+    );
+}
+
+#[test]
+fn sealed_member_serves_events() {
+    assert_detected(
+        Mutant::SealedMemberServesEvents,
+        failover::assert_sealed_members_serve_no_consumers,
+    );
+}
+
+#[test]
+fn event_digests_ignored() {
+    assert_detected(
+        Mutant::EventDigestsIgnored,
+        event_digests::assert_upgraded_minority_stops,
+    );
+}
+
+#[test]
+fn event_digests_not_exchanged() {
+    assert_detected(
+        Mutant::EventDigestsNotExchanged,
+        event_digests::assert_difference_is_found_while_idle,
+    );
+}
+
+#[test]
+fn event_digest_lost_in_snapshot() {
+    assert_detected(
+        Mutant::EventDigestLostInSnapshot,
+        event_digests::assert_equivalent_events_are_accepted,
     );
 }

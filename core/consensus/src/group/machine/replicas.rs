@@ -1,16 +1,19 @@
-//! Messages that describe a member's replica: its application version and digests of its state.
+//! Messages that describe a member's replica: its application version and digests of its state and
+//! events.
 //!
 //! These messages are independent of Raft. They need no handshake, are not relayed, and do not wake
 //! a quiesced group.
 
-use smalti_base::id::{Digest, PeerId};
+use smalti_base::id::PeerId;
 use smalti_base::mutant;
 
 use super::GroupMachine;
 use crate::group::divergence::Divergence;
 use crate::group::versions::VersionLimit;
 use crate::raft::RoleState;
-use crate::{Envelope, Event, Generation, Index, Message, Output, StopReason, VersionAnnouncement};
+use crate::{
+    Envelope, Event, Index, Message, Output, ReplicaDigest, StopReason, VersionAnnouncement,
+};
 
 impl GroupMachine {
     /// Sets the version of this member's application, which it announces to all peers.
@@ -51,8 +54,9 @@ impl GroupMachine {
         if !self.replica.is_lent() {
             let in_use = self.replica.state().highest_required_version();
             self.versions.set_in_use(in_use);
-            self.announce_digests();
+            self.announce_state_digests();
         }
+        self.announce_event_digests();
     }
 
     /// Handles a message about the replica of `peer`. Returns `false` for all other messages.
@@ -60,14 +64,10 @@ impl GroupMachine {
         match &envelope.message {
             _ if envelope.relay.is_some() => return false,
             Message::AppVersion(announcement) => self.receive_version(peer, announcement),
-            Message::StateDigest {
-                index,
-                version,
-                digest,
-            } => {
-                // Another version may encode an equal state differently.
-                if *version == self.replica.encoding_version() {
-                    self.receive_digest(peer, envelope.generation, *index, *digest);
+            Message::StateDigest { index, digest } => {
+                let is_connected = self.group.ctx.peers.contains_key(&peer);
+                if is_connected && envelope.generation == self.group.raft.generation() {
+                    self.receive_digest(peer, *index, *digest);
                 }
             }
             _ => return false,
@@ -112,7 +112,7 @@ impl GroupMachine {
     }
 
     /// Sends new digests of the local state to all peers, and compares them with theirs.
-    fn announce_digests(&mut self) {
+    fn announce_state_digests(&mut self) {
         let digests = self.replica.state().take_digests();
         if digests.is_empty() {
             return;
@@ -120,45 +120,117 @@ impl GroupMachine {
         let version = self.replica.encoding_version();
         for (index, digest) in digests {
             let generation = self.group.raft.generation();
-            self.digests.record_own(generation, index, digest);
+            self.digests.state.record_own(generation, index, digest);
+            let digest = ReplicaDigest::State(version, digest);
             for peer in self.bonded_peers() {
-                self.send_unaddressed(
-                    peer,
-                    Message::StateDigest {
-                        index,
-                        version,
-                        digest,
-                    },
-                );
+                self.send_unaddressed(peer, Message::StateDigest { index, digest });
             }
         }
         self.compare_digests();
     }
 
-    fn receive_digest(
-        &mut self,
-        sender: PeerId,
-        generation: Option<Generation>,
-        index: Index,
-        digest: Digest,
-    ) {
-        let is_connected = self.group.ctx.peers.contains_key(&sender);
-        if is_connected && generation == self.group.raft.generation() {
-            self.digests.record_peer(generation, sender, index, digest);
-            self.compare_digests();
+    /// Sends new digests of the local events to the peers, and compares them with theirs.
+    fn announce_event_digests(&mut self) {
+        let checkpoints = self.replica.effects().take_checkpoints();
+        let generation = self.group.raft.generation();
+        if checkpoints.is_empty() || self.replica.generation() != generation {
+            return;
+        }
+        // Only the digests of voters count. Another member sends its digest only to obtain the
+        // first one of a voter.
+        let voters = self.voter_peers();
+        let is_voter = self.group.raft.is_voter();
+        let is_unknown_voter = |peer| voters.contains(&peer) && !self.digests.events.knows(&peer);
+        let mut peers = self.bonded_peers();
+        peers.retain(|peer| is_voter || is_unknown_voter(*peer));
+        for (index, checkpoint) in checkpoints {
+            self.digests
+                .events
+                .record_own(generation, index, checkpoint);
+            for peer in &peers {
+                self.send_event_digest(*peer);
+            }
+        }
+        self.compare_digests();
+    }
+
+    /// Starts to compare the events with `peer`, which has just connected.
+    ///
+    /// Safety: an upgraded member must notice that it replays other events even if the group is
+    /// idle. Otherwise, the upgrade would continue until the upgraded members were the majority.
+    pub(super) fn exchange_event_digests(&mut self, peer: PeerId) {
+        if mutant!(self.group.config, EventDigestsNotExchanged) {
+            return;
+        }
+        // The peer may have restarted with another version, so its earlier digests are obsolete.
+        let connected = &self.group.ctx.peers;
+        let is_current = |other: &PeerId| *other != peer && connected.contains_key(other);
+        self.digests.events.retain_peers(is_current);
+        self.send_event_digest(peer);
+    }
+
+    /// Sends `peer` the latest digest of the events, unless no member is known to have events.
+    fn send_event_digest(&mut self, peer: PeerId) {
+        let events = &self.digests.events;
+        if let Some((index, checkpoint)) = events.latest(self.group.raft.generation())
+            && (checkpoint.end > 0 || events.knows_any_peer())
+        {
+            let digest = ReplicaDigest::Events(checkpoint);
+            self.send_unaddressed(peer, Message::StateDigest { index, digest });
         }
     }
 
-    fn compare_digests(&mut self) {
-        let voters = self.group.raft.configuration().voters.iter();
-        let voters: Vec<PeerId> = voters.map(|voter| voter.peer).collect();
-        match self.digests.compare(&voters) {
-            Some(Divergence::FromMajority(index)) => self.group.stop(StopReason::Diverged(index)),
-            Some(Divergence::FromPeer(index, peer)) => {
-                self.group.event(Event::Diverged(peer, index));
+    fn receive_digest(&mut self, sender: PeerId, index: Index, digest: ReplicaDigest) {
+        let generation = self.group.raft.generation();
+        match digest {
+            // Another version may encode an equal state differently.
+            ReplicaDigest::State(version, _) if version != self.replica.encoding_version() => {
+                return;
             }
-            None => {}
+            ReplicaDigest::State(_, digest) => {
+                self.digests
+                    .state
+                    .record_peer(generation, sender, index, digest);
+            }
+            ReplicaDigest::Events(checkpoint) => {
+                let events = &mut self.digests.events;
+                let is_first = !events.knows(&sender);
+                events.record_peer(generation, sender, index, checkpoint);
+                // The sender has no digest of this member if it had no generation when it
+                // connected, or if this member has no events.
+                if is_first {
+                    self.send_event_digest(sender);
+                }
+            }
         }
+        self.compare_digests();
+    }
+
+    fn compare_digests(&mut self) {
+        let voters = self.voter_peers();
+        // Safety: consumers switch between members, so they would lose or repeat events if a member
+        // with other events continued to serve them.
+        let of_events = self.digests.events.compare(&voters);
+        let of_events = of_events.filter(|_| !mutant!(self.group.config, EventDigestsIgnored));
+        if let Some(Divergence::FromMajority(index)) = of_events {
+            let confirmed = self.digests.events.confirmed_before(index, &voters);
+            let offset = confirmed.map_or(0, |checkpoint| checkpoint.end);
+            return self.group.stop(StopReason::EventsDiffer { offset });
+        }
+        for divergence in of_events
+            .into_iter()
+            .chain(self.digests.state.compare(&voters))
+        {
+            match divergence {
+                Divergence::FromMajority(index) => self.group.stop(StopReason::Diverged(index)),
+                Divergence::FromPeer(index, peer) => self.group.event(Event::Diverged(peer, index)),
+            }
+        }
+    }
+
+    fn voter_peers(&self) -> Vec<PeerId> {
+        let voters = self.group.raft.configuration().voters.iter();
+        voters.map(|voter| voter.peer).collect()
     }
 
     pub(super) fn bonded_peers(&self) -> Vec<PeerId> {

@@ -274,8 +274,7 @@ fn a_voter_stops_if_a_majority_of_its_generation_has_another_state() {
     let (index, [own, other]) = (Index(1), [1, 2].map(|n| Digest::from_bytes([n; 32])));
     let holds = |digest| Message::StateDigest {
         index,
-        version: 0,
-        digest,
+        digest: ReplicaDigest::State(0, digest),
     };
     subject
         .machine
@@ -293,8 +292,7 @@ fn a_voter_stops_if_a_majority_of_its_generation_has_another_state() {
     assert!(subject.input(Input::Message(B, elsewhere)).is_empty());
     let upgraded = Message::StateDigest {
         index,
-        version: 1,
-        digest: other,
+        digest: ReplicaDigest::State(1, other),
     };
     assert!(receive(&mut subject, B, upgraded).is_empty());
     let outputs = receive(&mut subject, B, holds(other));
