@@ -57,6 +57,7 @@ struct Server {
     is_paused: bool,
     has_slow_cpu: bool,
     has_slow_disk: bool,
+    has_hanging_reads: bool,
     /// The server counts as failed until it is ready at or after this time.
     failed_until: Option<Duration>,
     has_lost_copy: bool,
@@ -71,7 +72,7 @@ struct Server {
 
 impl Server {
     const fn is_impaired(&self) -> bool {
-        self.is_paused || self.has_slow_cpu || self.has_slow_disk
+        self.is_paused || self.has_slow_cpu || self.has_slow_disk || self.has_hanging_reads
     }
 
     const fn has_failed(&self) -> bool {
@@ -189,6 +190,7 @@ impl Contract {
             Fault::Pause(_) => server.is_paused = true,
             Fault::Resume(_) => server.is_paused = false,
             Fault::SlowNode(_, cost) => server.has_slow_cpu = !cost.is_zero(),
+            Fault::HangEventReads(_, hangs) => server.has_hanging_reads = self.is_durable && hangs,
             Fault::SlowDisk(_, factor) => {
                 server.has_slow_disk = self.is_durable && factor > self.disk_slowdown;
             }

@@ -9,9 +9,10 @@ use smalti_core::groups::Stopped;
 use smalti_core::logs::OutputConsumerBuilder;
 use smalti_core::select;
 use smalti_core::streams::{ConsumerEvent, Datum, Position, Start};
-use smalti_sim::{Replica, reached};
+use smalti_sim::{AppResult, Control, Replica, reached};
 use tokio::task::coop::unconstrained;
 
+use super::SERVERS;
 use super::contract::Epoch;
 use super::run::{Failure, PerEpoch, SystemRun};
 
@@ -81,7 +82,7 @@ pub(super) struct Feed<M> {
     pub(super) sequence: PerEpoch<Sequence<M>>,
     checkpoints: RefCell<BTreeMap<String, Checkpoint>>,
     /// The number of messages that each host has received or has reported as missed.
-    pub(super) progress: RefCell<BTreeMap<String, u64>>,
+    progress: RefCell<BTreeMap<String, u64>>,
     /// Whether retention may remove messages.
     is_trimmed: bool,
 }
@@ -96,17 +97,26 @@ impl<M: Copy + Ord + Debug> Feed<M> {
         }
     }
 
-    /// Makes all consumers that are built from now on read from the first offset.
-    pub(super) fn rewind(&self) {
+    /// Requires the consumers of all hosts to read again from the first offset up to `end`.
+    ///
+    /// Meanwhile, the reads of one server hang if the other servers are known to have all messages.
+    pub(super) async fn replay(&self, run: &SystemRun, control: &Control, end: u64) -> AppResult {
+        let mut hanging = control.deployment(SERVERS).replicas();
+        hanging.truncate(usize::from(run.epoch() == Some(0)));
+        control.hang_event_reads(hanging.clone(), true);
         self.checkpoints.take();
         self.progress.take();
-    }
-
-    /// Returns whether the consumers of `hosts` have reached the offset `end`.
-    pub(super) fn has_reached(&self, hosts: &[String], end: u64) -> bool {
-        let progress = self.progress.borrow();
-        let has_reached = |host| progress.get(host).is_some_and(|next| *next >= end);
-        hosts.iter().all(has_reached)
+        let hosts = run.replicas(control);
+        let has_ended = || {
+            let progress = self.progress.borrow();
+            let has_reached = |host| progress.get(host).is_some_and(|next| *next >= end);
+            hosts.iter().all(has_reached)
+        };
+        let goal = format!("every host has consumed {end} messages");
+        run.eventually(control, &goal, has_ended, || self.progress.take())
+            .await?;
+        control.hang_event_reads(hanging, false);
+        Ok(())
     }
 
     /// Consumes all messages, and often replaces the consumer with one that resumes from the stored
@@ -135,7 +145,7 @@ impl<M: Copy + Ord + Debug> Feed<M> {
             let mut gaps = VecDeque::<u64>::new();
             let progress = next;
             self.progress.borrow_mut().insert(host.to_owned(), progress);
-            // `rewind` removes the progress.
+            // `replay` removes the progress.
             while self.progress.borrow().contains_key(host) {
                 let progress = next + gaps.iter().sum::<u64>();
                 self.progress.borrow_mut().insert(host.to_owned(), progress);

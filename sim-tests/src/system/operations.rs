@@ -37,6 +37,8 @@ enum ServerOperation {
     /// groups are durable.
     PowerCut(Duration),
     LoseDisks(Vec<String>, Duration),
+    /// Makes the reads of a server's event files hang.
+    HangEventReads(String, Duration),
 }
 
 impl ServerOperation {
@@ -48,6 +50,7 @@ impl ServerOperation {
             victims.push(pick(rng, &servers));
         }
         match below(rng, 16) {
+            _ if chance(rng, 80_000) => Self::HangEventReads(one, 4 * downtime),
             0..=4 => Self::RollingUpdate,
             5 | 6 => Self::SurgeUpdate,
             7 => Self::BlueGreenUpdate,
@@ -101,6 +104,11 @@ impl DeploymentOperations {
                     control.sleep(downtime).await;
                     servers.start(servers.replicas());
                 }
+            }
+            ServerOperation::HangEventReads(victim, duration) => {
+                control.hang_event_reads(victim.as_str(), true);
+                control.sleep(duration).await;
+                control.hang_event_reads(victim.as_str(), false);
             }
             ServerOperation::LoseDisks(victims, downtime) => {
                 for host in victims.iter().filter_map(|name| server_index(name)) {

@@ -27,6 +27,8 @@ pub(super) struct SystemSetup {
     pub(super) skips_bootstrap_wait: bool,
     /// Whether all timeouts, sizes and intervals have their default values.
     pub(super) has_shipped_settings: bool,
+    /// Whether the state machines are applied on blocking threads.
+    has_blocking_apply: bool,
     /// The command timeout, or `None` for the default.
     pub(super) command_timeout: Option<Duration>,
     /// The longest pause between two operations of one workload in one process.
@@ -59,6 +61,7 @@ impl SystemSetup {
             has_shipped_settings,
             command_timeout: (!has_shipped_settings).then_some(command_timeout),
             pace: between(rng, SECOND / 2, 2 * SECOND),
+            has_blocking_apply: chance(rng, 250_000),
             features,
             mutant,
         }
@@ -85,7 +88,9 @@ impl SystemSetup {
     }
 
     pub(super) fn consensus_config(&self) -> ConsensusConfig {
-        ConsensusConfig::default().with_mutant(self.mutant)
+        ConsensusConfig::default()
+            .with_blocking_apply(self.has_blocking_apply)
+            .with_mutant(self.mutant)
     }
 
     pub(super) fn collection_config(&self) -> CollectionConfig {

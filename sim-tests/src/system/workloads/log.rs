@@ -385,11 +385,6 @@ impl Workload for LogWorkload {
         let skipped = self.backlog();
         assert!(skipped.is_empty(), "no worker has processed {skipped:?}");
 
-        self.feed.rewind();
-        let hosts = run.replicas(control);
-        let has_ended = || self.feed.has_reached(&hosts, known_end);
-        let goal = format!("every host has consumed {known_end} messages");
-        run.eventually(control, &goal, has_ended, || self.feed.progress.take())
-            .await
+        self.feed.replay(run, control, known_end).await
     }
 }

@@ -325,11 +325,6 @@ impl Workload for MachineWorkload {
                 sequence.record(offset, *notice);
             }
         }
-        self.feed.rewind();
-        let hosts = run.replicas(control);
-        let has_ended = || self.feed.has_reached(&hosts, notices.len() as u64);
-        let goal = "every host has consumed all events";
-        run.eventually(control, goal, has_ended, || self.feed.progress.take())
-            .await
+        self.feed.replay(run, control, notices.len() as u64).await
     }
 }
