@@ -154,17 +154,6 @@ impl QuicRuntime {
     }
 
     /// Sets the limits and timeouts of the endpoints that are bound afterwards.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-    /// use smalti::backend::{QuicRuntime, Tuning};
-    ///
-    /// let mut tuning = Tuning::default();
-    /// tuning.idle_timeout = std::time::Duration::from_secs(30);
-    /// let runtime = QuicRuntime::new().with_tuning(tuning);
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn with_tuning(self, tuning: Tuning) -> Self {
         Self { tuning, ..self }
@@ -174,15 +163,6 @@ impl QuicRuntime {
     /// [`with_dht`](smalti_core::NetworkBuilder::with_dht).
     ///
     /// This lets tests use a private DHT instead of `BitTorrent`'s.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-    /// use smalti::backend::QuicRuntime;
-    ///
-    /// let runtime = QuicRuntime::new().with_dht_nodes(["10.0.0.1:6881".to_owned()]);
-    /// # Ok(()) }
-    /// ```
     #[cfg(feature = "dht")]
     #[must_use]
     pub fn with_dht_nodes(self, nodes: impl IntoIterator<Item = String>) -> Self {

@@ -85,13 +85,6 @@ impl Coverage {
     }
 
     /// Returns the number of times that `state` was reached.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(report: smalti_sim::Report) {
-    /// assert!(report.coverage.count("retry") > 0, "the run did not test retries");
-    /// # }
-    /// ```
     #[must_use]
     pub fn count(&self, state: &str) -> u64 {
         self.points.get(state).copied().unwrap_or_default()
@@ -123,30 +116,12 @@ impl Coverage {
     }
 
     /// Returns the reached coverage points and their counts, sorted by name.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(report: smalti_sim::Report) {
-    /// for (point, times) in report.coverage.iter() {
-    ///     println!("{point}: {times}");
-    /// }
-    /// # }
-    /// ```
     pub fn iter(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let all = self.points.iter().map(|(state, times)| (*state, *times));
         all.filter(|(_, times)| *times > 0)
     }
 
     /// Returns the coverage points that were [declared](Self::expect) but not reached.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(report: smalti_sim::Report) {
-    /// for point in report.coverage.unreached() {
-    ///     println!("not tested: {point}");
-    /// }
-    /// # }
-    /// ```
     pub fn unreached(&self) -> impl Iterator<Item = &'static str> {
         let all = self.points.iter();
         all.filter(|(_, times)| **times == 0)

@@ -31,39 +31,18 @@ impl Seeds {
     }
 
     /// Returns the number of seeds.
-    ///
-    /// # Examples
-    /// ```
-    /// # use smalti_sim::Seeds;
-    /// let seeds: Seeds = "10..=19".parse().unwrap();
-    /// assert_eq!(seeds.count(), 10);
-    /// ```
     #[must_use]
     pub const fn count(&self) -> u64 {
         self.0.end - self.0.start
     }
 
     /// Returns the seeds as a range.
-    ///
-    /// # Examples
-    /// ```
-    /// # use smalti_sim::Seeds;
-    /// let seeds: Seeds = "7..10".parse().unwrap();
-    /// assert_eq!(seeds.range().collect::<Vec<_>>(), [7, 8, 9]);
-    /// ```
     #[must_use]
     pub fn range(&self) -> Range<u64> {
         self.0.clone()
     }
 
     /// Returns the lowest seed.
-    ///
-    /// # Examples
-    /// ```
-    /// # use smalti_sim::Seeds;
-    /// let seeds: Seeds = "500..600".parse().unwrap();
-    /// assert_eq!(seeds.first(), 500);
-    /// ```
     #[must_use]
     pub const fn first(&self) -> u64 {
         self.0.start

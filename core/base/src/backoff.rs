@@ -100,15 +100,6 @@ impl Backoff {
     }
 
     /// Returns the maximum delay.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod streams { pub use smalti_base::backoff::*; } }
-    /// use std::time::Duration;
-    /// use smalti::streams::Backoff;
-    ///
-    /// assert_eq!(Backoff::default().max(), Duration::from_secs(5));
-    /// ```
     #[must_use]
     pub const fn max(&self) -> Duration {
         self.max

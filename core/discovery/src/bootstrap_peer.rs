@@ -40,18 +40,6 @@ pub struct BootstrapPeer {
 
 impl BootstrapPeer {
     /// Returns `true` if the peer has an IP address or a host name.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// use smalti::discovery::BootstrapPeer;
-    ///
-    /// # let id = smalti_base::id::SecretKey::from("node").peer_id();
-    /// assert!("192.0.2.1:4433".parse::<BootstrapPeer>()?.has_address());
-    /// // This peer's address must be looked up using mDNS or the DHT.
-    /// assert!(!BootstrapPeer::from(id).has_address());
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
     #[must_use]
     pub const fn has_address(&self) -> bool {
         !self.addresses.is_empty() || !self.hosts.is_empty()

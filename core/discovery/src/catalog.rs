@@ -79,18 +79,6 @@ impl PeerInfo<'_> {
     ///
     /// By default, a node measures the RTT to each peer every 30 s, and less often if it has more
     /// than 32 peers.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// # use std::time::Duration;
-    /// use smalti::discovery::PeerInfo;
-    ///
-    /// // Rejects peers until their RTT has been measured.
-    /// fn is_nearby(peer: &PeerInfo<'_>) -> bool {
-    ///     peer.rtt().is_some_and(|rtt| rtt < Duration::from_millis(20))
-    /// }
-    /// ```
     #[must_use]
     pub const fn rtt(&self) -> Option<Duration> {
         self.rtt
@@ -157,29 +145,11 @@ impl Catalog {
     /// Returns all visible peers except this node, in the order of [`iter`](Self::iter).
     ///
     /// If a peer has both a signed and an unsigned entry, only the signed entry is returned.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// # fn example(catalog: smalti::discovery::Catalog) {
-    /// let matchers = catalog.peers().filter(|peer| peer.has_tag(&"matcher".into()));
-    /// println!("{} matchers", matchers.count());
-    /// # }
-    /// ```
     pub fn peers(&self) -> impl Iterator<Item = &PeerEntry> {
         self.iter().filter(|entry| !self.is_local(&entry.id))
     }
 
     /// Returns the signed entries of all visible peers except this node, ordered by id.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// # fn example(catalog: smalti::discovery::Catalog) {
-    /// // Export the entries in the form that `Discovery::feed` accepts.
-    /// let entries: Vec<_> = catalog.signed_peers().map(|peer| peer.signed().clone()).collect();
-    /// # }
-    /// ```
     pub fn signed_peers(&self) -> impl Iterator<Item = &VerifiedEntry> {
         self.signed
             .values()
@@ -188,16 +158,6 @@ impl Catalog {
     }
 
     /// Returns the unsigned entries of visible peers that have no live signed entry, ordered by id.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// # fn example(catalog: smalti::discovery::Catalog) {
-    /// for peer in catalog.unsigned_peers() {
-    ///     println!("{} was inserted locally and has no signed entry", peer.id());
-    /// }
-    /// # }
-    /// ```
     pub fn unsigned_peers(&self) -> impl Iterator<Item = &PeerEntry> {
         self.unsigned
             .values()
@@ -208,15 +168,6 @@ impl Catalog {
     /// Returns all visible entries, including this node's own.
     ///
     /// Signed entries come first, followed by unsigned entries. Each kind is ordered by id.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// # fn example(catalog: smalti::discovery::Catalog) {
-    /// // Count the matchers, including this node.
-    /// let matchers = catalog.iter().filter(|node| node.has_tag(&"matcher".into())).count();
-    /// # }
-    /// ```
     pub fn iter(&self) -> impl Iterator<Item = &PeerEntry> {
         let signed = self.signed.values().map(|record| &record.entry);
         let signed = signed.filter(|entry| self.is_visible(entry));
@@ -224,17 +175,6 @@ impl Catalog {
     }
 
     /// Returns the entry of `peer`, or `None` if the peer is not visible.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub use smalti_base::id::*; pub use smalti_discovery as discovery; }
-    /// # fn example(catalog: smalti::discovery::Catalog, id: smalti::PeerId) {
-    /// match catalog.get(&id) {
-    ///     Some(peer) => println!("{id} listens on {:?}", peer.addresses()),
-    ///     None => println!("{id} is not in the catalog"),
-    /// }
-    /// # }
-    /// ```
     #[must_use]
     pub fn get(&self, peer: &PeerId) -> Option<&PeerEntry> {
         match self.get_signed(peer) {
@@ -247,15 +187,6 @@ impl Catalog {
     }
 
     /// Returns the signed entry of `peer`, or `None` if the peer has none or is not visible.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub use smalti_base::id::*; pub use smalti_discovery as discovery; }
-    /// # fn example(catalog: smalti::discovery::Catalog, id: smalti::PeerId) {
-    /// // Export the entry in the form that `Discovery::feed` accepts.
-    /// let entry = catalog.get_signed(&id).map(|peer| peer.signed().clone());
-    /// # }
-    /// ```
     #[must_use]
     pub fn get_signed(&self, peer: &PeerId) -> Option<&VerifiedEntry> {
         let record = self.signed.get(peer)?;
@@ -271,32 +202,12 @@ impl Catalog {
     }
 
     /// Returns this node's own entry.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// # fn example(catalog: smalti::discovery::Catalog) {
-    /// if let Some(me) = catalog.local() {
-    ///     println!("this node announces {:?}", me.addresses());
-    /// }
-    /// # }
-    /// ```
     #[must_use]
     pub fn local(&self) -> Option<&VerifiedEntry> {
         self.signed.get(&self.local?).map(|record| &record.entry)
     }
 
     /// Returns the number of visible peers, excluding this node.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// # fn example(catalog: smalti::discovery::Catalog) {
-    /// if catalog.peers_count() == 0 {
-    ///     println!("no peers have been discovered");
-    /// }
-    /// # }
-    /// ```
     #[must_use]
     pub fn peers_count(&self) -> usize {
         if self.max_rtt.is_none() && self.unsigned.is_empty() {
@@ -307,31 +218,12 @@ impl Catalog {
     }
 
     /// Returns the smoothed round-trip time to `peer`, or `None` if it has not been measured yet.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// # fn example(catalog: smalti::discovery::Catalog) {
-    /// let measured = catalog.peers().filter_map(|peer| Some((catalog.rtt(peer.id())?, peer)));
-    /// let nearest = measured.min_by_key(|(rtt, _)| *rtt);
-    /// # }
-    /// ```
     #[must_use]
     pub fn rtt(&self, peer: &PeerId) -> Option<Duration> {
         self.rtts.get(peer).copied()
     }
 
     /// Returns the entry and round-trip time of `peer`, or `None` if the peer is not visible.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub use smalti_base::id::*; pub use smalti_discovery as discovery; }
-    /// # fn example(catalog: smalti::discovery::Catalog, id: smalti::PeerId) {
-    /// if let Some(peer) = catalog.info(&id) {
-    ///     println!("{:?} has an RTT of {:?}", peer.name(), peer.rtt());
-    /// }
-    /// # }
-    /// ```
     #[must_use]
     pub fn info(&self, peer: &PeerId) -> Option<PeerInfo<'_>> {
         Some(PeerInfo {

@@ -351,14 +351,6 @@ impl ConfigBuilder {
     }
 
     /// Adds one or more initial tags to the node's entry.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// let builder = smalti::discovery::Config::builder()
-    ///     .with_tags("matcher")
-    ///     .with_tags(["eu-west", "canary"]);
-    /// ```
     pub fn with_tags<M>(mut self, tags: impl OneOrMany<Tag, M>) -> Self {
         tags.append_to(&mut self.tags);
         self
@@ -367,18 +359,6 @@ impl ConfigBuilder {
     /// Sets the mean interval between two announcements of an unchanged entry.
     ///
     /// The default is 15 s, and the minimum is 100 ms.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// # use std::time::Duration;
-    /// use smalti::discovery::Config;
-    ///
-    /// // Reduce gossip traffic in a large network.
-    /// let config = Config::builder().with_announce_interval(Duration::from_secs(60)).build()?;
-    /// assert_eq!(config.announce_interval, Duration::from_secs(60));
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
     pub const fn with_announce_interval(mut self, interval: Duration) -> Self {
         self.announce_interval = Some(interval);
         self
@@ -387,17 +367,6 @@ impl ConfigBuilder {
     /// Sets the maximum random deviation from the announce interval, as a fraction of the interval.
     ///
     /// The default is 0.5. The value must be at least 0 and below 1.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// use smalti::discovery::Config;
-    ///
-    /// // Announce every 12 s to 18 s.
-    /// let config = Config::builder().with_announce_jitter(0.2).build()?;
-    /// assert_eq!(config.announce_jitter, 0.2);
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
     pub const fn with_announce_jitter(mut self, jitter: f64) -> Self {
         self.announce_jitter = Some(jitter);
         self
@@ -407,18 +376,6 @@ impl ConfigBuilder {
     ///
     /// The default is 300 s. The value must be at least twice the longest announce interval
     /// including jitter, and at most 24 h.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// # use std::time::Duration;
-    /// use smalti::discovery::Config;
-    ///
-    /// // Remove crashed peers from the catalog after one minute.
-    /// let config = Config::builder().with_purge_after(Duration::from_secs(60)).build()?;
-    /// assert_eq!(config.purge_after, Duration::from_secs(60));
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
     pub const fn with_purge_after(mut self, age: Duration) -> Self {
         self.purge_after = Some(age);
         self
@@ -428,18 +385,6 @@ impl ConfigBuilder {
     /// peers.
     ///
     /// The default is 10 s.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// # use std::time::Duration;
-    /// use smalti::discovery::Config;
-    ///
-    /// // Report smaller clock skews.
-    /// let config = Config::builder().with_max_time_drift(Duration::from_secs(2)).build()?;
-    /// assert_eq!(config.max_time_drift, Duration::from_secs(2));
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
     pub const fn with_max_time_drift(mut self, drift: Duration) -> Self {
         self.max_time_drift = Some(drift);
         self
@@ -448,17 +393,6 @@ impl ConfigBuilder {
     /// Sets the number of events that a subscriber can lag behind before it loses events.
     ///
     /// The default is 100, and the minimum is 1.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// use smalti::discovery::Config;
-    ///
-    /// // Tolerate bursts of events when many nodes start together.
-    /// let config = Config::builder().with_events_backlog(10_000).build()?;
-    /// assert_eq!(config.events_backlog, 10_000);
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
     pub const fn with_events_backlog(mut self, events: usize) -> Self {
         self.events_backlog = Some(events);
         self
@@ -467,36 +401,12 @@ impl ConfigBuilder {
     /// Sets the interval between two round-trip time measurements of one peer.
     ///
     /// The default is 30 s, and the minimum is 100 ms.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// # use std::time::Duration;
-    /// use smalti::discovery::Config;
-    ///
-    /// // Detect latency changes sooner.
-    /// let config = Config::builder().with_rtt_probe_interval(Duration::from_secs(5)).build()?;
-    /// assert_eq!(config.rtt_probe_interval, Duration::from_secs(5));
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
     pub const fn with_rtt_probe_interval(mut self, interval: Duration) -> Self {
         self.rtt_probe_interval = Some(interval);
         self
     }
 
     /// Hides peers whose smoothed round-trip time exceeds `rtt`. By default, there is no limit.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// # use std::time::Duration;
-    /// use smalti::discovery::Config;
-    ///
-    /// // Hide peers in distant regions.
-    /// let config = Config::builder().with_max_rtt(Duration::from_millis(50)).build()?;
-    /// assert_eq!(config.max_rtt, Some(Duration::from_millis(50)));
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
     pub const fn with_max_rtt(mut self, rtt: Duration) -> Self {
         self.max_rtt = Some(Some(rtt));
         self
@@ -506,19 +416,6 @@ impl ConfigBuilder {
     /// leadership.
     ///
     /// The default is 15 s.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// # use std::time::Duration;
-    /// use smalti::discovery::Config;
-    ///
-    /// // Allow more time for calls to finish during a shutdown.
-    /// let builder = Config::builder().with_graceful_departure_window(Duration::from_secs(60));
-    /// let config = builder.build()?;
-    /// assert_eq!(config.graceful_departure_window, Duration::from_secs(60));
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
     pub const fn with_graceful_departure_window(mut self, window: Duration) -> Self {
         self.graceful_departure_window = Some(window);
         self
@@ -526,17 +423,6 @@ impl ConfigBuilder {
 
     /// Disables mDNS discovery. Peers added by [`with_bootstrap`](Self::with_bootstrap) are still
     /// dialled.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// use smalti::discovery::Config;
-    ///
-    /// // The first node of a cluster waits for other nodes to dial it.
-    /// let config = Config::builder().no_auto_bootstrap().build()?;
-    /// assert!(!config.auto_bootstrap);
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
     pub const fn no_auto_bootstrap(mut self) -> Self {
         self.auto_bootstrap = Some(false);
         self

@@ -185,16 +185,6 @@ impl PeerEntry {
     }
 
     /// Adds tags to the entry.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub use smalti_base::id::*; pub use smalti_discovery as discovery; }
-    /// use smalti::discovery::PeerEntry;
-    ///
-    /// # let address = smalti::SecretKey::from("node").peer_id().into();
-    /// let entry = PeerEntry::new("shop".into(), address).with_tags(["matcher".into()]);
-    /// assert!(entry.has_tag(&"matcher".into()));
-    /// ```
     #[must_use]
     pub fn with_tags(mut self, tags: impl IntoIterator<Item = Tag>) -> Self {
         self.content.tags.extend(tags);
@@ -202,18 +192,6 @@ impl PeerEntry {
     }
 
     /// Adds a produced stream to the entry.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub use smalti_base::id::*; pub use smalti_discovery as discovery; }
-    /// use smalti::discovery::{PeerEntry, StreamInfo};
-    ///
-    /// # let address = smalti::SecretKey::from("node").peer_id().into();
-    /// # let schema = smalti::Digest::from_bytes([0; 32]);
-    /// let entry = PeerEntry::new("shop".into(), address);
-    /// let entry = entry.with_stream("orders".into(), StreamInfo { schema });
-    /// assert!(entry.streams().contains_key(&smalti::StreamId::from("orders")));
-    /// ```
     #[must_use]
     pub fn with_stream(mut self, stream: StreamId, info: StreamInfo) -> Self {
         self.content.streams.insert(stream, info);
@@ -221,18 +199,6 @@ impl PeerEntry {
     }
 
     /// Adds a group membership to the entry.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub use smalti_base::id::*; pub use smalti_discovery as discovery; }
-    /// use smalti::discovery::{GroupInfo, PeerEntry};
-    ///
-    /// # let address = smalti::SecretKey::from("node").peer_id().into();
-    /// # let group = smalti::GroupId::from_bytes([0; 32]);
-    /// let entry = PeerEntry::new("shop".into(), address);
-    /// let entry = entry.with_group(group, GroupInfo { generation: None });
-    /// assert!(entry.groups().contains_key(&group));
-    /// ```
     #[must_use]
     pub fn with_group(mut self, group: GroupId, info: GroupInfo) -> Self {
         self.content.groups.insert(group, info);
@@ -240,44 +206,18 @@ impl PeerEntry {
     }
 
     /// Returns the version of the entry format.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// # fn example(peer: &smalti::discovery::PeerEntry) {
-    /// println!("{} uses entry format {}", peer.id(), peer.protocol_version());
-    /// # }
-    /// ```
     #[must_use]
     pub const fn protocol_version(&self) -> u16 {
         self.protocol
     }
 
     /// Returns the id of the peer's network.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub use smalti_base::id::*; pub use smalti_discovery as discovery; }
-    /// use smalti::discovery::PeerEntry;
-    ///
-    /// # let address = smalti::SecretKey::from("node").peer_id().into();
-    /// let entry = PeerEntry::new("shop".into(), address);
-    /// assert_eq!(*entry.network_id(), smalti::NetworkId::from("shop"));
-    /// ```
     #[must_use]
     pub const fn network_id(&self) -> &NetworkId {
         &self.network
     }
 
     /// Returns the peer's id.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// # fn example(catalog: smalti::discovery::Catalog) {
-    /// let ids: Vec<_> = catalog.peers().map(|peer| *peer.id()).collect();
-    /// # }
-    /// ```
     #[must_use]
     pub const fn id(&self) -> &PeerId {
         &self.id
@@ -285,185 +225,72 @@ impl PeerEntry {
 
     /// Returns the peer's name, if it has one. A peer chooses its own name, so names may collide
     /// and must not be used for authorization.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// # fn example(peer: &smalti::discovery::PeerEntry) {
-    /// println!("discovered {} ({})", peer.name().unwrap_or("unnamed"), peer.id());
-    /// # }
-    /// ```
     #[must_use]
     pub fn name(&self) -> Option<&str> {
         self.content.name.as_deref()
     }
 
     /// Returns the peer's incarnation, which changes each time the peer restarts.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// # use smalti::discovery::PeerEntry;
-    /// # fn example(old: &PeerEntry, new: &PeerEntry) {
-    /// if new.incarnation() != old.incarnation() {
-    ///     println!("{} has restarted", new.id());
-    /// }
-    /// # }
-    /// ```
     #[must_use]
     pub const fn incarnation(&self) -> &Incarnation {
         &self.incarnation
     }
 
     /// Returns the version of this entry.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// # use smalti::discovery::PeerEntry;
-    /// # fn example(old: &PeerEntry, new: &PeerEntry) {
-    /// let latest = if new.version() > old.version() { new } else { old };
-    /// # }
-    /// ```
     #[must_use]
     pub const fn version(&self) -> EntryVersion {
         self.version
     }
 
     /// Returns the peer's membership status.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub use smalti_base::id::*; pub use smalti_discovery as discovery; }
-    /// use smalti::discovery::{PeerEntry, Status};
-    ///
-    /// # let address = smalti::SecretKey::from("node").peer_id().into();
-    /// let entry = PeerEntry::new("shop".into(), address);
-    /// assert_eq!(entry.status(), Status::Alive);
-    /// ```
     #[must_use]
     pub const fn status(&self) -> Status {
         self.status
     }
 
     /// Returns `true` if the peer has announced its departure.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// # fn example(peer: &smalti::discovery::PeerEntry) {
-    /// if peer.is_departed() {
-    ///     println!("{} has left the network", peer.id());
-    /// }
-    /// # }
-    /// ```
     #[must_use]
     pub const fn is_departed(&self) -> bool {
         matches!(self.status, Status::Departed)
     }
 
     /// Returns the peer's id and addresses.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// # fn example(peer: &smalti::discovery::PeerEntry) {
-    /// // The output can be parsed as a bootstrap peer.
-    /// println!("{}", peer.address());
-    /// # }
-    /// ```
     #[must_use]
     pub fn address(&self) -> PeerAddr {
         PeerAddr::new(self.id, self.content.addresses.iter().copied())
     }
 
     /// Returns the addresses on which the peer listens.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// # fn example(peer: &smalti::discovery::PeerEntry) {
-    /// let supports_ipv6 = peer.addresses().iter().any(|address| address.is_ipv6());
-    /// # }
-    /// ```
     #[must_use]
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.content.addresses
     }
 
     /// Returns the peer's tags.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// # use smalti::discovery::PeerEntry;
-    /// # fn example(old: &PeerEntry, new: &PeerEntry) {
-    /// for tag in new.tags().difference(old.tags()) {
-    ///     println!("{} added the tag {tag:?}", new.id());
-    /// }
-    /// # }
-    /// ```
     #[must_use]
     pub const fn tags(&self) -> &BTreeSet<Tag> {
         &self.content.tags
     }
 
     /// Returns `true` if the peer has `tag`.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// # fn example(catalog: smalti::discovery::Catalog) {
-    /// let database = catalog.peers().find(|peer| peer.has_tag(&"database".into()));
-    /// # }
-    /// ```
     #[must_use]
     pub fn has_tag(&self, tag: &Tag) -> bool {
         self.content.tags.contains(tag)
     }
 
     /// Returns the streams that the peer produces.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// # fn example(peer: &smalti::discovery::PeerEntry) {
-    /// for stream in peer.streams().keys() {
-    ///     println!("{} produces {stream:?}", peer.id());
-    /// }
-    /// # }
-    /// ```
     #[must_use]
     pub const fn streams(&self) -> &BTreeMap<StreamId, StreamInfo> {
         &self.content.streams
     }
 
     /// Returns the ids of the functions that the peer serves.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// # fn example(peer: &smalti::discovery::PeerEntry) {
-    /// for function in peer.functions() {
-    ///     println!("{} serves {function:?}", peer.id());
-    /// }
-    /// # }
-    /// ```
     #[must_use]
     pub fn functions(&self) -> BTreeSet<FunctionId> {
         self.extension(FUNCTIONS_EXTENSION)
     }
 
     /// Returns the groups that the peer has joined.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub use smalti_base::id::*; pub use smalti_discovery as discovery; }
-    /// # fn example(catalog: smalti::discovery::Catalog, group: smalti::GroupId) {
-    /// let members = catalog.iter().filter(|node| node.groups().contains_key(&group));
-    /// println!("{} nodes have joined the group", members.count());
-    /// # }
-    /// ```
     #[must_use]
     pub const fn groups(&self) -> &BTreeMap<GroupId, GroupInfo> {
         &self.content.groups
@@ -473,32 +300,12 @@ impl PeerEntry {
     ///
     /// The catalog does not contain the tickets themselves. Use `Discovery::tickets_of` to request
     /// them from the peer.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// # fn example(peer: &smalti::discovery::PeerEntry) {
-    /// if !peer.has_tickets_of("invitation".into()) {
-    ///     println!("{} has no invitation", peer.id());
-    /// }
-    /// # }
-    /// ```
     #[must_use]
     pub fn has_tickets_of(&self, class: TicketClass) -> bool {
         TicketVersionTags::of(self).get(class).is_some()
     }
 
     /// Returns the entry's encoded protocol extensions, by extension number.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// # fn example(peer: &smalti::discovery::PeerEntry) {
-    /// for (number, bytes) in peer.extensions() {
-    ///     println!("extension {number} has {} bytes", bytes.len());
-    /// }
-    /// # }
-    /// ```
     #[must_use]
     pub const fn extensions(&self) -> &BTreeMap<u16, Bytes> {
         &self.content.extensions
@@ -517,29 +324,12 @@ impl PeerEntry {
     /// The result is never later than [`updated_at`](Self::updated_at). If the peer's clock was
     /// ahead, in this or an earlier run, and has since been corrected, the start time is unknown.
     /// The method then returns `updated_at`.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// # fn example(catalog: smalti::discovery::Catalog) {
-    /// let oldest = catalog.peers().min_by_key(|peer| peer.started_at());
-    /// # }
-    /// ```
     #[must_use]
     pub fn started_at(&self) -> WallTime {
         WallTime::from_micros(self.version.run).min(self.updated_at)
     }
 
     /// Returns the time at which the peer created this entry, according to the peer's clock.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// # fn example(peer: &smalti::discovery::PeerEntry) {
-    /// let uptime = peer.updated_at().since(peer.started_at());
-    /// println!("{} had been running for {uptime:?} when it created the entry", peer.id());
-    /// # }
-    /// ```
     #[must_use]
     pub const fn updated_at(&self) -> WallTime {
         self.updated_at
@@ -547,15 +337,6 @@ impl PeerEntry {
 
     /// Returns the peer's uptime at `now`. The result includes any clock skew between the two
     /// nodes.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// # fn example(peer: &smalti::discovery::PeerEntry) {
-    /// let uptime = peer.uptime(std::time::SystemTime::now().into());
-    /// println!("{} has been running for {uptime:?}", peer.id());
-    /// # }
-    /// ```
     #[must_use]
     pub fn uptime(&self, now: WallTime) -> Duration {
         now.since(self.started_at())
@@ -563,17 +344,6 @@ impl PeerEntry {
 
     /// Returns `true` if both entries have the same incarnation, status and content, regardless of
     /// their versions and timestamps.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// # use smalti::discovery::PeerEntry;
-    /// # fn example(old: &PeerEntry, new: &PeerEntry) {
-    /// if !new.has_same_content(old) {
-    ///     println!("the entry of {} has changed", new.id());
-    /// }
-    /// # }
-    /// ```
     #[must_use]
     pub fn has_same_content(&self, other: &Self) -> bool {
         self.incarnation == other.incarnation

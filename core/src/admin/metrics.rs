@@ -113,15 +113,6 @@ impl Metrics {
     /// Returns the address of the [Prometheus
     /// endpoint](crate::NetworkBuilder::with_prometheus_addr), or `None` if the node does not serve
     /// one.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(network: smalti::Network) {
-    /// if let Some(address) = network.metrics().served_at() {
-    ///     println!("serving metrics at http://{address}/metrics");
-    /// }
-    /// # }
-    /// ```
     #[must_use]
     pub fn served_at(&self) -> Option<SocketAddr> {
         self.served_at.get().copied()
@@ -140,14 +131,6 @@ impl Metrics {
     /// Returns a snapshot of all metrics.
     ///
     /// This method briefly takes one lock per group, and takes no lock that a hot path waits for.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(network: smalti::Network) {
-    /// let snapshot = network.metrics().read();
-    /// println!("{} protocol violations", snapshot.violations);
-    /// # }
-    /// ```
     #[must_use]
     pub fn read(&self) -> MetricsSnapshot {
         MetricsSnapshot {

@@ -324,18 +324,6 @@ impl JsonReader {
     }
 
     /// Returns the kind of the collection.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::JsonReader;
-    /// # async fn example(reader: JsonReader) -> Result<(), Box<dyn std::error::Error>> {
-    /// use smalti::collections::CollectionKind;
-    ///
-    /// if reader.kind() == CollectionKind::PriorityQueue {
-    ///     println!("priority, key, value");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub const fn kind(&self) -> CollectionKind {
         self.kind
@@ -343,16 +331,6 @@ impl JsonReader {
 
     /// Returns whether the member follows a leader and has caught up. If not, its contents may be
     /// arbitrarily stale.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::JsonReader;
-    /// # async fn example(reader: JsonReader) -> Result<(), Box<dyn std::error::Error>> {
-    /// if !reader.is_online() {
-    ///     println!("warning: the contents may be stale");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub const fn is_online(&self) -> bool {
         self.is_online
@@ -361,16 +339,6 @@ impl JsonReader {
     /// Returns whether the member requires tickets. If it does, use
     /// [`require_ticket`](crate::groups::GroupCredentials::require_ticket) to verify the member's
     /// own ticket.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::JsonReader;
-    /// # async fn example(reader: JsonReader) -> Result<(), Box<dyn std::error::Error>> {
-    /// if reader.requires_tickets() {
-    ///     println!("pass a validator to verify the member's ticket");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub const fn requires_tickets(&self) -> bool {
         self.member.requires_tickets

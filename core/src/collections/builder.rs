@@ -52,17 +52,6 @@ impl<'a, C: Collection> CollectionBuilder<'a, C> {
 
     /// Sets the storage, secrets and consensus settings. By default, the collection is stored in
     /// memory and every node of the network can write to it.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// use smalti::collections::{CollectionConfig, Map};
-    ///
-    /// let config = CollectionConfig::default().with_voters(3);
-    /// let builder = Map::<String, u64>::builder(&network, "prices").with_config(config);
-    /// let prices = builder.online_writer().await?;
-    /// # Ok(()) }
-    /// ```
     pub fn with_config(mut self, config: CollectionConfig) -> Self {
         self.config = config;
         self

@@ -25,60 +25,24 @@ roles!([T: Value] Once<T>, "Once", "u64", "seed");
 
 impl<T: Value> Reader<Cell<T>> {
     /// Returns a clone of the value in the local replica. O(1).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::CellWriter;
-    /// # async fn example(limit: CellWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
-    /// let current = limit.read().unwrap_or(100);
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn read(&self) -> Option<T> {
         self.view().read().cloned()
     }
 
     /// Returns a clone of the value. This is an alias of [`read`](Self::read).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::CellWriter;
-    /// # async fn example(limit: CellWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
-    /// let current = limit.get().unwrap_or(100);
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn get(&self) -> Option<T> {
         self.read()
     }
 
     /// Returns whether the cell has a value.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::CellWriter;
-    /// # async fn example(limit: CellWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
-    /// if limit.is_some() {
-    ///     println!("rate limiting is enabled");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn is_some(&self) -> bool {
         !self.is_empty()
     }
 
     /// Returns whether the cell has no value. O(1).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::CellWriter;
-    /// # async fn example(limit: CellWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
-    /// if limit.is_empty() {
-    ///     println!("rate limiting is disabled");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.view().is_empty()
@@ -204,62 +168,24 @@ exchanges!([T: Value] Cell<T> {
 
 impl<T: Value> Reader<Once<T>> {
     /// Returns a clone of the value, or `None` if this node has not received one. O(1).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::OnceWriter;
-    /// # async fn example(seed: OnceWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
-    /// if let Some(value) = seed.read() {
-    ///     println!("the seed is {value}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn read(&self) -> Option<T> {
         self.view().read().cloned()
     }
 
     /// Returns a clone of the value. This is an alias of [`read`](Self::read).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::OnceWriter;
-    /// # async fn example(seed: OnceWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
-    /// if let Some(value) = seed.get() {
-    ///     println!("the seed is {value}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn get(&self) -> Option<T> {
         self.read()
     }
 
     /// Returns whether this node has received the value.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::OnceWriter;
-    /// # async fn example(seed: OnceWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
-    /// let is_initialized = seed.is_some();
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn is_some(&self) -> bool {
         !self.is_empty()
     }
 
     /// Returns whether this node has not received a value yet. O(1).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::OnceWriter;
-    /// # async fn example(seed: OnceWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
-    /// if seed.is_empty() {
-    ///     println!("waiting for the seed");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.view().is_empty()

@@ -71,15 +71,6 @@ impl CollectionConfig {
     ///
     /// [`with_voters`](Self::with_voters) and [`with_recover_after`](Self::with_recover_after) take
     /// precedence, regardless of the order of the calls.
-    ///
-    /// # Examples
-    /// ```
-    /// use smalti::collections::CollectionConfig;
-    /// use smalti::groups::ConsensusConfig;
-    ///
-    /// let consensus = ConsensusConfig::default().with_snapshot_interval(100_000);
-    /// let config = CollectionConfig::default().with_consensus_config(consensus);
-    /// ```
     #[must_use]
     pub fn with_consensus_config(mut self, config: Config) -> Self {
         self.consensus = Some(config);
@@ -88,14 +79,6 @@ impl CollectionConfig {
 
     /// Prevents this node from creating the collection. See
     /// [`GroupBuilder::join_only`](crate::groups::GroupBuilder::join_only).
-    ///
-    /// # Examples
-    /// ```
-    /// use smalti::collections::CollectionConfig;
-    ///
-    /// // A worker waits for the servers to create the collection.
-    /// let worker = CollectionConfig::default().join_only().without_vote();
-    /// ```
     #[must_use]
     pub const fn join_only(mut self) -> Self {
         self.join_only = true;
@@ -125,13 +108,6 @@ impl CollectionConfig {
     /// Sets the maximum number of writers that vote. Writes require a majority of the voters, and
     /// the oldest writers are preferred. The default is [`max_voters`](Config::max_voters) of the
     /// consensus settings, which is 5.
-    ///
-    /// # Examples
-    /// ```
-    /// use smalti::collections::CollectionConfig;
-    ///
-    /// let config = CollectionConfig::default().with_voters(3);
-    /// ```
     #[must_use]
     pub const fn with_voters(mut self, voters: u32) -> Self {
         self.voters = Some(voters);
@@ -143,13 +119,6 @@ impl CollectionConfig {
     /// Use this for short-lived workers, because any number of them can stop without affecting the
     /// quorum. At least one other node must vote. The setting applies only to this node. By
     /// default, a writer may vote, and older writers are preferred.
-    ///
-    /// # Examples
-    /// ```
-    /// use smalti::collections::CollectionConfig;
-    ///
-    /// let worker = CollectionConfig::default().without_vote();
-    /// ```
     #[must_use]
     pub const fn without_vote(mut self) -> Self {
         self.votes = false;
@@ -162,16 +131,6 @@ impl CollectionConfig {
     ///
     /// The default is [`recover_after`](Config::recover_after) of the consensus settings, which
     /// disables automatic recovery.
-    ///
-    /// # Examples
-    /// ```
-    /// use std::time::Duration;
-    ///
-    /// use smalti::collections::CollectionConfig;
-    ///
-    /// // For a cache, stale data is better than no data.
-    /// let config = CollectionConfig::default().with_recover_after(Duration::from_secs(60));
-    /// ```
     #[must_use]
     pub fn with_recover_after(mut self, timeout: Duration) -> Self {
         self.recover_after = Some(timeout);
@@ -179,14 +138,6 @@ impl CollectionConfig {
     }
 
     /// Sets whether the collection is stored in memory or on disk. The default is in memory.
-    ///
-    /// # Examples
-    /// ```
-    /// use smalti::collections::CollectionConfig;
-    /// use smalti::groups::Storage;
-    ///
-    /// let config = CollectionConfig::default().with_storage(Storage::Durable);
-    /// ```
     #[must_use]
     pub fn with_storage(mut self, storage: Storage) -> Self {
         self.storage = storage;
@@ -194,15 +145,6 @@ impl CollectionConfig {
     }
 
     /// Sets the timeout for committing a write, including retries. The default is 30 s.
-    ///
-    /// # Examples
-    /// ```
-    /// use std::time::Duration;
-    ///
-    /// use smalti::collections::CollectionConfig;
-    ///
-    /// let config = CollectionConfig::default().with_command_timeout(Duration::from_secs(5));
-    /// ```
     #[must_use]
     pub fn with_command_timeout(mut self, timeout: Duration) -> Self {
         self.command_timeout = timeout;

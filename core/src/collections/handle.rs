@@ -104,15 +104,6 @@ impl<C: Collection> Reader<C> {
     }
 
     /// Returns the id of the collection.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// println!("opened collection {:?}", prices.id());
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn id(&self) -> StoreId {
         self.opened.id
@@ -144,17 +135,6 @@ impl<C: Collection> Reader<C> {
     }
 
     /// Returns the version of the local replica, or `None` if it has no writes yet. O(1).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// if let Some(version) = prices.version() {
-    ///     println!("the local replica is at {version}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn version(&self) -> Option<Version> {
         self.opened.version()
@@ -187,15 +167,6 @@ impl<C: Collection> Reader<C> {
     }
 
     /// Returns a factory for conditions on the collection.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// prices.when().online().await?;
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn when(&self) -> CollectionConditions<C> {
         CollectionConditions::new(&self.opened)
@@ -284,17 +255,6 @@ impl<C: Collection> Reader<C> {
     /// The collection resumes when enough of the writers return, and recovers automatically if it
     /// is proved that they never will. Otherwise, [`GroupAdmin::recover`] forces a recovery without
     /// them. [`CollectionConditions::quorum_lost`] waits for a loss of quorum.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// if let Some(missing) = prices.missing_writers() {
-    ///     println!("lost quorum, waiting for {missing:?}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn missing_writers(&self) -> Option<Arc<[PeerId]>> {
         self.status().quorum_lost
@@ -358,17 +318,6 @@ impl<C: Collection> Writer<C> {
     }
 
     /// Returns a reader that shares this writer's replica.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// // Pass a handle that cannot write to the reporting code.
-    /// let read_only = prices.reader();
-    /// println!("{} products", read_only.len());
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn reader(&self) -> Reader<C> {
         self.reader.clone()

@@ -23,49 +23,18 @@ roles!([K: Key, V: Value] Map<K, V>, "Map", "String, u64", "prices");
 
 impl<K: Key, V: Value> Reader<Map<K, V>> {
     /// Returns the number of entries. O(1).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// println!("{} products", prices.len());
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn len(&self) -> usize {
         self.view().len()
     }
 
     /// Returns whether the map has no entries. O(1).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// if prices.is_empty() {
-    ///     println!("no prices yet");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.view().is_empty()
     }
 
     /// Returns whether the map contains `key`. O(log n).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// if !prices.contains_key("bread") {
-    ///     println!("bread is not for sale");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
     where
@@ -75,17 +44,6 @@ impl<K: Key, V: Value> Reader<Map<K, V>> {
     }
 
     /// Returns a clone of the value of `key` in the local replica. O(log n).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// if let Some(price) = prices.get("bread") {
-    ///     println!("bread costs {price}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<V>
     where
@@ -98,49 +56,18 @@ impl<K: Key, V: Value> Reader<Map<K, V>> {
     ///
     /// Entries are cloned lazily, and the iterator keeps the snapshot alive. Creating the iterator
     /// copies one pointer per 16 entries. Use a [`view`](Self::view) to iterate by reference.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// for (name, price) in prices.iter() {
-    ///     println!("{name}: {price}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (K, V)> + use<K, V> {
         self.view().contents().into_iter()
     }
 
     /// Returns an iterator over the keys, in ascending order. See [`iter`](Self::iter).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// for name in prices.keys() {
-    ///     println!("{name} is for sale");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn keys(&self) -> impl DoubleEndedIterator<Item = K> + use<K, V> {
         self.iter().map(|(key, _)| key)
     }
 
     /// Returns an iterator over the values, in ascending order of key. See [`iter`](Self::iter).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// let total: u64 = prices.values().sum();
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn values(&self) -> impl DoubleEndedIterator<Item = V> + use<K, V> {
         self.iter().map(|(_, value)| value)

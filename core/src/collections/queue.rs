@@ -29,64 +29,24 @@ fn owned<P: Clone, K: Clone, V: Clone>((priority, key, value): (&P, &K, &V)) -> 
 
 impl<P: Key, K: Key, V: Value> Reader<PriorityQueue<P, K, V>> {
     /// Returns the number of entries. O(1).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::PriorityQueueWriter;
-    /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// println!("{} jobs are waiting", jobs.len());
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn len(&self) -> usize {
         self.view().len()
     }
 
     /// Returns whether the queue has no entries. O(1).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::PriorityQueueWriter;
-    /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// if jobs.is_empty() {
-    ///     println!("no jobs are waiting");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.view().is_empty()
     }
 
     /// Returns the maximum number of entries, or `None` if the queue is unbounded. O(1).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::PriorityQueueWriter;
-    /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// let is_full = jobs.capacity() == Some(jobs.len() as u64);
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn capacity(&self) -> Option<u64> {
         self.view().capacity()
     }
 
     /// Returns whether the queue contains `key`. O(log n).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::PriorityQueueWriter;
-    /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// if jobs.contains_key(&1001) {
-    ///     println!("job 1001 is still waiting");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
     where
@@ -96,17 +56,6 @@ impl<P: Key, K: Key, V: Value> Reader<PriorityQueue<P, K, V>> {
     }
 
     /// Returns a clone of the value of `key`. O(log n).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::PriorityQueueWriter;
-    /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// if let Some(job) = jobs.get(&1001) {
-    ///     println!("job 1001: {job}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<V>
     where
@@ -116,17 +65,6 @@ impl<P: Key, K: Key, V: Value> Reader<PriorityQueue<P, K, V>> {
     }
 
     /// Returns a clone of the priority of `key`. O(log n).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::PriorityQueueWriter;
-    /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// if let Some(priority) = jobs.get_priority(&1001) {
-    ///     println!("job 1001 has priority {priority}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn get_priority<Q: Ord + ?Sized>(&self, key: &Q) -> Option<P>
     where
@@ -136,64 +74,24 @@ impl<P: Key, K: Key, V: Value> Reader<PriorityQueue<P, K, V>> {
     }
 
     /// Returns a clone of the entry with the lowest priority. O(log n).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::PriorityQueueWriter;
-    /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// if let Some((_, id, _)) = jobs.get_min() {
-    ///     println!("job {id} would be evicted first");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn get_min(&self) -> Option<(P, K, V)> {
         self.view().get_min().map(owned)
     }
 
     /// Returns a clone of the entry with the highest priority. O(log n).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::PriorityQueueWriter;
-    /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// if let Some((priority, id, _)) = jobs.get_max() {
-    ///     println!("job {id} is next, with priority {priority}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn get_max(&self) -> Option<(P, K, V)> {
         self.view().get_max().map(owned)
     }
 
     /// Returns the lowest priority, or `None` if the queue is empty. O(log n).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::PriorityQueueWriter;
-    /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// let has_background_jobs = jobs.min_priority() == Some(0);
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn min_priority(&self) -> Option<P> {
         self.view().get_min().map(|(priority, ..)| priority.clone())
     }
 
     /// Returns the highest priority, or `None` if the queue is empty. O(log n).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::PriorityQueueWriter;
-    /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// let has_urgent_jobs = jobs.max_priority().is_some_and(|priority| priority >= 9);
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn max_priority(&self) -> Option<P> {
         self.view().get_max().map(|(priority, ..)| priority.clone())
@@ -203,17 +101,6 @@ impl<P: Key, K: Key, V: Value> Reader<PriorityQueue<P, K, V>> {
     ///
     /// Entries are cloned lazily, and the iterator keeps the snapshot alive. Creating the iterator
     /// copies one pointer per 16 entries. Use a [`view`](Self::view) to iterate by reference.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::PriorityQueueWriter;
-    /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// for (priority, id, job) in jobs.iter_asc() {
-    ///     println!("{priority} {id} {job}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn iter_asc(&self) -> impl DoubleEndedIterator<Item = (P, K, V)> + use<P, K, V> {
         self.view().contents().into_iter()
@@ -221,18 +108,6 @@ impl<P: Key, K: Key, V: Value> Reader<PriorityQueue<P, K, V>> {
 
     /// Returns an iterator over a snapshot of the entries, in descending order of priority. See
     /// [`iter_asc`](Self::iter_asc).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::PriorityQueueWriter;
-    /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// // Print the ten most urgent jobs.
-    /// for (_, id, job) in jobs.iter_desc().take(10) {
-    ///     println!("{id}: {job}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn iter_desc(&self) -> impl DoubleEndedIterator<Item = (P, K, V)> + use<P, K, V> {
         self.iter_asc().rev()

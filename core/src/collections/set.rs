@@ -19,44 +19,18 @@ roles!([T: Key] Set<T>, "Set", "String", "users");
 
 impl<T: Key> Reader<Set<T>> {
     /// Returns the number of items. O(1).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::SetWriter;
-    /// # async fn example(users: SetWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// println!("{} users", users.len());
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn len(&self) -> usize {
         self.view().len()
     }
 
     /// Returns whether the set has no items. O(1).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::SetWriter;
-    /// # async fn example(users: SetWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// if users.is_empty() {
-    ///     println!("no users yet");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.view().is_empty()
     }
 
     /// Returns whether the local replica contains `item`. O(log n).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::SetWriter;
-    /// # async fn example(users: SetWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// let is_registered = users.contains("alice");
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn contains<Q: Ord + ?Sized>(&self, item: &Q) -> bool
     where
@@ -66,17 +40,6 @@ impl<T: Key> Reader<Set<T>> {
     }
 
     /// Returns whether `other` currently contains every item of this set. O(n log n) at most.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::SetWriter;
-    /// # async fn example(users: SetWriter<String>, admins: SetWriter<String>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// if !admins.is_subset(&users) {
-    ///     println!("an admin is not registered");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn is_subset(&self, other: &Self) -> bool {
         self.view().is_subset(&other.view())
@@ -86,16 +49,6 @@ impl<T: Key> Reader<Set<T>> {
     ///
     /// Items are cloned lazily, and the iterator keeps the snapshot alive. Creating the iterator
     /// copies one pointer per 16 items. Use a [`view`](Self::view) to iterate by reference.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::SetWriter;
-    /// # async fn example(users: SetWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// for name in users.iter() {
-    ///     println!("{name}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = T> + use<T> {
         self.view().contents().into_iter()

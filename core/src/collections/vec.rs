@@ -17,138 +17,54 @@ roles!([T: Value] Vec<T>, "Vec", "String", "log");
 
 impl<T: Value> Reader<Vec<T>> {
     /// Returns the number of items. O(1).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::VecWriter;
-    /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// println!("{} lines", log.len());
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn len(&self) -> usize {
         self.view().len()
     }
 
     /// Returns whether the vec has no items. O(1).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::VecWriter;
-    /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// if log.is_empty() {
-    ///     println!("the log is empty");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.view().is_empty()
     }
 
     /// Returns a clone of the item at `index` in the local replica. O(log n).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::VecWriter;
-    /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// let third: Option<String> = log.get(2);
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn get(&self, index: usize) -> Option<T> {
         self.view().get(index).cloned()
     }
 
     /// Returns a clone of the first item. O(log n).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::VecWriter;
-    /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// if let Some(line) = log.front() {
-    ///     println!("oldest line: {line}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn front(&self) -> Option<T> {
         self.view().front().cloned()
     }
 
     /// Returns a clone of the last item. O(log n).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::VecWriter;
-    /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// if let Some(line) = log.back() {
-    ///     println!("newest line: {line}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn back(&self) -> Option<T> {
         self.view().back().cloned()
     }
 
     /// Returns a clone of the first item. This is an alias of [`front`](Self::front).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::VecWriter;
-    /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// if let Some(line) = log.head() {
-    ///     println!("oldest line: {line}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn head(&self) -> Option<T> {
         self.front()
     }
 
     /// Returns a clone of the last item. This is an alias of [`back`](Self::back).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::VecWriter;
-    /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// if let Some(line) = log.last() {
-    ///     println!("newest line: {line}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn last(&self) -> Option<T> {
         self.back()
     }
 
     /// Returns whether the vec contains an item equal to `item`. O(n).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::VecWriter;
-    /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// let has_started = log.contains(&"started".to_owned());
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn contains(&self, item: &T) -> bool {
         self.view().contains(item)
     }
 
     /// Returns the index of the first item equal to `item`. O(n).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::VecWriter;
-    /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// if let Some(index) = log.index_of(&"started".to_owned()) {
-    ///     println!("started at line {index}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn index_of(&self, item: &T) -> Option<usize> {
         self.view().index_of(item)
@@ -158,17 +74,6 @@ impl<T: Value> Reader<Vec<T>> {
     ///
     /// Items are cloned lazily, and the iterator keeps the snapshot alive. Creating the iterator is
     /// O(1). Use a [`view`](Self::view) to iterate by reference.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::VecWriter;
-    /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// // Print the ten newest lines.
-    /// for line in log.iter().rev().take(10) {
-    ///     println!("{line}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = T> + use<T> {
         self.view().contents().into_iter()

@@ -71,34 +71,12 @@ impl<C: Collection> CollectionView<C> {
     }
 
     /// Returns the version of the snapshot, or `None` if this node had not applied any write.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// // Follow the changes after the snapshot, without a gap.
-    /// let view = prices.view();
-    /// let changes = prices.changes(view.version());
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn version(&self) -> Option<Version> {
         self.version
     }
 
     /// Returns the contents as an owned value. O(1).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// use std::collections::BTreeMap;
-    ///
-    /// let copy: BTreeMap<String, u64> = prices.view().contents().into_iter().collect();
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn contents(&self) -> C {
         self.contents.clone()

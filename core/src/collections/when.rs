@@ -57,16 +57,6 @@ impl<C: Collection> CollectionConditions<C> {
     ///
     /// # Errors
     /// Resolves to [`Stopped`](groups::Stopped) if the collection stops on this node first.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// prices.when().online().await?;
-    /// println!("ready to serve {} prices", prices.len());
-    /// # Ok(()) }
-    /// ```
     pub fn online(&self) -> Condition {
         self.group.online()
     }
@@ -75,16 +65,6 @@ impl<C: Collection> CollectionConditions<C> {
     ///
     /// # Errors
     /// Resolves to [`Stopped`](groups::Stopped) if the collection stops on this node first.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// prices.when().offline().await?;
-    /// println!("prices may be stale");
-    /// # Ok(()) }
-    /// ```
     pub fn offline(&self) -> Condition {
         self.group.offline()
     }
@@ -115,16 +95,6 @@ impl<C: Collection> CollectionConditions<C> {
     ///
     /// # Errors
     /// Resolves to [`Stopped`](groups::Stopped) if the collection stops on this node first.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// prices.when().quorum_lost().await?;
-    /// println!("missing writers: {:?}", prices.missing_writers());
-    /// # Ok(()) }
-    /// ```
     pub fn quorum_lost(&self) -> Condition {
         self.group.quorum_lost()
     }

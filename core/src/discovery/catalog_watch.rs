@@ -42,14 +42,6 @@ impl CatalogWatch {
     }
 
     /// Returns the current catalog.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(network: smalti::Network) {
-    /// let watch = network.discovery().catalog_watch();
-    /// println!("{} peers", watch.current().peers_count());
-    /// # }
-    /// ```
     #[must_use]
     pub fn current(&self) -> Catalog {
         self.receiver.borrow().clone()

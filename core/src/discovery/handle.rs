@@ -121,15 +121,6 @@ impl Discovery {
 
     /// Returns a snapshot of the catalog. This takes constant time, regardless of the number of
     /// peers.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(network: smalti::Network) {
-    /// for peer in network.discovery().catalog().peers() {
-    ///     println!("{} at {:?}", peer.id(), peer.addresses());
-    /// }
-    /// # }
-    /// ```
     #[must_use]
     pub fn catalog(&self) -> Catalog {
         self.0.catalog.borrow().clone()
@@ -190,14 +181,6 @@ impl Discovery {
     ///
     /// The entry includes a tag, ticket, stream, function or group as soon as the call that added
     /// it has returned. Other nodes learn of the change by gossip.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(network: smalti::Network) {
-    /// let me = network.discovery().me();
-    /// println!("other nodes can join through {}", me.address());
-    /// # }
-    /// ```
     #[must_use]
     pub fn me(&self) -> Arc<PeerEntry> {
         let catalog = self.0.catalog.borrow();
@@ -556,14 +539,6 @@ impl Discovery {
     }
 
     /// Returns this node's id.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(network: smalti::Network) {
-    /// let discovery = network.discovery();
-    /// assert_eq!(discovery.local_id(), *discovery.me().id());
-    /// # }
-    /// ```
     #[must_use]
     pub fn local_id(&self) -> PeerId {
         self.0.local

@@ -42,30 +42,12 @@ impl Default for PeerCondition {
 
 impl PeerCondition {
     /// Sets the minimum number of matching peers. The default is 1.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// // The producer is online while it has at least two consumers.
-    /// let builder = network.streams().producer::<String>();
-    /// let orders = builder.online_when(|consumers| consumers.minimum_of(2)).build()?;
-    /// # Ok(()) }
-    /// ```
     pub const fn minimum_of(mut self, minimum: usize) -> Self {
         self.minimum = minimum;
         self
     }
 
     /// Counts only peers that have all of `tags`, in addition to the tags of earlier calls.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// // The producer is online while an archiver is subscribed.
-    /// let builder = network.streams().producer::<String>();
-    /// let orders = builder.online_when(|consumers| consumers.with_tags("archiver")).build()?;
-    /// # Ok(()) }
-    /// ```
     pub fn with_tags<M>(mut self, tags: impl OneOrMany<Tag, M>) -> Self {
         let mut list = Vec::new();
         tags.append_to(&mut list);
@@ -93,15 +75,6 @@ impl PeerCondition {
     }
 
     /// Negates the condition, so that it is met if there are fewer matching peers than the minimum.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(network: smalti::Network) {
-    /// // The producer is online only while no consumer has the tag `draining`.
-    /// let builder = network.streams().producer::<String>();
-    /// let builder = builder.online_when(|consumers| consumers.with_tags("draining").unmet());
-    /// # }
-    /// ```
     pub const fn unmet(mut self) -> Self {
         self.negated = !self.negated;
         self

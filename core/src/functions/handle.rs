@@ -155,15 +155,6 @@ pub(crate) fn start(dependencies: FunctionDependencies<'_>) -> Functions {
 
 impl Functions {
     /// Returns the functions that this node serves, in ascending order.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// for function in network.functions().served() {
-    ///     println!("this node serves {function}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn served(&self) -> Vec<FunctionId> {
         self.registry().served.keys().copied().collect()

@@ -48,29 +48,12 @@ impl std::fmt::Debug for Handler {
 
 impl Handler {
     /// Returns the id of the served function.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(handler: smalti::functions::Handler)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// println!("serving {}", handler.function());
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub const fn function(&self) -> FunctionId {
         self.function
     }
 
     /// Returns a snapshot of this handler's call counters.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(handler: smalti::functions::Handler)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// let stats = handler.stats();
-    /// println!("{} calls served, {} running", stats.served(), stats.inflight());
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn stats(&self) -> HandlerStats {
         self.counters.read()
@@ -167,14 +150,6 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
     }
 
     /// Sets the maximum number of calls that run concurrently. The default is 256.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// # let builder = network.functions().handler::<u64, u64, ()>("double");
-    /// let _handler = builder.with_max_concurrent(8).serve(|n, _| async move { Ok(n * 2) })?;
-    /// # Ok(()) }
-    /// ```
     pub const fn with_max_concurrent(mut self, calls: usize) -> Self {
         self.settings.max_concurrent = calls;
         self
@@ -184,15 +159,6 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
     ///
     /// A call queues only if every handler is full, or if a key routes it to this handler. The jobs
     /// of a dispatcher never queue.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// # let builder = network.functions().handler::<u64, u64, ()>("double");
-    /// // Limits the backlog to 16 calls.
-    /// let _handler = builder.with_max_waiting(16).serve(|n, _| async move { Ok(n * 2) })?;
-    /// # Ok(()) }
-    /// ```
     pub const fn with_max_waiting(mut self, calls: usize) -> Self {
         self.settings.max_waiting = calls;
         self

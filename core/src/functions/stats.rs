@@ -29,14 +29,6 @@ pub struct HandlerStats {
 impl HandlerStats {
     /// Returns the number of calls for which the function has produced its last reply or an
     /// application error.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(handler: smalti::functions::Handler)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// println!("{} calls served", handler.stats().served());
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub const fn served(&self) -> u64 {
         self.served
@@ -44,16 +36,6 @@ impl HandlerStats {
 
     /// Returns the number of calls for which the function started but produced no result, because
     /// it panicked, timed out, was cancelled, or returned a reply that cannot be encoded.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(handler: smalti::functions::Handler)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// if handler.stats().failed() > 0 {
-    ///     eprintln!("some calls ended without a result");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub const fn failed(&self) -> u64 {
         self.failed
@@ -61,32 +43,12 @@ impl HandlerStats {
 
     /// Returns the number of attempts that were refused before the function started, for example
     /// because the handler was busy or the caller had no valid ticket.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(handler: smalti::functions::Handler)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// if handler.stats().refused() > 0 {
-    ///     eprintln!("some callers were refused, so check the limits and tickets");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub const fn refused(&self) -> u64 {
         self.refused
     }
 
     /// Returns the number of calls that are running. Queued calls are not included.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(handler: smalti::functions::Handler)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// if handler.stats().inflight() == 0 {
-    ///     println!("the handler is idle");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub const fn inflight(&self) -> u64 {
         self.inflight

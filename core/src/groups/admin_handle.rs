@@ -69,13 +69,6 @@ impl GroupAdmin {
     }
 
     /// Returns a factory for conditions that wait for a state of the group.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
-    /// let leader = group.when().leader_elected().await?;
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn when(&self) -> GroupConditions {
         GroupConditions::new(
@@ -85,14 +78,6 @@ impl GroupAdmin {
     }
 
     /// Returns this node's current status in the group.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(group: smalti::Group) {
-    /// let status = group.status();
-    /// println!("{:?}, {} voters", status.role, status.voters.len());
-    /// # }
-    /// ```
     #[must_use]
     pub fn status(&self) -> GroupStatus {
         self.membership.status.get()

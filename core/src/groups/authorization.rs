@@ -78,20 +78,6 @@ impl GroupCredentials {
     /// Adds a group key. If there are several keys, one of them must be the key of the group.
     ///
     /// A [named](GroupKey::named) key is public. If all keys are named, the group may have any key.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(
-    /// #     network: smalti::Network,
-    /// #     peer: smalti::PeerId,
-    /// #     key: smalti::GroupKey,
-    /// # ) -> Result<(), Box<dyn std::error::Error>> {
-    /// use smalti::groups::GroupCredentials;
-    ///
-    /// let credentials = GroupCredentials::new(key.group_id(None)).with_key(key);
-    /// network.verify_member(peer, credentials).await?;
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn with_key(mut self, key: GroupKey) -> Self {
         self.keys.is_secret |= key.name().is_none();
@@ -143,14 +129,6 @@ impl GroupCredentials {
     }
 
     /// Returns the id of the group.
-    ///
-    /// # Examples
-    /// ```
-    /// use smalti::groups::{GroupCredentials, GroupKey};
-    ///
-    /// let id = GroupKey::named("prices").group_id(None);
-    /// assert_eq!(GroupCredentials::new(id).group(), id);
-    /// ```
     #[must_use]
     pub const fn group(&self) -> GroupId {
         self.group

@@ -99,56 +99,24 @@ impl Backup {
     }
 
     /// Returns the id of the group that was backed up.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(
-    /// #     network: smalti::Network,
-    /// #     backup: smalti::groups::Backup,
-    /// # ) -> Result<(), Box<dyn std::error::Error>> {
-    /// network.groups().restore(backup.group(), &backup).await?;
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub const fn group(&self) -> GroupId {
         self.header.group
     }
 
     /// Returns the name of the group on the node that took the backup.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(backup: smalti::groups::Backup) {
-    /// println!("restoring group {}", backup.name());
-    /// # }
-    /// ```
     #[must_use]
     pub const fn name(&self) -> &str {
         &self.header.name
     }
 
     /// Returns the version of the last log entry that the backup includes.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(backup: smalti::groups::Backup) {
-    /// println!("the backup includes all entries up to index {}", backup.version().index);
-    /// # }
-    /// ```
     #[must_use]
     pub const fn version(&self) -> Version {
         self.header.version
     }
 
     /// Returns the time at which the backup was taken, according to the node's clock.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(network: smalti::Network, backup: smalti::groups::Backup) {
-    /// let age = network.clock().wall().since(backup.created_at());
-    /// println!("the backup is {} s old", age.as_secs());
-    /// # }
-    /// ```
     #[must_use]
     pub const fn created_at(&self) -> WallTime {
         self.header.taken
@@ -156,15 +124,6 @@ impl Backup {
 
     /// Returns whether the group had emitted events, such as the messages of a log. **A backup does
     /// not contain these events.**
-    ///
-    /// # Examples
-    /// ```
-    /// # fn example(backup: smalti::groups::Backup) {
-    /// if backup.omits_events() {
-    ///     eprintln!("the messages of {} must be archived separately", backup.name());
-    /// }
-    /// # }
-    /// ```
     #[must_use]
     pub fn omits_events(&self) -> bool {
         smalti_consensus::emitted_events(&self.header.effects).is_ok_and(|count| count > 0)
@@ -174,13 +133,6 @@ impl Backup {
     ///
     /// # Panics
     /// This method does not panic, because names and byte strings can always be encoded.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(backup: smalti::groups::Backup) -> Result<(), Box<dyn std::error::Error>> {
-    /// std::fs::write("prices.backup", backup.to_bytes())?;
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
         let encoded = wire::encode(&(&self.header, &self.state));

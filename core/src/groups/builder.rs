@@ -229,17 +229,6 @@ impl<M: StateMachine> GroupBuilder<M> {
     }
 
     /// Sets the storage for the group's log and snapshots. The default is [`Storage::InMemory`].
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// use smalti::groups::{GroupKey, Storage};
-    ///
-    /// // The node must have a data directory.
-    /// let builder = network.groups().with_key(GroupKey::named("ledger"));
-    /// let group = builder.with_storage(Storage::Durable).join().await?;
-    /// # Ok(()) }
-    /// ```
     pub fn with_storage(mut self, storage: Storage) -> Self {
         self.options.storage = storage;
         self
@@ -247,15 +236,6 @@ impl<M: StateMachine> GroupBuilder<M> {
 
     /// Limits the [emitted events](super::ApplyContext::emit) that the group retains while this
     /// member leads. By default, the group retains all of them.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(builder: smalti::groups::GroupBuilder<smalti::groups::NoOp>) {
-    /// use smalti::groups::Retention;
-    ///
-    /// let builder = builder.with_retention(Retention::default().max_bytes(1 << 30));
-    /// # }
-    /// ```
     pub const fn with_retention(mut self, retention: Retention) -> Self {
         self.options.retention = retention;
         self
@@ -285,18 +265,6 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// The node waits until the group is created by another node, or by [`Groups::create`] or
     /// [`Groups::restore`]. Set this option on all nodes before you restore a backup into a new
     /// cluster, so that the application never sees an empty group.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(
-    /// #     network: smalti::Network,
-    /// #     key: smalti::GroupKey,
-    /// #     backup: smalti::groups::Backup,
-    /// # ) -> Result<(), Box<dyn std::error::Error>> {
-    /// let group = network.groups().with_key(key).join_only().join().await?;
-    /// network.groups().restore(group.id(), &backup).await?;
-    /// # Ok(()) }
-    /// ```
     pub const fn join_only(mut self) -> Self {
         self.options.join_only = true;
         self
@@ -307,19 +275,6 @@ impl<M: StateMachine> GroupBuilder<M> {
     ///
     /// Members may use different settings, which can be changed by a rolling restart. Limits that
     /// must be equal on all members are taken from the leader.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(
-    /// #     network: smalti::Network,
-    /// #     key: smalti::GroupKey,
-    /// # ) -> Result<(), Box<dyn std::error::Error>> {
-    /// use smalti::groups::ConsensusConfig;
-    ///
-    /// let config = ConsensusConfig::default().with_max_voters(3);
-    /// let group = network.groups().with_key(key).with_consensus_config(config).join().await?;
-    /// # Ok(()) }
-    /// ```
     pub fn with_consensus_config(mut self, config: Config) -> Self {
         self.options.config = config;
         self
@@ -330,17 +285,6 @@ impl<M: StateMachine> GroupBuilder<M> {
     ///
     /// The default is the name of a [named key](GroupKey::named), and otherwise the first ten
     /// hexadecimal digits of the group id.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(
-    /// #     network: smalti::Network,
-    /// #     secret: String,
-    /// # ) -> Result<(), Box<dyn std::error::Error>> {
-    /// let key = smalti::GroupKey::from_secret(&secret);
-    /// let group = network.groups().with_key(key).with_name("prices").join().await?;
-    /// # Ok(()) }
-    /// ```
     pub fn with_name(mut self, name: impl Into<Arc<str>>) -> Self {
         self.options.name = Some(name.into());
         self
@@ -350,18 +294,6 @@ impl<M: StateMachine> GroupBuilder<M> {
     ///
     /// If the outcome of a command is still undecided after twice the timeout, the command fails
     /// with [`Unknown`](super::CommandError::Unknown).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use std::time::Duration;
-    /// # async fn example(
-    /// #     network: smalti::Network,
-    /// #     key: smalti::GroupKey,
-    /// # ) -> Result<(), Box<dyn std::error::Error>> {
-    /// let timeout = Duration::from_secs(5);
-    /// let group = network.groups().with_key(key).with_command_timeout(timeout).join().await?;
-    /// # Ok(()) }
-    /// ```
     pub fn with_command_timeout(mut self, timeout: Duration) -> Self {
         self.options.command_timeout = timeout;
         self

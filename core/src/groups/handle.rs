@@ -98,86 +98,36 @@ impl<M: StateMachine> Group<M> {
     }
 
     /// Returns the group's id, which is derived from the group key and the write verifier.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(network: smalti::Network, group: smalti::Group) {
-    /// assert!(network.groups().joined().contains(&group.id()));
-    /// # }
-    /// ```
     #[must_use]
     pub fn id(&self) -> GroupId {
         self.membership.group
     }
 
     /// Returns this member's consensus configuration.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(group: smalti::Group) {
-    /// println!("the group has at most {} voters", group.config().max_voters);
-    /// # }
-    /// ```
     #[must_use]
     pub fn config(&self) -> &Config {
         &self.membership.config
     }
 
     /// Returns the leader that this node knows, if any. The result may be stale.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(group: smalti::Group) {
-    /// match group.leader() {
-    ///     Some(leader) => println!("{} is the leader", leader.short()),
-    ///     None => println!("no leader is known"),
-    /// }
-    /// # }
-    /// ```
     #[must_use]
     pub fn leader(&self) -> Option<PeerId> {
         self.status().leader
     }
 
     /// Returns whether this node considers itself the leader. The result may be stale.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
-    /// // Move the leadership to another member before maintenance.
-    /// if group.is_leader() {
-    ///     group.transfer_leadership(None).await?;
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.status().is_leader()
     }
 
     /// Returns the highest log index that this node knows to be committed.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
-    /// // Wait until this node has applied all entries that it knows to be committed.
-    /// group.when().committed().reaches(group.committed()).await?;
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn committed(&self) -> Index {
         self.status().committed
     }
 
     /// Returns the position of the last entry in this node's log.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(group: smalti::Group) {
-    /// let last = group.log_position();
-    /// println!("the log ends at index {} in term {}", last.index, last.term);
-    /// # }
-    /// ```
     #[must_use]
     pub fn log_position(&self) -> Position {
         self.status().last
@@ -213,13 +163,6 @@ impl<M: StateMachine> Group<M> {
     }
 
     /// Returns the current bonds with the other members.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(group: smalti::Group) {
-    /// println!("connected to {} other members", group.bonds().len());
-    /// # }
-    /// ```
     #[must_use]
     pub fn bonds(&self) -> Bonds {
         let multiplexer = &self.membership.multiplexer;

@@ -167,16 +167,6 @@ pub(crate) fn start(setup: GroupsSetup<'_>) -> Groups {
 
 impl Groups {
     /// Returns the ids of the groups that this node has joined, in ascending order.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// for id in network.groups().joined() {
-    ///     let backup = network.groups().backup(id).await?;
-    ///     std::fs::write(format!("{id}.backup"), backup.to_bytes())?;
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn joined(&self) -> Vec<GroupId> {
         let members = self.members();
@@ -186,15 +176,6 @@ impl Groups {
 
     /// Returns the bootstrap peers that this node cannot reach, each with its name, address or id
     /// and the duration of the outage. A node that uses no group may not monitor its list.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(network: smalti::Network) {
-    /// for (peer, outage) in network.groups().unreachable_bootstrap_peers() {
-    ///     eprintln!("{peer} has been unreachable for {outage:?}");
-    /// }
-    /// # }
-    /// ```
     #[must_use]
     pub fn unreachable_bootstrap_peers(&self) -> Vec<(String, Duration)> {
         let now = self.0.tasks.runtime().now();

@@ -174,14 +174,6 @@ impl GroupStatus {
 
     /// Returns the indexes of the entries in the node's log. The range is empty if the log is
     /// empty.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(group: smalti::Group) {
-    /// let log = group.status().log();
-    /// println!("the log holds entries {} to {}", log.start(), log.end());
-    /// # }
-    /// ```
     #[must_use]
     pub const fn log(&self) -> IndexRange {
         self.first_retained..=self.last.index
@@ -189,15 +181,6 @@ impl GroupStatus {
 
     /// Returns whether the node knows a leader and has not detected a loss of quorum. The result
     /// is `false` during an election, and if the group is forming or has stopped on this node.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(group: smalti::Group) {
-    /// if !group.status().has_quorum() {
-    ///     eprintln!("writes are currently unavailable");
-    /// }
-    /// # }
-    /// ```
     #[must_use]
     pub const fn has_quorum(&self) -> bool {
         self.leader.is_some() && self.quorum_lost.is_none()
@@ -205,15 +188,6 @@ impl GroupStatus {
 
     /// Returns whether this node belongs to the sealed generation of a
     /// [conflict](Self::conflict), and therefore rejects commands and strong queries.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(group: smalti::Group) {
-    /// if group.status().is_sealed() {
-    ///     eprintln!("an operator must resolve the conflict between two generations");
-    /// }
-    /// # }
-    /// ```
     #[must_use]
     pub fn is_sealed(&self) -> bool {
         self.conflict
@@ -251,17 +225,6 @@ impl GroupStatus {
     }
 
     /// Returns whether the node is the leader.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(group: smalti::Group) {
-    /// // One snapshot provides a consistent role and term.
-    /// let status = group.status();
-    /// if status.is_leader() {
-    ///     println!("leading in term {}", status.term);
-    /// }
-    /// # }
-    /// ```
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.role == Role::Leader
@@ -269,15 +232,6 @@ impl GroupStatus {
 
     /// Returns the version of the node's state, or `None` if the node has not joined a generation
     /// yet.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(group: smalti::Group) {
-    /// if let Some(version) = group.status().version() {
-    ///     println!("the local replica is at {version}");
-    /// }
-    /// # }
-    /// ```
     #[must_use]
     pub fn version(&self) -> Option<Version> {
         self.generation.map(|generation| Version {
@@ -332,14 +286,6 @@ impl GroupConditions {
     ///
     /// # Errors
     /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
-    /// let leader = group.when().leader_elected().await?;
-    /// println!("{leader} is the leader");
-    /// # Ok(()) }
-    /// ```
     pub fn leader_elected(&self) -> Condition<PeerId> {
         Condition::peer(&self.status, |status| status.leader)
     }
@@ -368,17 +314,6 @@ impl GroupConditions {
     ///
     /// # Errors
     /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(
-    /// #     group: smalti::Group,
-    /// #     peer: smalti::PeerId,
-    /// # ) -> Result<(), Box<dyn std::error::Error>> {
-    /// group.when().leader_is(peer).await?;
-    /// println!("{peer} has taken over");
-    /// # Ok(()) }
-    /// ```
     pub fn leader_is(&self, peer: PeerId) -> Condition {
         self.condition(move |status| status.leader == Some(peer))
     }
@@ -387,16 +322,6 @@ impl GroupConditions {
     ///
     /// # Errors
     /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
-    /// group.when().is_leader().await?;
-    /// println!("acquired leadership");
-    /// group.when().is_leader().unmet().await?;
-    /// println!("lost leadership");
-    /// # Ok(()) }
-    /// ```
     pub fn is_leader(&self) -> Condition {
         self.condition(GroupStatus::is_leader)
     }
@@ -405,14 +330,6 @@ impl GroupConditions {
     ///
     /// # Errors
     /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
-    /// group.when().is_follower().await?;
-    /// println!("another node is the leader, so this node is on standby");
-    /// # Ok(()) }
-    /// ```
     pub fn is_follower(&self) -> Condition {
         self.condition(|status| status.leader.is_some() && !status.is_leader())
     }
@@ -428,14 +345,6 @@ impl GroupConditions {
     ///
     /// # Errors
     /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
-    /// group.when().online().await?;
-    /// println!("caught up to index {}", group.status().applied);
-    /// # Ok(()) }
-    /// ```
     pub fn online(&self) -> Condition {
         self.condition(|status| status.is_online)
     }
@@ -444,14 +353,6 @@ impl GroupConditions {
     ///
     /// # Errors
     /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
-    /// group.when().is_online().await?;
-    /// println!("ready to serve requests");
-    /// # Ok(()) }
-    /// ```
     pub fn is_online(&self) -> Condition {
         self.online()
     }
@@ -460,14 +361,6 @@ impl GroupConditions {
     ///
     /// # Errors
     /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
-    /// group.when().offline().await?;
-    /// eprintln!("local reads may be stale");
-    /// # Ok(()) }
-    /// ```
     pub fn offline(&self) -> Condition {
         self.online().unmet()
     }
@@ -507,16 +400,6 @@ impl GroupConditions {
     ///
     /// # Errors
     /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
-    /// group.when().quorum_lost().await?;
-    /// if let Some(unreachable) = group.status().quorum_lost {
-    ///     eprintln!("lost quorum, cannot reach {unreachable:?}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     pub fn quorum_lost(&self) -> Condition {
         self.condition(|status| status.quorum_lost.is_some())
     }
@@ -571,14 +454,6 @@ impl GroupConditions {
     ///
     /// # Errors
     /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
-    /// group.when().committed().await?;
-    /// println!("applied index {}", group.status().applied);
-    /// # Ok(()) }
-    /// ```
     pub fn committed(&self) -> Committed {
         let next = self.status.get().applied.next();
         Committed {
@@ -662,57 +537,23 @@ pub type Bond = BondInfo;
 
 impl Bonds {
     /// Returns all bonds, including those that are not established.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(group: smalti::Group) {
-    /// for bond in group.bonds().iter() {
-    ///     println!("{}: {:?}, RTT {:?}", bond.peer.short(), bond.state, bond.rtt);
-    /// }
-    /// # }
-    /// ```
     pub fn iter(&self) -> impl Iterator<Item = &Bond> {
         self.0.iter()
     }
 
     /// Returns the peers with an established bond.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(group: smalti::Group, peer: smalti::PeerId) {
-    /// if group.bonds().bonded().any(|member| member == peer) {
-    ///     println!("{peer} is a connected member");
-    /// }
-    /// # }
-    /// ```
     pub fn bonded(&self) -> impl Iterator<Item = PeerId> + '_ {
         let up = self.iter().filter(|bond| is_established(bond));
         up.map(|bond| bond.peer)
     }
 
     /// Returns the number of established bonds.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(group: smalti::Group) {
-    /// println!("connected to {} other members", group.bonds().len());
-    /// # }
-    /// ```
     #[must_use]
     pub fn len(&self) -> usize {
         self.bonded().count()
     }
 
     /// Returns whether no bond is established.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(group: smalti::Group) {
-    /// if group.bonds().is_empty() {
-    ///     eprintln!("no other member is connected");
-    /// }
-    /// # }
-    /// ```
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0

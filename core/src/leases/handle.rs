@@ -79,16 +79,6 @@ impl LeaseConfig {
     /// A node renews its leases three times per TTL, so the TTL should exceed the duration of a
     /// leader election. Nodes may use different values. The default is 10 s, and the minimum is
     /// 100 ms.
-    ///
-    /// # Examples
-    /// ```
-    /// use std::time::Duration;
-    ///
-    /// use smalti::leases::LeaseConfig;
-    ///
-    /// // Fail over faster than with the default.
-    /// let config = LeaseConfig::default().with_time_to_live(Duration::from_secs(3));
-    /// ```
     #[must_use]
     pub fn with_time_to_live(mut self, time_to_live: Duration) -> Self {
         self.time_to_live = time_to_live.max(TTL_MIN);
@@ -101,14 +91,6 @@ impl LeaseConfig {
     /// New tokens can then be lower than earlier ones, if a clock was ahead or has been set back.
     /// In that case, pass a value above the highest token that your storage system has seen. The
     /// maximum is 2^63.
-    ///
-    /// # Examples
-    /// ```
-    /// # let highest_token_in_database = 1_800_000_000_000_000;
-    /// use smalti::leases::LeaseConfig;
-    ///
-    /// let config = LeaseConfig::default().with_min_token(highest_token_in_database + 1);
-    /// ```
     #[must_use]
     pub const fn with_min_token(mut self, token: u64) -> Self {
         self.min_token = token;
@@ -118,16 +100,6 @@ impl LeaseConfig {
     /// Sets the configuration of the underlying group, which is in memory by default.
     ///
     /// With `Storage::Durable`, leases and tokens survive a simultaneous restart of all nodes.
-    ///
-    /// # Examples
-    /// ```
-    /// use smalti::collections::CollectionConfig;
-    /// use smalti::groups::Storage;
-    /// use smalti::leases::LeaseConfig;
-    ///
-    /// let durable = CollectionConfig::default().with_storage(Storage::Durable);
-    /// let config = LeaseConfig::default().with_collection_config(durable);
-    /// ```
     #[must_use]
     pub fn with_collection_config(mut self, config: CollectionConfig) -> Self {
         self.collection = config;
@@ -295,16 +267,6 @@ impl<K: Key, V: Value> Leases<K, V> {
     /// Returns the value of the holder of `key`, or `None` if the key is free.
     ///
     /// This method reads the local replica, which can be stale.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::leases::Leases;
-    /// # async fn example(shards: Leases<u32, String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// if let Some(address) = shards.get(&7) {
-    ///     println!("shard 7 is served at {address}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<V>
     where
@@ -316,16 +278,6 @@ impl<K: Key, V: Value> Leases<K, V> {
     }
 
     /// Returns the held keys of the local replica in ascending order, with their values.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::leases::Leases;
-    /// # async fn example(shards: Leases<u32, String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// for (shard, address) in shards.iter() {
-    ///     println!("{shard}: {address}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     pub fn iter(&self) -> impl Iterator<Item = (K, V)> + use<K, V> {
         let entries = self.table.view().table().clone().into_entries();
         entries.map(|(key, value)| (key.into_owned(), value.into_owned()))

@@ -39,16 +39,6 @@ impl<K> Lease<K> {
     }
 
     /// Returns the key.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::leases::Leases;
-    /// # async fn example(locks: Leases<String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// let lease = locks.lock("report".to_owned()).await?;
-    /// lease.lost().await;
-    /// println!("lost the lock on {}", lease.key());
-    /// # Ok(()) }
-    /// ```
     pub const fn key(&self) -> &K {
         &self.key
     }

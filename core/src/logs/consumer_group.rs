@@ -112,27 +112,12 @@ pub struct ConsumerGroupBuilder<T> {
 
 impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
     /// Sets the time after which an unacknowledged message is delivered again. The default is 30 s.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
-    /// let timeout = std::time::Duration::from_secs(10);
-    /// let worker = log.consumer_group("mailer").with_ack_timeout(timeout).join().await?;
-    /// # Ok(()) }
-    /// ```
     pub const fn with_ack_timeout(mut self, timeout: Duration) -> Self {
         self.settings.ack_timeout = Some(timeout);
         self
     }
 
     /// Sets the number of deliveries after which a message becomes a dead letter. The default is 5.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
-    /// let worker = log.consumer_group("mailer").with_max_deliveries(3).join().await?;
-    /// # Ok(()) }
-    /// ```
     pub const fn with_max_deliveries(mut self, deliveries: u32) -> Self {
         self.settings.max_deliveries = Some(deliveries);
         self
@@ -140,13 +125,6 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
 
     /// Sets the maximum number of unacknowledged messages of all members together. The default is
     /// 4,096. With a limit of 1, the messages are processed in order.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
-    /// let in_order = log.consumer_group("mailer").with_max_pending(1).join().await?;
-    /// # Ok(()) }
-    /// ```
     pub const fn with_max_pending(mut self, messages: u32) -> Self {
         self.settings.max_pending = Some(messages);
         self
@@ -154,15 +132,6 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
 
     /// Sets the first offset of a new consumer group, and has no effect on an existing one. The
     /// default is the oldest retained message.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
-    /// // Skip the messages that are already in the log.
-    /// let end = log.offsets().await?.end;
-    /// let worker = log.consumer_group("mailer").start_at(end).join().await?;
-    /// # Ok(()) }
-    /// ```
     pub const fn start_at(mut self, offset: u64) -> Self {
         self.start = Some(offset);
         self

@@ -69,18 +69,6 @@ pub struct LogBuilder<'a, T> {
 impl<T: Serialize + DeserializeOwned + Send + 'static> LogBuilder<'_, T> {
     /// Sets the storage, secrets and consensus settings. By default, the log is stored in memory,
     /// and every node of the network can append to it.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), smalti::Error> {
-    /// use smalti::collections::CollectionConfig;
-    /// use smalti::groups::Storage;
-    /// use smalti::logs::Log;
-    ///
-    /// let config = CollectionConfig::default().with_storage(Storage::Durable);
-    /// let log = Log::<String>::builder(&network, "audit").with_config(config).open().await?;
-    /// # Ok(()) }
-    /// ```
     pub fn with_config(mut self, config: CollectionConfig) -> Self {
         self.config = config;
         self
@@ -88,16 +76,6 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> LogBuilder<'_, T> {
 
     /// Limits the messages that the log retains while this node leads it. By default, the log
     /// retains all of them.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), smalti::Error> {
-    /// use smalti::logs::{Log, Retention};
-    ///
-    /// let retention = Retention::default().max_messages(1_000_000);
-    /// let log = Log::<String>::builder(&network, "audit").with_retention(retention).open().await?;
-    /// # Ok(()) }
-    /// ```
     pub const fn with_retention(mut self, retention: Retention) -> Self {
         self.retention = retention;
         self

@@ -117,14 +117,6 @@ impl<E: Datum> OutputConsumerBuilder<E> {
     ///
     /// With [`Start::After`], the consumer checks that the group still has the history that the
     /// position belongs to. An empty position starts with the oldest retained message.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::streams::{Position, Start};
-    /// # fn example(log: smalti::logs::Log<String>, saved: Position) -> Result<(), smalti::Error> {
-    /// let consumer = log.consumer().start(Start::After(saved)).build()?;
-    /// # Ok(()) }
-    /// ```
     pub fn start(mut self, start: Start) -> Self {
         self.start = match start {
             Start::Last(count) => Ok(EventStart::Last(count)),
@@ -140,13 +132,6 @@ impl<E: Datum> OutputConsumerBuilder<E> {
     ///
     /// Unlike a [position](Consumer::position), an offset does not show whether a recovery or a
     /// restore has replaced the earlier messages.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
-    /// let consumer = log.consumer().start_at(1_000).build()?;
-    /// # Ok(()) }
-    /// ```
     pub fn start_at(mut self, offset: u64) -> Self {
         self.start = Ok(EventStart::At(EventPosition {
             epoch: EventEpoch::NONE,
@@ -160,14 +145,6 @@ impl<E: Datum> OutputConsumerBuilder<E> {
     ///
     /// The [position](Consumer::position) passes a skipped message, so a consumer that resumes from
     /// that position does not receive the message either.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
-    /// // A dashboard can ignore the kinds of message that it does not know.
-    /// let consumer = log.consumer().skip_undecodable().build()?;
-    /// # Ok(()) }
-    /// ```
     pub const fn skip_undecodable(mut self) -> Self {
         self.skips_undecodable = true;
         self

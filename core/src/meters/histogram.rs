@@ -63,16 +63,6 @@ impl Histogram {
 
 impl HistogramSnapshot {
     /// Returns the number of recorded durations.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(metrics: smalti::monitoring::GroupMetrics) {
-    /// let latency = &metrics.commands;
-    /// if latency.count() > 0 {
-    ///     println!("mean latency: {:?}", latency.sum.div_f64(latency.count() as f64));
-    /// }
-    /// # }
-    /// ```
     #[must_use]
     pub fn count(&self) -> u64 {
         self.counts.iter().sum()

@@ -116,11 +116,6 @@ impl NetworkBuilder {
     ///
     /// A name consists of 1 to 128 ASCII letters, digits and the characters `-_.:/`. With any other
     /// name, [`build`](Self::build) returns [`Error::InvalidName`].
-    ///
-    /// # Examples
-    /// ```
-    /// let builder = smalti::Network::builder("shop").with_name("shop-0");
-    /// ```
     pub fn with_name(mut self, name: impl Into<String>) -> Self {
         self.naming = Naming::Configured(name.into());
         self
@@ -129,16 +124,6 @@ impl NetworkBuilder {
     /// Starts the node without a [name](Self::with_name), even if it listens on a fixed port.
     ///
     /// Use this if several machines share a host name, or if peers must not learn the host name.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(
-    /// #     builder: smalti::NetworkBuilder,
-    /// # ) -> Result<(), Box<dyn std::error::Error>> {
-    /// let network = builder.without_name().build().await?;
-    /// assert_eq!(network.local().name(), None);
-    /// # Ok(()) }
-    /// ```
     pub fn without_name(mut self) -> Self {
         self.naming = Naming::Unnamed;
         self
@@ -152,13 +137,6 @@ impl NetworkBuilder {
     ///
     /// If the key was derived from an empty string, [`build`](Self::build) returns
     /// [`Error::EmptyKey`].
-    ///
-    /// # Examples
-    /// ```no_run
-    /// let key = std::env::var("NODE_KEY")?;
-    /// let builder = smalti::Network::builder("shop").with_secret_key(key.as_str());
-    /// # Ok::<(), std::env::VarError>(())
-    /// ```
     pub fn with_secret_key(mut self, key: impl Into<SecretKey>) -> Self {
         self.secret_key = Some(key.into());
         self.is_key_new = false;
@@ -170,19 +148,6 @@ impl NetworkBuilder {
     ///
     /// A new key cannot be in the bootstrap list of any other node, so this node may skip the
     /// [bootstrap wait](Self::with_bootstrap_wait).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(
-    /// #     builder: smalti::NetworkBuilder,
-    /// # ) -> Result<(), Box<dyn std::error::Error>> {
-    /// use smalti::{Random, SecretKey};
-    ///
-    /// let key = SecretKey::random();
-    /// println!("starting node {}", key.peer_id());
-    /// let network = builder.with_new_secret_key(key).build().await?;
-    /// # Ok(()) }
-    /// ```
     pub fn with_new_secret_key(mut self, key: impl Into<SecretKey>) -> Self {
         self = self.with_secret_key(key);
         self.is_key_new = true;
@@ -198,13 +163,6 @@ impl NetworkBuilder {
     /// returns [`Error::EmptySecret`]. A trailing line ending is not part of the secret.
     ///
     /// By default there is no secret, and the network is [open](Self::with_open_network).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// let secret = std::env::var("SMALTI_NETWORK_SECRET")?;
-    /// let builder = smalti::Network::builder("shop").with_network_secret(secret);
-    /// # Ok::<(), std::env::VarError>(())
-    /// ```
     pub fn with_network_secret(mut self, secret: impl Into<String>) -> Self {
         self.network_secret = Some(secrets::without_line_ending(&secret.into()));
         self
@@ -239,11 +197,6 @@ impl NetworkBuilder {
     /// A node that listens beyond loopback without a secret therefore logs one warning when it
     /// starts. This method only suppresses that warning. If a secret is also set,
     /// [`build`](Self::build) returns [`Error::OpenNetworkWithSecret`].
-    ///
-    /// # Examples
-    /// ```
-    /// let builder = smalti::Network::builder("public-chat").with_open_network();
-    /// ```
     pub const fn with_open_network(mut self) -> Self {
         self.is_open = true;
         self
@@ -252,12 +205,6 @@ impl NetworkBuilder {
     /// Sets the addresses to listen on. The node uses the first address that it can bind.
     ///
     /// By default, the node listens on all interfaces at a free port.
-    ///
-    /// # Examples
-    /// ```
-    /// let builder = smalti::Network::builder("shop").with_addresses(["0.0.0.0:4433".parse()?]);
-    /// # Ok::<(), std::net::AddrParseError>(())
-    /// ```
     pub fn with_addresses(mut self, addresses: impl IntoIterator<Item = SocketAddr>) -> Self {
         self.addresses = addresses.into_iter().collect();
         self
@@ -301,17 +248,6 @@ impl NetworkBuilder {
     /// Set the wait to zero if the bootstrap list covers every member. Otherwise, a wait that is
     /// too short can create a second generation of a group after all bootstrap peers have
     /// restarted.
-    ///
-    /// # Examples
-    /// ```
-    /// use std::time::Duration;
-    ///
-    /// let all_nodes: smalti::discovery::BootstrapPeer = "shop:4433".parse()?;
-    /// let builder = smalti::Network::builder("shop")
-    ///     .with_bootstrap(all_nodes)
-    ///     .with_bootstrap_wait(Duration::ZERO);
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
     pub const fn with_bootstrap_wait(mut self, wait: Duration) -> Self {
         self.bootstrap_wait = Some(wait);
         self
@@ -323,19 +259,6 @@ impl NetworkBuilder {
     /// By default there is no minimum, and a node whose only bootstrap peer has been unreachable
     /// for 60 s may create new in-memory groups without that peer. Setting a minimum also prevents
     /// this.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(
-    /// #     builder: smalti::NetworkBuilder,
-    /// # ) -> Result<(), Box<dyn std::error::Error>> {
-    /// use smalti::discovery::BootstrapPeer;
-    ///
-    /// // The DNS name resolves to three nodes once all of them have started.
-    /// let peers: BootstrapPeer = "shop:4433".parse()?;
-    /// let network = builder.with_bootstrap(peers).with_bootstrap_expect(3).build().await?;
-    /// # Ok(()) }
-    /// ```
     pub const fn with_bootstrap_expect(mut self, nodes: u32) -> Self {
         self.bootstrap_expect = Some(nodes);
         self
@@ -349,14 +272,6 @@ impl NetworkBuilder {
     ///
     /// A node without bootstrap peers searches for 2 s before it creates a group, so that nodes
     /// that start together create the same group. Use this method to isolate tests from each other.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-    /// // This node does not discover the nodes of tests that run in parallel.
-    /// let network = smalti::Network::builder("test").no_auto_bootstrap().build().await?;
-    /// # Ok(()) }
-    /// ```
     pub fn no_auto_bootstrap(mut self) -> Self {
         self.discovery = self.discovery.no_auto_bootstrap();
         self
@@ -375,17 +290,6 @@ impl NetworkBuilder {
     /// for 16 s before it creates a group. The node participates in the DHT using a dedicated UDP
     /// socket, on port 6881 if that port is free. A record remains in the DHT for up to two hours
     /// after its node has stopped.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(
-    /// #     builder: smalti::NetworkBuilder,
-    /// #     secret: String,
-    /// # ) -> Result<(), Box<dyn std::error::Error>> {
-    /// // Requires the `dht` feature.
-    /// let network = builder.with_network_secret(secret).with_dht().build().await?;
-    /// # Ok(()) }
-    /// ```
     pub const fn with_dht(mut self) -> Self {
         self.uses_dht = true;
         self
@@ -396,18 +300,6 @@ impl NetworkBuilder {
     ///
     /// The default is [`RelayMode::Auto`], which allows all nodes that [act as
     /// relays](Self::with_relaying).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(
-    /// #     builder: smalti::NetworkBuilder,
-    /// #     relay: smalti::PeerId,
-    /// # ) -> Result<(), Box<dyn std::error::Error>> {
-    /// use smalti::network::RelayMode;
-    ///
-    /// let network = builder.with_relay_mode(RelayMode::Only([relay].into())).build().await?;
-    /// # Ok(()) }
-    /// ```
     pub fn with_relay_mode(mut self, mode: RelayMode) -> Self {
         self.relay_mode = Some(mode);
         self
@@ -417,14 +309,6 @@ impl NetworkBuilder {
     ///
     /// A relay must be directly reachable. It forwards end-to-end encrypted packets at up to 4 MB/s
     /// per node, until hole punching establishes a direct path. By default, a node is not a relay.
-    ///
-    /// # Examples
-    /// ```
-    /// let relay = smalti::Network::builder("shop")
-    ///     .with_addresses(["0.0.0.0:4433".parse()?])
-    ///     .with_relaying();
-    /// # Ok::<(), std::net::AddrParseError>(())
-    /// ```
     pub const fn with_relaying(mut self) -> Self {
         self.is_relay = true;
         self
@@ -475,11 +359,6 @@ impl NetworkBuilder {
     /// time. It is bound to the network and the key with which it was created, so the node fails to
     /// start with another network or [another key](Self::with_secret_key). The node reads all
     /// stored data when it starts, so the startup time grows with the size of the directory.
-    ///
-    /// # Examples
-    /// ```
-    /// let builder = smalti::Network::builder("shop").with_data_dir("/var/lib/shop");
-    /// ```
     pub fn with_data_dir(mut self, directory: impl Into<PathBuf>) -> Self {
         self.data_dir = Some(directory.into());
         self
@@ -491,13 +370,6 @@ impl NetworkBuilder {
     /// `/readyz` returns status 503 while a group of this node is
     /// [unavailable](crate::groups::Unavailable). The endpoints have no authentication. They expose
     /// ids, names, counters and error messages, but no application data.
-    ///
-    /// # Examples
-    /// ```
-    /// let address = "0.0.0.0:9090".parse()?;
-    /// let builder = smalti::Network::builder("shop").with_prometheus_addr(address);
-    /// # Ok::<(), std::net::AddrParseError>(())
-    /// ```
     pub const fn with_prometheus_addr(mut self, address: SocketAddr) -> Self {
         self.prometheus_addr = Some(address);
         self

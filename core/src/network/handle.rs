@@ -252,88 +252,36 @@ impl Network {
     }
 
     /// Returns the id of the node's network.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(network: smalti::Network) {
-    /// println!("joined network {}", network.network_id().label());
-    /// # }
-    /// ```
     #[must_use]
     pub fn network_id(&self) -> NetworkId {
         self.0.network
     }
 
     /// Returns the node's identity and addresses.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(network: smalti::Network) {
-    /// println!("other nodes can bootstrap from {}", network.local().addr());
-    /// # }
-    /// ```
     #[must_use]
     pub fn local(&self) -> &Local {
         &self.0.local
     }
 
     /// Returns the handle for peer discovery, tags and tickets.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(network: smalti::Network) {
-    /// let peers = network.discovery().catalog().peers().count();
-    /// println!("{peers} peers discovered");
-    /// # }
-    /// ```
     #[must_use]
     pub fn discovery(&self) -> &Discovery {
         &self.0.discovery
     }
 
     /// Returns the handle for producing and consuming pub/sub streams.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) {
-    /// let mut greetings = network.streams().consume::<String>();
-    /// while let Some(greeting) = greetings.recv().await {
-    ///     println!("{greeting}");
-    /// }
-    /// # }
-    /// ```
     #[must_use]
     pub fn streams(&self) -> &Streams {
         &self.0.streams
     }
 
     /// Returns the handle for joining Raft groups.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// use smalti::GroupKey;
-    ///
-    /// let group = network.groups().with_key(GroupKey::named("scheduler")).join().await?;
-    /// group.when().is_leader().await?;
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn groups(&self) -> &Groups {
         &self.0.groups
     }
 
     /// Returns the handle for serving and calling functions (RPC).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// use smalti::functions::Never;
-    ///
-    /// let caller = network.functions().caller::<u64, u64, Never>("double").build();
-    /// assert_eq!(caller.call(21).await?, 42);
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn functions(&self) -> &Functions {
         &self.0.functions
@@ -343,13 +291,6 @@ impl Network {
     ///
     /// In a simulation, this clock uses simulated time, so application code that uses it remains
     /// deterministic.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) {
-    /// network.clock().sleep(std::time::Duration::from_secs(1)).await;
-    /// # }
-    /// ```
     #[must_use]
     pub fn clock(&self) -> Clock {
         Clock::new(self.0.tasks.clone())
@@ -377,13 +318,6 @@ impl Network {
     }
 
     /// Returns the node's metrics.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(network: smalti::Network) {
-    /// println!("{} peers", network.metrics().read().peers);
-    /// # }
-    /// ```
     #[must_use]
     pub fn metrics(&self) -> &Metrics {
         &self.0.metrics
@@ -427,17 +361,6 @@ impl Network {
 
     /// Returns whether the connection to `peer` is direct or relayed, or `None` if there is
     /// currently no connection.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(network: smalti::Network, peer: smalti::PeerId) {
-    /// use smalti::network::PeerPath;
-    ///
-    /// if network.path_to(peer) == Some(PeerPath::Relayed) {
-    ///     println!("traffic to {peer} passes through a relay");
-    /// }
-    /// # }
-    /// ```
     #[must_use]
     pub fn path_to(&self, peer: PeerId) -> Option<PeerPath> {
         self.0.connections.path_to(peer)
@@ -644,30 +567,12 @@ impl Network {
 
     /// Returns the number of protocol violations by peers since the node started. Each violation
     /// closes the peer's connection.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(network: smalti::Network) {
-    /// if network.violations() > 0 {
-    ///     eprintln!("a peer has violated the protocol");
-    /// }
-    /// # }
-    /// ```
     #[must_use]
     pub fn violations(&self) -> u64 {
         self.0.metrics.violations()
     }
 
     /// Returns the protocols that this node accepts, and the peers that may use each.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(network: smalti::Network) {
-    /// for (protocol, access) in network.protocols() {
-    ///     println!("{protocol}: {access:?}");
-    /// }
-    /// # }
-    /// ```
     #[must_use]
     pub fn protocols(&self) -> std::collections::BTreeMap<super::Alpn, super::Access> {
         self.0.metrics.connections.protocols()
@@ -800,26 +705,12 @@ pub struct Local {
 
 impl Local {
     /// Returns the node's id, which is its public key.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(network: smalti::Network) {
-    /// println!("started node {}", network.local().id());
-    /// # }
-    /// ```
     #[must_use]
     pub const fn id(&self) -> PeerId {
         self.id
     }
 
     /// Returns the node's [name](NetworkBuilder::with_name), if it has one.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(network: smalti::Network) {
-    /// println!("started {}", network.local().name().unwrap_or("an unnamed node"));
-    /// # }
-    /// ```
     #[must_use]
     pub fn name(&self) -> Option<&str> {
         self.name.as_deref()
@@ -827,31 +718,12 @@ impl Local {
 
     /// Returns the node's id and addresses. Other nodes can use the result, or its string form, as
     /// a bootstrap peer.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(
-    /// #     network: smalti::Network,
-    /// #     builder: smalti::NetworkBuilder,
-    /// # ) -> Result<(), Box<dyn std::error::Error>> {
-    /// let second = builder.with_bootstrap(network.local().addr()).build().await?;
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn addr(&self) -> PeerAddr {
         PeerAddr::new(self.id, self.addresses())
     }
 
     /// Returns the addresses at which the node can be reached.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(network: smalti::Network) {
-    /// for address in network.local().addresses() {
-    ///     println!("reachable on UDP {address}");
-    /// }
-    /// # }
-    /// ```
     #[must_use]
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.endpoint.addresses()
@@ -864,14 +736,6 @@ impl Local {
     ///
     /// # Errors
     /// Returns [`Stopped::ShutDown`] if the node has started to shut down.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// network.local().online().await?;
-    /// println!("accepting connections at {}", network.local().addr());
-    /// # Ok(()) }
-    /// ```
     pub fn online(&self) -> std::future::Ready<Result<(), Stopped>> {
         std::future::ready(match self.depart.is_cancelled() {
             true => Err(Stopped::ShutDown),
@@ -880,29 +744,12 @@ impl Local {
     }
 
     /// Returns the node's secret key. Any process that has this key can impersonate the node.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(network: smalti::Network) {
-    /// let signature = network.local().secret_key().sign(b"invoice 17");
-    /// assert!(network.local().id().verify(b"invoice 17", &signature).is_ok());
-    /// # }
-    /// ```
     #[must_use]
     pub const fn secret_key(&self) -> &SecretKey {
         &self.secret_key
     }
 
     /// Returns `true` if the key was generated at startup and exists only in memory.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(network: smalti::Network) {
-    /// if network.local().has_fresh_key() {
-    ///     println!("this node will have a different id after a restart");
-    /// }
-    /// # }
-    /// ```
     #[must_use]
     pub const fn has_fresh_key(&self) -> bool {
         self.is_key_fresh

@@ -95,15 +95,6 @@ impl StreamConditions {
     /// # Errors
     /// The condition resolves to [`Stopped`] if it is not met and the producer or consumer has
     /// stopped.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// let producer = network.streams().produce::<String>();
-    /// producer.when().online().await?;
-    /// producer.try_send("hello".to_owned())?;
-    /// # Ok(()) }
-    /// ```
     pub fn online(&self) -> Condition {
         Condition::when(&self.0, SubscriptionTable::is_online)
     }
@@ -113,15 +104,6 @@ impl StreamConditions {
     /// # Errors
     /// The condition resolves to [`Stopped`] if it is not met and the producer or consumer has
     /// stopped.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(producer: smalti::Producer<String>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// producer.when().offline().await?;
-    /// eprintln!("too few consumers, pausing the feed");
-    /// # Ok(()) }
-    /// ```
     pub fn offline(&self) -> Condition {
         self.online().unmet()
     }
@@ -157,16 +139,6 @@ impl StreamConditions {
     /// # Errors
     /// The condition resolves to [`Stopped`] if it is not met and the producer or consumer has
     /// stopped.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(producer: smalti::Producer<String>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// // Stops producing after the last consumer has left.
-    /// producer.when().unsubscribed().await?;
-    /// drop(producer);
-    /// # Ok(()) }
-    /// ```
     pub fn unsubscribed(&self) -> Subscribed {
         self.subscribed().unmet()
     }
@@ -209,15 +181,6 @@ impl Subscribed {
     /// # Errors
     /// The condition resolves to [`Stopped`] if it is not met and the producer or consumer has
     /// stopped.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(producer: smalti::Producer<String>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// // Waits for three replicas before sending the first message.
-    /// producer.when().subscribed().minimum_of(3).await?;
-    /// # Ok(()) }
-    /// ```
     pub fn minimum_of(self, minimum: usize) -> Self {
         self.map(|subscribers| subscribers.minimum_of(minimum))
     }
@@ -227,14 +190,6 @@ impl Subscribed {
     /// # Errors
     /// The condition resolves to [`Stopped`] if it is not met and the producer or consumer has
     /// stopped.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(producer: smalti::Producer<String>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// producer.when().subscribed().with_tags(["archiver", "eu"]).await?;
-    /// # Ok(()) }
-    /// ```
     pub fn with_tags<M>(self, tags: impl OneOrMany<Tag, M>) -> Self {
         self.map(|subscribers| subscribers.with_tags(tags))
     }
@@ -265,31 +220,11 @@ impl Subscribed {
     /// # Errors
     /// The condition resolves to [`Stopped`] if it is not met and the producer or consumer has
     /// stopped.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(producer: smalti::Producer<String>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// producer.when().subscribed().minimum_of(2).unmet().await?;
-    /// eprintln!("fewer than two consumers are subscribed");
-    /// # Ok(()) }
-    /// ```
     pub fn unmet(self) -> Self {
         self.map(Subscribers::unmet)
     }
 
     /// Returns whether the condition is currently met.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(producer: smalti::Producer<String>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// let redundant = producer.when().subscribed().minimum_of(2);
-    /// if !redundant.is_condition_met() {
-    ///     eprintln!("fewer than two consumers are subscribed");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn is_condition_met(&self) -> bool {
         self.subscribers.is_met(&self.table.get())

@@ -322,59 +322,23 @@ impl<D> Consumer<D> {
     }
 
     /// Returns the id of the stream.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(consumer: smalti::Consumer<String>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// println!("consuming stream {}", consumer.stream_id());
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub const fn stream_id(&self) -> StreamId {
         self.stream
     }
 
     /// Returns the reason why the consumer has stopped, or `None` if it is running.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(consumer: smalti::Consumer<String>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// if let Some(reason) = consumer.stopped() {
-    ///     eprintln!("the consumer has stopped: {reason}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn stopped(&self) -> Option<Stopped> {
         self.failure.clone().or_else(|| self.table.stopped())
     }
 
     /// Returns a factory for conditions on this consumer's subscriptions.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(consumer: smalti::Consumer<String>)
-    /// #     -> Result<(), smalti::streams::Stopped> {
-    /// consumer.when().subscribed().await?;
-    /// # Ok(()) }
-    /// ```
     pub fn when(&self) -> StreamConditions {
         StreamConditions::new(self.table.clone())
     }
 
     /// Returns whether the [`online_when`](ConsumerBuilder::online_when) condition is met.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(consumer: smalti::Consumer<String>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// if !consumer.is_online() {
-    ///     eprintln!("too few producers, so prices may be stale");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn is_online(&self) -> bool {
         self.table.get().is_online()
@@ -382,32 +346,12 @@ impl<D> Consumer<D> {
 
     /// Returns the state and counters for each producer, including those that are not currently
     /// subscribed to.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(consumer: smalti::Consumer<String>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// for producer in consumer.stats().iter() {
-    ///     println!("{}: {} messages missed", producer.peer, producer.lagged);
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn stats(&self) -> Stats {
         self.table.get().stats(self.runtime.now())
     }
 
     /// Returns the producers that the consumer is currently subscribed to.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(consumer: smalti::Consumer<String>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// for producer in consumer.producers() {
-    ///     println!("subscribed to {producer}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn producers(&self) -> Vec<PeerId> {
         self.table.get().peers().collect()
@@ -553,14 +497,6 @@ impl<D: Datum> ConsumerBuilder<D> {
     }
 
     /// Sets the stream id. By default, the id is derived from the message type.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// # let builder = network.streams().consumer::<String>();
-    /// let consumer = builder.with_stream_id("logs.eu").build()?;
-    /// # Ok(()) }
-    /// ```
     pub fn with_stream_id(mut self, stream: impl Into<StreamId>) -> Self {
         self.settings.stream = Some(stream.into());
         self
@@ -588,15 +524,6 @@ impl<D: Datum> ConsumerBuilder<D> {
 
     /// Ignores the producer on this node. By default, a consumer also receives its own node's
     /// messages, with the same ordering and backpressure as those of other nodes.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// # let builder = network.streams().consumer::<String>();
-    /// // A chat client does not display its own messages twice.
-    /// let consumer = builder.exclude_local().build()?;
-    /// # Ok(()) }
-    /// ```
     pub const fn exclude_local(mut self) -> Self {
         self.settings.excludes_local = true;
         self
@@ -645,15 +572,6 @@ impl<D: Datum> ConsumerBuilder<D> {
     ///
     /// The default is 1,024 messages or 1 MiB, whichever is larger. Regardless of this setting, the
     /// buffer is full at 64 MiB.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// # let builder = network.streams().consumer::<String>();
-    /// // Absorbs bursts while the application writes to its database.
-    /// let consumer = builder.with_buffer_size(100_000).build()?;
-    /// # Ok(()) }
-    /// ```
     pub const fn with_buffer_size(mut self, messages: usize) -> Self {
         self.settings.capacity = Capacity::of(messages);
         self
@@ -663,18 +581,6 @@ impl<D: Datum> ConsumerBuilder<D> {
     ///
     /// By default, the delay starts at 100 ms and doubles up to 5 s. Random jitter reduces each
     /// delay by up to half.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// # let builder = network.streams().consumer::<String>();
-    /// use std::time::Duration;
-    /// use smalti::streams::Backoff;
-    ///
-    /// let backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30), 0.5)?;
-    /// let consumer = builder.with_backoff(backoff).build()?;
-    /// # Ok(()) }
-    /// ```
     pub const fn with_backoff(mut self, backoff: Backoff) -> Self {
         self.settings.config.backoff = backoff;
         self
@@ -715,14 +621,6 @@ impl<D: Datum> ConsumerBuilder<D> {
     /// for 5 to 10 s. A round-trip time counts as better only if it is lower by a quarter and by at
     /// least 2 ms. The consumer subscribes to the new producer before it leaves the old one. The
     /// old producer still delivers the messages that it has queued by then.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(builder: smalti::streams::ConsumerBuilder<String>) {
-    /// // Use the nearest producer, and fail over to the next one.
-    /// let builder = builder.with_max_producers(1).prefer_near();
-    /// # }
-    /// ```
     pub const fn with_max_producers(mut self, max: usize) -> Self {
         self.settings.config.max_producers = Some(max);
         self
@@ -732,30 +630,12 @@ impl<D: Datum> ConsumerBuilder<D> {
     ///
     /// Preferences apply in the order in which they are added, so later ones only break ties. They
     /// have no effect without [`with_max_producers`](Self::with_max_producers).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// # let builder = network.streams().consumer::<String>();
-    /// // Subscribes only to the nearest producer.
-    /// let consumer = builder.with_max_producers(1).prefer_near().build()?;
-    /// # Ok(()) }
-    /// ```
     pub fn prefer_near(self) -> Self {
         self.prefer(Preference::Near)
     }
 
     /// Prefers producers that have more of `tags`. See [`prefer_near`](Self::prefer_near) for how
     /// preferences are combined.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// # let builder = network.streams().consumer::<String>();
-    /// // Falls back to another producer if none has the tag.
-    /// let consumer = builder.with_max_producers(1).prefer_tags("primary").build()?;
-    /// # Ok(()) }
-    /// ```
     pub fn prefer_tags<M>(self, tags: impl OneOrMany<Tag, M>) -> Self {
         let mut list = Vec::new();
         tags.append_to(&mut list);
@@ -791,13 +671,6 @@ impl<D: Datum> ConsumerBuilder<D> {
     /// [history](super::ProducerBuilder::with_history). With
     /// [`with_max_producers`](Self::with_max_producers), the setting also applies to each
     /// replacement producer.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(builder: smalti::streams::ConsumerBuilder<String>) {
-    /// let builder = builder.start(smalti::streams::Start::Oldest);
-    /// # }
-    /// ```
     pub fn start(mut self, start: Start) -> Self {
         self.settings.config.start = start;
         self

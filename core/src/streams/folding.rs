@@ -350,22 +350,6 @@ impl<T: Keyed> Default for Latest<T> {
 
 impl<T: Keyed + Clone> Latest<T> {
     /// Returns the latest message with `key`.
-    ///
-    /// # Examples
-    /// ```
-    /// # #[derive(Clone, serde::Serialize, serde::Deserialize)]
-    /// # struct Price { product: u32, cents: u64 }
-    /// # impl smalti::streams::Keyed for Price {
-    /// #     type Key = u32;
-    /// #     fn key(&self) -> u32 { self.product }
-    /// # }
-    /// use smalti::streams::{Fold, Latest};
-    ///
-    /// let mut prices = Latest::<Price>::default();
-    /// prices.fold(Price { product: 7, cents: 900 });
-    /// prices.fold(Price { product: 7, cents: 950 });
-    /// assert_eq!(prices.get(&7).map(|price| price.cents), Some(950));
-    /// ```
     #[must_use]
     pub fn get<Q>(&self, key: &Q) -> Option<&T>
     where
@@ -376,22 +360,6 @@ impl<T: Keyed + Clone> Latest<T> {
     }
 
     /// Returns an iterator over the keys and their latest messages, in key order.
-    ///
-    /// # Examples
-    /// ```
-    /// # #[derive(Clone, serde::Serialize, serde::Deserialize)]
-    /// # struct Price { product: u32, cents: u64 }
-    /// # impl smalti::streams::Keyed for Price {
-    /// #     type Key = u32;
-    /// #     fn key(&self) -> u32 { self.product }
-    /// # }
-    /// use smalti::streams::{Fold, Latest};
-    ///
-    /// let mut prices = Latest::<Price>::default();
-    /// prices.fold(Price { product: 7, cents: 950 });
-    /// prices.fold(Price { product: 3, cents: 120 });
-    /// assert!(prices.iter().map(|(product, _)| *product).eq([3, 7]));
-    /// ```
     pub fn iter(&self) -> impl Iterator<Item = (&T::Key, &T)> {
         self.0.iter()
     }

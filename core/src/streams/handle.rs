@@ -293,17 +293,6 @@ impl Streams {
     }
 
     /// Returns the id of this node.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network, consumer: smalti::Consumer<String>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// let local = network.streams().local_id();
-    /// if consumer.producers().contains(&local) {
-    ///     println!("subscribed to the producer on this node");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn local_id(&self) -> PeerId {
         self.0.discovery.local_id()

@@ -215,61 +215,24 @@ impl<D> Producer<D> {
     }
 
     /// Returns the id of the stream.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(producer: smalti::Producer<String>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// println!("producing stream {}", producer.stream_id());
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn stream_id(&self) -> StreamId {
         self.core.stream
     }
 
     /// Returns a factory for conditions on this producer's subscriptions.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(producer: smalti::Producer<u64>)
-    /// #     -> Result<(), smalti::streams::Stopped> {
-    /// producer.when().subscribed().minimum_of(3).await?;
-    /// # Ok(()) }
-    /// ```
     pub fn when(&self) -> StreamConditions {
         StreamConditions::new(self.core.table.clone())
     }
 
     /// Returns whether the [`online_when`](ProducerBuilder::online_when) condition is met, so that
     /// messages can be sent.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(producer: smalti::Producer<String>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// // Skips formatting the report if it cannot be sent.
-    /// if producer.is_online() {
-    ///     producer.try_send(format!("process {} is healthy", std::process::id()))?;
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn is_online(&self) -> bool {
         self.core.table.get().is_online()
     }
 
     /// Returns the state and counters of each subscription.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(producer: smalti::Producer<String>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// for consumer in producer.stats().iter() {
-    ///     println!("{}: {} bytes sent", consumer.peer, consumer.bytes);
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn stats(&self) -> Stats {
         self.core.table.get().stats(self.core.runtime.now())
@@ -277,14 +240,6 @@ impl<D> Producer<D> {
 
     /// Returns the nodes of the subscribed consumers. A node appears once for each of its
     /// consumers.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(producer: smalti::Producer<String>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// println!("{} consumers are subscribed", producer.consumers().len());
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn consumers(&self) -> Vec<PeerId> {
         self.core.table.get().peers().collect()
@@ -430,14 +385,6 @@ impl<D: Datum> ProducerBuilder<D> {
     }
 
     /// Sets the stream id. By default, the id is derived from the message type.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// # let builder = network.streams().producer::<String>();
-    /// let producer = builder.with_stream_id("logs.eu").build()?;
-    /// # Ok(()) }
-    /// ```
     pub fn with_stream_id(mut self, stream: impl Into<StreamId>) -> Self {
         self.settings.stream = Some(stream.into());
         self
@@ -503,15 +450,6 @@ impl<D: Datum> ProducerBuilder<D> {
     /// Sets the maximum number of consumers. The default and upper bound is 16,384.
     ///
     /// Further consumers wait for a free slot in FIFO order.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// # let builder = network.streams().producer::<String>();
-    /// // One consumer is active, and the others wait as standbys.
-    /// let producer = builder.with_max_consumers(1).build()?;
-    /// # Ok(()) }
-    /// ```
     pub const fn with_max_consumers(mut self, max: usize) -> Self {
         self.settings.config.max_consumers = max;
         self
@@ -521,15 +459,6 @@ impl<D: Datum> ProducerBuilder<D> {
     /// 1,024.
     ///
     /// Further consumers are refused and retry later.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// # let builder = network.streams().producer::<String>();
-    /// // Serves 100 consumers, queues 10 more, and refuses the rest.
-    /// let producer = builder.with_max_consumers(100).with_max_waiting(10).build()?;
-    /// # Ok(()) }
-    /// ```
     pub const fn with_max_waiting(mut self, max: usize) -> Self {
         self.settings.config.max_waiting = max;
         self
@@ -540,15 +469,6 @@ impl<D: Datum> ProducerBuilder<D> {
     /// Bursts of up to 50 ms at the full rate are allowed. Once the queue is full, the limit also
     /// applies backpressure to senders. A consumer that is delayed only by this limit is not
     /// considered to be lagging.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// # let builder = network.streams().producer::<String>();
-    /// // Sends at most 1 MiB per second to each consumer.
-    /// let producer = builder.with_max_egress(1 << 20).build()?;
-    /// # Ok(()) }
-    /// ```
     pub const fn with_max_egress(mut self, bytes_per_second: u64) -> Self {
         self.settings.max_egress = Some(bytes_per_second);
         self
@@ -588,15 +508,6 @@ impl<D: Datum> ProducerBuilder<D> {
     ///
     /// The default is 1,024 messages or 1 MiB, whichever is larger. Regardless of this setting, the
     /// queue is full at 64 MiB.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// # let builder = network.streams().producer::<String>();
-    /// // Queues a large burst without blocking the sender.
-    /// let producer = builder.with_buffer_size(100_000).build()?;
-    /// # Ok(()) }
-    /// ```
     pub const fn with_buffer_size(mut self, messages: usize) -> Self {
         self.settings.capacity = Capacity::of(messages);
         self
@@ -609,15 +520,6 @@ impl<D: Datum> ProducerBuilder<D> {
     /// producer has a [history](Self::with_history), the consumer catches up from the history
     /// instead of being disconnected. With `false`, a slow consumer can block the producer
     /// indefinitely.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// # let builder = network.streams().producer::<String>();
-    /// // Waits for slow consumers, so that they miss no messages.
-    /// let producer = builder.disconnect_lagging(false).build()?;
-    /// # Ok(()) }
-    /// ```
     pub const fn disconnect_lagging(mut self, disconnect: bool) -> Self {
         self.settings.config.disconnect_lagging = disconnect;
         self

@@ -99,38 +99,12 @@ impl<S> StreamView<S> {
     ///
     /// Later messages do not modify the snapshot. For a departed producer, this is the last known
     /// state.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network, producer: smalti::PeerId)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
-    /// # struct Total(u64);
-    /// # impl smalti::streams::Fold<u64> for Total { fn fold(&mut self, n: u64) { self.0 += n } }
-    /// # let view = network.streams().view::<u64, Total>().build()?;
-    /// if let Some(total) = view.get(&producer) {
-    ///     println!("{producer} has sold {} items", total.0);
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn get(&self, producer: &PeerId) -> Option<Arc<S>> {
         self.states.lock().get(producer).cloned()
     }
 
     /// Returns a snapshot of the state of each producer, including departed producers.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
-    /// # struct Total(u64);
-    /// # impl smalti::streams::Fold<u64> for Total { fn fold(&mut self, n: u64) { self.0 += n } }
-    /// # let view = network.streams().view::<u64, Total>().build()?;
-    /// let sum: u64 = view.all().values().map(|total| total.0).sum();
-    /// println!("all producers have sold {sum} items");
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn all(&self) -> BTreeMap<PeerId, Arc<S>> {
         self.states.lock().clone()
@@ -188,36 +162,11 @@ impl<S> StreamView<S> {
     }
 
     /// Returns a factory for conditions on this view's subscriptions.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
-    /// # struct Total(u64);
-    /// # impl smalti::streams::Fold<u64> for Total { fn fold(&mut self, n: u64) { self.0 += n } }
-    /// # let view = network.streams().view::<u64, Total>().build()?;
-    /// view.when().subscribed().minimum_of(3).await?;
-    /// # Ok(()) }
-    /// ```
     pub fn when(&self) -> StreamConditions {
         StreamConditions::new(self.table.clone())
     }
 
     /// Returns the producers that the view is currently subscribed to.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
-    /// # struct Total(u64);
-    /// # impl smalti::streams::Fold<u64> for Total { fn fold(&mut self, n: u64) { self.0 += n } }
-    /// # let view = network.streams().view::<u64, Total>().build()?;
-    /// let current = view.producers();
-    /// for producer in view.all().keys().filter(|producer| !current.contains(producer)) {
-    ///     println!("the state of {producer} may be stale");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn producers(&self) -> Vec<PeerId> {
         self.table.get().peers().collect()
@@ -305,17 +254,6 @@ impl<D: Datum, S: Fold<D>> ViewBuilder<D, S> {
     }
 
     /// Sets the stream id. By default, the id is derived from the message type.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
-    /// # struct Total(u64);
-    /// # impl smalti::streams::Fold<u64> for Total { fn fold(&mut self, n: u64) { self.0 += n } }
-    /// # let builder = network.streams().view::<u64, Total>();
-    /// let view = builder.with_stream_id("sales").build()?;
-    /// # Ok(()) }
-    /// ```
     pub fn with_stream_id(mut self, stream: impl Into<StreamId>) -> Self {
         self.consumer = self.consumer.with_stream_id(stream);
         self

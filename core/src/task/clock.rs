@@ -34,33 +34,12 @@ impl Clock {
 
     /// Returns the monotonic time, which starts at approximately zero when the node starts and
     /// never decreases.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(
-    /// #     network: smalti::Network,
-    /// #     group: smalti::Group,
-    /// # ) -> Result<(), Box<dyn std::error::Error>> {
-    /// let start = network.clock().now();
-    /// group.when().online().await?;
-    /// println!("online after {:?}", network.clock().now().since(start));
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn now(&self) -> Instant {
         self.0.runtime().now()
     }
 
     /// Returns the wall-clock time, which may jump if the system clock is adjusted.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use std::time::Duration;
-    /// # fn example(network: smalti::Network) {
-    /// // Unlike an instant, a wall-clock time can be sent to other nodes.
-    /// let expires_at = network.clock().wall() + Duration::from_secs(60);
-    /// # }
-    /// ```
     #[must_use]
     pub fn wall(&self) -> WallTime {
         self.0.runtime().wall()

@@ -73,17 +73,6 @@ impl JwtTicketBuilder {
     }
 
     /// Sets the issuer (`iss`). By default, tokens have no issuer.
-    ///
-    /// # Examples
-    /// ```
-    /// use smalti::tickets::{JwtTicketBuilder, Token};
-    ///
-    /// # let peer = smalti::SecretKey::from("node").peer_id();
-    /// # let key = smalti::tickets::SigningKey::generate(smalti::tickets::Algorithm::EdDsa);
-    /// let ticket = JwtTicketBuilder::new(key).issuer("ops").build(&peer);
-    /// assert_eq!(Token::parse(&ticket.data)?.claims().iss.as_deref(), Some("ops"));
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
     pub fn issuer(mut self, issuer: impl Into<String>) -> Self {
         self.issuer = Some(issuer.into());
         self
@@ -92,34 +81,12 @@ impl JwtTicketBuilder {
     /// Sets the subject (`sub`). The default is the holder's peer id.
     ///
     /// If a subject is set, the token is bound to its holder by the `cnf` claim instead.
-    ///
-    /// # Examples
-    /// ```
-    /// use smalti::tickets::{JwtTicketBuilder, Token};
-    ///
-    /// # let peer = smalti::SecretKey::from("node").peer_id();
-    /// # let key = smalti::tickets::SigningKey::generate(smalti::tickets::Algorithm::EdDsa);
-    /// let ticket = JwtTicketBuilder::new(key).subject("billing").build(&peer);
-    /// assert_eq!(Token::parse(&ticket.data)?.claims().sub.as_deref(), Some("billing"));
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
     pub fn subject(mut self, subject: impl Into<String>) -> Self {
         self.subject = Some(subject.into());
         self
     }
 
     /// Adds an audience (`aud`). By default, tokens have no audience.
-    ///
-    /// # Examples
-    /// ```
-    /// use smalti::tickets::{JwtTicketBuilder, Token};
-    ///
-    /// # let peer = smalti::SecretKey::from("node").peer_id();
-    /// # let key = smalti::tickets::SigningKey::generate(smalti::tickets::Algorithm::EdDsa);
-    /// let ticket = JwtTicketBuilder::new(key).audience("shop").audience("admin").build(&peer);
-    /// assert_eq!(Token::parse(&ticket.data)?.claims().aud, ["shop", "admin"]);
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
     pub fn audience(mut self, audience: impl Into<String>) -> Self {
         self.audiences.push(audience.into());
         self
@@ -142,19 +109,6 @@ impl JwtTicketBuilder {
     }
 
     /// Sets the lifetime of tokens. The default is one hour.
-    ///
-    /// # Examples
-    /// ```
-    /// # use std::time::Duration;
-    /// use smalti::tickets::{JwtTicketBuilder, Token};
-    ///
-    /// # let peer = smalti::SecretKey::from("node").peer_id();
-    /// # let key = smalti::tickets::SigningKey::generate(smalti::tickets::Algorithm::EdDsa);
-    /// let issuer = JwtTicketBuilder::new(key).expires_in(Duration::from_secs(600));
-    /// let token = Token::parse(&issuer.build(&peer).data)?;
-    /// assert_eq!(token.claims().exp, token.claims().iat.map(|iat| iat + 600.0));
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
     pub const fn expires_in(mut self, lifetime: Duration) -> Self {
         self.lifetime = Some(lifetime);
         self
@@ -164,16 +118,6 @@ impl JwtTicketBuilder {
     ///
     /// **Such tokens can be revoked only by replacing the key.** Validators reject them unless
     /// [`Jwt::allow_non_expiring`] is set.
-    ///
-    /// # Examples
-    /// ```
-    /// use smalti::tickets::{Expiration, JwtTicketBuilder};
-    ///
-    /// # let peer = smalti::SecretKey::from("node").peer_id();
-    /// # let key = smalti::tickets::SigningKey::generate(smalti::tickets::Algorithm::EdDsa);
-    /// let ticket = JwtTicketBuilder::new(key).never_expires().build(&peer);
-    /// assert_eq!(ticket.expires, Expiration::Never);
-    /// ```
     pub const fn never_expires(mut self) -> Self {
         self.lifetime = None;
         self
@@ -183,18 +127,6 @@ impl JwtTicketBuilder {
     ///
     /// The default is the system time when [`build`](Self::build) is called. In a simulation, pass
     /// the node's [wall clock time](smalti_core::network::Clock::wall).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// use smalti::tickets::{JwtTicketBuilder, SigningKey};
-    ///
-    /// # fn example(network: smalti::Network, key: SigningKey)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// // Use the node's clock, which also works in a simulation.
-    /// let issuer = JwtTicketBuilder::new(key).issued_at(network.clock().wall());
-    /// network.discovery().add_ticket(issuer.build(&network.local().id()))?;
-    /// # Ok(()) }
-    /// ```
     pub const fn issued_at(mut self, now: WallTime) -> Self {
         self.now = Some(now);
         self

@@ -106,16 +106,6 @@ impl Jwt {
 
     /// Adds a trusted key. Other validators that share the same [key set](Self::with_keys) are not
     /// affected.
-    ///
-    /// # Examples
-    /// ```
-    /// use smalti::tickets::{Jwt, VerifyingKey};
-    ///
-    /// # fn example(ops: VerifyingKey, partner: VerifyingKey) {
-    /// // Accept tokens from either issuer.
-    /// let jwt = Jwt::with_key(ops).add_key(partner);
-    /// # }
-    /// ```
     pub fn add_key(mut self, key: VerifyingKey) -> Self {
         self.extra_keys.push(key);
         self
@@ -204,17 +194,6 @@ impl Jwt {
     /// Sets the tolerance for clock skew. The default is zero.
     ///
     /// A token is accepted for this long after its `exp` time and before its `nbf` time.
-    ///
-    /// # Examples
-    /// ```
-    /// # use std::time::Duration;
-    /// use smalti::tickets::{Jwt, VerifyingKey};
-    ///
-    /// # fn example(key: VerifyingKey) {
-    /// // Tolerate 30 s of clock skew between the issuer and this node.
-    /// let jwt = Jwt::with_key(key).with_leeway(Duration::from_secs(30));
-    /// # }
-    /// ```
     pub const fn with_leeway(mut self, leeway: Duration) -> Self {
         self.leeway = leeway;
         self
@@ -269,16 +248,6 @@ impl Jwt {
     /// **Any node that obtains a copy of such a token can use it.** The holder must add it with
     /// [`add_ticket_for`](smalti_core::discovery::Discovery::add_ticket_for) and must not disclose
     /// it to other peers.
-    ///
-    /// # Examples
-    /// ```
-    /// use smalti::tickets::{Jwt, VerifyingKey};
-    ///
-    /// # fn example(key: VerifyingKey) {
-    /// // Accept the tokens of an identity provider that does not know peer ids.
-    /// let jwt = Jwt::with_key(key).allow_issuer("https://id.example.com").allow_unbound();
-    /// # }
-    /// ```
     pub const fn allow_unbound(mut self) -> Self {
         self.must_be_bound = false;
         self

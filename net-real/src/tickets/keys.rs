@@ -379,15 +379,6 @@ impl VerifyingKey {
     /// Sets the key id. By default, the key has no id.
     ///
     /// A token with a `kid` header is verified only with keys that have this id or no id.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// use smalti::tickets::{Jwt, VerifyingKey};
-    ///
-    /// let pem = std::fs::read_to_string("key-2.pub")?;
-    /// let jwt = Jwt::with_key(VerifyingKey::from_pem(&pem)?.with_id("key-2"));
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
     #[must_use]
     pub fn with_id(mut self, id: impl Into<String>) -> Self {
         self.id = Some(id.into());
@@ -611,17 +602,6 @@ impl SigningKey {
 
     /// Sets the key id, which is written to the `kid` header of signed tokens. By default, the key
     /// has no id.
-    ///
-    /// # Examples
-    /// ```
-    /// use smalti::tickets::{Algorithm, JwtTicketBuilder, SigningKey, Token};
-    ///
-    /// # let peer = smalti::SecretKey::from("node").peer_id();
-    /// let key = SigningKey::generate(Algorithm::EdDsa).with_id("key-2");
-    /// let ticket = JwtTicketBuilder::new(key).build(&peer);
-    /// assert_eq!(Token::parse(&ticket.data)?.key_id(), Some("key-2"));
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
     #[must_use]
     pub fn with_id(mut self, id: impl Into<String>) -> Self {
         self.id = Some(id.into());
@@ -654,14 +634,6 @@ impl SigningKey {
     }
 
     /// Returns the signature algorithm.
-    ///
-    /// # Examples
-    /// ```
-    /// use smalti::tickets::{Algorithm, SigningKey};
-    ///
-    /// let key = SigningKey::generate(Algorithm::Es256);
-    /// assert_eq!(key.algorithm().name(), "ES256");
-    /// ```
     #[must_use]
     pub const fn algorithm(&self) -> Algorithm {
         match self.secret {

@@ -214,50 +214,18 @@ impl Token {
     }
 
     /// Returns the unverified claims.
-    ///
-    /// # Examples
-    /// ```
-    /// use smalti::tickets::{JwtTicketBuilder, Token};
-    ///
-    /// # let peer = smalti::SecretKey::from("node").peer_id();
-    /// # let key = smalti::tickets::SigningKey::generate(smalti::tickets::Algorithm::EdDsa);
-    /// let ticket = JwtTicketBuilder::new(key).claim("role", "trader").build(&peer);
-    /// assert_eq!(Token::parse(&ticket.data)?.claims().other["role"], "trader");
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
     #[must_use]
     pub const fn claims(&self) -> &Claims {
         &self.claims
     }
 
     /// Returns the algorithm specified in the header (`alg`).
-    ///
-    /// # Examples
-    /// ```
-    /// use smalti::tickets::{Algorithm, JwtTicketBuilder, SigningKey, Token};
-    ///
-    /// # let peer = smalti::SecretKey::from("node").peer_id();
-    /// let ticket = JwtTicketBuilder::new(SigningKey::generate(Algorithm::Es256)).build(&peer);
-    /// assert_eq!(Token::parse(&ticket.data)?.algorithm(), "ES256");
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
     #[must_use]
     pub fn algorithm(&self) -> &str {
         &self.header.alg
     }
 
     /// Returns the key id specified in the header (`kid`).
-    ///
-    /// # Examples
-    /// ```
-    /// use smalti::tickets::{JwtTicketBuilder, Token};
-    ///
-    /// # let peer = smalti::SecretKey::from("node").peer_id();
-    /// # let key = smalti::tickets::SigningKey::generate(smalti::tickets::Algorithm::EdDsa);
-    /// let ticket = JwtTicketBuilder::new(key.with_id("key-2")).build(&peer);
-    /// assert_eq!(Token::parse(&ticket.data)?.key_id(), Some("key-2"));
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
     #[must_use]
     pub fn key_id(&self) -> Option<&str> {
         self.header.kid.as_deref()
@@ -282,16 +250,6 @@ impl Token {
     }
 
     /// Returns whether the token has expired according to the system clock.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// use smalti::tickets::Token;
-    ///
-    /// if Token::parse(&std::fs::read("node.jwt")?)?.has_expired() {
-    ///     eprintln!("node.jwt has expired; request a new token");
-    /// }
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
     #[must_use]
     pub fn has_expired(&self) -> bool {
         self.claims

@@ -82,16 +82,6 @@ impl<T: Into<String>> HostNames for Vec<T> {
 
 impl Control {
     /// Returns the simulated time since the start of the run.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use std::time::Duration;
-    /// # async fn example(control: smalti_sim::Control) {
-    /// let start = control.elapsed();
-    /// control.wait_until(|| control.has_finished("writer")).await;
-    /// assert!(control.elapsed() - start < Duration::from_secs(10));
-    /// # }
-    /// ```
     #[must_use]
     pub fn elapsed(&self) -> Duration {
         self.0.lock().now.since(SimTime::ZERO)
@@ -636,27 +626,12 @@ impl Control {
     /// the first `skip`. The first event of a run contains the initial network settings.
     ///
     /// A checker can use the faults to decide which losses and outages are permitted.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(control: smalti_sim::Control) {
-    /// let is_undisturbed = !control.injected_faults(0).iter().any(|event| event.is_disruptive());
-    /// # }
-    /// ```
     #[must_use]
     pub fn injected_faults(&self, skip: usize) -> Vec<FaultEvent> {
         self.0.lock().recorded.iter().skip(skip).cloned().collect()
     }
 
     /// Returns whether the host has started and has not crashed since.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(control: smalti_sim::Control) {
-    /// control.crash("a");
-    /// control.wait_until(|| !control.is_up("a")).await;
-    /// # }
-    /// ```
     #[must_use]
     pub fn is_up(&self, host: &str) -> bool {
         let node = self.node(host);
@@ -664,14 +639,6 @@ impl Control {
     }
 
     /// Returns whether the application of the host has returned in the current boot.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(control: smalti_sim::Control) {
-    /// control.wait_until(|| control.has_finished("writer")).await;
-    /// control.crash("writer");
-    /// # }
-    /// ```
     #[must_use]
     pub fn has_finished(&self, host: &str) -> bool {
         let node = self.node(host);

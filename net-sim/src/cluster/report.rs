@@ -57,15 +57,6 @@ pub struct Report {
 impl Report {
     /// Returns the faults that had no effect, because they were injected too late or hit an idle
     /// component. Repairs are not included.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(report: smalti_sim::Report) {
-    /// for event in report.idle_faults() {
-    ///     println!("no effect: {}", event.fault.describe(&report.hosts));
-    /// }
-    /// # }
-    /// ```
     pub fn idle_faults(&self) -> impl Iterator<Item = &FaultEvent> {
         let all = self.faults.iter().zip(&self.effects);
         let idle = all.filter(|(event, effect)| **effect == 0 && event.is_disruptive());

@@ -203,18 +203,6 @@ impl Simulation {
     /// simulator when its timers are due. Applications must wait with [`Network::clock`], and tests
     /// can also use [`sleep`](crate::sleep) and [`timeout`](crate::timeout). `tokio::spawn` and
     /// `tokio::time::Instant` still work.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use std::time::Duration;
-    /// # use smalti_sim::Simulation;
-    /// # fn example(simulation: Simulation) {
-    /// let simulation = simulation.without_tokio_timers().host("a", |_network| async {
-    ///     smalti_sim::sleep(Duration::from_secs(60)).await;
-    ///     Ok(())
-    /// });
-    /// # }
-    /// ```
     #[must_use]
     pub const fn without_tokio_timers(mut self) -> Self {
         self.has_tokio_timers = false;
@@ -225,15 +213,6 @@ impl Simulation {
     ///
     /// A crash can tear or lose the sectors that were not synced. By default, hosts use a faster
     /// model of the store, which loses each unsynced write as a whole.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti_sim::Simulation;
-    /// # fn example(simulation: Simulation) -> Result<(), smalti_sim::SimulationError> {
-    /// // Test that the production store recovers from crashes.
-    /// simulation.with_real_stores().swarm_faults().run()?;
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub const fn with_real_stores(mut self) -> Self {
         self.real_stores = true;
@@ -243,15 +222,6 @@ impl Simulation {
     /// Omits the bootstrap peer for hosts that are added after this call.
     ///
     /// These hosts find each other within one second through simulated mDNS.
-    ///
-    /// # Examples
-    /// ```
-    /// # use smalti_sim::Simulation;
-    /// let simulation = Simulation::new(7)
-    ///     .without_bootstrap()
-    ///     .service("printer", |_network| std::future::pending())
-    ///     .service("laptop", |_network| std::future::pending());
-    /// ```
     #[must_use]
     pub const fn without_bootstrap(mut self) -> Self {
         self.uses_local_discovery = true;
@@ -263,15 +233,6 @@ impl Simulation {
     /// By default, a host without a data directory restarts with a new key, as in production. The
     /// first host always retains its key, because the other hosts bootstrap from its node id. This
     /// setting does not apply to [deployments](Self::deployment).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti_sim::Simulation;
-    /// # fn example(simulation: Simulation) -> Result<(), smalti_sim::SimulationError> {
-    /// // The nodes keep their ids when the fault plan restarts them.
-    /// simulation.with_stable_keys().swarm_faults().run()?;
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub const fn with_stable_keys(mut self) -> Self {
         self.has_stable_keys = true;
@@ -283,15 +244,6 @@ impl Simulation {
     /// By default, the seed selects a [`Variation`] with frequent snapshots, a short log, small
     /// chunks and queues, and delayed writes, so that a short test reaches rarely executed code.
     /// Use this method if a test measures performance or depends on the value of a default.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti_sim::Simulation;
-    /// # fn example(simulation: Simulation) -> Result<(), smalti_sim::SimulationError> {
-    /// let report = simulation.with_production_settings().run()?;
-    /// println!("the workload took {} s", report.time);
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub const fn with_production_settings(mut self) -> Self {
         self.has_production_settings = true;
@@ -551,17 +503,6 @@ impl Simulation {
     /// The faults begin when all [deployments](Self::deployment) and [workloads](Self::workload)
     /// are ready. One seed in four also injects faults while a deployment starts. Link faults,
     /// clock drift and clock offsets apply from the start of the run.
-    ///
-    /// # Examples
-    /// ```
-    /// use std::time::Duration;
-    ///
-    /// use smalti_sim::Simulation;
-    /// use smalti_sim::faults::{Churn, FaultPlan};
-    ///
-    /// let crashes = Churn { every: Duration::from_secs(10), lasts: Duration::from_secs(2) };
-    /// let simulation = Simulation::new(7).faults(FaultPlan::default().with_crashes(crashes));
-    /// ```
     #[must_use]
     pub fn faults(mut self, plan: FaultPlan) -> Self {
         self.plan = plan;
@@ -575,13 +516,6 @@ impl Simulation {
     /// restarts, pauses, clock errors and [rare outcomes](FaultPlan::buggify). This replaces any
     /// plan set with [`faults`](Self::faults). To adjust the plan, start from
     /// [`FaultPlan::for_seed`].
-    ///
-    /// # Examples
-    /// ```
-    /// use smalti_sim::{Simulation, check};
-    ///
-    /// check(4, |seed| Simulation::new(seed).swarm_faults().host("a", |_| async { Ok(()) }));
-    /// ```
     #[must_use]
     pub fn swarm_faults(self) -> Self {
         let plan = FaultPlan::for_seed(self.seed);
@@ -593,16 +527,6 @@ impl Simulation {
     ///
     /// By that time, all faults of the plan have been repaired, except for link faults such as
     /// packet loss and latency.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use std::time::Duration;
-    /// # use smalti_sim::Simulation;
-    /// # fn example(simulation: Simulation) -> Result<(), smalti_sim::SimulationError> {
-    /// // Inject faults for one minute, and allow the rest of the run for recovery.
-    /// simulation.swarm_faults().faults_until(Duration::from_secs(60)).run()?;
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn faults_until(mut self, until: Duration) -> Self {
         self.faults_until = Some(until);
@@ -613,14 +537,6 @@ impl Simulation {
     /// [`faults_until`](Self::faults_until) if that is set and earlier.
     ///
     /// The default is 60 s if the simulation has a [workload](Self::workload).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use std::time::Duration;
-    /// # fn example(simulation: smalti_sim::Simulation) {
-    /// let simulation = simulation.swarm_faults().faults_for(Duration::from_secs(30));
-    /// # }
-    /// ```
     #[must_use]
     pub const fn faults_for(mut self, length: Duration) -> Self {
         self.faults_for = Some(length);
@@ -655,16 +571,6 @@ impl Simulation {
     ///
     /// The run fails with [`Cause::Timeout`] if a host or the script has not finished by then. A
     /// run that has only services and no script ends successfully at the limit.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use std::time::Duration;
-    /// # use smalti_sim::Simulation;
-    /// # fn example(simulation: Simulation) -> Result<(), smalti_sim::SimulationError> {
-    /// // Fail unless all hosts finish within 30 s.
-    /// simulation.duration(Duration::from_secs(30)).run()?;
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub const fn duration(mut self, limit: Duration) -> Self {
         self.duration = limit;
@@ -718,13 +624,6 @@ impl Simulation {
     ///
     /// [`check`](crate::check()) fails if no seed has reached one of these points. Campaigns list
     /// such points.
-    ///
-    /// # Examples
-    /// ```
-    /// use smalti_sim::Simulation;
-    ///
-    /// let simulation = Simulation::new(7).coverage_points(["a transfer was retried"]);
-    /// ```
     #[must_use]
     pub fn coverage_points(mut self, states: impl IntoIterator<Item = &'static str>) -> Self {
         self.coverage_points.extend(states);
@@ -737,15 +636,6 @@ impl Simulation {
     /// entries. Disable the check if equal states can have different snapshots, for example because
     /// a snapshot depends on the order of a hash map, or because two versions of the application
     /// are running.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti_sim::Simulation;
-    /// # fn example(simulation: Simulation) -> Result<(), smalti_sim::SimulationError> {
-    /// // The state machine serializes a `HashSet` in its snapshots.
-    /// simulation.states_may_differ().run()?;
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub const fn states_may_differ(mut self) -> Self {
         self.states_may_differ = true;
@@ -777,15 +667,6 @@ impl Simulation {
     }
 
     /// Records the events whose numbers are in `events` as text in [`Report::trace`].
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti_sim::Simulation;
-    /// # fn example(simulation: Simulation) -> Result<(), smalti_sim::SimulationError> {
-    /// let report = simulation.record_lines(0..100).run()?;
-    /// println!("{}", report.trace.lines().join("\n"));
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub const fn record_lines(mut self, events: Range<u64>) -> Self {
         self.recorded = events;

@@ -97,58 +97,12 @@ pub struct DiskFaults {
 
 impl DiskFaults {
     smalti_base::setters! {
-        /// # Examples
-        /// ```
-        /// # use smalti_sim::disk::DiskFaults;
-        /// // Fail 0.1% of all reads.
-        /// let faults = DiskFaults::default().with_read_error_ppm(1_000);
-        /// ```
         with_read_error_ppm(read_error_ppm: u32);
-        /// # Examples
-        /// ```
-        /// # use smalti_sim::disk::DiskFaults;
-        /// // Fail 1% of all writes.
-        /// let faults = DiskFaults::default().with_write_error_ppm(10_000);
-        /// ```
         with_write_error_ppm(write_error_ppm: u32);
-        /// # Examples
-        /// ```
-        /// # use smalti_sim::disk::DiskFaults;
-        /// // Fail every sync.
-        /// let faults = DiskFaults::default().with_sync_error_ppm(1_000_000);
-        /// ```
         with_sync_error_ppm(sync_error_ppm: u32);
-        /// # Examples
-        /// ```
-        /// # use smalti_sim::disk::DiskFaults;
-        /// // The disk is full after 1 MiB.
-        /// let faults = DiskFaults::default().with_capacity_bytes(1_048_576);
-        /// ```
         with_capacity_bytes(capacity_bytes: impl Into<Option<u64>>);
-        /// # Examples
-        /// ```
-        /// # use smalti_sim::disk::DiskFaults;
-        /// // A crash can tear a write at any byte.
-        /// let faults = DiskFaults::default().with_sector_len(1);
-        /// ```
         with_sector_len(sector_len: u32);
-        /// # Examples
-        /// ```
-        /// # use std::time::Duration;
-        /// # use smalti_sim::disk::DiskFaults;
-        /// // Model the seek time of a hard disk.
-        /// let access = (Duration::from_millis(4), Duration::from_millis(12));
-        /// let faults = DiskFaults::default().with_access(access);
-        /// ```
         with_access(access: (Duration, Duration));
-        /// # Examples
-        /// ```
-        /// # use std::time::Duration;
-        /// # use smalti_sim::disk::DiskFaults;
-        /// // Model a network volume with slow syncs.
-        /// let sync = (Duration::from_millis(2), Duration::from_millis(50));
-        /// let faults = DiskFaults::default().with_sync(sync);
-        /// ```
         with_sync(sync: (Duration, Duration));
     }
 }

@@ -120,62 +120,12 @@ pub struct LinkFaults {
 
 impl LinkFaults {
     smalti_base::setters! {
-        /// # Examples
-        /// ```
-        /// # use std::time::Duration;
-        /// # use smalti_sim::faults::LinkFaults;
-        /// use smalti_sim::faults::Latency;
-        ///
-        /// let ms = Duration::from_millis;
-        /// let latency = Latency { min: ms(40), mean: ms(50), max: ms(300) };
-        /// let links = LinkFaults::default().with_latency(latency);
-        /// ```
         with_latency(latency: Latency);
-        /// # Examples
-        /// ```
-        /// # use smalti_sim::faults::LinkFaults;
-        /// // Lose 2% of all packets.
-        /// let links = LinkFaults::default().with_loss_ppm(20_000);
-        /// ```
         with_loss_ppm(loss_ppm: u32);
-        /// # Examples
-        /// ```
-        /// # use smalti_sim::faults::LinkFaults;
-        /// // Deliver 1% of all packets twice.
-        /// let links = LinkFaults::default().with_duplicate_ppm(10_000);
-        /// ```
         with_duplicate_ppm(duplicate_ppm: u32);
-        /// # Examples
-        /// ```
-        /// # use std::time::Duration;
-        /// # use smalti_sim::faults::LinkFaults;
-        /// // Delay 5% of all packets by up to 50 ms.
-        /// let delay = Duration::from_millis(50);
-        /// let links = LinkFaults::default().with_reorder_ppm(50_000).with_reorder_delay(delay);
-        /// ```
         with_reorder_ppm(reorder_ppm: u32);
-        /// # Examples
-        /// ```
-        /// # use std::time::Duration;
-        /// # use smalti_sim::faults::LinkFaults;
-        /// // Delay 0.1% of all packets by up to 2 s.
-        /// let delay = Duration::from_secs(2);
-        /// let links = LinkFaults::default().with_reorder_ppm(1_000).with_reorder_delay(delay);
-        /// ```
         with_reorder_delay(reorder_delay: Duration);
-        /// # Examples
-        /// ```
-        /// # use smalti_sim::faults::LinkFaults;
-        /// // Corrupt 0.1% of all packets.
-        /// let links = LinkFaults::default().with_corrupt_ppm(1_000);
-        /// ```
         with_corrupt_ppm(corrupt_ppm: u32);
-        /// # Examples
-        /// ```
-        /// # use smalti_sim::faults::LinkFaults;
-        /// // Limit the path to 10 Mbit/s.
-        /// let links = LinkFaults::default().with_bandwidth(1_250_000);
-        /// ```
         with_bandwidth(bandwidth: impl Into<Option<u64>>);
     }
 }

@@ -120,184 +120,25 @@ pub struct FaultPlan {
 
 impl FaultPlan {
     smalti_base::setters! {
-        /// # Examples
-        /// ```
-        /// # use smalti_sim::faults::FaultPlan;
-        /// # use smalti_sim::faults::LinkFaults;
-        /// // Lose 1% of all packets.
-        /// let plan = FaultPlan::default().with_links(LinkFaults::default().with_loss_ppm(10_000));
-        /// ```
         with_links(links: LinkFaults);
-        /// # Examples
-        /// ```
-        /// # use std::time::Duration;
-        /// # use smalti_sim::faults::Churn;
-        /// # use smalti_sim::faults::FaultPlan;
-        /// // Split the network for about 5 s at a time.
-        /// let (every, lasts) = (Duration::from_secs(20), Duration::from_secs(5));
-        /// let plan = FaultPlan::default().with_partitions(Churn { every, lasts });
-        /// ```
         with_partitions(partitions: impl Into<Option<Churn>>);
-        /// # Examples
-        /// ```
-        /// # use std::time::Duration;
-        /// # use smalti_sim::faults::Churn;
-        /// # use smalti_sim::faults::FaultPlan;
-        /// // Drop the packets in one direction for about 5 s at a time.
-        /// let (every, lasts) = (Duration::from_secs(20), Duration::from_secs(5));
-        /// let plan = FaultPlan::default().with_one_way(Churn { every, lasts });
-        /// ```
         with_one_way(one_way: impl Into<Option<Churn>>);
-        /// # Examples
-        /// ```
-        /// # use std::time::Duration;
-        /// # use smalti_sim::faults::Churn;
-        /// # use smalti_sim::faults::FaultPlan;
-        /// // Interrupt a path for about 200 ms at a time.
-        /// let (every, lasts) = (Duration::from_secs(2), Duration::from_millis(200));
-        /// let plan = FaultPlan::default().with_flapping(Churn { every, lasts });
-        /// ```
         with_flapping(flapping: impl Into<Option<Churn>>);
-        /// # Examples
-        /// ```
-        /// # use std::time::Duration;
-        /// # use smalti_sim::faults::Churn;
-        /// # use smalti_sim::faults::FaultPlan;
-        /// // Crash a node, and restart it about 2 s later.
-        /// let (every, lasts) = (Duration::from_secs(10), Duration::from_secs(2));
-        /// let plan = FaultPlan::default().with_crashes(Churn { every, lasts });
-        /// ```
         with_crashes(crashes: impl Into<Option<Churn>>);
-        /// # Examples
-        /// ```
-        /// # use std::time::Duration;
-        /// # use smalti_sim::faults::Churn;
-        /// # use smalti_sim::faults::FaultPlan;
-        /// // Crash a majority of the nodes about once a minute.
-        /// let (every, lasts) = (Duration::from_secs(60), Duration::from_secs(5));
-        /// let plan = FaultPlan::default().with_blackouts(Churn { every, lasts });
-        /// ```
         with_blackouts(blackouts: impl Into<Option<Churn>>);
-        /// # Examples
-        /// ```
-        /// # use smalti_sim::faults::FaultPlan;
-        /// // Use the faults of seed 7, but never send SIGTERM to a single replica.
-        /// let plan = FaultPlan::for_seed(7).with_terminations(None);
-        /// ```
         with_terminations(terminations: impl Into<Option<Churn>>);
-        /// # Examples
-        /// ```
-        /// # use smalti_sim::faults::FaultPlan;
-        /// // Use the faults of seed 7, but never restart all hosts together.
-        /// let plan = FaultPlan::for_seed(7).with_full_restarts(None);
-        /// ```
         with_full_restarts(full_restarts: impl Into<Option<Churn>>);
-        /// # Examples
-        /// ```
-        /// # use std::time::Duration;
-        /// # use smalti_sim::faults::Churn;
-        /// # use smalti_sim::faults::FaultPlan;
-        /// // Simulate garbage collections of about 3 s.
-        /// let (every, lasts) = (Duration::from_secs(15), Duration::from_secs(3));
-        /// let plan = FaultPlan::default().with_pauses(Churn { every, lasts });
-        /// ```
         with_pauses(pauses: impl Into<Option<Churn>>);
-        /// # Examples
-        /// ```
-        /// # use std::time::Duration;
-        /// # use smalti_sim::faults::Churn;
-        /// # use smalti_sim::faults::FaultPlan;
-        /// // Overload a node for about 10 s at a time.
-        /// let (every, lasts) = (Duration::from_secs(20), Duration::from_secs(10));
-        /// let plan = FaultPlan::default().with_slow_nodes(Churn { every, lasts });
-        /// ```
         with_slow_nodes(slow_nodes: impl Into<Option<Churn>>);
-        /// # Examples
-        /// ```
-        /// # use std::time::Duration;
-        /// # use smalti_sim::faults::Churn;
-        /// # use smalti_sim::faults::FaultPlan;
-        /// // Fail a sync about once a minute.
-        /// let (every, lasts) = (Duration::from_secs(60), Duration::from_secs(0));
-        /// let plan = FaultPlan::default().with_failed_syncs(Churn { every, lasts });
-        /// ```
         with_failed_syncs(failed_syncs: impl Into<Option<Churn>>);
-        /// # Examples
-        /// ```
-        /// # use std::time::Duration;
-        /// # use smalti_sim::faults::Churn;
-        /// # use smalti_sim::faults::FaultPlan;
-        /// // Fail a write about once a minute.
-        /// let (every, lasts) = (Duration::from_secs(60), Duration::from_secs(0));
-        /// let plan = FaultPlan::default().with_failed_writes(Churn { every, lasts });
-        /// ```
         with_failed_writes(failed_writes: impl Into<Option<Churn>>);
-        /// # Examples
-        /// ```
-        /// # use std::time::Duration;
-        /// # use smalti_sim::faults::Churn;
-        /// # use smalti_sim::faults::FaultPlan;
-        /// // Slow a disk down for about 10 s at a time.
-        /// let (every, lasts) = (Duration::from_secs(20), Duration::from_secs(10));
-        /// let plan = FaultPlan::default().with_slow_disks(Churn { every, lasts });
-        /// ```
         with_slow_disks(slow_disks: impl Into<Option<Churn>>);
-        /// # Examples
-        /// ```
-        /// # use std::time::Duration;
-        /// # use smalti_sim::faults::Churn;
-        /// # use smalti_sim::faults::FaultPlan;
-        /// // Fill a disk for about 10 s at a time.
-        /// let (every, lasts) = (Duration::from_secs(60), Duration::from_secs(10));
-        /// let plan = FaultPlan::default().with_full_disks(Churn { every, lasts });
-        /// ```
         with_full_disks(full_disks: impl Into<Option<Churn>>);
-        /// # Examples
-        /// ```
-        /// # use smalti_sim::faults::FaultPlan;
-        /// // Each clock runs up to 1% fast or slow.
-        /// let plan = FaultPlan::default().with_drift_ppm_max(10_000);
-        /// ```
         with_drift_ppm_max(drift_ppm_max: u32);
-        /// # Examples
-        /// ```
-        /// # use std::time::Duration;
-        /// # use smalti_sim::faults::FaultPlan;
-        /// // Each wall clock starts up to 2 s early or late.
-        /// let plan = FaultPlan::default().with_offset_max(Duration::from_secs(2));
-        /// ```
         with_offset_max(offset_max: Duration);
-        /// # Examples
-        /// ```
-        /// # use std::time::Duration;
-        /// # use smalti_sim::faults::Churn;
-        /// # use smalti_sim::faults::FaultPlan;
-        /// // Step a wall clock by up to 5 s in either direction.
-        /// let (every, lasts) = (Duration::from_secs(30), Duration::from_secs(5));
-        /// let plan = FaultPlan::default().with_jumps(Churn { every, lasts });
-        /// ```
         with_jumps(jumps: impl Into<Option<Churn>>);
-        /// # Examples
-        /// ```
-        /// # use smalti_sim::faults::FaultPlan;
-        /// // Test the error handling of an application on a healthy cluster.
-        /// let plan = FaultPlan::default().with_buggify(true);
-        /// ```
         with_buggify(buggify: bool);
-        /// # Examples
-        /// ```
-        /// # use std::time::Duration;
-        /// # use smalti_sim::faults::FaultPlan;
-        /// // Use the faults of seed 7, but do not prolong any of them.
-        /// let plan = FaultPlan::for_seed(7).with_prolonged_max(Duration::ZERO);
-        /// ```
         with_prolonged_max(prolonged_max: Duration);
-        /// # Examples
-        /// ```
-        /// # use smalti_sim::faults::FaultPlan;
-        /// // Protect the first host, from which the other hosts bootstrap.
-        /// let plan = FaultPlan::for_seed(7).with_spared(1);
-        /// ```
         with_spared(spared: u32);
     }
 }

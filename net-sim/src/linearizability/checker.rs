@@ -62,15 +62,6 @@ impl<M: Model> Checker<M> {
     ///
     /// If the search exhausts the budget, the checker retries with a simplified history and a new
     /// budget of the same size. Shrinking a counterexample also has a separate budget of this size.
-    ///
-    /// # Examples
-    /// ```
-    /// # use smalti_sim::linearizability::Checker;
-    /// use smalti_sim::linearizability::{Counter, STEPS_MAX};
-    ///
-    /// // Allow a longer search for histories with many concurrent operations.
-    /// let checker = Checker::new(Counter).steps_max(10 * STEPS_MAX);
-    /// ```
     #[must_use]
     pub const fn steps_max(mut self, steps: u64) -> Self {
         self.steps_max = steps;

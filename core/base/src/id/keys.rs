@@ -60,15 +60,6 @@ impl PeerId {
     }
 
     /// Returns the bytes of the public key.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # mod smalti { pub use smalti_base::id::*; }
-    /// # fn example(peer: smalti::PeerId) {
-    /// // A database key with one prefix per peer.
-    /// let key = [peer.as_bytes().as_slice(), b"/last-seen".as_slice()].concat();
-    /// # }
-    /// ```
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
@@ -216,30 +207,12 @@ impl SecretKey {
     }
 
     /// Returns the bytes of the key. Keep them secret, because they allow impersonating the node.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub use smalti_base::id::*; }
-    /// use smalti::SecretKey;
-    ///
-    /// // A node that is restarted with the stored bytes has the same id.
-    /// let key = SecretKey::from("only for tests");
-    /// assert_eq!(SecretKey::from_bytes(*key.as_bytes()).peer_id(), key.peer_id());
-    /// ```
     #[must_use]
     pub fn as_bytes(&self) -> &[u8; 32] {
         self.0.as_bytes()
     }
 
     /// Returns the public key, which identifies the node.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub use smalti_base::id::*; }
-    /// // The id is known before the node starts, so other nodes can be configured with it.
-    /// let key = smalti::SecretKey::from("only for tests");
-    /// println!("OPERATOR_ID={}", key.peer_id());
-    /// ```
     #[must_use]
     pub fn peer_id(&self) -> PeerId {
         PeerId(self.0.verifying_key().to_bytes())

@@ -91,14 +91,6 @@ impl Digest {
     }
 
     /// Returns the bytes of the digest.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub use smalti_base::id::*; }
-    /// // Assign a customer to one of 16 shards. All nodes compute the same shard.
-    /// let shard = smalti::Digest::of("shard", &[b"alice"]).as_bytes()[0] % 16;
-    /// assert!(shard < 16);
-    /// ```
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0

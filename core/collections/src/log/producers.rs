@@ -36,15 +36,6 @@ pub enum Appended {
 
 impl Appended {
     /// Returns the offset of the message, if it is known.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub use smalti_collections::log as logs; }
-    /// use smalti::logs::Appended;
-    ///
-    /// assert_eq!(Appended::New(7).offset(), Some(7));
-    /// assert_eq!(Appended::Duplicate(None).offset(), None);
-    /// ```
     #[must_use]
     pub const fn offset(self) -> Option<u64> {
         match self {

@@ -112,132 +112,13 @@ pub enum BondsConfigError {
 
 impl Config {
     smalti_base::setters! {
-        ///
-        /// # Examples
-        ///
-        /// ```
-        /// # mod smalti { pub mod groups {
-        /// #     pub use smalti_consensus::bonds::Config as BondsConfig;
-        /// # } }
-        /// # use std::time::Duration;
-        /// use smalti::groups::BondsConfig;
-        ///
-        /// // Detect failed peers sooner on a reliable network.
-        /// let config = BondsConfig::default().with_heartbeat_interval(Duration::from_millis(100));
-        /// assert!(config.validate().is_ok());
-        /// ```
         with_heartbeat_interval(heartbeat_interval: Duration);
-        ///
-        /// # Examples
-        ///
-        /// ```
-        /// # mod smalti { pub mod groups {
-        /// #     pub use smalti_consensus::bonds::Config as BondsConfig;
-        /// # } }
-        /// # use std::time::Duration;
-        /// use smalti::groups::BondsConfig;
-        ///
-        /// // Spread the heartbeats of many nodes over a longer time.
-        /// let config = BondsConfig::default().with_heartbeat_jitter(Duration::from_millis(50));
-        /// assert!(config.validate().is_ok());
-        /// ```
         with_heartbeat_jitter(heartbeat_jitter: Duration);
-        ///
-        /// # Examples
-        ///
-        /// ```
-        /// # mod smalti { pub mod groups {
-        /// #     pub use smalti_consensus::bonds::Config as BondsConfig;
-        /// # } }
-        /// use smalti::groups::BondsConfig;
-        ///
-        /// // Close a link only after 10 s without a packet.
-        /// let config = BondsConfig::default().with_max_missed_heartbeats(40);
-        /// assert!(config.validate().is_ok());
-        /// ```
         with_max_missed_heartbeats(max_missed_heartbeats: u32);
-        ///
-        /// # Examples
-        ///
-        /// ```
-        /// # mod smalti { pub mod groups {
-        /// #     pub use smalti_consensus::bonds::Config as BondsConfig;
-        /// # } }
-        /// # use std::time::Duration;
-        /// use smalti::groups::BondsConfig;
-        ///
-        /// // Allow more time for the handshake on a slow network.
-        /// let config = BondsConfig::default().with_handshake_timeout(Duration::from_secs(15));
-        /// assert!(config.validate().is_ok());
-        /// ```
         with_handshake_timeout(handshake_timeout: Duration);
-        ///
-        /// # Examples
-        ///
-        /// ```
-        /// # mod smalti { pub mod groups {
-        /// #     pub use smalti_consensus::bonds::Config as BondsConfig;
-        /// # } }
-        /// # use std::time::Duration;
-        /// use smalti::groups::BondsConfig;
-        ///
-        /// // Send non-urgent messages sooner, in more frames.
-        /// let config = BondsConfig::default().with_batch_delay(Duration::from_millis(10));
-        /// assert!(config.validate().is_ok());
-        /// ```
         with_batch_delay(batch_delay: Duration);
-        ///
-        /// # Examples
-        ///
-        /// ```
-        /// # mod smalti { pub mod groups {
-        /// #     pub use smalti_consensus::bonds::Config as BondsConfig;
-        /// # } }
-        /// # use std::time::Duration;
-        /// use smalti::groups::BondsConfig;
-        ///
-        /// // Avoid simultaneous dials on a high-latency network.
-        /// let config = BondsConfig::default().with_second_dial_delay(Duration::from_millis(600));
-        /// assert!(config.validate().is_ok());
-        /// ```
         with_second_dial_delay(second_dial_delay: Duration);
-        ///
-        /// # Examples
-        ///
-        /// ```
-        /// # mod smalti {
-        /// #     pub mod groups { pub use smalti_consensus::bonds::Config as BondsConfig; }
-        /// #     pub mod streams { pub use smalti_base::backoff::Backoff; }
-        /// # }
-        /// # use std::time::Duration;
-        /// use smalti::groups::BondsConfig;
-        /// use smalti::streams::Backoff;
-        ///
-        /// // Dial a failed peer again after at most about 1 s.
-        /// let backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1), 0.5)?;
-        /// let config = BondsConfig::default().with_redial(backoff);
-        /// assert!(config.validate().is_ok());
-        /// # Ok::<(), smalti_base::backoff::BackoffError>(())
-        /// ```
         with_redial(redial: Backoff);
-        ///
-        /// # Examples
-        ///
-        /// ```
-        /// # mod smalti {
-        /// #     pub mod groups { pub use smalti_consensus::bonds::Config as BondsConfig; }
-        /// #     pub mod streams { pub use smalti_base::backoff::Backoff; }
-        /// # }
-        /// # use std::time::Duration;
-        /// use smalti::groups::BondsConfig;
-        /// use smalti::streams::Backoff;
-        ///
-        /// // Repeat a refused offer after at most about 5 s.
-        /// let backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(5), 0.5)?;
-        /// let config = BondsConfig::default().with_offer_backoff(backoff);
-        /// assert!(config.validate().is_ok());
-        /// # Ok::<(), smalti_base::backoff::BackoffError>(())
-        /// ```
         with_offer_backoff(offer_backoff: Backoff);
     }
 

@@ -55,17 +55,6 @@ impl Ticket {
     }
 
     /// Sets the expiry that the holder uses to schedule renewals.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub mod tickets { pub use smalti_discovery::tickets::*; } }
-    /// # use std::time::{Duration, SystemTime};
-    /// use smalti::tickets::{Expiration, Ticket, TicketClass};
-    ///
-    /// let at = (SystemTime::now() + Duration::from_secs(600)).into();
-    /// let ticket = Ticket::new(TicketClass::from("invitation"), "open sesame").expiring_at(at);
-    /// assert_eq!(ticket.expires, Expiration::At(at));
-    /// ```
     #[must_use]
     pub const fn expiring_at(mut self, at: WallTime) -> Self {
         self.expires = Expiration::At(at);

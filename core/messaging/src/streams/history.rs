@@ -81,16 +81,6 @@ impl History {
     /// Sets the maximum age of retained messages, measured with the node's wall clock.
     ///
     /// By default, there is no age limit.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub use smalti_messaging::streams::history as streams; }
-    /// use std::time::Duration;
-    /// use smalti::streams::History;
-    ///
-    /// // Retains the messages of the last hour, but at most one million.
-    /// let history = History::last(1_000_000).within(Duration::from_secs(3_600));
-    /// ```
     pub const fn within(mut self, age: Duration) -> Self {
         self.age = age;
         self
@@ -100,15 +90,6 @@ impl History {
     ///
     /// The newest 1 MiB of messages is retained regardless of all limits, for consumers that have
     /// almost caught up.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub use smalti_messaging::streams::history as streams; }
-    /// use smalti::streams::History;
-    ///
-    /// // Retains 100,000 messages, or fewer if they exceed 16 MiB.
-    /// let history = History::last(100_000).max_bytes(16 << 20);
-    /// ```
     pub const fn max_bytes(mut self, bytes: u64) -> Self {
         self.bytes = bytes;
         self

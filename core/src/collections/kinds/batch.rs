@@ -78,31 +78,12 @@ impl<C: Collection> Batch<C> {
     }
 
     /// Returns the number of operations.
-    ///
-    /// # Examples
-    /// ```
-    /// use smalti::collections::{Batch, Map};
-    ///
-    /// let mut batch = Batch::<Map<String, u64>>::new();
-    /// batch.extend([("bread".to_owned(), 310), ("milk".to_owned(), 120)]);
-    /// assert_eq!(batch.len(), 1, "`extend` is one operation");
-    /// ```
     #[must_use]
     pub const fn len(&self) -> usize {
         self.operations.count() as usize
     }
 
     /// Returns whether the batch has no operations.
-    ///
-    /// # Examples
-    /// ```
-    /// use smalti::collections::{Batch, Map};
-    ///
-    /// let mut batch = Batch::<Map<String, u64>>::new();
-    /// assert!(batch.is_empty());
-    /// batch.clear();
-    /// assert!(!batch.is_empty(), "`clear` adds an operation that clears the map");
-    /// ```
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.len() == 0

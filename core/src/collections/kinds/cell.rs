@@ -31,15 +31,6 @@ pub struct Cell<T: Value>(TypedContents<contents::Map, T>);
 
 impl<T: Value> Cell<T> {
     /// Returns the value, or `None` if the cell is empty.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::CellWriter;
-    /// # async fn example(limit: CellWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = limit.view();
-    /// let current = view.read().copied().unwrap_or(100);
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn read(&self) -> Option<&T> {
         self.0.cell_value().map(AnyValue::get)
@@ -51,17 +42,6 @@ impl<T: Value> Cell<T> {
     }
 
     /// Returns whether the cell has no value.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::CellWriter;
-    /// # async fn example(limit: CellWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = limit.view();
-    /// if view.is_empty() {
-    ///     println!("rate limiting is disabled");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()

@@ -34,52 +34,18 @@ pub struct Map<K: Key, V: Value>(TypedContents<contents::Map, (K, V)>);
 
 impl<K: Key, V: Value> Map<K, V> {
     /// Returns the number of entries. O(1).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = prices.view();
-    /// println!("{} products", view.len());
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
     /// Returns whether the map has no entries. O(1).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = prices.view();
-    /// if view.is_empty() {
-    ///     println!("no prices yet");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Returns whether the map contains `key`. O(log n).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = prices.view();
-    /// if !view.contains_key("bread") {
-    ///     println!("bread is not for sale");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
     where
@@ -89,18 +55,6 @@ impl<K: Key, V: Value> Map<K, V> {
     }
 
     /// Returns the value of `key`. O(log n).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = prices.view();
-    /// if let Some(price) = view.get("bread") {
-    ///     println!("bread costs {price}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
     where
@@ -112,18 +66,6 @@ impl<K: Key, V: Value> Map<K, V> {
     }
 
     /// Returns an iterator over the entries, in ascending order of key.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = prices.view();
-    /// for (name, price) in view.iter() {
-    ///     println!("{name}: {price}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&K, &V)> {
         self.0.iter().map(entry)
     }
@@ -153,18 +95,6 @@ impl<K: Key, V: Value> Map<K, V> {
     }
 
     /// Returns an iterator over the keys, in ascending order.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = prices.view();
-    /// for name in view.keys() {
-    ///     println!("{name} is for sale");
-    /// }
-    /// # Ok(()) }
-    /// ```
     pub fn keys(&self) -> impl DoubleEndedIterator<Item = &K> {
         self.0.iter().map(|(key, _)| key.get())
     }
@@ -180,16 +110,6 @@ impl<K: Key, V: Value> Map<K, V> {
     }
 
     /// Returns an iterator over the values, in ascending order of key.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = prices.view();
-    /// let total: u64 = view.values().sum();
-    /// # Ok(()) }
-    /// ```
     pub fn values(&self) -> impl Iterator<Item = &V> {
         self.0.iter().map(|(_, value)| value.get())
     }

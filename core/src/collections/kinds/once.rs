@@ -31,17 +31,6 @@ pub struct Once<T: Value>(TypedContents<contents::Map, T>);
 
 impl<T: Value> Once<T> {
     /// Returns the value, or `None` if it has not been written.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::OnceWriter;
-    /// # async fn example(seed: OnceWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = seed.view();
-    /// if let Some(value) = view.read() {
-    ///     println!("the seed is {value}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn read(&self) -> Option<&T> {
         self.0.cell_value().map(AnyValue::get)
@@ -53,17 +42,6 @@ impl<T: Value> Once<T> {
     }
 
     /// Returns whether the value has not been written yet.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::OnceWriter;
-    /// # async fn example(seed: OnceWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = seed.view();
-    /// if view.is_empty() {
-    ///     println!("waiting for the seed");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()

@@ -39,68 +39,24 @@ pub struct PriorityQueue<P: Key, K: Key, V: Value>(
 
 impl<P: Key, K: Key, V: Value> PriorityQueue<P, K, V> {
     /// Returns the number of entries. O(1).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::PriorityQueueWriter;
-    /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = jobs.view();
-    /// println!("{} jobs are waiting", view.len());
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
     /// Returns whether the queue has no entries. O(1).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::PriorityQueueWriter;
-    /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = jobs.view();
-    /// if view.is_empty() {
-    ///     println!("no jobs are waiting");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Returns the maximum number of entries, or `None` if the queue is unbounded. O(1).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::PriorityQueueWriter;
-    /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = jobs.view();
-    /// let is_full = view.capacity() == Some(view.len() as u64);
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn capacity(&self) -> Option<u64> {
         self.0.capacity()
     }
 
     /// Returns whether the queue contains `key`. O(log n).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::PriorityQueueWriter;
-    /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = jobs.view();
-    /// if view.contains_key(&1001) {
-    ///     println!("job 1001 is still waiting");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
     where
@@ -110,18 +66,6 @@ impl<P: Key, K: Key, V: Value> PriorityQueue<P, K, V> {
     }
 
     /// Returns the value of `key`. O(log n).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::PriorityQueueWriter;
-    /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = jobs.view();
-    /// if let Some(job) = view.get(&1001) {
-    ///     println!("job 1001: {job}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
     where
@@ -132,18 +76,6 @@ impl<P: Key, K: Key, V: Value> PriorityQueue<P, K, V> {
     }
 
     /// Returns the priority of `key`. O(log n).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::PriorityQueueWriter;
-    /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = jobs.view();
-    /// if let Some(priority) = view.get_priority(&1001) {
-    ///     println!("job 1001 has priority {priority}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn get_priority<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&P>
     where
@@ -154,54 +86,18 @@ impl<P: Key, K: Key, V: Value> PriorityQueue<P, K, V> {
     }
 
     /// Returns the entry with the lowest priority. O(log n).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::PriorityQueueWriter;
-    /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = jobs.view();
-    /// if let Some((_, id, _)) = view.get_min() {
-    ///     println!("job {id} would be evicted first");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn get_min(&self) -> Option<(&P, &K, &V)> {
         self.0.min().map(entry)
     }
 
     /// Returns the entry with the highest priority. O(log n).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::PriorityQueueWriter;
-    /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = jobs.view();
-    /// if let Some((priority, id, _)) = view.get_max() {
-    ///     println!("job {id} is next, with priority {priority}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn get_max(&self) -> Option<(&P, &K, &V)> {
         self.0.max().map(entry)
     }
 
     /// Returns an iterator over the entries, in ascending order of priority. O(log n) per entry.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::PriorityQueueWriter;
-    /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = jobs.view();
-    /// for (priority, id, job) in view.iter_asc() {
-    ///     println!("{priority} {id} {job}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     pub fn iter_asc(&self) -> impl Iterator<Item = (&P, &K, &V)> {
         self.0.iter().map(entry)
     }
@@ -213,19 +109,6 @@ impl<P: Key, K: Key, V: Value> PriorityQueue<P, K, V> {
     }
 
     /// Returns an iterator over the entries, in descending order of priority. O(log n) per entry.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::PriorityQueueWriter;
-    /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = jobs.view();
-    /// // Print the ten most urgent jobs.
-    /// for (_, id, job) in view.iter_desc().take(10) {
-    ///     println!("{id}: {job}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     pub fn iter_desc(&self) -> impl Iterator<Item = (&P, &K, &V)> {
         self.0.iter().rev().map(entry)
     }

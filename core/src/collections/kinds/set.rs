@@ -31,49 +31,18 @@ pub struct Set<T: Key>(TypedContents<contents::Map, T>);
 
 impl<T: Key> Set<T> {
     /// Returns the number of items. O(1).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::SetWriter;
-    /// # async fn example(users: SetWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = users.view();
-    /// println!("{} users", view.len());
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
     /// Returns whether the set has no items. O(1).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::SetWriter;
-    /// # async fn example(users: SetWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = users.view();
-    /// if view.is_empty() {
-    ///     println!("no users yet");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Returns whether the set contains `item`. O(log n).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::SetWriter;
-    /// # async fn example(users: SetWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = users.view();
-    /// if view.contains("alice") {
-    ///     println!("alice is registered");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn contains<Q: Ord + ?Sized>(&self, item: &Q) -> bool
     where
@@ -83,35 +52,12 @@ impl<T: Key> Set<T> {
     }
 
     /// Returns whether `other` contains every item of this set. O(n log n) at most.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::SetWriter;
-    /// # async fn example(users: SetWriter<String>, admins: SetWriter<String>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = users.view();
-    /// if !admins.view().is_subset(&view) {
-    ///     println!("an admin is not registered");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn is_subset(&self, other: &Self) -> bool {
         self.0.is_subset(&other.0)
     }
 
     /// Returns an iterator over the items, in ascending order.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::SetWriter;
-    /// # async fn example(users: SetWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = users.view();
-    /// for name in view.iter() {
-    ///     println!("{name}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &T> {
         self.0.iter().map(|(item, _)| item.get())
     }

@@ -31,115 +31,42 @@ pub struct Vec<T: Value>(TypedContents<contents::Vec, T>);
 
 impl<T: Value> Vec<T> {
     /// Returns the number of items. O(1).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::VecWriter;
-    /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = log.view();
-    /// println!("{} lines", view.len());
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
     /// Returns whether the vec has no items. O(1).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::VecWriter;
-    /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = log.view();
-    /// if view.is_empty() {
-    ///     println!("the log is empty");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Returns the item at `index`. O(log n).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::VecWriter;
-    /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = log.view();
-    /// if let Some(line) = view.get(2) {
-    ///     println!("third line: {line}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn get(&self, index: usize) -> Option<&T> {
         self.0.get(index).map(AnyValue::get)
     }
 
     /// Returns the first item. O(log n).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::VecWriter;
-    /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = log.view();
-    /// if let Some(line) = view.front() {
-    ///     println!("oldest line: {line}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn front(&self) -> Option<&T> {
         self.get(0)
     }
 
     /// Returns the last item. O(log n).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::VecWriter;
-    /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = log.view();
-    /// if let Some(line) = view.back() {
-    ///     println!("newest line: {line}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn back(&self) -> Option<&T> {
         self.get(self.len().checked_sub(1)?)
     }
 
     /// Returns whether the vec contains an item equal to `item`. O(n).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::VecWriter;
-    /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = log.view();
-    /// let has_started = view.contains(&"started".to_owned());
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn contains(&self, item: &T) -> bool {
         self.index_of(item).is_some()
     }
 
     /// Returns the index of the first item equal to `item`. O(n).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::VecWriter;
-    /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = log.view();
-    /// if let Some(index) = view.index_of(&"started".to_owned()) {
-    ///     println!("started at line {index}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn index_of(&self, item: &T) -> Option<usize> {
         self.iter().position(|other| other == item)
@@ -151,18 +78,6 @@ impl<T: Value> Vec<T> {
     }
 
     /// Returns an iterator over the items, in order.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::VecWriter;
-    /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = log.view();
-    /// // Print the ten newest lines.
-    /// for line in view.iter().rev().take(10) {
-    ///     println!("{line}");
-    /// }
-    /// # Ok(()) }
-    /// ```
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &T> {
         self.0.iter().map(AnyValue::get)
     }

@@ -89,29 +89,12 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
     /// Retries after a lost connection are limited to a fifth of the calls. If the function is not
     /// marked as idempotent, a call whose handler fails returns
     /// [`CallError::Unknown`](super::CallError::Unknown).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// # let builder = network.functions().caller::<String, u64, ()>("shop.price");
-    /// let caller = builder.idempotent().build();
-    /// # Ok(()) }
-    /// ```
     pub const fn idempotent(mut self) -> Self {
         self.is_idempotent = true;
         self
     }
 
     /// Excludes the handler on this node. By default, the local handler is called like any other.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// # let builder = network.functions().caller::<u64, u64, ()>("double");
-    /// // Offloads the work to another node.
-    /// let reply = builder.exclude_local().build().call(21).await?;
-    /// # Ok(()) }
-    /// ```
     pub const fn exclude_local(mut self) -> Self {
         self.excludes_local = true;
         self
@@ -119,14 +102,6 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
 
     /// Sets the timeout of a call, including its retries. The default is 30 s, or 24 hours for the
     /// jobs of a [dispatcher](Self::dispatcher).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// # let builder = network.functions().caller::<String, u64, ()>("shop.price");
-    /// let caller = builder.with_timeout(std::time::Duration::from_secs(5)).build();
-    /// # Ok(()) }
-    /// ```
     pub const fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self

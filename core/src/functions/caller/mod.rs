@@ -75,16 +75,6 @@ impl<Q, R, E> Clone for Caller<Q, R, E> {
 
 impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
     /// Returns a caller with the given timeout, which covers all retries. The default is 30 s.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::functions::{Caller, Never};
-    /// # async fn example(caller: Caller<String, u64, Never>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// let impatient = caller.with_timeout(std::time::Duration::from_millis(200));
-    /// let price = impatient.call("bread".to_owned()).await?;
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self {
@@ -170,15 +160,6 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
     /// Returns whether this node knows a handler that it may call.
     ///
     /// If the caller requires a ticket, a handler counts only after its ticket has been validated.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(caller: smalti::functions::Caller<u64, u64, ()>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// // Computes the result locally instead of waiting for a handler.
-    /// let reply = if caller.is_available() { caller.call(21).await? } else { 21 * 2 };
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn is_available(&self) -> bool {
         self.when().available().is_condition_met()
@@ -205,30 +186,12 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
     }
 
     /// Returns whether the [`online_when`](CallerBuilder::online_when) condition is met.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(caller: smalti::functions::Caller<u64, u64, ()>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// if !caller.is_online() {
-    ///     eprintln!("too few handlers are available");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn is_online(&self) -> bool {
         self.when().online().is_condition_met()
     }
 
     /// Returns a factory for conditions on the handlers of the function.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(caller: smalti::functions::Caller<u64, u64, ()>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// caller.when().available().minimum_of(2).await?;
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn when(&self) -> CallerConditions {
         CallerConditions(self.core.clone())

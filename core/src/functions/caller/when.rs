@@ -40,15 +40,6 @@ impl CallerConditions {
     /// # Errors
     /// The condition resolves to [`Stopped::ShutDown`] if the node shuts down while the condition
     /// is not met.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(caller: smalti::functions::Caller<u64, u64, ()>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// caller.when().online().await?;
-    /// println!("ready to accept requests");
-    /// # Ok(()) }
-    /// ```
     pub fn online(&self) -> CallerCondition {
         CallerCondition::new(self.0.clone(), self.0.online_when.clone())
     }
@@ -58,15 +49,6 @@ impl CallerConditions {
     /// # Errors
     /// The condition resolves to [`Stopped::ShutDown`] if the node shuts down while the condition
     /// is not met.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(caller: smalti::functions::Caller<u64, u64, ()>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// caller.when().offline().await?;
-    /// eprintln!("too few handlers are available");
-    /// # Ok(()) }
-    /// ```
     pub fn offline(&self) -> CallerCondition {
         self.online().unmet()
     }
@@ -77,15 +59,6 @@ impl CallerConditions {
     /// # Errors
     /// The condition resolves to [`Stopped::ShutDown`] if the node shuts down while the condition
     /// is not met.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(caller: smalti::functions::Caller<u64, u64, ()>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// caller.when().available().await?;
-    /// assert_eq!(caller.call(21).await?, 42);
-    /// # Ok(()) }
-    /// ```
     pub fn available(&self) -> CallerCondition {
         CallerCondition::new(self.0.clone(), PeerCondition::default())
     }
@@ -95,15 +68,6 @@ impl CallerConditions {
     /// # Errors
     /// The condition resolves to [`Stopped::ShutDown`] if the node shuts down while the condition
     /// is not met.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(caller: smalti::functions::Caller<u64, u64, ()>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// caller.when().unavailable().await?;
-    /// eprintln!("no handler is available");
-    /// # Ok(()) }
-    /// ```
     pub fn unavailable(&self) -> CallerCondition {
         self.available().unmet()
     }
@@ -149,15 +113,6 @@ impl CallerCondition {
     /// # Errors
     /// The condition resolves to [`Stopped::ShutDown`] if the node shuts down while the condition
     /// is not met.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(caller: smalti::functions::Caller<u64, u64, ()>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// // Waits for three workers before starting a batch.
-    /// caller.when().available().minimum_of(3).await?;
-    /// # Ok(()) }
-    /// ```
     pub fn minimum_of(self, minimum: usize) -> Self {
         Self::new(self.core, self.handlers.minimum_of(minimum))
     }
@@ -167,14 +122,6 @@ impl CallerCondition {
     /// # Errors
     /// The condition resolves to [`Stopped::ShutDown`] if the node shuts down while the condition
     /// is not met.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(caller: smalti::functions::Caller<u64, u64, ()>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// caller.when().available().with_tags(["gpu", "eu"]).await?;
-    /// # Ok(()) }
-    /// ```
     pub fn with_tags<M>(self, tags: impl OneOrMany<Tag, M>) -> Self {
         Self::new(self.core, self.handlers.with_tags(tags))
     }
@@ -205,31 +152,11 @@ impl CallerCondition {
     /// # Errors
     /// The condition resolves to [`Stopped::ShutDown`] if the node shuts down while the condition
     /// is not met.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(caller: smalti::functions::Caller<u64, u64, ()>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// caller.when().available().minimum_of(2).unmet().await?;
-    /// eprintln!("fewer than two handlers are available");
-    /// # Ok(()) }
-    /// ```
     pub fn unmet(self) -> Self {
         Self::new(self.core, self.handlers.unmet())
     }
 
     /// Returns whether the condition is met now.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(caller: smalti::functions::Caller<u64, u64, ()>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// let redundant = caller.when().available().minimum_of(2);
-    /// if !redundant.is_condition_met() {
-    ///     eprintln!("fewer than two handlers are available");
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn is_condition_met(&self) -> bool {
         if self.core.functions.0.shutdown.is_cancelled() {

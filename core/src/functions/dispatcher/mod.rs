@@ -213,15 +213,6 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
 impl<Q: Datum, R: Datum, E: Datum + fmt::Debug> DispatcherBuilder<Q, R, E> {
     /// Sets the number of waiting and running jobs at which the sink applies backpressure. The
     /// default is 256. At most 1,024 jobs of one dispatcher run at a time.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// # let builder = network.functions().caller::<u64, (), ()>("resize");
-    /// // Sending waits while 16 jobs are unfinished.
-    /// let jobs = builder.dispatcher().with_in_flight(16).build();
-    /// # Ok(()) }
-    /// ```
     pub const fn with_in_flight(mut self, jobs: usize) -> Self {
         self.in_flight = jobs;
         self
@@ -231,14 +222,6 @@ impl<Q: Datum, R: Datum, E: Datum + fmt::Debug> DispatcherBuilder<Q, R, E> {
     ///
     /// The limit stops a job that crashes every worker. Attempts that a worker has refused do not
     /// count, and an application error is never retried. The default is 5, and the minimum is 1.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// # let builder = network.functions().caller::<u64, (), ()>("resize");
-    /// let jobs = builder.idempotent().dispatcher().with_max_attempts(3).build();
-    /// # Ok(()) }
-    /// ```
     pub const fn with_max_attempts(mut self, attempts: u32) -> Self {
         self.max_attempts = attempts;
         self

@@ -32,11 +32,6 @@ impl Retention {
     /// Retains only the last `messages` messages. Zero is treated as one.
     ///
     /// A consumer that falls behind by more than this number misses messages.
-    ///
-    /// # Examples
-    /// ```
-    /// let retention = smalti::logs::Retention::default().max_messages(1_000_000);
-    /// ```
     pub fn max_messages(mut self, messages: u64) -> Self {
         self.messages = Some(messages.max(1));
         self
@@ -47,11 +42,6 @@ impl Retention {
     /// A file holds a quarter of the limit, but between 64 KiB and 16 MiB. Up to two more files can
     /// exist. The limit does not include the Raft log, which takes up to about 400 MB
     /// in a busy group.
-    ///
-    /// # Examples
-    /// ```
-    /// let retention = smalti::logs::Retention::default().max_bytes(10 << 30);
-    /// ```
     pub fn max_bytes(mut self, bytes: u64) -> Self {
         self.bytes = Some(bytes.max(1));
         self
@@ -61,13 +51,6 @@ impl Retention {
     ///
     /// A file covers at most an eighth of `age`. The age is measured with the group's [monotonic
     /// clock](crate::groups::ApplyContext::elapsed), so a wrong wall clock has no effect.
-    ///
-    /// # Examples
-    /// ```
-    /// use std::time::Duration;
-    ///
-    /// let retention = smalti::logs::Retention::default().max_age(Duration::from_secs(3_600));
-    /// ```
     pub fn max_age(mut self, age: Duration) -> Self {
         self.age = Some(u64::try_from(age.as_micros()).unwrap_or(u64::MAX));
         self

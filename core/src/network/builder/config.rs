@@ -15,18 +15,6 @@ impl NetworkBuilder {
     /// Other setters and environment variables take precedence, regardless of the order of the
     /// calls. Bootstrap peers, tags and accepted secrets from all sources are combined. A second
     /// call replaces the first configuration. See [`Config`] for an example.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(
-    /// #     builder: smalti::NetworkBuilder,
-    /// # ) -> Result<(), Box<dyn std::error::Error>> {
-    /// use smalti::network::Config;
-    ///
-    /// let config: Config = serde_json::from_slice(&std::fs::read("smalti.json")?)?;
-    /// let network = builder.with_config(config).build().await?;
-    /// # Ok(()) }
-    /// ```
     pub fn with_config(mut self, config: Config) -> Self {
         *self.config = config;
         self

@@ -96,16 +96,6 @@ pub enum TdxError {
 
 impl TdxHandle {
     /// Uses `platform` instead of the process-wide platform.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// use smalti::tickets::tdx::{Platform, TdxNode, TrustedServices};
-    ///
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// let platform = Platform::new(TrustedServices::with_collateral("/run/collateral.json"));
-    /// network.tdx().on(platform).install_own_ticket().await?;
-    /// # Ok(()) }
-    /// ```
     pub fn on(mut self, platform: Platform) -> Self {
         self.platform = platform;
         self
@@ -115,16 +105,6 @@ impl TdxHandle {
     ///
     /// Call this only if the key cannot be read outside the trust domain, for example because it is
     /// on a disk that is sealed to the trust domain.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// use smalti::tickets::tdx::TdxNode;
-    ///
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// // The node's key is on a disk that only this trust domain can decrypt.
-    /// network.tdx().allow_stored_key().install_own_ticket().await?;
-    /// # Ok(()) }
-    /// ```
     pub const fn allow_stored_key(mut self) -> Self {
         self.allows_stored_key = true;
         self
@@ -134,34 +114,12 @@ impl TdxHandle {
     ///
     /// The quote is renewed after two thirds of the lifetime, and before its collateral expires.
     /// The lifetime should not exceed the peers' [maximum age](Tdx::with_max_age).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use std::time::Duration;
-    /// use smalti::tickets::tdx::TdxNode;
-    ///
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// // Generate a new quote every 40 minutes.
-    /// network.tdx().with_lifetime(Duration::from_secs(3_600)).install_own_ticket().await?;
-    /// # Ok(()) }
-    /// ```
     pub const fn with_lifetime(mut self, lifetime: Duration) -> Self {
         self.lifetime = lifetime;
         self
     }
 
     /// Returns whether this process runs in a trust domain that can generate quotes.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// use smalti::tickets::tdx::TdxNode;
-    ///
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// if network.tdx().available() {
-    ///     network.tdx().install_own_ticket().await?;
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn available(&self) -> bool {
         self.platform.quoter.quote(&[0; 64]).is_ok()
@@ -173,15 +131,6 @@ impl TdxHandle {
     ///
     /// # Errors
     /// Fails if the process does not run in a trust domain, or cannot obtain a quote.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// use smalti::tickets::tdx::TdxNode;
-    ///
-    /// # fn example(network: smalti::Network) -> std::io::Result<()> {
-    /// println!("{}", network.tdx().measurements()?);
-    /// # Ok(()) }
-    /// ```
     pub fn measurements(&self) -> io::Result<Measurements> {
         measurements_on(&self.platform)
     }

@@ -238,72 +238,27 @@ impl Tdx {
     }
 
     /// Requires this measurement in MRTD, which identifies the firmware.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// use smalti::tickets::tdx::{Measurement, Tdx};
-    ///
-    /// let firmware: Measurement = std::env::var("EXPECTED_MRTD")?.parse()?;
-    /// let tdx = Tdx::new().require_mrtd(firmware);
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
     pub fn require_mrtd(self, measurement: Measurement) -> Self {
         self.require(Register::Mrtd, measurement)
     }
 
     /// Requires this measurement in RTMR0, which identifies the firmware configuration.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// use smalti::tickets::tdx::{Measurement, Tdx};
-    ///
-    /// let configuration: Measurement = std::env::var("EXPECTED_RTMR0")?.parse()?;
-    /// let tdx = Tdx::new().require_rtmr0(configuration);
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
     pub fn require_rtmr0(self, measurement: Measurement) -> Self {
         self.require(Register::Rtmr0, measurement)
     }
 
     /// Requires this measurement in RTMR1, which identifies the boot loader or kernel.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// use smalti::tickets::tdx::{Measurement, Tdx};
-    ///
-    /// let kernel: Measurement = std::env::var("EXPECTED_RTMR1")?.parse()?;
-    /// let tdx = Tdx::new().require_rtmr1(kernel);
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
     pub fn require_rtmr1(self, measurement: Measurement) -> Self {
         self.require(Register::Rtmr1, measurement)
     }
 
     /// Requires this measurement in RTMR2, which covers the kernel command line and the initial
     /// file system.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// use smalti::tickets::tdx::{Measurement, Tdx};
-    ///
-    /// let initrd: Measurement = std::env::var("EXPECTED_RTMR2")?.parse()?;
-    /// let tdx = Tdx::new().require_rtmr2(initrd);
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
     pub fn require_rtmr2(self, measurement: Measurement) -> Self {
         self.require(Register::Rtmr2, measurement)
     }
 
     /// Requires this measurement in RTMR3, which the running system extends.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// use smalti::tickets::tdx::{Measurement, Tdx};
-    ///
-    /// let application: Measurement = std::env::var("EXPECTED_RTMR3")?.parse()?;
-    /// let tdx = Tdx::new().require_rtmr3(application);
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
     pub fn require_rtmr3(self, measurement: Measurement) -> Self {
         self.require(Register::Rtmr3, measurement)
     }
@@ -326,14 +281,6 @@ impl Tdx {
     /// Requires the same MRTD (firmware) as this process.
     ///
     /// If this process does not run in a trust domain, all peers are rejected.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// use smalti::tickets::tdx::Tdx;
-    ///
-    /// // Require the same firmware as this node.
-    /// let tdx = Tdx::new().require_own_mrtd();
-    /// ```
     pub fn require_own_mrtd(self) -> Self {
         self.require_own(Register::Mrtd)
     }
@@ -341,14 +288,6 @@ impl Tdx {
     /// Requires the same RTMR0 (firmware configuration) as this process.
     ///
     /// If this process does not run in a trust domain, all peers are rejected.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// use smalti::tickets::tdx::Tdx;
-    ///
-    /// // Also require the same firmware configuration as this node.
-    /// let tdx = Tdx::new().require_own_mrtd().require_own_rtmr0();
-    /// ```
     pub fn require_own_rtmr0(self) -> Self {
         self.require_own(Register::Rtmr0)
     }
@@ -356,14 +295,6 @@ impl Tdx {
     /// Requires the same RTMR1 (boot loader or kernel) as this process.
     ///
     /// If this process does not run in a trust domain, all peers are rejected.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// use smalti::tickets::tdx::Tdx;
-    ///
-    /// // Also require the same boot loader or kernel as this node.
-    /// let tdx = Tdx::new().require_own_mrtd().require_own_rtmr1();
-    /// ```
     pub fn require_own_rtmr1(self) -> Self {
         self.require_own(Register::Rtmr1)
     }
@@ -371,14 +302,6 @@ impl Tdx {
     /// Requires the same RTMR2 (kernel command line and initial file system) as this process.
     ///
     /// If this process does not run in a trust domain, all peers are rejected.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// use smalti::tickets::tdx::Tdx;
-    ///
-    /// // Also require the same kernel command line and initial file system as this node.
-    /// let tdx = Tdx::new().require_own_mrtd().require_own_rtmr2();
-    /// ```
     pub fn require_own_rtmr2(self) -> Self {
         self.require_own(Register::Rtmr2)
     }
@@ -406,13 +329,6 @@ impl Tdx {
     }
 
     /// Sets the TCB policy. The default is [`Tcb::up_to_date`].
-    ///
-    /// # Examples
-    /// ```
-    /// use smalti::tickets::tdx::{Tcb, Tdx};
-    ///
-    /// let tdx = Tdx::new().with_tcb(Tcb::up_to_date().or_to_be_configured());
-    /// ```
     pub fn with_tcb(mut self, tcb: Tcb) -> Self {
         self.tcb = tcb;
         self
@@ -421,15 +337,6 @@ impl Tdx {
     /// Sets the maximum age of a quote.
     ///
     /// By default, a quote is accepted until its collateral expires, which is at most 30 days.
-    ///
-    /// # Examples
-    /// ```
-    /// # use std::time::Duration;
-    /// use smalti::tickets::tdx::Tdx;
-    ///
-    /// // Reject quotes that are more than two days old.
-    /// let tdx = Tdx::new().with_max_age(Duration::from_secs(2 * 86_400));
-    /// ```
     pub const fn with_max_age(mut self, age: Duration) -> Self {
         self.max_age = Some(age);
         self

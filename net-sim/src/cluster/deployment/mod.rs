@@ -132,15 +132,6 @@ impl Deployment {
     }
 
     /// Sets the number of replicas that start when the run begins. The default is 3.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti_sim::Deployment;
-    /// # fn example(shop: Deployment) {
-    /// // Five replicas tolerate two failures.
-    /// let shop = shop.replicas(5);
-    /// # }
-    /// ```
     pub const fn replicas(mut self, count: usize) -> Self {
         self.settings.replicas = count;
         self
@@ -149,30 +140,12 @@ impl Deployment {
     /// Sets the number of hosts that the deployment can use during the run. The default is 16.
     ///
     /// Surge and blue/green updates use one new host per replica. Unused hosts cost no CPU time.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti_sim::Deployment;
-    /// # fn example(shop: Deployment) {
-    /// // Allow three blue/green updates of five replicas.
-    /// let shop = shop.replicas(5).max_hosts(20);
-    /// # }
-    /// ```
     pub const fn max_hosts(mut self, count: usize) -> Self {
         self.settings.max_hosts = count;
         self
     }
 
     /// Gives each replica a data directory, which stores its key and its durable groups.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti_sim::Deployment;
-    /// # fn example(shop: Deployment) {
-    /// // Model a StatefulSet with persistent volumes.
-    /// let shop = shop.replicas(3).with_disks();
-    /// # }
-    /// ```
     pub const fn with_disks(mut self) -> Self {
         self.has_disks = true;
         self
@@ -181,15 +154,6 @@ impl Deployment {
     /// Sets the bootstrap list to these DNS names, which are names of hosts or of deployments.
     ///
     /// The default is the name of this deployment.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti_sim::Deployment;
-    /// # fn example(shop: Deployment) {
-    /// // Join the cluster through the replicas of another deployment.
-    /// let shop = shop.bootstrap("seeds");
-    /// # }
-    /// ```
     pub fn bootstrap(mut self, names: impl HostNames) -> Self {
         self.bootstrap = names.into_names();
         self
@@ -198,15 +162,6 @@ impl Deployment {
     /// Empties the bootstrap list, so that the replicas find each other with mDNS.
     ///
     /// This also applies [`Simulation::without_bootstrap`].
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti_sim::Deployment;
-    /// # fn example(shop: Deployment) {
-    /// // Model machines on a LAN without DNS records.
-    /// let shop = shop.without_bootstrap().with_fixed_addresses();
-    /// # }
-    /// ```
     pub fn without_bootstrap(mut self) -> Self {
         self.bootstrap.clear();
         self
@@ -232,15 +187,6 @@ impl Deployment {
     }
 
     /// Retains the address of a replica when it is stopped and started, as on a virtual machine.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti_sim::Deployment;
-    /// # fn example(shop: Deployment) {
-    /// // Model virtual machines.
-    /// let shop = shop.with_fixed_addresses().with_disks();
-    /// # }
-    /// ```
     pub const fn with_fixed_addresses(mut self) -> Self {
         self.settings.has_fixed_addresses = true;
         self
@@ -250,15 +196,6 @@ impl Deployment {
     ///
     /// This is `publishNotReadyAddresses: false` on Kubernetes. By default, DNS lists a replica
     /// from its start until it has been [stopped](Orchestrator::stop).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti_sim::Deployment;
-    /// # fn example(shop: Deployment) {
-    /// // Test whether the cluster forms if DNS lists only ready replicas.
-    /// let shop = shop.publish_only_ready();
-    /// # }
-    /// ```
     pub const fn publish_only_ready(mut self) -> Self {
         self.settings.publishes_only_ready = true;
         self
@@ -267,32 +204,12 @@ impl Deployment {
     /// Sets how long each process caches a DNS answer. The default is 30 s.
     ///
     /// An empty answer is cached for at most 5 s.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use std::time::Duration;
-    /// # use smalti_sim::Deployment;
-    /// # fn example(shop: Deployment) {
-    /// // Test an update during which DNS answers are stale.
-    /// let shop = shop.dns_cache(Duration::from_secs(300));
-    /// # }
-    /// ```
     pub const fn dns_cache(mut self, ttl: Duration) -> Self {
         self.settings.dns_cache = ttl;
         self
     }
 
     /// Sets the maximum of the random delay before a process starts. The default is 500 ms.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use std::time::Duration;
-    /// # use smalti_sim::Deployment;
-    /// # fn example(shop: Deployment) {
-    /// // Model slow image pulls.
-    /// let shop = shop.start_delay(Duration::from_secs(20));
-    /// # }
-    /// ```
     pub const fn start_delay(mut self, max: Duration) -> Self {
         self.settings.start_delay = max;
         self
@@ -301,48 +218,18 @@ impl Deployment {
     /// Sets the period of the readiness probe. The default is 1 s, and the minimum is 10 ms.
     ///
     /// The probe performs the same check as `/readyz`. It first runs one period after the start.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use std::time::Duration;
-    /// # use smalti_sim::Deployment;
-    /// # fn example(shop: Deployment) {
-    /// // Match `periodSeconds: 10` in the manifest.
-    /// let shop = shop.probe_period(Duration::from_secs(10));
-    /// # }
-    /// ```
     pub fn probe_period(mut self, period: Duration) -> Self {
         self.settings.probe_period = period.max(Duration::from_millis(10));
         self
     }
 
     /// Sets the time between SIGTERM and SIGKILL. The default is 30 s.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use std::time::Duration;
-    /// # use smalti_sim::Deployment;
-    /// # fn example(shop: Deployment) {
-    /// // Match the default timeout of `docker stop`.
-    /// let shop = shop.grace_period(Duration::from_secs(10));
-    /// # }
-    /// ```
     pub const fn grace_period(mut self, period: Duration) -> Self {
         self.settings.grace_period = period;
         self
     }
 
     /// Sets how long the orchestrator waits for replicas to become ready. The default is 120 s.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use std::time::Duration;
-    /// # use smalti_sim::Deployment;
-    /// # fn example(shop: Deployment) {
-    /// // Fail an update if a replica is not ready within 20 s.
-    /// let shop = shop.progress_deadline(Duration::from_secs(20));
-    /// # }
-    /// ```
     pub const fn progress_deadline(mut self, limit: Duration) -> Self {
         self.settings.progress_deadline = limit;
         self

@@ -96,14 +96,6 @@ impl Control {
 
 impl Orchestrator {
     /// Returns the host names of the current replicas, including those that are down.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(shop: smalti_sim::Orchestrator) {
-    /// shop.scale_to(2).await;
-    /// assert_eq!(shop.replicas(), ["shop-0", "shop-1"]);
-    /// # }
-    /// ```
     #[must_use]
     pub fn replicas(&self) -> Vec<String> {
         let (current, state) = (self.current(), self.control.0.lock());
@@ -112,14 +104,6 @@ impl Orchestrator {
     }
 
     /// Returns whether the replica is running and passed its latest readiness probe.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(shop: smalti_sim::Orchestrator) {
-    /// shop.stop("shop-0").await;
-    /// assert!(!shop.is_ready("shop-0"));
-    /// # }
-    /// ```
     #[must_use]
     pub fn is_ready(&self, replica: &str) -> bool {
         self.are_ready(&self.nodes(replica))

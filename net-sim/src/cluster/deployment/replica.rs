@@ -59,13 +59,6 @@ pub struct Replica {
 
 impl Replica {
     /// Returns the name of the host, such as `shop-0`.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(replica: smalti_sim::Replica) {
-    /// println!("{} has started", replica.name());
-    /// # }
-    /// ```
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
@@ -74,14 +67,6 @@ impl Replica {
     /// Returns the number of updates that had begun when this process started.
     ///
     /// Use it to select the version of the application.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(replica: smalti_sim::Replica) {
-    /// // The first update enables the new feature.
-    /// let has_discounts = replica.revision() >= 1;
-    /// # }
-    /// ```
     #[must_use]
     pub const fn revision(&self) -> u32 {
         self.revision

@@ -28,17 +28,6 @@ impl Simulation {
     /// so the seed does not determine such a run. [`run`](Self::run) accepts BBR, for example to
     /// measure throughput. [`run_twice`](Self::run_twice), [`check`](crate::check()) and campaigns
     /// replay runs, and fail with [`Cause::Setup`](super::Cause::Setup) instead.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use std::time::Duration;
-    /// # use smalti_sim::Simulation;
-    /// # fn example(simulation: Simulation) -> Result<(), smalti_sim::SimulationError> {
-    /// let mut tuning = smalti::backend::Tuning::default();
-    /// tuning.idle_timeout = Duration::from_secs(60);
-    /// simulation.with_tuning(tuning).run()?;
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub const fn with_tuning(mut self, tuning: Tuning) -> Self {
         self.tuning = tuning;
