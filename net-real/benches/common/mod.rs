@@ -1,4 +1,4 @@
-//! Helpers for the group and collection benchmarks: a raw quinn RTT baseline and CPU time.
+//! Helpers for the `groups` benchmark: a raw quinn RTT baseline and CPU time.
 
 mod connected;
 mod cpu;

@@ -3,20 +3,12 @@
 //!
 //! - `throughput`: one and four consumers. Includes NATS if `nats-server` is on the `PATH`.
 //! - `latency`: one-way latency.
-//! - `crowd`: many consumers, one of which is stalled.
-//! - `memory`: memory usage.
-//! - `history`: the cost of retaining and replaying messages.
 //!
-//! `cargo bench -p smalti --bench streams [throughput|latency|crowd|memory|history]`
+//! `cargo bench -p smalti --bench streams [throughput|latency]`
 
 #[path = "../common/cpu.rs"]
 mod cpu;
-mod crowd;
-mod history;
-mod memory;
 mod nats;
-#[path = "../common/process.rs"]
-mod process;
 
 use std::future::Future;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -38,19 +30,12 @@ const HEADER_LEN: usize = 4;
 const ROUNDS: usize = 7;
 
 fn main() {
-    let modes = ["throughput", "latency", "crowd", "memory", "history"];
-    let selected: Vec<String> = std::env::args()
-        .filter(|arg| modes.contains(&arg.as_str()))
-        .collect();
-    for mode in modes {
-        if selected.is_empty() || selected.iter().any(|it| it == mode) {
-            match mode {
-                "throughput" => throughput(),
-                "latency" => latencies(),
-                "crowd" => run(crowd::measure()),
-                "history" => history::measure(),
-                _ => run(memory::measure()),
-            }
+    let modes: [(&str, fn()); 2] = [("throughput", throughput), ("latency", latencies)];
+    let is_named = |mode: &str| std::env::args().any(|argument| argument == mode);
+    let runs_all = !modes.iter().any(|(mode, _)| is_named(mode));
+    for (mode, measure) in modes {
+        if runs_all || is_named(mode) {
+            measure();
             println!();
         }
     }
