@@ -32,5 +32,7 @@ pub use messages::{
 };
 pub use proof::Proof;
 
+#[cfg(feature = "testing")]
+pub mod testing;
 #[cfg(test)]
 mod tests;

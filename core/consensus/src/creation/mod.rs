@@ -32,6 +32,8 @@ mod peers;
 mod proof;
 mod registrar;
 mod table;
+#[cfg(feature = "testing")]
+pub mod testing;
 #[cfg(test)]
 mod tests;
 mod waiting;

@@ -4,7 +4,7 @@ use smalti_base::time::Duration;
 use smalti_base::wire::CloseCode;
 
 use super::super::*;
-use super::network::{BondNetwork, SECOND, group};
+use crate::bonds::testing::{BondNetwork, SECOND, group};
 
 fn assert_mesh(net: &BondNetwork, numbers: &[u8]) {
     let size = net.ids.len();

@@ -14,8 +14,8 @@ use super::super::messages::FrameBuilder;
 use super::super::proof::{ChannelBinding, ProofKey};
 use super::super::transmitter::FRAMES_IN_FLIGHT_MAX;
 use super::super::*;
-use super::network::{SECOND, group, key};
 use crate::Priority;
+use crate::bonds::testing::{SECOND, group, key};
 use crate::keys::WriteAccess;
 use crate::testing::BondsNode;
 

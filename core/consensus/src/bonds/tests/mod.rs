@@ -7,7 +7,6 @@
 mod cluster;
 mod congestion;
 mod hostile;
-mod network;
 mod proofs;
 mod random;
 mod tickets;

@@ -5,7 +5,7 @@ use smalti_base::wire::Side;
 
 use super::super::*;
 use super::hostile::{BondFixture, EXPORTER, LOCAL, NOT_PROVED, PEER, refuse};
-use super::network::group;
+use crate::bonds::testing::group;
 
 /// Returns the offer that the state machine sends to `peer` for group 1.
 fn offer_to(case: &mut BondFixture, peer: PeerId) -> Vec<Item> {

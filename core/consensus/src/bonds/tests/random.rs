@@ -4,7 +4,7 @@
 use proptest::prelude::*;
 use smalti_base::time::Duration;
 
-use super::network::{BY_TICKET, BondNetwork, SECOND};
+use crate::bonds::testing::{BY_TICKET, BondNetwork, SECOND};
 
 #[derive(Clone, Debug)]
 enum Op {
@@ -140,7 +140,7 @@ fn check(seed: u64, size: usize, ops: &[(u64, Op)]) -> Result<(), TestCaseError>
                 let member = |node: usize| {
                     net.node(node)
                         .groups
-                        .contains_key(&super::network::group(group))
+                        .contains_key(&crate::bonds::testing::group(group))
                 };
                 let expected = a != b
                     && member(a)

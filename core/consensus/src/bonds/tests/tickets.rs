@@ -6,7 +6,7 @@ use smalti_base::wire::{CloseCode, Side};
 
 use super::super::*;
 use super::hostile::{BondFixture, EXPORTER, LOCAL, PEER, refuse};
-use super::network::{BY_TICKET, BondNetwork, SECOND, group, key};
+use crate::bonds::testing::{BY_TICKET, BondNetwork, SECOND, group, key};
 use crate::keys::WriteAccess;
 
 #[test]

@@ -11,7 +11,7 @@ use super::super::link::{WASTED_OFFERS_MAX, WRITE_PROOF_COST};
 use super::super::messages::FrameBuilder;
 use super::super::proof::{ChannelBinding, ProofKey, WriteGuard};
 use super::super::*;
-use super::network::{group, key};
+use crate::bonds::testing::{group, key};
 use crate::keys::{WriteAccess, WriteKey};
 use crate::testing::{BondsNode, instant_transport};
 
@@ -284,12 +284,12 @@ fn write_violation_closes_the_link() {
 
 #[test]
 fn writer_and_reader_bond_in_either_dial_direction() {
-    let mut net = super::network::BondNetwork::new(1, 3);
+    let mut net = crate::bonds::testing::BondNetwork::new(1, 3);
     for index in 0..3 {
         net.start(index);
         net.join_as(index, 1, if index == 1 { reader() } else { writer() });
     }
-    net.run(super::network::SECOND * 5);
+    net.run(crate::bonds::testing::SECOND * 5);
     for (at, with) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
         let bonded = Event::Bonded {
             group: group(1),

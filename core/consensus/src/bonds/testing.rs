@@ -11,24 +11,24 @@ use smalti_base::id::{GroupId, Incarnation, PeerId};
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::{CloseCode, Side};
 
-use super::super::*;
+use super::*;
 use crate::Priority;
 use crate::keys::{GroupKey, WriteAccess};
 use crate::testing::BondsNode;
 
-pub(super) const SECOND: Duration = Duration::from_secs(1);
+pub const SECOND: Duration = Duration::from_secs(1);
 /// The group that requires tickets.
-pub(super) const BY_TICKET: u8 = 4;
+pub const BY_TICKET: u8 = 4;
 
-pub(super) struct BondNode {
-    pub(super) machine: BondsNode,
+pub struct BondNode {
+    pub machine: BondsNode,
     /// Distinguishes the runs of a node.
     run: u32,
     incarnation: Incarnation,
     /// The node's groups, each with the number of the node's key.
-    pub(super) groups: BTreeMap<GroupId, u8>,
-    pub(super) events: Vec<Event>,
-    pub(super) received: Vec<(GroupId, usize, Bytes)>,
+    pub groups: BTreeMap<GroupId, u8>,
+    pub events: Vec<Event>,
+    pub received: Vec<(GroupId, usize, Bytes)>,
     /// The time until which the node is paused.
     paused_until: Instant,
     timer: Instant,
@@ -47,16 +47,16 @@ struct Wire {
     held: [Vec<Bytes>; 2],
 }
 
-pub(super) struct BondNetwork {
-    pub(super) now: Instant,
-    pub(super) ids: Vec<PeerId>,
-    pub(super) nodes: Vec<Option<BondNode>>,
+pub struct BondNetwork {
+    pub now: Instant,
+    pub ids: Vec<PeerId>,
+    pub nodes: Vec<Option<BondNode>>,
     /// The configuration of the nodes that are started from now on.
-    pub(super) config: Config,
+    pub config: Config,
     /// The pending events, ordered by time and then by the order of scheduling.
     queue: BTreeMap<(Instant, u64), NetworkEvent>,
     next: u64,
-    pub(super) rng: ChaCha8Rng,
+    pub rng: ChaCha8Rng,
     wires: BTreeMap<u64, Wire>,
     /// The pairs of nodes that cannot dial each other.
     partitioned: BTreeSet<(usize, usize)>,
@@ -65,11 +65,11 @@ pub(super) struct BondNetwork {
     /// The pairs `(a, b)` in which node `a` rejects the tickets of node `b`.
     rejected: BTreeSet<(usize, usize)>,
     runs: u32,
-    pub(super) frames: u64,
-    pub(super) dials: u64,
-    pub(super) latency: Duration,
+    pub frames: u64,
+    pub dials: u64,
+    pub latency: Duration,
     /// The exclusive limit of the random payload lengths.
-    pub(super) payload_len: usize,
+    pub payload_len: usize,
     next_payload: u64,
     /// The last payload that arrived, by receiver, sender and group.
     arrived: BTreeMap<(usize, usize, GroupId), u64>,
@@ -111,11 +111,11 @@ enum NetworkEvent {
     },
 }
 
-pub(super) fn group(number: u8) -> GroupId {
+pub fn group(number: u8) -> GroupId {
     GroupId::from_bytes([number; 32])
 }
 
-pub(super) fn key(number: u8) -> GroupKey {
+pub fn key(number: u8) -> GroupKey {
     GroupKey::from_bytes([number; 32])
 }
 
@@ -124,7 +124,7 @@ fn pair(a: usize, b: usize) -> (usize, usize) {
 }
 
 impl BondNetwork {
-    pub(super) fn new(seed: u64, size: usize) -> Self {
+    pub fn new(seed: u64, size: usize) -> Self {
         Self {
             now: Instant::ZERO,
             ids: (0..size)
@@ -150,7 +150,7 @@ impl BondNetwork {
     }
 
     /// Creates a network whose nodes are all running and in `groups`, with equal keys.
-    pub(super) fn with_groups(seed: u64, size: usize, groups: &[u8]) -> Self {
+    pub fn with_groups(seed: u64, size: usize, groups: &[u8]) -> Self {
         let mut net = Self::new(seed, size);
         for index in 0..size {
             net.start(index);
@@ -161,7 +161,7 @@ impl BondNetwork {
         net
     }
 
-    pub(super) fn start(&mut self, index: usize) {
+    pub fn start(&mut self, index: usize) {
         self.runs += 1;
         let mut rng = ChaCha8Rng::seed_from_u64(self.rng.random_range(0..=u64::MAX));
         let incarnation = Incarnation::from_rng(&mut rng);
@@ -186,12 +186,12 @@ impl BondNetwork {
     }
 
     /// Crashes the node. Its peers see their links break, unless the links are stalled.
-    pub(super) fn crash(&mut self, index: usize) {
+    pub fn crash(&mut self, index: usize) {
         self.nodes[index] = None;
         self.break_wires(|ends| ends.contains(&index));
     }
 
-    pub(super) fn join(&mut self, index: usize, number: u8, with_key: u8) {
+    pub fn join(&mut self, index: usize, number: u8, with_key: u8) {
         let group = group(number);
         let node = self.nodes[index].as_mut().unwrap();
         if node.groups.insert(group, with_key).is_none() {
@@ -207,7 +207,7 @@ impl BondNetwork {
     }
 
     /// Joins a group with the correct key and the given write access.
-    pub(super) fn join_as(&mut self, index: usize, number: u8, access: WriteAccess) {
+    pub fn join_as(&mut self, index: usize, number: u8, access: WriteAccess) {
         let (group, key) = (group(number), key(number));
         let node = self.nodes[index].as_mut().unwrap();
         node.groups.insert(group, number);
@@ -221,7 +221,7 @@ impl BondNetwork {
         self.announce(index);
     }
 
-    pub(super) fn leave(&mut self, index: usize, number: u8) {
+    pub fn leave(&mut self, index: usize, number: u8) {
         let group = group(number);
         let node = self.nodes[index].as_mut().unwrap();
         if node.groups.remove(&group).is_some() {
@@ -232,7 +232,7 @@ impl BondNetwork {
 
     /// Lets a node that has left the group answer as a departed member. No catalog lists the node
     /// in the group.
-    pub(super) fn answer_as_departed(&mut self, index: usize, number: u8) {
+    pub fn answer_as_departed(&mut self, index: usize, number: u8) {
         let (group, key) = (group(number), key(number));
         let node = self.nodes[index].as_mut().unwrap();
         assert_eq!(node.groups.insert(group, number), None);
@@ -241,7 +241,7 @@ impl BondNetwork {
     }
 
     /// Announces the node's current groups to the catalogs of all other nodes.
-    pub(super) fn announce(&mut self, index: usize) {
+    pub fn announce(&mut self, index: usize) {
         let node = self.nodes[index].as_ref().unwrap();
         let groups: BTreeSet<_> = node.groups.keys().copied().collect();
         for at in 0..self.ids.len() {
@@ -263,7 +263,7 @@ impl BondNetwork {
         self.schedule(self.now + self.latency * 3, named);
     }
 
-    pub(super) fn set_partitioned(&mut self, a: usize, b: usize, is_partitioned: bool) {
+    pub fn set_partitioned(&mut self, a: usize, b: usize, is_partitioned: bool) {
         if is_partitioned {
             self.partitioned.insert(pair(a, b));
             self.break_wires(|ends| ends.contains(&a) && ends.contains(&b));
@@ -273,12 +273,12 @@ impl BondNetwork {
     }
 
     /// Breaks all links of the pair.
-    pub(super) fn break_links(&mut self, a: usize, b: usize) {
+    pub fn break_links(&mut self, a: usize, b: usize) {
         self.break_wires(|ends| ends.contains(&a) && ends.contains(&b));
     }
 
     /// Stalls or resumes the links between two nodes.
-    pub(super) fn set_stalled(&mut self, a: usize, b: usize, is_stalled: bool) {
+    pub fn set_stalled(&mut self, a: usize, b: usize, is_stalled: bool) {
         if is_stalled {
             self.stalled.insert(pair(a, b));
             return;
@@ -298,7 +298,7 @@ impl BondNetwork {
         }
     }
 
-    pub(super) fn pause(&mut self, index: usize, time: Duration) {
+    pub fn pause(&mut self, index: usize, time: Duration) {
         let until = self.now + time;
         // A nested pause must not shorten the current one, or later events would overtake the
         // deferred ones.
@@ -307,7 +307,7 @@ impl BondNetwork {
     }
 
     /// Sets whether node `index` accepts the tickets of node `other`.
-    pub(super) fn admit(&mut self, index: usize, other: usize, is_admitted: bool) {
+    pub fn admit(&mut self, index: usize, other: usize, is_admitted: bool) {
         if is_admitted {
             self.rejected.remove(&(index, other));
         } else {
@@ -322,7 +322,7 @@ impl BondNetwork {
     }
 
     /// Makes node `index` validate the tickets of node `other` again.
-    pub(super) fn revalidate(&mut self, index: usize, other: usize) {
+    pub fn revalidate(&mut self, index: usize, other: usize) {
         let admitted = Input::Admitted {
             group: group(BY_TICKET),
             peer: self.ids[other],
@@ -331,7 +331,7 @@ impl BondNetwork {
         self.input(index, admitted);
     }
 
-    pub(super) fn admits(&self, index: usize, other: usize) -> bool {
+    pub fn admits(&self, index: usize, other: usize) -> bool {
         !self.rejected.contains(&(index, other))
     }
 
@@ -362,7 +362,7 @@ impl BondNetwork {
     }
 
     /// Sends a unique message. Returns `false` if there was no bond.
-    pub(super) fn send(&mut self, from: usize, number: u8, to: usize, can_wait: bool) -> bool {
+    pub fn send(&mut self, from: usize, number: u8, to: usize, can_wait: bool) -> bool {
         self.next_payload += 1;
         let mut payload = self.next_payload.to_le_bytes().to_vec();
         payload.resize(
@@ -387,20 +387,20 @@ impl BondNetwork {
         is_bonded
     }
 
-    pub(super) fn node(&self, index: usize) -> &BondNode {
+    pub fn node(&self, index: usize) -> &BondNode {
         self.nodes[index].as_ref().unwrap()
     }
 
-    pub(super) fn is_bonded(&self, at: usize, number: u8, with: usize) -> bool {
+    pub fn is_bonded(&self, at: usize, number: u8, with: usize) -> bool {
         let node = self.nodes[at].as_ref();
         node.is_some_and(|node| node.machine.has_bond(group(number), self.ids[with]))
     }
 
-    pub(super) fn are_bonded(&self, number: u8, a: usize, b: usize) -> bool {
+    pub fn are_bonded(&self, number: u8, a: usize, b: usize) -> bool {
         self.is_bonded(a, number, b) && self.is_bonded(b, number, a)
     }
 
-    pub(super) fn input(&mut self, index: usize, input: Input) {
+    pub fn input(&mut self, index: usize, input: Input) {
         let now = self.now;
         if let Some(node) = &mut self.nodes[index] {
             node.machine.handle(now, input);
@@ -413,7 +413,7 @@ impl BondNetwork {
         self.queue.insert((at, self.next), scheduled);
     }
 
-    pub(super) fn run(&mut self, time: Duration) {
+    pub fn run(&mut self, time: Duration) {
         let end = self.now + time;
         while let Some(next) = self.queue.first_entry().filter(|next| next.key().0 <= end) {
             let ((at, order), scheduled) = next.remove_entry();

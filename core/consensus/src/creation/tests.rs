@@ -1,11 +1,9 @@
-mod cluster;
-
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use smalti_base::time::Duration;
 use smalti_base::{Mutant, MutantTest, assert_noticed};
 
-use self::cluster::{CreationCluster, dns_name, list, registration};
+use super::testing::{CreationCluster, author, dns_name, list, registration};
 use super::{GroupInput, GroupOutput, Input, Waiting};
 use crate::{Claim, Registration, Unconfirmed};
 
@@ -510,10 +508,7 @@ fn a_tombstone_reaches_absent_members_and_stale_peers() {
     cluster.leave(3);
     cluster.open(4, Claim::Member(registration(1)));
     cluster.run(1.0);
-    let deleted = GroupOutput::Deleted(vec![(
-        cluster::author().peer_id(),
-        registration(1).generation,
-    )]);
+    let deleted = GroupOutput::Deleted(vec![(author().peer_id(), registration(1).generation)]);
     assert!(cluster.nodes[4].outputs.contains(&deleted));
     cluster.leave(4);
     create(&mut cluster, 4);

@@ -26,24 +26,24 @@ fn address(node: usize) -> SocketAddr {
 }
 
 /// Returns a list with one entry without an id for each of `nodes`.
-pub(super) fn list(nodes: &[usize]) -> Vec<ListEntry> {
+pub fn list(nodes: &[usize]) -> Vec<ListEntry> {
     let entry = |node: &usize| ListEntry::Addresses(vec![address(*node)]);
     nodes.iter().map(entry).collect()
 }
 
-pub(super) fn dns_name() -> Vec<ListEntry> {
+pub fn dns_name() -> Vec<ListEntry> {
     vec![ListEntry::Names(vec!["all:4433".parse().unwrap()])]
 }
 
-pub(super) struct CreationNode {
-    pub(super) config: Config,
-    pub(super) settings: GroupSettings,
+pub struct CreationNode {
+    pub config: Config,
+    pub settings: GroupSettings,
     /// The nodes to which the DNS name resolves on this node.
-    pub(super) dns: Vec<usize>,
-    pub(super) is_disk_stalled: bool,
-    pub(super) outputs: Vec<GroupOutput>,
-    pub(super) waiting: Option<Waiting>,
-    pub(super) registration: Option<Registration>,
+    pub dns: Vec<usize>,
+    pub is_disk_stalled: bool,
+    pub outputs: Vec<GroupOutput>,
+    pub waiting: Option<Waiting>,
+    pub registration: Option<Registration>,
     machine: Option<Bootstrap>,
     stored: StoredTable,
     saving: Option<StoredTable>,
@@ -56,14 +56,14 @@ struct Link {
     replies: VecDeque<RegistrarReply>,
 }
 
-pub(super) struct CreationCluster {
-    pub(super) nodes: Vec<CreationNode>,
+pub struct CreationCluster {
+    pub nodes: Vec<CreationNode>,
     /// The pairs of nodes whose messages are delayed.
-    pub(super) partitions: BTreeSet<(usize, usize)>,
+    pub partitions: BTreeSet<(usize, usize)>,
     /// The link on which an attempt and all later requests are delayed.
-    pub(super) holds_attempt: Option<(usize, usize)>,
+    pub holds_attempt: Option<(usize, usize)>,
     /// The creator of each generation, and whether another generation had a member at the time.
-    pub(super) created: Vec<(usize, bool)>,
+    pub created: Vec<(usize, bool)>,
     now: Instant,
     starts: u64,
     links: BTreeMap<(usize, usize), Link>,
@@ -72,7 +72,7 @@ pub(super) struct CreationCluster {
 
 impl CreationCluster {
     /// Creates `count` stopped nodes with the same bootstrap list.
-    pub(super) fn new(count: usize, list: &[ListEntry], mutant: Option<Mutant>) -> Self {
+    pub fn new(count: usize, list: &[ListEntry], mutant: Option<Mutant>) -> Self {
         let node = |_| CreationNode {
             config: Config {
                 list: list.to_vec(),
@@ -109,23 +109,23 @@ impl CreationCluster {
         }
     }
 
-    pub(super) fn make_durable(&mut self) {
+    pub fn make_durable(&mut self) {
         for node in &mut self.nodes {
             node.settings.storage = StorageClass::Durable;
         }
     }
 
-    pub(super) fn make_reader(&mut self, node: usize) {
+    pub fn make_reader(&mut self, node: usize) {
         let access = WriteAccess::Reader(WRITE_KEY.verifier());
         self.nodes[node].settings.prover = Prover::new(&KEY, &access, author());
     }
 
-    pub(super) fn id(&self, node: usize) -> PeerId {
+    pub fn id(&self, node: usize) -> PeerId {
         self.nodes[node].config.local
     }
 
     /// Starts or restarts nodes. A node without a disk gets a new key.
-    pub(super) fn start(&mut self, nodes: &[usize]) {
+    pub fn start(&mut self, nodes: &[usize]) {
         for &index in nodes {
             self.crash(index);
             self.starts += 1;
@@ -144,7 +144,7 @@ impl CreationCluster {
     }
 
     /// Reports to `node` that its catalog contains the `known` nodes, oldest first.
-    pub(super) fn rank(&mut self, node: usize, known: &[usize]) {
+    pub fn rank(&mut self, node: usize, known: &[usize]) {
         let with = |eligibility| {
             let configs = known.iter().map(|index| &self.nodes[*index].config);
             let configs = configs.filter(|config| config.eligibility() == Some(eligibility));
@@ -158,7 +158,7 @@ impl CreationCluster {
     }
 
     /// Joins `nodes`, oldest first, into a network in which each node knows all others.
-    pub(super) fn join_network(&mut self, nodes: &[usize]) {
+    pub fn join_network(&mut self, nodes: &[usize]) {
         for &node in nodes {
             self.input(node, Input::CatalogSynced);
             self.rank(node, nodes);
@@ -166,7 +166,7 @@ impl CreationCluster {
     }
 
     /// Stops a node without closing its links.
-    pub(super) fn crash(&mut self, index: usize) {
+    pub fn crash(&mut self, index: usize) {
         let node = &mut self.nodes[index];
         (node.machine, node.saving, node.registration, node.waiting) = (None, None, None, None);
         self.links
@@ -175,13 +175,13 @@ impl CreationCluster {
     }
 
     /// Joins the group with an initial claim.
-    pub(super) fn open(&mut self, node: usize, claim: Claim) {
+    pub fn open(&mut self, node: usize, claim: Claim) {
         let settings = Box::new(self.nodes[node].settings.clone());
         self.input(node, Input::Join(group(), settings));
         self.claim(node, claim);
     }
 
-    pub(super) fn claim(&mut self, node: usize, claim: Claim) {
+    pub fn claim(&mut self, node: usize, claim: Claim) {
         self.nodes[node].registration = match &claim {
             Claim::Member(registration) => Some(registration.clone()),
             _ => None,
@@ -189,33 +189,33 @@ impl CreationCluster {
         self.group_input(node, GroupInput::Claim(claim));
     }
 
-    pub(super) fn leave(&mut self, node: usize) {
+    pub fn leave(&mut self, node: usize) {
         self.nodes[node].registration = None;
         self.input(node, Input::Leave(group()));
     }
 
-    pub(super) fn group_input(&mut self, node: usize, input: GroupInput) {
+    pub fn group_input(&mut self, node: usize, input: GroupInput) {
         self.input(node, Input::Group(group(), input));
     }
 
-    pub(super) fn input(&mut self, node: usize, input: Input) {
+    pub fn input(&mut self, node: usize, input: Input) {
         self.inputs.push_back((node, input));
     }
 
-    pub(super) fn partition(&mut self, one: &[usize], other: &[usize]) {
+    pub fn partition(&mut self, one: &[usize], other: &[usize]) {
         let pairs = one.iter().flat_map(|a| other.iter().map(move |b| (*a, *b)));
         self.partitions
             .extend(pairs.flat_map(|(a, b)| [(a, b), (b, a)]));
     }
 
     /// Returns whether `node` is a member of a confirmed generation.
-    pub(super) fn is_serving(&self, node: usize) -> bool {
+    pub fn is_serving(&self, node: usize) -> bool {
         let registration = self.nodes[node].registration.as_ref();
         registration.is_some_and(|it| it.unconfirmed.is_none())
     }
 
     /// Delivers messages and expires timers for `seconds`.
-    pub(super) fn run(&mut self, seconds: f64) {
+    pub fn run(&mut self, seconds: f64) {
         let until = self.now + Duration::from_secs_f64(seconds);
         loop {
             while self.step(0) {}
@@ -238,7 +238,7 @@ impl CreationCluster {
 
     /// Handles a pending input or save, or delivers one message on the link that `choice` selects.
     /// Returns `false` if nothing is pending.
-    pub(super) fn step(&mut self, choice: usize) -> bool {
+    pub fn step(&mut self, choice: usize) -> bool {
         for (index, node) in self.nodes.iter_mut().enumerate() {
             if let Some(stored) = node.saving.take_if(|_| !node.is_disk_stalled) {
                 node.stored = stored;
@@ -385,7 +385,7 @@ impl CreationCluster {
 }
 
 /// Returns the confirmed registration of the generation with this number.
-pub(super) const fn registration(number: u8) -> Registration {
+pub const fn registration(number: u8) -> Registration {
     Registration {
         generation: Generation(Digest::from_bytes([number; 32])),
         epoch: 0,
@@ -395,6 +395,6 @@ pub(super) const fn registration(number: u8) -> Registration {
 }
 
 /// Returns the node key that signs all tombstones of a test.
-pub(super) fn author() -> smalti_base::id::SecretKey {
+pub fn author() -> smalti_base::id::SecretKey {
     smalti_base::id::SecretKey::from_bytes([3; 32])
 }
