@@ -1,5 +1,11 @@
 //! A simulated network of reliable, ordered links with latency, partitions, stalls and crashes. The
 //! network checks every frame and event, and panics if a guarantee is violated.
+//!
+//! Unit tests and the `bonds` fuzz target share this network. Methods identify nodes and groups by
+//! number, and panic if they require a node that is not running. This module requires the `testing`
+//! feature. Applications do not need it.
+
+#![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,18 +22,26 @@ use crate::Priority;
 use crate::keys::{GroupKey, WriteAccess};
 use crate::testing::BondsNode;
 
+/// One second.
 pub const SECOND: Duration = Duration::from_secs(1);
 /// The group that requires tickets.
 pub const BY_TICKET: u8 = 4;
+/// The maximum number of outputs per step, and of events per millisecond. The limit turns a
+/// livelock into a failure.
+const STEPS_MAX: usize = 100_000;
 
+/// A running node, and the outputs that it has produced.
 pub struct BondNode {
+    /// The state machine.
     pub machine: BondsNode,
     /// Distinguishes the runs of a node.
     run: u32,
     incarnation: Incarnation,
-    /// The node's groups, each with the number of the node's key.
-    pub groups: BTreeMap<GroupId, u8>,
+    /// The groups in which the node is a member or answers as a departed member.
+    pub groups: BTreeSet<GroupId>,
+    /// All events of this run.
     pub events: Vec<Event>,
+    /// All messages of this run, each with its group and sender.
     pub received: Vec<(GroupId, usize, Bytes)>,
     /// The time until which the node is paused.
     paused_until: Instant,
@@ -47,16 +61,19 @@ struct Wire {
     held: [Vec<Bytes>; 2],
 }
 
+/// Nodes that run [`Bonds`], and the links between them.
 pub struct BondNetwork {
-    pub now: Instant,
+    now: Instant,
+    /// The id of each node.
     pub ids: Vec<PeerId>,
-    pub nodes: Vec<Option<BondNode>>,
+    /// The nodes, or `None` for a node that is not running.
+    nodes: Vec<Option<BondNode>>,
     /// The configuration of the nodes that are started from now on.
     pub config: Config,
     /// The pending events, ordered by time and then by the order of scheduling.
     queue: BTreeMap<(Instant, u64), NetworkEvent>,
     next: u64,
-    pub rng: ChaCha8Rng,
+    rng: ChaCha8Rng,
     wires: BTreeMap<u64, Wire>,
     /// The pairs of nodes that cannot dial each other.
     partitioned: BTreeSet<(usize, usize)>,
@@ -65,14 +82,21 @@ pub struct BondNetwork {
     /// The pairs `(a, b)` in which node `a` rejects the tickets of node `b`.
     rejected: BTreeSet<(usize, usize)>,
     runs: u32,
+    /// The number of frames that the nodes have sent.
     pub frames: u64,
+    /// The number of dials that the nodes have requested.
     pub dials: u64,
+    /// The one-way latency of all links, to which each frame adds up to 5 ms of jitter.
     pub latency: Duration,
     /// The exclusive limit of the random payload lengths.
     pub payload_len: usize,
     next_payload: u64,
     /// The last payload that arrived, by receiver, sender and group.
     arrived: BTreeMap<(usize, usize, GroupId), u64>,
+    /// Whether a node is handling a forged frame, whose payloads are arbitrary.
+    is_forging: bool,
+    /// The keys with which each node has ever been in each group.
+    keys: BTreeMap<(usize, GroupId), BTreeSet<u8>>,
 }
 
 enum NetworkEvent {
@@ -111,10 +135,12 @@ enum NetworkEvent {
     },
 }
 
+/// Returns the id of the group with this number.
 pub fn group(number: u8) -> GroupId {
     GroupId::from_bytes([number; 32])
 }
 
+/// Returns the key with this number, which is the correct key of the group with the same number.
 pub fn key(number: u8) -> GroupKey {
     GroupKey::from_bytes([number; 32])
 }
@@ -124,6 +150,7 @@ fn pair(a: usize, b: usize) -> (usize, usize) {
 }
 
 impl BondNetwork {
+    /// Creates a network of `size` nodes that are not running.
     pub fn new(seed: u64, size: usize) -> Self {
         Self {
             now: Instant::ZERO,
@@ -146,6 +173,8 @@ impl BondNetwork {
             payload_len: 4_000,
             next_payload: 0,
             arrived: BTreeMap::new(),
+            is_forging: false,
+            keys: BTreeMap::new(),
         }
     }
 
@@ -161,6 +190,7 @@ impl BondNetwork {
         net
     }
 
+    /// Starts a new incarnation of the node, which is in no group.
     pub fn start(&mut self, index: usize) {
         self.runs += 1;
         let mut rng = ChaCha8Rng::seed_from_u64(self.rng.random_range(0..=u64::MAX));
@@ -169,7 +199,7 @@ impl BondNetwork {
             machine: BondsNode::new(self.ids[index], self.config.clone(), rng),
             run: self.runs,
             incarnation,
-            groups: BTreeMap::new(),
+            groups: BTreeSet::new(),
             events: Vec::new(),
             received: Vec::new(),
             paused_until: self.now,
@@ -179,8 +209,7 @@ impl BondNetwork {
             if let Some(node) = &self.nodes[peer]
                 && peer != index
             {
-                let groups = node.groups.keys().copied().collect();
-                self.name_later(index, peer, groups);
+                self.name_later(index, peer, node.groups.clone());
             }
         }
     }
@@ -191,62 +220,55 @@ impl BondNetwork {
         self.break_wires(|ends| ends.contains(&index));
     }
 
+    /// Joins a group with the key `with_key`.
     pub fn join(&mut self, index: usize, number: u8, with_key: u8) {
-        let group = group(number);
-        let node = self.nodes[index].as_mut().unwrap();
-        if node.groups.insert(group, with_key).is_none() {
-            let joined = Input::Joined {
-                group,
-                key: key(with_key),
-                access: WriteAccess::Open,
-                requires_ticket: number == BY_TICKET,
-            };
-            self.input(index, joined);
-            self.announce(index);
-        }
+        self.join_with(index, number, with_key, WriteAccess::Open);
     }
 
-    /// Joins a group with the correct key and the given write access.
-    pub fn join_as(&mut self, index: usize, number: u8, access: WriteAccess) {
-        let (group, key) = (group(number), key(number));
-        let node = self.nodes[index].as_mut().unwrap();
-        node.groups.insert(group, number);
+    /// Joins a group with the key `with_key` and the given write access.
+    pub fn join_with(&mut self, index: usize, number: u8, with_key: u8, access: WriteAccess) {
+        self.record_key(index, number, with_key);
         let joined = Input::Joined {
-            group,
-            key,
+            group: group(number),
+            key: key(with_key),
             access,
-            requires_ticket: false,
+            requires_ticket: number == BY_TICKET,
         };
         self.input(index, joined);
         self.announce(index);
     }
 
+    /// Leaves a group.
     pub fn leave(&mut self, index: usize, number: u8) {
-        let group = group(number);
         let node = self.nodes[index].as_mut().unwrap();
-        if node.groups.remove(&group).is_some() {
-            self.input(index, Input::Left(group));
-            self.announce(index);
-        }
+        node.groups.remove(&group(number));
+        self.input(index, Input::Left(group(number)));
+        self.announce(index);
     }
 
-    /// Lets a node that has left the group answer as a departed member. No catalog lists the node
-    /// in the group.
-    pub fn answer_as_departed(&mut self, index: usize, number: u8) {
-        let (group, key) = (group(number), key(number));
+    /// Lets a node answer as a departed member, without announcing the group to the catalogs.
+    pub fn answer_as_departed(&mut self, index: usize, number: u8, with_key: u8) {
+        self.record_key(index, number, with_key);
+        let departed = Input::Departed {
+            group: group(number),
+            key: key(with_key),
+            access: WriteAccess::Open,
+        };
+        self.input(index, departed);
+    }
+
+    fn record_key(&mut self, index: usize, number: u8, key: u8) {
         let node = self.nodes[index].as_mut().unwrap();
-        assert_eq!(node.groups.insert(group, number), None);
-        let access = WriteAccess::Open;
-        self.input(index, Input::Departed { group, key, access });
+        node.groups.insert(group(number));
+        let keys = self.keys.entry((index, group(number))).or_default();
+        keys.insert(key);
     }
 
     /// Announces the node's current groups to the catalogs of all other nodes.
     pub fn announce(&mut self, index: usize) {
-        let node = self.nodes[index].as_ref().unwrap();
-        let groups: BTreeSet<_> = node.groups.keys().copied().collect();
         for at in 0..self.ids.len() {
             if at != index && self.nodes[at].is_some() {
-                self.name_later(at, index, groups.clone());
+                self.name_later(at, index, self.node(index).groups.clone());
             }
         }
     }
@@ -263,12 +285,32 @@ impl BondNetwork {
         self.schedule(self.now + self.latency * 3, named);
     }
 
+    /// Partitions two nodes and breaks their links, or heals that partition.
     pub fn set_partitioned(&mut self, a: usize, b: usize, is_partitioned: bool) {
         if is_partitioned {
             self.partitioned.insert(pair(a, b));
             self.break_wires(|ends| ends.contains(&a) && ends.contains(&b));
         } else {
             self.partitioned.remove(&pair(a, b));
+        }
+    }
+
+    /// Completes a dial that node `from` has not requested.
+    pub fn dial(&mut self, from: usize, to: usize) {
+        self.dialled(from, self.node(from).run, to);
+    }
+
+    /// Delivers a frame that no node has sent on the node's newest link, if the node has a link.
+    pub fn forge(&mut self, index: usize, frame: Bytes) {
+        let mut wires = self.wires.iter().rev();
+        let newest = wires.find(|(number, wire)| {
+            wire.ends.contains(&index) && self.is_live(**number, self.end(**number, index))
+        });
+        if let Some((&number, _)) = newest {
+            let link = LinkId(number);
+            self.is_forging = true;
+            self.input(index, Input::Frame { link, frame });
+            self.is_forging = false;
         }
     }
 
@@ -298,6 +340,7 @@ impl BondNetwork {
         }
     }
 
+    /// Defers all events of the node for `time`.
     pub fn pause(&mut self, index: usize, time: Duration) {
         let until = self.now + time;
         // A nested pause must not shorten the current one, or later events would overtake the
@@ -331,6 +374,7 @@ impl BondNetwork {
         self.input(index, admitted);
     }
 
+    /// Returns whether node `index` accepts the tickets of node `other`.
     pub fn admits(&self, index: usize, other: usize) -> bool {
         !self.rejected.contains(&(index, other))
     }
@@ -387,19 +431,23 @@ impl BondNetwork {
         is_bonded
     }
 
+    /// Returns a running node.
     pub fn node(&self, index: usize) -> &BondNode {
         self.nodes[index].as_ref().unwrap()
     }
 
+    /// Returns whether node `at` has a bond with node `with`.
     pub fn is_bonded(&self, at: usize, number: u8, with: usize) -> bool {
         let node = self.nodes[at].as_ref();
         node.is_some_and(|node| node.machine.has_bond(group(number), self.ids[with]))
     }
 
+    /// Returns whether both nodes have a bond with each other.
     pub fn are_bonded(&self, number: u8, a: usize, b: usize) -> bool {
         self.is_bonded(a, number, b) && self.is_bonded(b, number, a)
     }
 
+    /// Passes an input to the node, if the node is running.
     pub fn input(&mut self, index: usize, input: Input) {
         let now = self.now;
         if let Some(node) = &mut self.nodes[index] {
@@ -413,11 +461,20 @@ impl BondNetwork {
         self.queue.insert((at, self.next), scheduled);
     }
 
+    /// Advances the clock, and handles the events that are due.
     pub fn run(&mut self, time: Duration) {
         let end = self.now + time;
+        let mut counted_since = self.now;
+        let mut steps = 0;
         while let Some(next) = self.queue.first_entry().filter(|next| next.key().0 <= end) {
             let ((at, order), scheduled) = next.remove_entry();
             self.now = self.now.max(at);
+            if self.now.since(counted_since) > Duration::from_millis(1) {
+                counted_since = self.now;
+                steps = 0;
+            }
+            steps += 1;
+            assert!(steps <= STEPS_MAX, "the network does not become idle");
             self.step(order, scheduled);
         }
         self.now = end;
@@ -581,10 +638,13 @@ impl BondNetwork {
     }
 
     fn drain(&mut self, index: usize) {
+        let mut outputs = 0;
         while let Some(output) = {
             let node = self.nodes[index].as_mut();
             node.and_then(|node| node.machine.poll_output())
         } {
+            outputs += 1;
+            assert!(outputs <= STEPS_MAX, "a step has too many outputs");
             self.output(index, output);
         }
         let Some(node) = &mut self.nodes[index] else {
@@ -642,6 +702,7 @@ impl BondNetwork {
                 }
             }
             Output::Receiving(..) => {}
+            Output::Message { .. } if self.is_forging => {}
             Output::Message {
                 group,
                 peer,
@@ -665,13 +726,14 @@ impl BondNetwork {
     }
 
     fn event(&mut self, index: usize, event: Event) {
-        // The peer may have left the group since, but it cannot have had another key.
-        if let Event::Bonded { group, peer, .. } = &event
-            && let Some(peer) = &self.nodes[self.index(*peer)]
-            && let Some(theirs) = peer.groups.get(group)
-        {
-            let ours = &self.node(index).groups[group];
-            assert_eq!(ours, theirs, "nodes with different keys have bonded");
+        // The peer may have left the group or changed its key since it sent its proof.
+        if let Event::Bonded { group, peer, .. } = event {
+            let ours = &self.keys[&(index, group)];
+            let theirs = &self.keys[&(self.index(peer), group)];
+            assert!(
+                !ours.is_disjoint(theirs),
+                "nodes with different keys have bonded"
+            );
         }
         self.nodes[index].as_mut().unwrap().events.push(event);
     }

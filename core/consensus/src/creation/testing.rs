@@ -1,12 +1,21 @@
 //! Runs creation state machines over a scripted network, with a stand-in for one group.
+//!
+//! Unit tests and the `registrations` fuzz target share this network. Methods identify nodes by
+//! index, and panic if a state machine violates an invariant or does not become idle. This module
+//! requires the `testing` feature. Applications do not need it.
+
+#![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
-use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use smalti_base::id::{Digest, GroupId, Incarnation, PeerId, SecretKey};
 use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::{decode, encode};
 use smalti_base::{Machine, Mutant};
 
 use crate::creation::messages::ToRegistrar;
@@ -16,10 +25,8 @@ use crate::{Claim, Generation, Registration, StorageClass, Unconfirmed};
 
 const KEY: GroupKey = GroupKey::from_bytes([1; 32]);
 const WRITE_KEY: WriteKey = WriteKey::from_bytes([2; 32]);
-
-fn group() -> GroupId {
-    KEY.group_id(Some(&WRITE_KEY.verifier()))
-}
+/// The maximum number of outputs per step, of steps per instant, and of timeouts per call.
+const STEPS_MAX: usize = 10_000;
 
 fn address(node: usize) -> SocketAddr {
     ([10, 0, 0, node as u8], 4433).into()
@@ -31,21 +38,30 @@ pub fn list(nodes: &[usize]) -> Vec<ListEntry> {
     nodes.iter().map(entry).collect()
 }
 
+/// Returns a list with one name, which resolves to each node's [`dns`](CreationNode::dns).
 pub fn dns_name() -> Vec<ListEntry> {
     vec![ListEntry::Names(vec!["all:4433".parse().unwrap()])]
 }
 
+/// A node's settings, its disk, and the state of its group.
 pub struct CreationNode {
+    /// The configuration for the next start.
     pub config: Config,
+    /// The settings for the next join.
     pub settings: GroupSettings,
     /// The nodes to which the DNS name resolves on this node.
     pub dns: Vec<usize>,
+    /// Whether saves are delayed.
     pub is_disk_stalled: bool,
+    /// All outputs for the group.
     pub outputs: Vec<GroupOutput>,
+    /// The last reported reason for waiting.
     pub waiting: Option<Waiting>,
+    /// The registration that the group claims.
     pub registration: Option<Registration>,
+    /// The durable table, with which the node restarts.
+    pub stored: StoredTable,
     machine: Option<Bootstrap>,
-    stored: StoredTable,
     saving: Option<StoredTable>,
 }
 
@@ -56,7 +72,9 @@ struct Link {
     replies: VecDeque<RegistrarReply>,
 }
 
+/// Nodes that run [`Bootstrap`], and the messages between them.
 pub struct CreationCluster {
+    /// The nodes.
     pub nodes: Vec<CreationNode>,
     /// The pairs of nodes whose messages are delayed.
     pub partitions: BTreeSet<(usize, usize)>,
@@ -64,6 +82,7 @@ pub struct CreationCluster {
     pub holds_attempt: Option<(usize, usize)>,
     /// The creator of each generation, and whether another generation had a member at the time.
     pub created: Vec<(usize, bool)>,
+    group: GroupId,
     now: Instant,
     starts: u64,
     links: BTreeMap<(usize, usize), Link>,
@@ -102,6 +121,7 @@ impl CreationCluster {
             partitions: BTreeSet::new(),
             holds_attempt: None,
             created: Vec::new(),
+            group: KEY.group_id(Some(&WRITE_KEY.verifier())),
             now: Instant::ZERO,
             starts: 0,
             links: BTreeMap::new(),
@@ -109,17 +129,28 @@ impl CreationCluster {
         }
     }
 
+    /// Selects durable storage for the group on all nodes.
     pub fn make_durable(&mut self) {
         for node in &mut self.nodes {
             node.settings.storage = StorageClass::Durable;
         }
     }
 
+    /// Selects a group without a write key, in which claims need no signature.
+    pub fn remove_write_key(&mut self) {
+        self.group = KEY.group_id(None);
+        for node in &mut self.nodes {
+            node.settings.prover = Prover::new(&KEY, &WriteAccess::Open, author());
+        }
+    }
+
+    /// Takes the write key from `node`.
     pub fn make_reader(&mut self, node: usize) {
         let access = WriteAccess::Reader(WRITE_KEY.verifier());
         self.nodes[node].settings.prover = Prover::new(&KEY, &access, author());
     }
 
+    /// Returns the id of the node's last start.
     pub fn id(&self, node: usize) -> PeerId {
         self.nodes[node].config.local
     }
@@ -168,7 +199,10 @@ impl CreationCluster {
     /// Stops a node without closing its links.
     pub fn crash(&mut self, index: usize) {
         let node = &mut self.nodes[index];
-        (node.machine, node.saving, node.registration, node.waiting) = (None, None, None, None);
+        node.machine = None;
+        node.saving = None;
+        node.registration = None;
+        node.waiting = None;
         self.links
             .retain(|link, _| link.0 != index && link.1 != index);
         self.inputs.retain(|(to, _)| *to != index);
@@ -177,10 +211,11 @@ impl CreationCluster {
     /// Joins the group with an initial claim.
     pub fn open(&mut self, node: usize, claim: Claim) {
         let settings = Box::new(self.nodes[node].settings.clone());
-        self.input(node, Input::Join(group(), settings));
+        self.input(node, Input::Join(self.group, settings));
         self.claim(node, claim);
     }
 
+    /// Changes the claim of the group on `node`.
     pub fn claim(&mut self, node: usize, claim: Claim) {
         self.nodes[node].registration = match &claim {
             Claim::Member(registration) => Some(registration.clone()),
@@ -189,19 +224,23 @@ impl CreationCluster {
         self.group_input(node, GroupInput::Claim(claim));
     }
 
+    /// Leaves the group.
     pub fn leave(&mut self, node: usize) {
         self.nodes[node].registration = None;
-        self.input(node, Input::Leave(group()));
+        self.input(node, Input::Leave(self.group));
     }
 
+    /// Queues an input from the group on `node`.
     pub fn group_input(&mut self, node: usize, input: GroupInput) {
-        self.input(node, Input::Group(group(), input));
+        self.input(node, Input::Group(self.group, input));
     }
 
+    /// Queues an input.
     pub fn input(&mut self, node: usize, input: Input) {
         self.inputs.push_back((node, input));
     }
 
+    /// Delays all messages between two sets of nodes.
     pub fn partition(&mut self, one: &[usize], other: &[usize]) {
         let pairs = one.iter().flat_map(|a| other.iter().map(move |b| (*a, *b)));
         self.partitions
@@ -211,28 +250,54 @@ impl CreationCluster {
     /// Returns whether `node` is a member of a confirmed generation.
     pub fn is_serving(&self, node: usize) -> bool {
         let registration = self.nodes[node].registration.as_ref();
-        registration.is_some_and(|it| it.unconfirmed.is_none())
+        registration.is_some_and(|known| known.unconfirmed.is_none())
     }
 
     /// Delivers messages and expires timers for `seconds`.
     pub fn run(&mut self, seconds: f64) {
+        self.advance(seconds, |cluster| {
+            let is_idle = (0..STEPS_MAX).any(|_| !cluster.step(0));
+            assert!(is_idle, "the nodes exchange messages without end");
+        });
+    }
+
+    /// Expires timers for `seconds`, while all inputs and messages are delayed.
+    pub fn stall(&mut self, seconds: f64) {
+        self.advance(seconds, |_| {});
+    }
+
+    fn advance(&mut self, seconds: f64, before_timeout: impl Fn(&mut Self)) {
         let until = self.now + Duration::from_secs_f64(seconds);
-        loop {
-            while self.step(0) {}
-            let machines = self.nodes.iter().enumerate();
-            let timers =
-                machines.filter_map(|(i, it)| Some((it.machine.as_ref()?.poll_timeout()?.0, i)));
+        for _ in 0..STEPS_MAX {
+            before_timeout(self);
+            let timers = self.nodes.iter().enumerate().filter_map(|(index, node)| {
+                let (at, _) = node.machine.as_ref()?.poll_timeout()?;
+                Some((at, index))
+            });
             let Some((at, node)) = timers.min().filter(|(at, _)| *at <= until) else {
                 self.now = until;
                 return;
             };
             self.now = self.now.max(at);
-            self.nodes[node]
-                .machine
-                .as_mut()
-                .unwrap()
-                .handle_timeout(self.now);
+            let machine = self.nodes[node].machine.as_mut().unwrap();
+            machine.handle_timeout(self.now);
             self.drain(node);
+        }
+        panic!("too many timeouts");
+    }
+
+    /// Alters the encoding of the next request or reply on the link from `client` to `registrar`.
+    /// The message is lost if it can no longer be decoded.
+    pub fn alter_message(
+        &mut self,
+        client: usize,
+        registrar: usize,
+        alter: impl FnOnce(&mut Vec<u8>),
+    ) {
+        match self.links.get_mut(&(client, registrar)) {
+            Some(link) if link.requests.is_empty() => alter_first(&mut link.replies, alter),
+            Some(link) => alter_first(&mut link.requests, alter),
+            None => {}
         }
     }
 
@@ -264,16 +329,17 @@ impl CreationCluster {
         for (ends, link) in self
             .links
             .iter()
-            .filter(|it| !self.partitions.contains(it.0))
+            .filter(|(ends, _)| !self.partitions.contains(ends))
         {
-            let is_held = |it: &RegistrarRequest| {
-                let is_attempt = matches!(&it.0, ToRegistrar::State(_, it) if it.attempt.is_some());
+            let is_held = |request: &RegistrarRequest| {
+                let is_attempt =
+                    matches!(&request.0, ToRegistrar::State(_, state) if state.attempt.is_some());
                 is_attempt && self.holds_attempt == Some(*ends)
             };
             ready.extend(
                 link.requests
                     .front()
-                    .filter(|it| !is_held(it))
+                    .filter(|request| !is_held(request))
                     .map(|_| (*ends, true)),
             );
             ready.extend(link.replies.front().map(|_| (*ends, false)));
@@ -294,25 +360,28 @@ impl CreationCluster {
     }
 
     fn drain(&mut self, node: usize) {
-        while let Some(output) = self.nodes[node].machine.as_mut().unwrap().poll_output() {
+        for _ in 0..STEPS_MAX {
+            let machine = self.nodes[node].machine.as_mut().unwrap();
+            let Some(output) = machine.poll_output() else {
+                return machine.check_invariants();
+            };
             self.handle_output(node, output);
         }
-        self.nodes[node]
-            .machine
-            .as_ref()
-            .unwrap()
-            .check_invariants();
+        panic!("a step has too many outputs");
     }
 
     fn index_of(&self, peer: PeerId) -> usize {
         let mut nodes = self.nodes.iter();
         nodes
-            .position(|it| it.config.local == peer)
+            .position(|node| node.config.local == peer)
             .unwrap_or(usize::MAX)
     }
 
     fn reaches(&self, from: usize, to: usize) -> bool {
-        let is_up = self.nodes.get(to).is_some_and(|it| it.machine.is_some());
+        let is_up = self
+            .nodes
+            .get(to)
+            .is_some_and(|node| node.machine.is_some());
         is_up && !self.partitions.contains(&(from, to))
     }
 
@@ -323,8 +392,9 @@ impl CreationCluster {
                 self.input(node, Input::Resolved(hosts, found));
             }
             Output::Identify(at) => {
-                let other = (0..self.nodes.len()).find(|it| address(*it) == at[0]);
-                if let Some(other) = other.filter(|it| self.reaches(node, *it)) {
+                let other =
+                    (0..self.nodes.len()).find(|other| at.first() == Some(&address(*other)));
+                if let Some(other) = other.filter(|other| self.reaches(node, *other)) {
                     self.input(node, Input::Identified(at, self.id(other)));
                 }
             }
@@ -345,11 +415,13 @@ impl CreationCluster {
             }
             Output::CloseSession(peer) => drop(self.links.remove(&(self.index_of(peer), node))),
             Output::Request(peer, request) => {
+                assert_eq!(decode(&encode(&request).unwrap()).as_ref(), Ok(&request));
                 if let Some(link) = self.links.get_mut(&(node, self.index_of(peer))) {
                     link.requests.push_back(request);
                 }
             }
             Output::Reply(peer, reply) => {
+                assert_eq!(decode(&encode(&reply).unwrap()).as_ref(), Ok(&reply));
                 if let Some(link) = self.links.get_mut(&(self.index_of(peer), node)) {
                     link.replies.push_back(reply);
                 }
@@ -363,7 +435,7 @@ impl CreationCluster {
     fn group_output(&mut self, node: usize, output: GroupOutput) {
         match &output {
             GroupOutput::Create { epoch, .. } => {
-                let has_rival = self.nodes.iter().any(|it| it.registration.is_some());
+                let has_rival = self.nodes.iter().any(|node| node.registration.is_some());
                 self.created.push((node, has_rival));
                 let registration = Registration {
                     epoch: *epoch,
@@ -372,15 +444,39 @@ impl CreationCluster {
                 };
                 self.claim(node, Claim::Member(registration));
             }
-            GroupOutput::Confirm(_) => {
-                let mut registration = self.nodes[node].registration.clone().unwrap();
-                registration.unconfirmed = None;
-                self.claim(node, Claim::Member(registration));
+            GroupOutput::Confirm(_) => match self.nodes[node].registration.clone() {
+                Some(mut registration) => {
+                    registration.unconfirmed = None;
+                    self.claim(node, Claim::Member(registration));
+                }
+                // The group may have withdrawn its claim with an input that is still queued.
+                None => assert!(
+                    self.inputs.iter().any(|(to, _)| *to == node),
+                    "a confirmation without a registration"
+                ),
+            },
+            GroupOutput::Waiting(waiting) => {
+                // The reason is logged, and can contain text from other nodes.
+                let text = waiting.as_ref().map(Waiting::to_string).unwrap_or_default();
+                assert!(!text.contains(char::is_control), "{text:?}");
+                self.nodes[node].waiting.clone_from(waiting);
             }
-            GroupOutput::Waiting(waiting) => self.nodes[node].waiting.clone_from(waiting),
             GroupOutput::Deleted(_) | GroupOutput::DeleteCommitted => {}
         }
         self.nodes[node].outputs.push(output);
+    }
+}
+
+fn alter_first<T: Serialize + DeserializeOwned>(
+    queue: &mut VecDeque<T>,
+    alter: impl FnOnce(&mut Vec<u8>),
+) {
+    if let Some(message) = queue.pop_front() {
+        let mut bytes = encode(&message).unwrap();
+        alter(&mut bytes);
+        if let Ok(altered) = decode(&bytes) {
+            queue.push_front(altered);
+        }
     }
 }
 
@@ -395,6 +491,6 @@ pub const fn registration(number: u8) -> Registration {
 }
 
 /// Returns the node key that signs all tombstones of a test.
-pub fn author() -> smalti_base::id::SecretKey {
-    smalti_base::id::SecretKey::from_bytes([3; 32])
+pub fn author() -> SecretKey {
+    SecretKey::from_bytes([3; 32])
 }

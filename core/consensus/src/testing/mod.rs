@@ -24,6 +24,9 @@
 //! | `calls` | the rules for the results of commands and reads |
 //! | `bonds` | a bonds state machine that checks its own events and frames |
 //!
+//! The networks for bonds and for group creation are in [`crate::bonds::testing`] and
+//! [`crate::creation::testing`].
+//!
 //! This module requires the `testing` feature. Applications do not need it.
 
 mod agreed;

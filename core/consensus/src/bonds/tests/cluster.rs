@@ -382,7 +382,7 @@ fn departed_node_bonds_only_on_request() {
     assert!(net.are_bonded(1, 0, 1));
     net.leave(0, 1);
     net.run(SECOND);
-    net.answer_as_departed(0, 1);
+    net.answer_as_departed(0, 1, 1);
     net.run(SECOND * 60);
     assert!(!net.is_bonded(0, 1, 1), "no peer has requested a bond");
     let seek = |peers: &[usize], net: &BondNetwork| Input::Seek {
@@ -410,7 +410,6 @@ fn departed_node_bonds_only_on_request() {
     net.run(SECOND * 60);
     assert!(!net.is_bonded(0, 1, 1), "the bond is no longer requested");
     // After rejoining, the node is a regular member.
-    net.nodes[0].as_mut().unwrap().groups.clear();
     net.join(0, 1, 1);
     net.run(SECOND * 5);
     assert!(net.are_bonded(1, 0, 1));

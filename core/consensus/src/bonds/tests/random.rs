@@ -4,7 +4,7 @@
 use proptest::prelude::*;
 use smalti_base::time::Duration;
 
-use crate::bonds::testing::{BY_TICKET, BondNetwork, SECOND};
+use crate::bonds::testing::{self, BY_TICKET, BondNetwork, SECOND};
 
 #[derive(Clone, Debug)]
 enum Op {
@@ -88,7 +88,7 @@ fn apply(net: &mut BondNetwork, op: &Op) {
             let groups: Vec<u8> = net
                 .node(a)
                 .groups
-                .keys()
+                .iter()
                 .map(|id| id.as_bytes()[0])
                 .collect();
             net.crash(a);
@@ -137,11 +137,7 @@ fn check(seed: u64, size: usize, ops: &[(u64, Op)]) -> Result<(), TestCaseError>
     for group in 1..5u8 {
         for a in 0..size {
             for b in 0..size {
-                let member = |node: usize| {
-                    net.node(node)
-                        .groups
-                        .contains_key(&crate::bonds::testing::group(group))
-                };
+                let member = |node: usize| net.node(node).groups.contains(&testing::group(group));
                 let expected = a != b
                     && member(a)
                     && member(b)

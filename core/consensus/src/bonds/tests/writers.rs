@@ -287,7 +287,7 @@ fn writer_and_reader_bond_in_either_dial_direction() {
     let mut net = crate::bonds::testing::BondNetwork::new(1, 3);
     for index in 0..3 {
         net.start(index);
-        net.join_as(index, 1, if index == 1 { reader() } else { writer() });
+        net.join_with(index, 1, 1, if index == 1 { reader() } else { writer() });
     }
     net.run(crate::bonds::testing::SECOND * 5);
     for (at, with) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
