@@ -21,7 +21,6 @@ use smalti_sim::campaign::{Nodes, Options, Outcome, Scenario};
 /// All scenarios, in listing order.
 pub static SCENARIOS: &[&dyn Scenario] = &[
     &system::System,
-    &cluster::Converges,
     &cluster::DiscoveryChurn,
     &cluster::Clocks,
     &cluster::Crowd,

@@ -37,13 +37,8 @@ fn assert_deterministic(scenario: &str, nodes: &str) {
 }
 
 #[test]
-fn hosts_discover_each_other() {
-    assert_passes("discovery-converges", "8", "0..3");
-}
-
-#[test]
-fn hosts_survive_churn() {
-    assert_passes("discovery-churn", "6", "0..3");
+fn hosts_discover_each_other_and_survive_churn() {
+    assert_passes("discovery-churn", "6", "0..6");
 }
 
 #[test]

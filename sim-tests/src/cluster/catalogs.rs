@@ -109,7 +109,7 @@ impl Catalogs {
     }
 
     /// Runs the application of `host`, which waits for an instruction to leave.
-    pub(super) async fn run_host(self, host: usize, network: Network) -> AppResult {
+    async fn run_host(self, host: usize, network: Network) -> AppResult {
         let leave = Rc::new(Notify::new());
         let node = NodeHandle {
             catalog: network.discovery().catalog_watch(),

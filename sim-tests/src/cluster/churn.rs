@@ -1,10 +1,14 @@
 //! `discovery-churn`: hosts join, leave, crash and are partitioned, and their catalogs must then
 //! converge.
+//!
+//! Every third seed has no churn. Instead, packets are lost, duplicated, reordered, corrupted and
+//! delayed throughout the run, and the catalogs must converge despite these faults.
 
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
 use smalti_core::discovery::Config;
+use smalti_sim::faults::FaultPlan;
 use smalti_sim::rng::{Streams, below, between, chance};
 use smalti_sim::{Control, Simulation};
 
@@ -21,8 +25,6 @@ const CRASHED_PERMANENTLY: &str = "a host crashed permanently";
 
 /// The duration of the fault phase.
 const FAULT_PHASE: Duration = Duration::from_secs(40);
-/// How long the catalogs must remain converged.
-const STABLE_PERIOD: Duration = Duration::from_secs(5);
 /// How long the effects of faults may persist after the fault phase.
 const GRACE_PERIOD: Duration = Duration::from_secs(20);
 /// The interval between checks of the catalogs.
@@ -55,39 +57,81 @@ impl Scenario for DiscoveryChurn {
     }
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
-        let streams = Streams::new(seed);
         let hosts = options.nodes(HOSTS) as usize;
-        let (plan, config) = (random_faults(&streams), random_config(&streams));
-        let steps = random_steps(&mut streams.stream("steps"), hosts);
-        let mut generated = vec![format!("{plan:?}"), format!("{config:?}")];
-        generated.extend(steps.iter().map(|(at, step)| format!("{at:?} {step:?}")));
+        let (faults, plan) = HostPlan::generate(seed, hosts);
+        let mut generated = vec![format!("{faults:?}"), format!("{:?}", plan.config)];
+        let steps = plan.steps.iter();
+        generated.extend(steps.map(|(at, step)| format!("{at:?} {step:?}")));
 
-        let (catalogs, findings) = (
-            Catalogs::new(hosts, config.purge_after),
-            Findings::default(),
-        );
-        let simulation = Simulation::new(seed)
+        let catalogs = Catalogs::new(hosts, plan.config.purge_after);
+        let findings = Findings::default();
+        let mut simulation = Simulation::new(seed)
             .without_tokio_timers()
-            .faults(plan)
-            .faults_until(FAULT_PHASE)
-            .duration(FAULT_PHASE + convergence_timeout(&config) + STABLE_PERIOD * 2);
+            .faults(faults)
+            .duration(FAULT_PHASE + plan.timeout + plan.stable_period * 2);
+        if plan.has_churn {
+            simulation = simulation.faults_until(FAULT_PHASE);
+        }
         // Use stable keys in half of the runs. Only a node that retains its key can replace its own
         // catalog entry after a restart.
         let simulation = match seed % 2 {
             0 => simulation.with_stable_keys(),
             _ => simulation,
         };
-        let simulation = catalogs.add_hosts(simulation, &config);
+        let simulation = catalogs.add_hosts(simulation, &plan.config);
         let script_findings = findings.clone();
         let simulation = simulation.script(move |control| {
-            let (catalogs, findings) = (catalogs.clone(), script_findings.clone());
-            let (steps, config) = (steps.clone(), config.clone());
+            let catalogs = catalogs.clone();
+            let findings = script_findings.clone();
+            let plan = plan.clone();
             async move {
-                let result = script(&steps, &config, &control, &catalogs, &findings).await;
+                let result = script(&plan, &control, &catalogs, &findings).await;
                 findings.conclude(result);
             }
         });
         observe(simulation, generated, &findings, options)
+    }
+}
+
+/// The settings of a run, apart from its faults.
+#[derive(Clone)]
+struct HostPlan {
+    hosts: usize,
+    config: Config,
+    /// Whether the run starts with a fault phase, after which all faults are repaired.
+    has_churn: bool,
+    steps: Vec<(Duration, HostStep)>,
+    /// The time limit for convergence, from the end of the fault phase if there is one.
+    timeout: Duration,
+    /// How long the catalogs must remain converged.
+    stable_period: Duration,
+}
+
+impl HostPlan {
+    fn generate(seed: u64, hosts: usize) -> (FaultPlan, Self) {
+        let streams = Streams::new(seed);
+        let faults = random_faults(&streams);
+        if seed % 3 == 2 {
+            let plan = Self {
+                hosts,
+                config: Config::default(),
+                has_churn: false,
+                steps: Vec::new(),
+                timeout: Duration::from_secs(60),
+                stable_period: Duration::from_secs(20),
+            };
+            return (FaultPlan::default().with_links(faults.links), plan);
+        }
+        let config = random_config(&streams);
+        let plan = Self {
+            hosts,
+            has_churn: true,
+            steps: random_steps(&mut streams.stream("steps"), hosts),
+            timeout: convergence_timeout(&config),
+            stable_period: Duration::from_secs(5),
+            config,
+        };
+        (faults, plan)
     }
 }
 
@@ -142,54 +186,56 @@ fn random_steps(rng: &mut ChaCha8Rng, hosts: usize) -> Vec<(Duration, HostStep)>
 }
 
 async fn script(
-    steps: &[(Duration, HostStep)],
-    config: &Config,
+    plan: &HostPlan,
     control: &Control,
     catalogs: &Catalogs,
     findings: &Findings,
 ) -> Result<(), String> {
-    let mut steps = steps.iter().peekable();
-    while control.elapsed() < FAULT_PHASE || steps.peek().is_some() {
-        let now = control.elapsed();
-        while let Some((_, step)) = steps.next_if(|(at, _)| *at <= now) {
-            step.execute(control, catalogs, findings);
+    // An agreement before this time may not last, because a node that was partitioned can still be
+    // purged before its next announcement arrives.
+    let mut settled_at = Duration::ZERO;
+    if plan.has_churn {
+        let mut steps = plan.steps.iter().peekable();
+        while control.elapsed() < FAULT_PHASE || steps.peek().is_some() {
+            let now = control.elapsed();
+            while let Some((_, step)) = steps.next_if(|(at, _)| *at <= now) {
+                step.execute(control, catalogs, findings);
+            }
+            catalogs.check_departures(control, findings)?;
+            control.sleep(POLL_INTERVAL).await;
         }
-        catalogs.check_departures(control, findings)?;
-        control.sleep(POLL_INTERVAL).await;
+        control.repair_all();
+        settled_at = control.elapsed() + GRACE_PERIOD;
     }
-    control.repair_all();
-    let faults_ended = control.elapsed();
-    let limit = faults_ended + convergence_timeout(config);
-    // The time since which the catalogs have agreed. An early agreement may not last, because a
-    // node that was partitioned can still be purged before its next announcement arrives.
+    let check_converged = || match catalogs.live_count() {
+        live if !plan.has_churn && live < plan.hosts => {
+            Err(format!("{live} of {} hosts have started", plan.hosts))
+        }
+        _ => catalogs.check_converged(control),
+    };
+    let start = control.elapsed();
+    // The time since which the catalogs have agreed.
     let mut agreed = None;
     loop {
         catalogs.check_departures(control, findings)?;
         let now = control.elapsed();
-        match (catalogs.check_converged(control), agreed) {
-            (Ok(()), Some(since)) if now >= since + STABLE_PERIOD => break,
-            (Ok(()), since) => agreed = since.or(Some(now)),
-            (Err(cause), _) if now > limit => {
-                return Err(format!(
-                    "{:?} after the last fault: {cause}",
-                    limit - faults_ended
-                ));
+        match (check_converged(), agreed) {
+            (Ok(()), Some(since)) if now >= since + plan.stable_period => {
+                let live = catalogs.live_count();
+                findings.measure(format!("{live} hosts agreed after {:?}", since - start));
+                return Ok(());
             }
-            (Err(cause), Some(since)) if since > faults_ended + GRACE_PERIOD => {
+            (Ok(()), since) => agreed = since.or(Some(now)),
+            (Err(cause), Some(since)) if since >= settled_at => {
                 return Err(format!("the catalogs diverged after converging: {cause}"));
+            }
+            (Err(cause), _) if now > start + plan.timeout => {
+                return Err(format!("not converged after {:?}: {cause}", plan.timeout));
             }
             (Err(_), _) => agreed = None,
         }
         control.sleep(POLL_INTERVAL).await;
     }
-    let (live, elapsed) = (
-        catalogs.live_count(),
-        agreed.unwrap_or(faults_ended) - faults_ended,
-    );
-    findings.measure(format!(
-        "{live} hosts agreed {elapsed:?} after the last fault"
-    ));
-    Ok(())
 }
 
 impl HostStep {

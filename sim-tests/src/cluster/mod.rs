@@ -4,7 +4,6 @@
 mod catalogs;
 mod churn;
 mod clocks;
-mod converges;
 mod crowd;
 
 use std::cell::RefCell;
@@ -13,7 +12,6 @@ use std::time::Duration;
 
 pub use churn::DiscoveryChurn;
 pub use clocks::Clocks;
-pub use converges::Converges;
 pub use crowd::Crowd;
 use smalti_core::discovery::Config;
 use smalti_sim::Simulation;
