@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use smalti_base::id::UniqueId;
 use smalti_base::unique_id;
 use smalti_consensus::keys::{GroupKey, WriteKey, WriteKeyMismatch};
-use smalti_consensus::{ApplyContext, COMMAND_LEN_MAX, Config, Version};
+use smalti_consensus::{ApplyContext, COMMAND_LEN_MAX, Config};
 
 use super::membership::BUDGET;
 use super::pending::COST_UNIT;
@@ -20,6 +20,7 @@ use super::{
 };
 use crate::Network;
 use crate::network::isolated_runtime::{IsolatedRuntime, poll};
+use crate::testing::Counter;
 
 const KEY: GroupKey = GroupKey::from_bytes([1; 32]);
 
@@ -82,43 +83,6 @@ fn a_join_waits_for_a_pending_leave() {
     runtime.run(again.when().online()).unwrap();
 }
 
-/// A state machine that sums its commands, and panics on the command 13.
-#[derive(Default)]
-struct Sum {
-    value: u32,
-    /// The last published value.
-    published: Arc<AtomicU32>,
-}
-
-impl StateMachine for Sum {
-    type Command = u32;
-    type Output = u32;
-    type Query = ();
-    type QueryResult = u32;
-    type Snapshot = Serialized<u32>;
-
-    fn signature(&self) -> UniqueId {
-        unique_id!("sum of the tests")
-    }
-    fn apply(&mut self, number: u32, _context: ApplyContext) -> u32 {
-        assert!(number != 13, "unlucky");
-        self.value += number;
-        self.value
-    }
-    fn query(&self, (): ()) -> u32 {
-        self.value
-    }
-    fn snapshot(&self) -> Serialized<u32> {
-        Serialized(self.value)
-    }
-    fn restore(&mut self, snapshot: Serialized<u32>) {
-        self.value = snapshot.0;
-    }
-    fn publish(&self, _version: Option<Version>) {
-        self.published.store(self.value, Ordering::Relaxed);
-    }
-}
-
 /// A state machine that returns the length of each command.
 struct Lengths;
 
@@ -157,9 +121,9 @@ fn maximum_size_commands_that_fill_the_queue_wait_for_budget() {
     }
 }
 
-async fn join_sum(network: &Network, config: Config) -> Result<Group<Sum>, JoinError> {
+async fn join_sum(network: &Network, config: Config) -> Result<Group<Counter>, JoinError> {
     let builder = network.groups().with_key(KEY);
-    let builder = builder.with_state_machine(Sum::default());
+    let builder = builder.with_state_machine(Counter::default());
     builder.with_consensus_config(config).join().await
 }
 
@@ -241,9 +205,9 @@ fn durable_group_resumes_when_its_only_voter_regains_the_write_key() {
             .groups()
             .with_key(KEY)
             .with_storage(Storage::Durable);
-        builder.with_state_machine(Sum::default())
+        builder.with_state_machine(Counter::default())
     };
-    let read = async |group: &Group<Sum>| {
+    let read = async |group: &Group<Counter>| {
         let queried = group.query((), Consistency::Weak).await;
         queried.unwrap().result
     };
@@ -293,7 +257,6 @@ fn results_of_a_panicked_state_machine_are_not_reported() {
 }
 
 /// A waker that records the published sum whenever it is woken.
-#[derive(Default)]
 struct PublishObserver {
     published: Arc<AtomicU32>,
     seen: Mutex<Vec<u32>>,
@@ -309,11 +272,11 @@ impl Wake for PublishObserver {
 fn outcome_is_reported_after_publish(config: Config) {
     let runtime = Arc::new(IsolatedRuntime::default());
     let network = runtime.node();
-    let observer = Arc::new(PublishObserver::default());
-    let sum = Sum {
-        published: observer.published.clone(),
-        ..Sum::default()
-    };
+    let sum = Counter::default();
+    let observer = Arc::new(PublishObserver {
+        published: sum.published.clone(),
+        seen: Mutex::default(),
+    });
     let builder = network.groups().with_key(KEY).with_state_machine(sum);
     let group = runtime.run(builder.with_consensus_config(config).join());
     let group = group.unwrap();
@@ -367,7 +330,7 @@ fn last_durable_copy_cannot_leave(config: Config) {
     let network = runtime.node();
     let join = |config: Config| {
         let builder = network.groups().with_key(KEY);
-        let builder = builder.with_state_machine(Sum::default());
+        let builder = builder.with_state_machine(Counter::default());
         let builder = builder.with_storage(Storage::Durable);
         runtime.run(builder.with_consensus_config(config).join())
     };
@@ -392,7 +355,7 @@ fn restarted_member_is_online_with_all_that_was_acknowledged(config: Config) {
     let network = runtime.node();
     let config = config.with_snapshot_interval(4);
     let join = || {
-        let sum = Sum::default();
+        let sum = Counter::default();
         let published = sum.published.clone();
         let builder = network.groups().with_key(KEY).with_state_machine(sum);
         let builder = builder.with_storage(Storage::Durable);

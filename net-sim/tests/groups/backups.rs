@@ -5,14 +5,15 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use smalti_base::id::{SecretKey, StoreId, UniqueId};
+use smalti_base::id::{SecretKey, StoreId};
 use smalti_base::unique_id;
 use smalti_core::Network;
 use smalti_core::collections::{Map, MapWriter};
 use smalti_core::groups::{
-    ApplyContext, Backup, Cursor, GroupKey, NoOp, Operation, OperationError, OperationRefused,
-    Role, Serialized, StateMachine, Stopped, Storage,
+    Backup, Cursor, GroupKey, NoOp, Operation, OperationError, OperationRefused, Role, Stopped,
+    Storage,
 };
+use smalti_core::testing::Counter;
 use smalti_sim::{AppResult, Simulation, check};
 use tokio::time::sleep;
 
@@ -127,37 +128,6 @@ fn restore_reaches_all_members_despite_concurrent_crash() {
     });
 }
 
-/// A state machine that sums its commands and panics on 13.
-#[derive(Default)]
-struct Sum(u32);
-
-impl StateMachine for Sum {
-    type Command = u32;
-    type Output = u32;
-    type Query = ();
-    type QueryResult = ();
-    type Snapshot = Serialized<u32>;
-
-    fn signature(&self) -> UniqueId {
-        unique_id!("sum of backups")
-    }
-    fn apply(&mut self, number: u32, _context: ApplyContext) -> u32 {
-        if number == 13 {
-            // `resume_unwind` bypasses the panic hook, so the simulation does not fail the run.
-            std::panic::resume_unwind(Box::new("unlucky"));
-        }
-        self.0 += number;
-        self.0
-    }
-    fn query(&self, (): ()) {}
-    fn snapshot(&self) -> Serialized<u32> {
-        Serialized(self.0)
-    }
-    fn restore(&mut self, Serialized(sum): Serialized<u32>) {
-        self.0 = sum;
-    }
-}
-
 /// The state that the operator of a poisoned group shares with the hosts.
 #[derive(Clone, Default)]
 struct PoisonedState {
@@ -177,7 +147,7 @@ async fn add(network: Network, name: &'static str, shared: PoisonedState) -> App
     let group = network
         .groups()
         .with_key(GroupKey::from_bytes([7; 32]))
-        .with_state_machine(Sum::default())
+        .with_state_machine(Counter::default())
         .with_storage(Storage::Durable)
         .join()
         .await?;

@@ -10,42 +10,9 @@ use super::*;
 use crate::groups::adapter::Adapter;
 use crate::groups::codec::{CommandCodec, decode_reply};
 use crate::groups::{CommandError, Serialized, Snapshot, StateMachine};
+use crate::testing::Counter;
 
 mod versions;
-
-/// A state machine that sums its commands. It panics on the command 13, and refuses its state
-/// if the sum is 100.
-#[derive(Default)]
-struct Fragile(u32);
-
-impl StateMachine for Fragile {
-    type Command = u32;
-    type Output = u32;
-    type Query = u32;
-    type QueryResult = u32;
-    type Snapshot = Serialized<u32>;
-
-    fn signature(&self) -> UniqueId {
-        unique_id!("fragile")
-    }
-    fn apply(&mut self, command: u32, _context: ApplyContext) -> u32 {
-        assert!(command != 13, "unlucky");
-        self.0 += command;
-        self.0
-    }
-    fn query(&self, add: u32) -> u32 {
-        self.0 + add
-    }
-    fn snapshot(&self) -> Serialized<u32> {
-        Serialized(self.0)
-    }
-    fn restore(&mut self, snapshot: Serialized<u32>) {
-        self.0 = snapshot.0;
-    }
-    fn refusal(&self) -> Option<String> {
-        (self.0 == 100).then(|| "a hundred".to_owned())
-    }
-}
 
 /// The position at which these tests apply commands.
 const ENTRY: Position = Position {
@@ -108,12 +75,12 @@ fn apply<M: StateMachine>(state: &mut GuardedState, commands: &[M::Command]) -> 
 
 #[test]
 fn commands_and_snapshots_round_trip() {
-    let mut machine = guarded(Fragile::default());
-    assert_eq!(apply::<Fragile>(&mut machine, &[7]), [Ok(7)]);
+    let mut machine = guarded(Counter::default());
+    assert_eq!(apply::<Counter>(&mut machine, &[7]), [Ok(7)]);
     let chunks = machine.freeze().chunks(1).unwrap();
-    let mut other = guarded(Fragile::default());
+    let mut other = guarded(Counter::default());
     other.restore(ChunkReader::new(&chunks)).unwrap();
-    assert_eq!(query::<Fragile>(&other, 1), Ok(8));
+    assert_eq!(query::<Counter>(&other, ()), Ok(7));
 }
 
 /// A counter whose state is compared between members.
@@ -302,27 +269,27 @@ fn each_new_version_is_published_once() {
 
 #[test]
 fn after_a_panic_nothing_is_applied_answered_or_saved() {
-    let mut machine = guarded(Fragile::default());
-    apply::<Fragile>(&mut machine, &[13]);
+    let mut machine = guarded(Counter::default());
+    apply::<Counter>(&mut machine, &[13]);
     let unlucky = Stopped::Poisoned {
         entry: ENTRY,
         reason: "unlucky".to_owned(),
     };
     assert_eq!(machine.failed(), Some(&unlucky));
-    assert!(apply::<Fragile>(&mut machine, &[1]).is_empty());
-    assert_eq!(query::<Fragile>(&machine, 0), Err(unlucky));
+    assert!(apply::<Counter>(&mut machine, &[1]).is_empty());
+    assert_eq!(query::<Counter>(&machine, ()), Err(unlucky));
     assert_eq!(machine.freeze().chunks(8), None);
     assert!(machine.restore(ChunkReader::new(&[])).is_err());
 }
 
 #[test]
 fn skipped_entry_is_rejected_and_later_entries_are_applied() {
-    let mut machine = guarded(Fragile::default()).skipping([ENTRY].into());
-    let answer = apply::<Fragile>(&mut machine, &[13]);
+    let mut machine = guarded(Counter::default()).skipping([ENTRY].into());
+    let answer = apply::<Counter>(&mut machine, &[13]);
     assert_eq!(answer, [Err(CommandError::Refused(()))]);
-    let command = encoded::<Fragile>(&1);
+    let command = encoded::<Counter>(&1);
     assert_eq!(
-        apply_at::<Fragile>(&mut machine, Index(2), &[command]),
+        apply_at::<Counter>(&mut machine, Index(2), &[command]),
         [Ok(1)]
     );
 }
@@ -330,12 +297,12 @@ fn skipped_entry_is_rejected_and_later_entries_are_applied() {
 #[test]
 fn refused_state_stops_the_state_machine() {
     let refused = Stopped::Refused("a hundred".to_owned());
-    let mut machine = guarded(Fragile::default());
-    apply::<Fragile>(&mut machine, &[100]);
+    let mut machine = guarded(Counter::default());
+    apply::<Counter>(&mut machine, &[100]);
     assert_eq!(machine.failed(), Some(&refused));
     assert_eq!(machine.freeze().chunks(8), None);
-    let mut other = guarded(Fragile::default());
-    let mut chunks = guarded(Fragile::default()).freeze().chunks(8).unwrap();
+    let mut other = guarded(Counter::default());
+    let mut chunks = guarded(Counter::default()).freeze().chunks(8).unwrap();
     chunks.splice(1.., Serialized(100_u32).chunks(8));
     assert!(other.restore(ChunkReader::new(&chunks)).is_err());
     assert_eq!(other.failed(), Some(&refused));

@@ -192,7 +192,7 @@ fn later_version_may_remove_a_field_but_stops_at_an_undecodable_command() {
         .restore(ChunkReader::new(&snapshot_after::<1>(NOVEL)))
         .unwrap();
     assert_eq!(apply::<Upgraded>(&mut member, &[NOVEL]), [Ok((1, 1))]);
-    assert_eq!(apply::<Fragile>(&mut member, &[1]), []);
+    assert_eq!(apply::<Counter>(&mut member, &[1]), []);
     assert!(matches!(
         member.failed(),
         Some(Stopped::UndecodableCommand { .. })
