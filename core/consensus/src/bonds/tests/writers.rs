@@ -11,7 +11,7 @@ use super::super::link::{WASTED_OFFERS_MAX, WRITE_PROOF_COST};
 use super::super::messages::FrameBuilder;
 use super::super::proof::{ChannelBinding, ProofKey, WriteGuard};
 use super::super::*;
-use crate::bonds::testing::{group, key};
+use crate::bonds::testing::{BondNetwork, SECOND, group, key};
 use crate::keys::{WriteAccess, WriteKey};
 use crate::testing::{BondsNode, instant_transport};
 
@@ -284,12 +284,12 @@ fn write_violation_closes_the_link() {
 
 #[test]
 fn writer_and_reader_bond_in_either_dial_direction() {
-    let mut net = crate::bonds::testing::BondNetwork::new(1, 3);
+    let mut net = BondNetwork::new(1, 3);
     for index in 0..3 {
         net.start(index);
         net.join_with(index, 1, 1, if index == 1 { reader() } else { writer() });
     }
-    net.run(crate::bonds::testing::SECOND * 5);
+    net.run(SECOND * 5);
     for (at, with) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
         let bonded = Event::Bonded {
             group: group(1),
