@@ -5,6 +5,7 @@
     reason = "applications use tokio's clock, which is simulated"
 )]
 
+mod administration;
 mod authorization;
 mod backups;
 mod bonds;
