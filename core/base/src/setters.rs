@@ -1,13 +1,10 @@
 //! Setters for configuration structs.
 
 /// Defines a chainable setter for each field. A field of type `Option<T>` is set from a `T`.
-///
-/// A doc comment on an entry is appended to the generated summary.
 #[macro_export]
 macro_rules! setters {
-    ($($(#[$doc:meta])* $setter:ident($field:ident: $type:ty);)*) => {$(
+    ($($setter:ident($field:ident: $type:ty);)*) => {$(
         #[doc = concat!("Sets [`", stringify!($field), "`](Self::", stringify!($field), ").")]
-        $(#[$doc])*
         #[must_use]
         pub fn $setter(mut self, $field: $type) -> Self {
             self.$field = $field.into();
