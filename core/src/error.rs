@@ -449,7 +449,7 @@ classify! {
         | Self::NoConflict
         | Self::NotInConflict
         | Self::NotACollection
-        | Self::NotPoisoned
+        | Self::NotMissing | Self::NotPoisoned
         | Self::NotWaiting => FailedPrecondition,
         Self::Exists => AlreadyExists,
         Self::NotStored => Io,

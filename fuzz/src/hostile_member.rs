@@ -129,6 +129,7 @@ impl Group {
                 is_honest: false,
                 is_canonical,
                 chunk_len: if flags & 128 == 0 { 1_024 } else { 16 },
+                has_effects: true,
             },
             has_observer: flags & 2 != 0,
             probed,
@@ -152,10 +153,19 @@ impl Group {
         if self.has_observer && node + 1 == self.size {
             boot.identity.preference = LeadershipPreference::Observer;
         }
-        boot.checks_readiness = self.probed >> node & 1 == 1;
-        let started = self.cluster.start(boot);
-        started.expect("a node can start from its own disk");
-        self.cluster.connect(node);
+        boot.options.checks_readiness = self.probed >> node & 1 == 1;
+        match self.cluster.start(boot) {
+            Ok(()) => self.cluster.connect(node),
+            // A member stores a writer's snapshot before it decodes the state, which may be forged.
+            Err(error) => {
+                let stored = self.cluster.node(node).disk.image.recovered();
+                let has_snapshot = stored.is_some_and(|stored| stored.snapshot.is_some());
+                assert!(
+                    has_snapshot,
+                    "a node cannot start from its own disk: {error}"
+                );
+            }
+        }
     }
 
     /// Starts a node that is down. Crashes a running node, unless it has left the group.

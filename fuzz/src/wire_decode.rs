@@ -476,7 +476,6 @@ fn event_messages() -> (EventRequest, Vec<EventReply>) {
         group,
         proof: OperatorProof::new(&AdminSession { group, exporter }, &OperatorKeys::default()),
         start: EventStart::At(at(3)),
-        required: Some(at(9)),
     };
     let replies = vec![
         EventReply::Started(at(3)),
@@ -485,6 +484,7 @@ fn event_messages() -> (EventRequest, Vec<EventReply>) {
             first: 7,
             count: 2,
             epoch: at(7).epoch,
+            index: Index(3),
             time: consensus::LogTime::default(),
             digests: consensus::events::BatchDigests::default(),
             bytes: Bytes::from_static(b"\x03\0\0\0one\0\0\0\0"),

@@ -50,20 +50,13 @@ impl Synthetic {
 }
 
 impl Snapshot for Synthetic {
-    fn chunks(&self, _len: usize) -> Vec<Bytes> {
-        self.generate().collect()
+    const TEST_DECODE: bool = false;
+
+    fn chunks(&self, _len: usize) -> Box<dyn Iterator<Item = Bytes> + Send> {
+        Box::new(self.generate())
     }
 
-    fn lazy_chunks(&self, _len: usize) -> Option<Box<dyn Iterator<Item = Bytes> + Send>> {
-        Some(Box::new(self.generate()))
-    }
-
-    fn from_chunks(chunks: &[Bytes]) -> Result<Self, RestoreError> {
-        Self::from_lazy_chunks(ChunkReader::new(chunks))
-    }
-
-    /// Compares every byte. The stamped size also reveals missing chunks at the end.
-    fn from_lazy_chunks(chunks: ChunkReader) -> Result<Self, RestoreError> {
+    fn from_chunks(chunks: ChunkReader) -> Result<Self, RestoreError> {
         let mib = chunks.len() as u64 / CHUNKS_PER_MIB;
         let state = Self { mib };
         let is_intact = state.generate().map(Ok).eq(chunks);

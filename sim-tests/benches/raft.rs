@@ -15,8 +15,9 @@ use smalti_base::id::{GroupId, PeerId};
 use smalti_base::time::Instant;
 use smalti_consensus::group::GroupMachine;
 use smalti_consensus::{
-    ApplyContext, CallId, ChunkReader, Config, Envelope, FrozenState, Identity, Input,
-    LeadershipPreference, Output, OutputsBuilder, ReplicatedState, RestoreError, Role,
+    ApplyContext, CallId, ChunkReader, ChunkStream, Config, Envelope, FrozenState, Identity, Input,
+    Job, LeadershipPreference, MemberOptions, Output, OutputsBuilder, ReplicatedState,
+    RestoreError, Role,
 };
 
 const COMMAND: [u8; 64] = [7; 64];
@@ -55,8 +56,8 @@ impl ReplicatedState for Counter {
 }
 
 impl FrozenState for Counter {
-    fn chunks(&self, _: usize) -> Option<Vec<Bytes>> {
-        Some(vec![Bytes::copy_from_slice(&self.0.to_le_bytes())])
+    fn chunks(&self, _: usize) -> ChunkStream {
+        Box::new([Some(Bytes::copy_from_slice(&self.0.to_le_bytes()))].into_iter())
     }
 }
 
@@ -88,6 +89,7 @@ impl Group {
                 now,
                 identity,
                 config.clone(),
+                MemberOptions::default(),
                 None,
                 Box::new(Counter::default()),
                 rng,
@@ -143,6 +145,9 @@ impl Group {
                         self.inboxes[to].push_back((n, envelope));
                     }
                     Output::Ended(_, outcome) => self.completed += outcome.count() as u64,
+                    Output::Job(id, Job::Compute(job)) => {
+                        self.members[n].handle(self.now, Input::JobFinished(id, job.run()));
+                    }
                     _ => {}
                 }
             }

@@ -133,12 +133,8 @@ impl FrozenContents {
 }
 
 impl FrozenState for FrozenContents {
-    fn chunks(&self, len: usize) -> Option<Vec<Bytes>> {
-        Some(self.chunks(len))
-    }
-
-    fn large_chunks(&self, len: usize) -> Option<ChunkStream> {
-        Some(Box::new(self.lazy_chunks(len).map(Some)))
+    fn chunks(&self, len: usize) -> ChunkStream {
+        Box::new(self.lazy_chunks(len).map(Some))
     }
 }
 

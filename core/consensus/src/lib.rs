@@ -22,7 +22,9 @@ pub mod group;
 pub mod keys;
 pub mod raft;
 mod replica;
+mod snapshots;
 #[cfg(feature = "testing")]
 pub mod testing;
 
 pub use self::common::*;
+pub use self::group::jobs::{Computation, Computed, Job, JobId, JobResult};

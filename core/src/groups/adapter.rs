@@ -14,7 +14,7 @@ use smalti_base::value::{self, DecodeError, EncodeError};
 use smalti_base::{mutant, wire};
 use smalti_consensus::{
     ApplyContext, ChunkReader, ChunkStream, Config, FrozenState, OutputsBuilder, Position,
-    ReplicatedState, RestoreError, StateRefusal, Version,
+    ReplicatedState, RestoreError, StateRefusal, TestDecoder, Version,
 };
 
 use super::codec::{CommandCodec, push_output, push_refusal};
@@ -121,7 +121,7 @@ impl<M: StateMachine> Adapter<M> {
         let versions = Versions::of_snapshot(&mut chunks)?;
         let supported = versions.check(M::VERSION, &self.config);
         supported.map_err(|refusal| RestoreError(Stopped::from(refusal).to_string()))?;
-        let snapshot = M::Snapshot::from_lazy_chunks(chunks.clone())?;
+        let snapshot = M::Snapshot::from_chunks(chunks.clone())?;
         // Safety: serde ignores unknown fields, so this member would drop the state in a field that
         // a later release has added or renamed. As for commands, only a later version may do that.
         if versions.writer >= M::VERSION && !mutant!(&self.config, LossySnapshotRestored) {
@@ -291,25 +291,16 @@ struct ApplicationSnapshot<S> {
 }
 
 impl<S: Snapshot> FrozenState for ApplicationSnapshot<S> {
-    fn chunks(&self, len: usize) -> Option<Vec<Bytes>> {
-        let mut chunks = self.state.lock().ignore_poison().chunks(len);
-        chunks.insert(0, self.header.clone());
-        Some(chunks)
-    }
-
-    fn check(&self, chunks: &[Bytes]) -> Result<(), RestoreError> {
-        let state = state_of(chunks);
-        S::from_chunks(state)?.check_lossless(ChunkReader::new(state))
-    }
-
-    fn exceeds(&self, limit: usize) -> Option<bool> {
-        let limit = limit.saturating_sub(self.header.len());
-        self.state.lock().ignore_poison().exceeds(limit)
-    }
-
-    fn large_chunks(&self, len: usize) -> Option<ChunkStream> {
-        let state = self.state.lock().ignore_poison().lazy_chunks(len)?;
+    fn chunks(&self, len: usize) -> ChunkStream {
+        let state = self.state.lock().ignore_poison().chunks(len);
         let header = std::iter::once(self.header.clone());
-        Some(Box::new(header.chain(state).map(Some)))
+        Box::new(header.chain(state).map(Some))
+    }
+
+    fn test_decoder(&self) -> Option<TestDecoder> {
+        S::TEST_DECODE.then_some(|chunks| {
+            let state = ChunkReader::new(state_of(chunks));
+            S::from_chunks(state.clone())?.check_lossless(state)
+        })
     }
 }

@@ -1,6 +1,7 @@
 //! The administration handle that all replicated types share.
 
 use std::fmt;
+use std::ops::Range;
 use std::sync::Arc;
 
 use smalti_base::id::{GroupId, PeerId};
@@ -248,6 +249,40 @@ impl GroupAdmin {
     pub fn resolve(&self, keep: Generation) -> Result<(), OperationRefused> {
         self.status().check_resolve(keep, self.may_write)?;
         let is_sent = self.membership.send_event(Event::Resolve(keep));
+        is_sent.then_some(()).ok_or(OperationRefused::NotAMember)
+    }
+
+    /// Declares that the events or log messages at `offsets` are lost.
+    ///
+    /// Members repair a damaged event from any intact copy. If no member has one, they all report
+    /// the event in [`GroupStatus::missing_events`] and are offline, and consumers wait for it. This
+    /// method ends that state. **All members and consumers skip the events from then on**, even if
+    /// a member with an intact copy returns. Consumers report the skipped events as missed.
+    ///
+    /// The method returns immediately. It has no effect if the group has no leader, or if a member
+    /// that is connected to the leader may still have one of the events. Call it again if the events
+    /// are still missing after a few seconds.
+    ///
+    /// # Errors
+    /// Fails without effect if the handle is read-only, or if this node does not report all of the
+    /// events as missing.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::groups::{Group, OperationRefused};
+    ///
+    /// fn accept_loss(group: &Group) -> Result<(), OperationRefused> {
+    ///     for offsets in group.status().missing_events.iter() {
+    ///         group.declare_events_lost(offsets.clone())?;
+    ///     }
+    ///     Ok(())
+    /// }
+    /// ```
+    pub fn declare_events_lost(&self, offsets: Range<u64>) -> Result<(), OperationRefused> {
+        self.status().check_lost(&offsets, self.may_write)?;
+        let is_sent = self
+            .membership
+            .send_event(Event::DeclareEventsLost(offsets));
         is_sent.then_some(()).ok_or(OperationRefused::NotAMember)
     }
 

@@ -11,7 +11,8 @@ use smalti_base::time::WallTime;
 use smalti_base::{text, wire};
 use smalti_consensus::creation::GroupInput;
 use smalti_consensus::{
-    Outcome, Rejection, Replaced, RestoreError, RestoreOutcome, RestoreStep, Version,
+    Outcome, Rejection, Replaced, ReplicatedState as _, RestoreError, RestoreOutcome, RestoreStep,
+    Version,
 };
 
 use super::calls::Outcomes;
@@ -266,14 +267,14 @@ impl Groups {
             _ => Consistency::Strong,
         };
         let (name, frozen) = self
-            .read_state(group, consistency, |(machine, version)| {
-                let (state, effects) = (machine.state(), machine.encode_effects());
-                Ok((state.signature(), state.freeze(), version, effects))
+            .read_state(group, consistency, |ours| {
+                let (state, effects) = (ours.state, ours.machine.encode_effects());
+                Ok((state.signature(), state.freeze(), ours.version, effects))
             })
             .await?;
         let (machine, frozen, version, effects) = frozen;
         let chunks = run_blocking(&**self.0.tasks.runtime(), "take a backup", move || {
-            frozen.chunks(CHUNK_LEN)
+            frozen.to_chunks(CHUNK_LEN)
         });
         let unreadable = || BackupError::Undecodable("see the node's log for the cause".to_owned());
         let state = Replaced {
@@ -337,15 +338,15 @@ impl Groups {
         }
         let (machine, state) = (backup.header.machine, backup.state.clone());
         // Validate locally first, because members that cannot decode the backup would stop.
-        self.read_state(group, Consistency::Weak, move |(ours, _)| {
-            if ours.state().signature() != machine {
+        self.read_state(group, Consistency::Weak, move |ours| {
+            if ours.state.signature() != machine {
                 return Err(BackupError::StateMachineMismatch);
             }
             let required = ours
-                .state()
+                .state
                 .check_backup(&state)
                 .map_err(|RestoreError(reason)| BackupError::Undecodable(text::escape(&reason)))?;
-            CommandError::check_version(ours.version_limit(), required)
+            CommandError::check_version(ours.machine.version_limit(), required)
                 .map_err(|error| BackupError::Unavailable(error.to_string()))
         })
         .await?;

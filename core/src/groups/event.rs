@@ -126,7 +126,7 @@ impl Discarded {
     /// Fails if `S` is not the [snapshot type](super::StateMachine::Snapshot) of the group's state
     /// machine.
     pub fn state<S: Snapshot>(&self) -> Result<S, RestoreError> {
-        S::from_chunks(state_of(&self.chunks))
+        S::from_chunks(super::ChunkReader::new(state_of(&self.chunks)))
     }
 }
 
@@ -192,7 +192,7 @@ impl Recovery {
     pub fn state<S: Snapshot>(&self) -> Result<Option<S>, RestoreError> {
         let chunks = self.chunks.as_deref();
         chunks
-            .map(|chunks| S::from_chunks(state_of(chunks)))
+            .map(|chunks| S::from_chunks(super::ChunkReader::new(state_of(chunks))))
             .transpose()
     }
 }

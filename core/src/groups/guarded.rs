@@ -4,13 +4,11 @@ use std::any::Any;
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use smalti_base::id::{Digest, UniqueId};
 use smalti_base::value;
-use smalti_consensus::group::GroupMachine;
 use smalti_consensus::{
     ApplyContext, CHUNK_LEN, ChunkReader, ChunkStream, FrozenState, Index, OutputsBuilder,
     Position, ReplicatedState, RestoreError, StopReason, Version,
@@ -19,7 +17,7 @@ use smalti_consensus::{
 use super::adapter::state_of;
 use super::codec::push_refusal;
 use super::error::Stopped;
-use super::frozen::{FrozenSnapshot, PendingDigests, SnapshotSizes, digest};
+use super::frozen::{FrozenSnapshot, PendingDigests, digest};
 use crate::buggify::BuggifyPoint;
 use crate::observer::{self, Event};
 use crate::runtime::Variation;
@@ -32,16 +30,13 @@ pub(super) struct GuardedState {
     state: Box<dyn ReplicatedState>,
     /// The log entries that an operator has told the members to skip.
     skipped: BTreeSet<Position>,
-    sizes: SnapshotSizes,
+    /// See [`Variation::chunk_len`].
+    short_chunk_len: Option<usize>,
     failed: FailureCell,
     /// Whether the state has changed since it was last published.
     changed: Cell<bool>,
     /// The last published version.
     published: Cell<Option<Version>>,
-    /// Whether the state was large when its size was last known.
-    is_large: Arc<AtomicBool>,
-    /// Whether the size of a snapshot can only be measured by encoding all of it.
-    is_size_unknown: Cell<bool>,
     /// The state digests to compare with other members.
     digests: Arc<PendingDigests>,
     /// The index of the last applied command, or `None` if the state was restored since then.
@@ -53,20 +48,13 @@ impl GuardedState {
         Self {
             state,
             skipped: BTreeSet::new(),
-            sizes: SnapshotSizes::new(variation),
+            short_chunk_len: variation.chunk_len,
             failed: FailureCell::default(),
             changed: Cell::new(false),
             published: Cell::new(None),
-            is_large: Arc::default(),
-            is_size_unknown: Cell::new(false),
             digests: Arc::default(),
             latest: None,
         }
-    }
-
-    /// Returns the state of a worker's state machine, which must not be lent to a job.
-    pub(super) fn of(machine: &GroupMachine) -> &Self {
-        machine.state().downcast()
     }
 
     /// Adds log entries whose commands are skipped.
@@ -78,7 +66,7 @@ impl GuardedState {
     /// Returns the digest with which the simulator compares states, and the length in bytes of the
     /// encoded state. Returns `None` after a failure.
     pub(super) fn digest(&self) -> Option<(Digest, usize)> {
-        let chunks = guard(&self.failed, || self.state.freeze().chunks(CHUNK_LEN))??;
+        let chunks = guard(&self.failed, || self.state.freeze().to_chunks(CHUNK_LEN))??;
         let len = chunks.iter().map(Bytes::len).sum();
         // Equal `Serialized` states can differ in the order of a `HashMap`, and in unused `Option`
         // fields that only one build has.
@@ -108,7 +96,7 @@ impl GuardedState {
     /// Replaces the state with its own snapshot, which has no effect on a correct state machine.
     fn restore_own_snapshot(&mut self) {
         guard(&self.failed, || {
-            let chunks = self.state.freeze().chunks(CHUNK_LEN)?;
+            let chunks = self.state.freeze().to_chunks(CHUNK_LEN)?;
             // The state is unchanged if the snapshot cannot be decoded. A group never uses such a
             // snapshot, and reports the error when it compacts its log.
             self.state.restore(ChunkReader::new(&chunks)).ok()?;
@@ -213,9 +201,8 @@ impl ReplicatedState for GuardedState {
     fn freeze(&self) -> Box<dyn FrozenState> {
         let compared_at = self.latest.filter(|_| self.is_canonical());
         let snapshot = guard(&self.failed, || FrozenSnapshot {
-            state: self.state.freeze().into(),
-            is_large: self.is_large.clone(),
-            sizes: self.sizes,
+            state: self.state.freeze(),
+            short_chunk_len: self.short_chunk_len,
             digests: compared_at.map(|index| (index, self.digests.clone())),
         });
         Box::new(GuardedSnapshot {
@@ -227,8 +214,6 @@ impl ReplicatedState for GuardedState {
     fn restore(&mut self, chunks: ChunkReader) -> Result<(), RestoreError> {
         observer::report(Event::SnapshotRestored);
         let restored = guard(&self.failed, || self.state.restore(chunks.clone()));
-        let is_large = chunks.len_bytes() > self.small_len_max();
-        self.is_large.store(is_large, Ordering::Relaxed);
         self.latest = None;
         // Replace the digest queue. An earlier snapshot may still add a digest to the old queue,
         // and that digest must be ignored. It describes the state before this restore, which may
@@ -306,22 +291,6 @@ impl ReplicatedState for GuardedState {
         self.state.is_canonical()
     }
 
-    fn small_len_max(&self) -> u64 {
-        self.sizes.small_len_max as u64
-    }
-
-    fn may_be_large(&self) -> bool {
-        let measure = || {
-            if self.is_large.load(Ordering::Relaxed) || self.is_size_unknown.get() {
-                return true;
-            }
-            let exceeds = self.state.freeze().exceeds(self.sizes.small_len_max);
-            self.is_size_unknown.set(exceeds.is_none());
-            exceeds != Some(false)
-        };
-        guard(&self.failed, measure) == Some(true)
-    }
-
     fn take_digests(&self) -> Vec<(Index, Digest)> {
         self.digests.take()
     }
@@ -335,26 +304,16 @@ struct GuardedSnapshot {
 }
 
 impl FrozenState for GuardedSnapshot {
-    fn chunks(&self, len: usize) -> Option<Vec<Bytes>> {
-        let snapshot = self.snapshot.as_ref()?;
-        guard(&self.failed, || snapshot.chunks(len)).flatten()
-    }
-
-    fn is_restorable(&self, len: usize) -> bool {
+    fn chunks(&self, len: usize) -> ChunkStream {
         let snapshot = self.snapshot.as_ref();
-        let checked = snapshot.and_then(|state| guard(&self.failed, || state.is_restorable(len)));
-        checked.unwrap_or_default()
-    }
-
-    fn large_chunks(&self, len: usize) -> Option<ChunkStream> {
-        let mut chunks = self.snapshot.as_ref()?.large_chunks(len)?;
+        let mut chunks = snapshot.and_then(|state| guard(&self.failed, || state.chunks(len)));
         let failed = self.failed.clone();
-        let next = move || guard(&failed, || chunks.next()).unwrap_or(Some(None));
-        Some(Box::new(std::iter::from_fn(next)))
-    }
-
-    fn is_large(&self) -> bool {
-        self.snapshot.as_ref().is_some_and(FrozenSnapshot::is_large)
+        Box::new(std::iter::from_fn(move || {
+            let next = chunks
+                .as_mut()
+                .and_then(|chunks| guard(&failed, || chunks.next()));
+            next.unwrap_or(Some(None))
+        }))
     }
 }
 

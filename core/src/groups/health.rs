@@ -51,6 +51,9 @@ pub enum Unavailable {
     /// The collection contains this number of values that the node cannot decode. The node still
     /// replicates and votes.
     UndecodableValues(u64),
+    /// The node lacks the events at these offsets, and possibly [further
+    /// ones](GroupStatus::missing_events). It fetches them from other members.
+    MissingEvents(std::ops::Range<u64>),
 }
 
 impl Unavailable {
@@ -78,6 +81,9 @@ impl Unavailable {
         if status.awaits_vote {
             return Some(Self::AwaitingVote);
         }
+        if let Some(offsets) = status.missing_events.first() {
+            return Some(Self::MissingEvents(offsets.clone()));
+        }
         if status.is_ready && status.undecodable_values > 0 {
             return Some(Self::UndecodableValues(status.undecodable_values));
         }
@@ -98,6 +104,7 @@ impl Unavailable {
             Self::CatchingUp => "catching_up",
             Self::AwaitingVote => "awaiting_vote",
             Self::UndecodableValues(_) => "undecodable_values",
+            Self::MissingEvents(_) => "missing_events",
         }
     }
 
@@ -118,6 +125,10 @@ impl Unavailable {
             }
             Self::NoLeader => "if this persists, check the network and the load of the voters",
             Self::UndecodableValues(_) => "upgrade this node, or replace or remove the values",
+            Self::MissingEvents(_) => {
+                "if this persists, start a member that has the events; if no copy exists, run \
+                 `smalti group declare-lost`"
+            }
             Self::CatchingUp | Self::AwaitingVote => {
                 "wait, and do not stop another node until this one is ready"
             }
@@ -148,6 +159,7 @@ impl fmt::Display for Unavailable {
             Self::CatchingUp => f.write_str("catching up"),
             Self::AwaitingVote => f.write_str("waiting to become a voter"),
             Self::UndecodableValues(count) => write!(f, "undecodable values: {count}"),
+            Self::MissingEvents(offsets) => write!(f, "missing events: offsets {offsets:?}"),
         }
     }
 }

@@ -47,6 +47,10 @@ pub(super) enum Event {
         payload: Bytes,
     },
     Stored(Result<WriteId, StorageError>),
+    /// A reader has found these stored events to be damaged.
+    EventsDamaged(smalti_consensus::events::EventRange),
+    /// An operator declares the events at these offsets lost.
+    DeclareEventsLost(std::ops::Range<u64>),
     Creation(GroupOutput),
     Execute {
         commands: Commands,

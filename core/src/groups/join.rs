@@ -10,8 +10,8 @@ use smalti_consensus::creation::{GroupInput, GroupSettings, Prover};
 use smalti_consensus::group::GroupMachine;
 use smalti_consensus::keys::{GroupKey, WriteAccess, WriteKey, WriteVerifier};
 use smalti_consensus::{
-    Config, Identity, InstallError, LeadershipPreference, LocalName, NodeName, Position, Recovered,
-    ReplicatedState, RestoreError, StorageClass,
+    Config, Identity, InstallError, LeadershipPreference, LocalName, MemberOptions, NodeName,
+    Position, Recovered, ReplicatedState, RestoreError, StorageClass,
 };
 use tokio::sync::{Semaphore, broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -26,7 +26,7 @@ use super::membership::{BUDGET, Departure, Membership};
 use super::outputs::{EventStore, Retention};
 use super::registry::{Groups, JoinedGroup};
 use super::view::GroupStatus;
-use super::worker::{Backups, GroupWorker, GroupWorkerParts, WorkerExit};
+use super::worker::{GroupWorker, GroupWorkerParts, WorkerExit};
 use crate::meters::GroupMeter;
 use crate::runtime::{BoxFuture, run_blocking};
 use crate::store::GroupStore;
@@ -127,11 +127,18 @@ impl JoinOptions {
 
         let event_disk = disk.clone().filter(|_| self.storage == Storage::Durable);
         let name = (group, registration.name.clone());
-        let (event_store, outputs) = EventStore::new(&node.tasks, name, event_disk, self.retention);
+        let worker = registration.events.downgrade();
+        let report_damage = Box::new(move |range| {
+            // A group that has stopped repairs nothing.
+            let _ = worker
+                .upgrade()
+                .map(|worker| worker.send(Event::EventsDamaged(range)));
+        });
+        let (event_store, outputs) =
+            EventStore::new(&node.tasks, name, event_disk, self.retention, report_damage);
         self.groups.set_event_store(group, event_store.clone());
         let parts = GroupWorkerParts {
             outputs,
-            groups: self.groups.clone(),
             group,
             tasks: node.tasks.clone(),
             version_limit: Arc::new(Mutex::new(machine.version_limit())),
@@ -143,7 +150,7 @@ impl JoinOptions {
             creation: node.creation.clone(),
             name: registration.name.clone(),
             store,
-            backups: Backups::new(registration.name.clone(), disk),
+            data_dir: disk,
             status: registration.status.clone(),
             meter: registration.meter.clone(),
             notices: broadcast::channel(BACKLOG).0,
@@ -274,29 +281,31 @@ impl JoinOptions {
             state = state.skipping(node.skipped.of(group, generation).await);
         }
         let (now, config) = (node.tasks.runtime().now(), self.config.clone());
-        let (rng, small_len_max) = (self.groups.rng(), state.small_len_max());
-        let snapshot = recovered.as_ref().and_then(|it| it.snapshot.as_ref());
-        let is_large = snapshot.is_some_and(|it| it.is_large(small_len_max));
+        let options = MemberOptions {
+            application_version: Some(replica.version),
+            is_read_only: !access.may_write(),
+            checks_readiness: true,
+            holds_events: true,
+            max_events: self.retention.messages,
+            ..MemberOptions::default()
+        };
+        let snapshot = recovered
+            .as_ref()
+            .and_then(|stored| stored.snapshot.as_ref());
+        let is_costly =
+            snapshot.is_some_and(|snapshot| snapshot.decoding_cost() > config.inline_bytes_max);
+        let (state, rng) = (Box::new(state), self.groups.rng());
         let build =
-            move || GroupMachine::new(now, identity, config, recovered, Box::new(state), rng);
-        let machine = if is_large {
+            move || GroupMachine::new(now, identity, config, options, recovered, state, rng);
+        let machine = if is_costly {
             let built = run_blocking(&**node.tasks.runtime(), "group: load the state", build);
             built.await.ok_or(JoinError::ShuttingDown)?
         } else {
             build()
         };
-        let machine = machine
-            .map_err(|error| match error {
-                InstallError::Invalid(RestoreError(reason)) => JoinError::Restore { group, reason },
-                InstallError::Storage(error) => JoinError::Storage { group, error },
-            })?
-            .with_max_events(self.retention.messages)
-            .with_application_version(replica.version)
-            .with_readiness_check()
-            .with_durable_events();
-        Ok(match access {
-            WriteAccess::Open | WriteAccess::Writer(_) => machine,
-            WriteAccess::Reader(_) => machine.read_only(),
+        machine.map_err(|error| match error {
+            InstallError::Invalid(RestoreError(reason)) => JoinError::Restore { group, reason },
+            InstallError::Storage(error) => JoinError::Storage { group, error },
         })
     }
 

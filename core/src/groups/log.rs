@@ -89,6 +89,13 @@ impl GroupLog {
             (None, Some(generation)) => tracing::info!(%group, %generation, "joined group"),
             _ => {}
         }
+        match (before.missing_events.first(), after.missing_events.first()) {
+            (None, Some(offsets)) => {
+                tracing::warn!(%group, ?offsets, "stored events are damaged or missing");
+            }
+            (Some(_), None) if after.is_ready => tracing::info!(%group, "no events are missing"),
+            _ => {}
+        }
         match (leadership(before), leadership(after)) {
             (old, Some((leader, term))) if old != Some((leader, term)) => {
                 tracing::info!(%group, leader = %leader.short(), %term, "leader elected");

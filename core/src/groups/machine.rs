@@ -5,9 +5,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smalti_base::id::UniqueId;
 use smalti_base::{unique_id, value};
-use smalti_consensus::{
-    ApplyContext, CHUNK_LEN, ChunkReader, LeadershipPreference, RestoreError, Version,
-};
+use smalti_consensus::{ApplyContext, ChunkReader, LeadershipPreference, RestoreError, Version};
+
+use super::frozen::STATE_CHUNKS_MAX;
 
 /// A deterministic state machine that a group replicates.
 ///
@@ -248,54 +248,30 @@ pub trait Snapshot: Send + Sized + 'static {
     /// snapshots, and a member that differs from the majority [stops](super::Stopped::Diverged).
     const CANONICAL: bool = false;
 
-    /// Encodes the state as a sequence of chunks of about `len` bytes each.
+    /// Whether a member decodes each new snapshot once before it compacts its log. If decoding
+    /// fails, the member logs an error and retains the log. The default is `true`.
     ///
-    /// A snapshot can have at most 196,608 chunks of at most 16 MiB each. If it exceeds a limit,
-    /// the member logs an error and neither saves nor transfers the snapshot.
-    ///
-    /// The chunks are decoded once before the log is compacted. If that fails, the log is retained.
-    /// An in-memory group with more than 1 MiB of state is an exception. It compacts its log first,
-    /// and encodes the state only when another member needs it.
-    fn chunks(&self, len: usize) -> Vec<Bytes>;
+    /// The check holds the encoded state and a second decoded state in memory. Disable it for a
+    /// state that is too large for that, and test the round trip with
+    /// [`StateMachineHarness`](super::StateMachineHarness) instead. An in-memory group with more
+    /// than 1 MiB of state runs the check only each time that its log has grown by the size of the
+    /// state.
+    const TEST_DECODE: bool = true;
 
-    /// Returns an iterator that encodes the same chunks as [`chunks`](Self::chunks) one at a time.
-    /// The default returns `None`.
+    /// Returns an iterator that encodes the state as chunks of about `len` bytes each.
     ///
-    /// Implement this method and [`from_lazy_chunks`](Self::from_lazy_chunks) for a large state. A
-    /// durable member then writes a state of more than 1 MiB to disk without a complete encoded
-    /// copy in memory. Those chunks are not test-decoded before the log is compacted. Creating the
-    /// iterator must be cheap.
+    /// This method and the iterator run on a blocking thread, while the member applies further
+    /// commands. A durable member writes each part to disk before it encodes the next one.
     ///
-    /// Without an iterator, the size of the state is unknown until it has been encoded, so commands
-    /// wait for the first snapshot above 1 MiB. This does not apply to [`Serialized`].
-    fn lazy_chunks(&self, len: usize) -> Option<Box<dyn Iterator<Item = Bytes> + Send>> {
-        let _ = len;
-        None
-    }
+    /// A snapshot can have at most 196,608 chunks of at most 16 MiB each, so a state of more than
+    /// 12 GiB needs longer chunks than `len`. If a snapshot exceeds a limit, the member logs an error
+    /// and neither saves nor transfers the snapshot.
+    fn chunks(&self, len: usize) -> Box<dyn Iterator<Item = Bytes> + Send>;
 
-    /// Returns whether the encoded state exceeds `limit` bytes, or `None` if finding out requires
-    /// encoding all of the state.
-    #[doc(hidden)]
-    fn exceeds(&self, limit: usize) -> Option<bool> {
-        let mut total = 0;
-        Some(self.lazy_chunks(CHUNK_LEN)?.any(|chunk| {
-            total += chunk.len();
-            total > limit
-        }))
-    }
-
-    /// Decodes a state from its chunks.
+    /// Decodes a state from chunks that are read one at a time.
     ///
-    /// # Errors
-    /// Fails if the chunks are not a valid encoding of this type.
-    fn from_chunks(chunks: &[Bytes]) -> Result<Self, RestoreError>;
-
-    /// Decodes a state from chunks that are read one at a time. The default reads all chunks into
-    /// memory and calls [`from_chunks`](Self::from_chunks).
-    ///
-    /// A member calls this method when it restarts or installs another member's snapshot. Override
-    /// it for a large state, so that a durable member does not hold the encoded and the decoded
-    /// state at the same time. Read the chunks before returning, and do not retain the reader.
+    /// A member calls this method when it restarts or installs another member's snapshot. Read the
+    /// chunks before returning, and do not retain the reader.
     ///
     /// # Errors
     /// Fails if a chunk cannot be read, or if the chunks are not a valid encoding of this type. If
@@ -310,21 +286,15 @@ pub trait Snapshot: Send + Sized + 'static {
     /// struct Samples(Vec<u64>);
     ///
     /// impl Snapshot for Samples {
-    ///     fn chunks(&self, len: usize) -> Vec<Bytes> {
-    ///         self.lazy_chunks(len).into_iter().flatten().collect()
-    ///     }
-    ///     fn lazy_chunks(&self, len: usize) -> Option<Box<dyn Iterator<Item = Bytes> + Send>> {
+    ///     fn chunks(&self, len: usize) -> Box<dyn Iterator<Item = Bytes> + Send> {
     ///         let mut samples = self.0.clone().into_iter();
-    ///         Some(Box::new(std::iter::from_fn(move || {
+    ///         Box::new(std::iter::from_fn(move || {
     ///             let next = samples.by_ref().take(len.div_ceil(8));
     ///             let chunk: Bytes = next.flat_map(u64::to_le_bytes).collect();
     ///             (!chunk.is_empty()).then_some(chunk)
-    ///         })))
+    ///         }))
     ///     }
-    ///     fn from_chunks(chunks: &[Bytes]) -> Result<Self, RestoreError> {
-    ///         Self::from_lazy_chunks(ChunkReader::new(chunks))
-    ///     }
-    ///     fn from_lazy_chunks(chunks: ChunkReader) -> Result<Self, RestoreError> {
+    ///     fn from_chunks(chunks: ChunkReader) -> Result<Self, RestoreError> {
     ///         let mut samples = Vec::new();
     ///         for chunk in chunks {
     ///             let chunk = chunk?;
@@ -338,12 +308,11 @@ pub trait Snapshot: Send + Sized + 'static {
     /// }
     ///
     /// let state = Samples((0..1_000).collect());
-    /// assert_eq!(Samples::from_chunks(&state.chunks(1024))?.0, state.0);
+    /// let chunks: Vec<Bytes> = state.chunks(1024).collect();
+    /// assert_eq!(Samples::from_chunks(ChunkReader::new(&chunks))?.0, state.0);
     /// # Ok::<(), RestoreError>(())
     /// ```
-    fn from_lazy_chunks(chunks: ChunkReader) -> Result<Self, RestoreError> {
-        Self::from_chunks(&chunks.read_to_end()?)
-    }
+    fn from_chunks(chunks: ChunkReader) -> Result<Self, RestoreError>;
 
     /// Checks that this state, which was decoded from `chunks`, retains all of their data. The
     /// default does not check anything.
@@ -371,25 +340,22 @@ pub trait Snapshot: Send + Sized + 'static {
 pub struct Serialized<T>(pub T);
 
 impl<T: Serialize + DeserializeOwned + Send + 'static> Snapshot for Serialized<T> {
-    fn chunks(&self, len: usize) -> Vec<Bytes> {
+    fn chunks(&self, len: usize) -> Box<dyn Iterator<Item = Bytes> + Send> {
         let mut encoded = BytesMut::new();
         if let Err(error) = value::encode(&self.0, &mut encoded) {
+            // The test decode then fails, so the log is retained.
             tracing::error!(%error, "failed to encode the state of a group");
-            return Vec::new();
+            encoded.clear();
         }
-        let encoded = encoded.freeze();
-        let starts = (0..encoded.len()).step_by(len.max(1));
-        starts
-            .map(|start| encoded.slice(start..encoded.len().min(start + len.max(1))))
-            .collect()
+        let mut encoded = encoded.freeze();
+        let len = len.max(2 * encoded.len() / STATE_CHUNKS_MAX).max(1);
+        Box::new(std::iter::from_fn(move || {
+            (!encoded.is_empty()).then(|| encoded.split_to(len.min(encoded.len())))
+        }))
     }
 
-    fn exceeds(&self, limit: usize) -> Option<bool> {
-        Some(value::exceeds(&self.0, limit))
-    }
-
-    fn from_chunks(chunks: &[Bytes]) -> Result<Self, RestoreError> {
-        let state = value::decode(&chunks.concat());
+    fn from_chunks(chunks: ChunkReader) -> Result<Self, RestoreError> {
+        let state = value::decode(&chunks.read_to_end()?.concat());
         state
             .map(Self)
             .map_err(|error| RestoreError(error.to_string()))
@@ -462,7 +428,8 @@ mod tests {
 
     #[test]
     fn invalid_chunks_are_rejected() {
-        assert!(Serialized::<u32>::from_chunks(&[Bytes::from_static(&[0xff; 12])]).is_err());
-        assert!(Serialized::<u32>::from_chunks(&[]).is_err());
+        for chunks in [&[Bytes::from_static(&[0xff; 12])][..], &[]] {
+            assert!(Serialized::<u32>::from_chunks(ChunkReader::new(chunks)).is_err());
+        }
     }
 }

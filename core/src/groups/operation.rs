@@ -27,6 +27,14 @@ pub enum Operation {
     /// The commands in the entry are rejected. **Repeat the admin command on every member that
     /// stops at the entry.** See [`GroupBuilder::skip_entry`](super::GroupBuilder::skip_entry).
     Skip(Position),
+    /// Makes all members and consumers skip events of which no member has a copy. See
+    /// [`declare_events_lost`](super::GroupAdmin::declare_events_lost).
+    DeclareEventsLost {
+        /// The offset of the first lost event.
+        first: u64,
+        /// The offset after the last lost event.
+        end: u64,
+    },
     /// Creates an empty group without a bootstrap quorum. See
     /// [`Groups::create`](super::Groups::create).
     Create,
@@ -73,6 +81,9 @@ pub enum OperationRefused {
     /// The generation to keep is not one of the two generations in conflict.
     #[error("the generation to keep is not part of the conflict")]
     NotInConflict,
+    /// The node has some of the events to declare lost, or the group does not retain them.
+    #[error("the node does not report these events as missing")]
+    NotMissing,
     /// The node's state machine has not panicked at the entry to skip.
     #[error("the state machine of this node has not failed at this entry")]
     NotPoisoned,

@@ -54,8 +54,13 @@ impl<R> Deref for Queried<R> {
     }
 }
 
-/// A state that is recent enough for a query, and its version.
-pub(super) type QueryState<'a> = (&'a GroupMachine, Option<Version>);
+/// A state that is recent enough for a query.
+#[derive(Clone, Copy)]
+pub(super) struct QueryState<'a> {
+    pub(super) machine: &'a GroupMachine,
+    pub(super) state: &'a GuardedState,
+    pub(super) version: Option<Version>,
+}
 
 /// A type-erased query, which runs on the state and sends the result or the error to its caller.
 pub(super) type Query = Box<dyn FnOnce(Result<QueryState<'_>, QueryError>) + Send>;
@@ -69,10 +74,8 @@ pub(super) fn erase<S: ReplicatedState, R: Send + 'static>(
 ) {
     let (reply, answer) = oneshot::channel();
     let query = Box::new(move |state: Result<QueryState<'_>, QueryError>| {
-        let answer = state.and_then(|(machine, version)| {
-            let result = GuardedState::of(machine)
-                .read(read)
-                .map_err(QueryError::Stopped)?;
+        let answer = state.and_then(|QueryState { state, version, .. }| {
+            let result = state.read(read).map_err(QueryError::Stopped)?;
             Ok(Queried { version, result })
         });
         // The caller may have dropped its future.

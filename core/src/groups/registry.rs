@@ -370,6 +370,10 @@ impl Groups {
                 status.check_resolve(keep, joined.keyring.may_write())?;
                 Event::Resolve(keep)
             }
+            Operation::DeclareEventsLost { first, end } => {
+                status.check_lost(&(first..end), joined.keyring.may_write())?;
+                Event::DeclareEventsLost(first..end)
+            }
             Operation::Skip(wanted) => {
                 // Only the entry at which the state machine panicked may be skipped. Any other
                 // entry may hold an acknowledged write, which a skip would delete at the next

@@ -10,6 +10,7 @@ use std::task::{Context, Poll};
 use smalti_base::id::PeerId;
 use smalti_consensus::bonds::{BondInfo, BondState};
 use smalti_consensus::creation::Waiting;
+use smalti_consensus::events::EventRange;
 use smalti_consensus::{Conflict, Generation, Index, Position, Role, Status, Term, Version};
 use tokio::sync::mpsc;
 
@@ -67,6 +68,10 @@ pub struct GroupStatus {
     /// [cannot decode](crate::collections::UndecodableValue). While there are any, the node is
     /// offline and `applied` does not advance, although the node still replicates and votes.
     pub undecodable_values: u64,
+    /// The offsets of the retained events that this node lacks, in ascending order. While there are
+    /// any, the node is offline and fetches them from other members. It still votes, and serves its
+    /// other events. See [`declare_events_lost`](super::GroupAdmin::declare_events_lost).
+    pub missing_events: Vec<std::ops::Range<u64>>,
     /// Whether the node is caught up, but not online yet because the group may need it as a voter.
     /// Commands and queries already work. This usually lasts a few round trips, or up to 5 s if a
     /// voter is unreachable.
@@ -107,6 +112,7 @@ impl GroupStatus {
             applied: Index::ZERO,
             commands: 0,
             undecodable_values: 0,
+            missing_events: Vec::new(),
             is_online: false,
             is_ready: false,
             awaits_vote: false,
@@ -143,6 +149,11 @@ impl GroupStatus {
             is_online: status.is_ready,
             is_ready: status.is_ready,
             undecodable_values: 0,
+            missing_events: status
+                .missing_events
+                .iter()
+                .map(EventRange::offsets)
+                .collect(),
             awaits_vote: status.awaits_vote,
             generation_changes: self.generation_changes,
             release: status.release,
@@ -165,6 +176,7 @@ impl GroupStatus {
             awaits_vote: false,
             quorum_lost: None,
             conflict: None,
+            missing_events: Vec::new(),
             may_stop: false,
             waiting: None,
             stopped: Some(reason),
@@ -208,6 +220,21 @@ impl GroupStatus {
         } else {
             Ok(())
         }
+    }
+
+    /// Checks that this node can declare the events at `offsets` lost.
+    pub(super) fn check_lost(
+        &self,
+        offsets: &std::ops::Range<u64>,
+        may_write: bool,
+    ) -> Result<(), OperationRefused> {
+        if !may_write {
+            return Err(OperationRefused::ReadOnly);
+        }
+        let mut missing = self.missing_events.iter();
+        let is_missing = !offsets.is_empty()
+            && missing.any(|missing| missing.start <= offsets.start && offsets.end <= missing.end);
+        is_missing.then_some(()).ok_or(OperationRefused::NotMissing)
     }
 
     /// Checks that this node can resolve its conflict in favor of `keep`.

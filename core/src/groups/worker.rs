@@ -1,10 +1,7 @@
 //! The task that runs a group's consensus state machine on a node.
 
-mod backups;
-mod events;
 mod jobs;
 mod observed;
-mod paused;
 mod shutdown;
 mod undecodable;
 
@@ -13,7 +10,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex};
 
 use bytes::BytesMut;
-use smalti_base::id::{GroupId, Incarnation, PeerId};
+use smalti_base::id::{GroupId, Incarnation, PeerId, UniqueId};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::{Machine, mutant, wire};
@@ -21,17 +18,14 @@ use smalti_consensus as consensus;
 use smalti_consensus::creation::{GroupInput, GroupOutput};
 use smalti_consensus::group::{DepartedMember, GroupMachine, VersionLimit};
 use smalti_consensus::{
-    self, Claim, Commands, Envelope, Index, Input, Outcome, Output, ReadId, Rejection, Replaced,
+    self, Claim, Commands, Envelope, Index, Input, Outcome, Output, ReadId, Rejection,
     ReplicatedState as _, StorageError, Term, Version, Write, WriteId,
 };
 use tokio::sync::{Semaphore, broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 
-pub(super) use self::backups::Backups;
 use self::jobs::Jobs;
-use self::paused::HeldEvents;
 use super::announcement::Announcement;
-use super::backup::Backup;
 use super::calls::{Outcomes, PendingCalls};
 use super::creation::Creation;
 use super::error::{QueryError, Stopped};
@@ -42,15 +36,14 @@ use super::inbox::{Event, LeaveRequest, MessageBytes};
 use super::log::GroupLog;
 use super::multiplexer::{BondMultiplexer, Outgoing};
 use super::outputs::EventWriter;
-use super::query::{Consistency, Query};
-use super::registry::Groups;
+use super::query::{Consistency, Query, QueryState};
 use super::transfers::Transfers;
 use super::view::GroupStatus;
 use super::waiting::WaitTracker;
 use crate::buggify::BuggifyPoint;
 use crate::meters::{ElectionTimer, GroupMeter};
 use crate::observer::{self, Span};
-use crate::runtime::{BoxFuture, oneshot};
+use crate::runtime::{BoxFuture, Disk, oneshot};
 use crate::store::GroupStore;
 use crate::task::timer::Timer;
 use crate::task::{Tasks, warn_limited};
@@ -64,6 +57,9 @@ const EVENTS_PER_TURN_MAX: usize = 1_024;
 
 /// The size of each allocation of the buffer for encoding messages, in bytes.
 const ENCODE_BUFFER_LEN: usize = 64 << 10;
+
+/// The duration of a simulated lag. It is too short to cause an election with the default settings.
+const LAG: Duration = Duration::from_millis(750);
 
 /// The resources of a worker.
 pub(super) struct GroupWorkerParts {
@@ -79,9 +75,8 @@ pub(super) struct GroupWorkerParts {
     pub(super) gate: Option<Gate>,
     pub(super) creation: Creation,
     pub(super) store: Option<GroupStore>,
-    pub(super) backups: Backups,
+    pub(super) data_dir: Option<Arc<dyn Disk>>,
     pub(super) outputs: EventWriter,
-    pub(super) groups: Groups,
     pub(super) status: watch::Sender<GroupStatus>,
     pub(super) meter: Arc<GroupMeter>,
     pub(super) notices: broadcast::Sender<GroupEvent>,
@@ -114,7 +109,11 @@ pub(super) struct GroupWorker {
     parts: GroupWorkerParts,
     calls: PendingCalls,
     jobs: Jobs,
-    held: HeldEvents,
+    /// The signature of the application's state machine.
+    signature: UniqueId,
+    /// The start of the latest period in which a simulation may make this replica lag, and whether
+    /// it does.
+    lag: (Instant, bool),
     /// The pending strong reads, each with its start time.
     reads: BTreeMap<ReadId, (Instant, Query)>,
     next_read_id: u64,
@@ -148,10 +147,12 @@ pub(super) struct GroupWorker {
 
 impl GroupWorker {
     pub(super) fn new(parts: GroupWorkerParts) -> Self {
+        let state = parts.machine.state().expect("no job has started");
         Self {
+            signature: state.signature(),
             calls: PendingCalls::new(parts.command_timeout, parts.budget.clone()),
             jobs: Jobs::default(),
-            held: HeldEvents::default(),
+            lag: (Instant::ZERO, false),
             reads: BTreeMap::new(),
             next_read_id: 0,
             weak_reads: Vec::new(),
@@ -181,34 +182,18 @@ impl GroupWorker {
         let mut timer = Timer::new(self.parts.tasks.runtime().clone());
         let mut closing = pin!(self.parts.closing.clone().cancelled_owned());
         let mut is_closing = false;
-        self.record_events();
         loop {
             self.end_turn();
             if let Some(reason) = self.stopped.clone() {
                 let exit = self.end(reason);
-                self.jobs.stop_applying().await;
-                self.parts.outputs.stop().await;
+                self.parts.outputs.stop();
+                self.jobs.stop_writing().await;
                 return exit;
             }
-            if self.parts.machine.has_slow_step() {
-                if let Some(required) = self.parts.machine.required_events()
-                    && !Box::pin(self.copy_events(&required)).await
-                {
-                    self.parts.outputs.end_copy();
-                    self.parts.machine.cancel_slow_step(self.now());
-                    continue;
-                }
-                match self.run_slow_step().await {
-                    Some(worker) => self = *worker,
-                    None => return WorkerExit::default(),
-                }
+            if self.start_state_job() {
                 continue;
             }
-            if self.release_held() {
-                continue;
-            }
-            self.start_jobs();
-            self.log_download_progress();
+            self.log_transfer_progress();
             let deadline = self.deadline();
             let parts = &mut self.parts;
             let events = parts.events.recv_many(&mut batch, EVENTS_PER_TURN_MAX);
@@ -218,10 +203,6 @@ impl GroupWorker {
                     self.shut_down();
                 },
                 _ = timer.until(deadline) => self.handle_timeout(),
-                result = parts.backups.finished() => self.backed_up(result),
-                result = parts.outputs.finished() => {
-                    self.events_written(result);
-                },
                 job = self.jobs.finished() => self.job_finished(job),
                 taken = events => {
                     // The queue has no senders left. The handles and the bonds drop their senders
@@ -231,7 +212,7 @@ impl GroupWorker {
                     }
                     let now = self.read_clocks();
                     for event in batch.drain(..) {
-                        self.receive(now, event);
+                        self.handle(now, event);
                     }
                 },
             }
@@ -260,11 +241,7 @@ impl GroupWorker {
             .wait
             .poll_timeout()
             .map(|at| (at, "long wait for a group"));
-        let paused = self.paused_deadline().map(|at| (at, "paused request"));
-        [machine, calls, waiting, paused]
-            .into_iter()
-            .flatten()
-            .min()
+        [machine, calls, waiting].into_iter().flatten().min()
     }
 
     fn handle_timeout(&mut self) {
@@ -275,9 +252,8 @@ impl GroupWorker {
             let Ok(event) = self.parts.events.try_recv() else {
                 break;
             };
-            self.receive(now, event);
+            self.handle(now, event);
         }
-        self.expire_paused_requests(now);
         self.parts.machine.handle_timeout(now);
         for call in self.calls.handle_timeout(now) {
             self.parts.machine.handle(now, Input::Cancel(call));
@@ -304,6 +280,7 @@ impl GroupWorker {
                     return;
                 }
                 match wire::decode::<Envelope>(&payload) {
+                    Ok(envelope) if self.is_lagging(now, &envelope) => return,
                     Ok(envelope) => {
                         let GroupWorkerParts { machine, gate, .. } = &mut self.parts;
                         machine.handle_authorized(now, peer, envelope, |sender| {
@@ -365,6 +342,8 @@ impl GroupWorker {
             }
             Event::Stored(Ok(write)) => Input::Persisted(write),
             Event::Stored(Err(error)) => Input::PersistFailed(error),
+            Event::EventsDamaged(range) => Input::EventsDamaged(range),
+            Event::DeclareEventsLost(offsets) => Input::DeclareEventsLost(offsets),
             Event::Creation(GroupOutput::Create { epoch, is_restore }) => {
                 Input::Create(consensus::Creation {
                     epoch,
@@ -407,6 +386,17 @@ impl GroupWorker {
         self.parts.machine.handle(now, input);
     }
 
+    /// Returns whether a simulation drops `envelope` to make this replica lag.
+    fn is_lagging(&mut self, now: Instant, envelope: &Envelope) -> bool {
+        if !matches!(envelope.message, consensus::Message::Append(_)) {
+            return false;
+        }
+        if now >= self.lag.0 + 2 * LAG {
+            self.lag = (now, BuggifyPoint::LaggingReplica.fires());
+        }
+        self.lag.1 && now < self.lag.0 + LAG
+    }
+
     fn execute(
         &mut self,
         (now, sent): (Instant, Instant),
@@ -424,6 +414,19 @@ impl GroupWorker {
             None => Input::ExecuteMany(first, commands),
         };
         self.parts.machine.handle(now, input);
+    }
+
+    /// Answers `count` commands that were not submitted, and returns their `cost` to the budget.
+    fn reject_commands(
+        &self,
+        count: usize,
+        cost: usize,
+        reply: oneshot::Sender<Outcomes>,
+        outcome: &Outcome,
+    ) {
+        self.parts.budget.add_permits(cost);
+        // The caller may have dropped its future.
+        let _ = reply.send(Outcomes::all(count, outcome));
     }
 
     fn query(&mut self, now: Instant, consistency: Consistency, query: Query) {
@@ -454,7 +457,11 @@ impl GroupWorker {
 
     /// Runs a query on the state. If the query panics, the group stops at the end of the turn.
     fn read(&self, query: Query, version: Option<Version>) {
-        query(Ok((&self.parts.machine, version)));
+        query(Ok(QueryState {
+            machine: &self.parts.machine,
+            state: self.state().expect("a job takes the state after the reads"),
+            version,
+        }));
     }
 
     /// Reports a new claim to the bootstrap peers, and advertises the generation in the catalog if
@@ -487,7 +494,6 @@ impl GroupWorker {
             self.record_inline_apply(started);
         }
         self.count_undecodable_values();
-        self.record_events();
         if let Some(state) = self.state() {
             state.publish(self.version());
             for query in std::mem::take(&mut self.weak_reads) {
@@ -517,9 +523,10 @@ impl GroupWorker {
         let status = self.parts.machine.status();
         let is_forming = status.generation.is_none();
         let waiting = self.wait.update(now, &self.parts.name, is_forming);
+        let is_current = status.is_current && self.undecodable_values == 0;
+        self.parts.outputs.set_current(is_current);
         let mut status = self.published.updated(&status, waiting);
         self.report_undecodable_values(&mut status);
-        self.parts.outputs.set_current(status.is_online);
         if status != self.published {
             let (leader, meter) = (&mut self.leader, &self.parts.meter);
             leader.update(now, status.leader.is_some(), meter);
@@ -553,9 +560,6 @@ impl GroupWorker {
             if !mutant!(self.config(), OutcomeBeforeEffect) {
                 state.publish(self.version());
             }
-            if !matches!(output, Output::Send(..)) {
-                self.record_events();
-            }
             self.handle_output(output);
         }
     }
@@ -564,7 +568,8 @@ impl GroupWorker {
         match output {
             Output::Send(peer, envelope) => self.send(peer, &envelope),
             Output::Persist(id, write) => self.persist(id, write),
-            Output::Backup(replaced) => self.back_up(*replaced),
+            Output::Job(id, job) => self.start_job(id, job),
+            Output::Events(status, batches) => self.parts.outputs.publish(*status, batches),
             Output::Ended(call, outcome) => {
                 let outcome = self.reported_outcome(outcome);
                 if let Some((sent, count)) = self.calls.ended(call, outcome) {
@@ -608,20 +613,6 @@ impl GroupWorker {
     }
 
     fn persist(&mut self, id: WriteId, write: Box<Write>) {
-        if mutant!(self.config(), SnapshotBeforeEventsSynced) {
-            self.submit(id, write);
-        } else if let Some((id, write)) = self.parts.outputs.admit((id, write)) {
-            self.submit(id, write);
-        }
-    }
-
-    fn submit(&mut self, id: WriteId, write: Box<Write>) {
-        // Hold the write until the backup is durable, because the write may remove the state that
-        // the backup is meant to preserve.
-        if self.parts.backups.is_pending() && !mutant!(self.config(), BackupNotAwaited) {
-            self.parts.backups.hold(id, write);
-            return;
-        }
         let Some(store) = &self.parts.store else {
             // This cannot happen. An in-memory member never writes, and a durable member always has
             // a store.
@@ -634,25 +625,6 @@ impl GroupWorker {
         if mutant!(self.config(), WriteAssumedDurable) {
             let now = self.now();
             self.parts.machine.handle(now, Input::Persisted(id));
-        }
-    }
-
-    fn back_up(&mut self, replaced: Replaced) {
-        let parts = &mut self.parts;
-        let (runtime, machine) = (parts.tasks.runtime(), parts.machine.state().signature());
-        let group = (parts.group, &*parts.backups.name);
-        let backup = Backup::new(group, machine, runtime.wall(), replaced);
-        parts.backups.start(&**runtime, backup);
-    }
-
-    fn backed_up(&mut self, result: Result<Vec<(WriteId, Box<Write>)>, StorageError>) {
-        match result {
-            Ok(held) => {
-                for (id, write) in held {
-                    self.submit(id, write);
-                }
-            }
-            Err(error) => self.handle(self.now(), Event::Stored(Err(error))),
         }
     }
 

@@ -74,7 +74,7 @@ impl MessageFetcher {
             match self.reader.read(offset).await {
                 EventRead::Events(batches) => self.buffer(batches),
                 EventRead::Trimmed(first) => return Err(LogError::NotRetained { offset, first }),
-                EventRead::Damaged(_) | EventRead::Failed(_) => {
+                EventRead::Damaged | EventRead::Failed => {
                     let copy =
                         EventClient::fetch(&self.groups, self.group, &status.lineage, offset);
                     let batch = Box::pin(copy).await.ok_or(LogError::Damaged { offset })?;

@@ -13,7 +13,8 @@ use smalti_collections::log::{
     Appended, Claimed, LogControl, LogRefusal, LogState, ProducerSequence,
 };
 use smalti_consensus::{
-    ApplyContext, ChunkReader, FrozenState, OutputsBuilder, ReplicatedState, RestoreError,
+    ApplyContext, ChunkReader, ChunkStream, FrozenState, OutputsBuilder, ReplicatedState,
+    RestoreError,
 };
 
 use crate::collections::LOG_KIND;
@@ -214,14 +215,13 @@ impl LogSnapshot {
 }
 
 impl FrozenState for LogSnapshot {
-    fn chunks(&self, len: usize) -> Option<Vec<Bytes>> {
-        let encoded = Bytes::from(wire::encode(self).ok()?);
-        let chunks = encoded.chunks(len.max(1));
-        Some(chunks.map(|chunk| encoded.slice_ref(chunk)).collect())
-    }
-
-    fn exceeds(&self, limit: usize) -> Option<bool> {
-        Some(wire::encoded_len(self).ok()? > limit)
+    fn chunks(&self, len: usize) -> ChunkStream {
+        let encoded = wire::encode(self).expect("numbers and names can always be encoded");
+        let mut encoded = Bytes::from(encoded);
+        Box::new(std::iter::from_fn(move || {
+            let len = len.max(1).min(encoded.len());
+            (len > 0).then(|| Some(encoded.split_to(len)))
+        }))
     }
 }
 
@@ -257,13 +257,13 @@ mod tests {
         let mut log = LogMachine::new(ConsensusConfig::default());
         append(&mut log, 0, 1);
         assert_eq!(log.state.next_sequence("shop"), 1);
-        let before = log.freeze().chunks(4);
+        let before = log.freeze().to_chunks(4);
         append(&mut log, 0, 2);
         append(&mut log, 5, 2);
         for malformed in [&[][..], &[0], &[9, 9]] {
             apply(&mut log, malformed);
         }
-        assert_eq!(log.freeze().chunks(4), before);
+        assert_eq!(log.freeze().to_chunks(4), before);
     }
 
     #[test]
@@ -271,7 +271,7 @@ mod tests {
         let mut log = LogMachine::new(ConsensusConfig::default());
         append(&mut log, 0, 1);
         append(&mut log, 1, 0);
-        let chunks = log.freeze().chunks(4).unwrap();
+        let chunks = log.freeze().to_chunks(4).unwrap();
         assert_eq!(log.check_backup(&chunks), Ok(1));
         assert!(log.check_backup(&chunks[..1]).is_err());
 
@@ -281,6 +281,6 @@ mod tests {
         assert_eq!(log.highest_required_version(), 2);
         log.restore(ChunkReader::new(&chunks)).unwrap();
         assert_eq!(log.highest_required_version(), 1);
-        assert_eq!(log.freeze().chunks(4), Some(chunks));
+        assert_eq!(log.freeze().to_chunks(4), Some(chunks));
     }
 }

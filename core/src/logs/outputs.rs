@@ -303,6 +303,8 @@ impl OutputWorker {
             warn_limited!(tasks, %group, %member, "consumer or member lacks a valid ticket");
             let refusal = SubscriptionRefusal::Rejected;
             self.feed.emit(ConsumerEvent::Refused { peer, refusal });
+        } else if end == FollowEnd::Refused(EventRefusal::Damaged) {
+            warn_limited!(tasks, %group, %member, "member lacks the next event; consumer retries");
         }
     }
 }

@@ -20,8 +20,8 @@ pub struct Variation {
     pub fetch_batch_size: Option<u32>,
     /// The length of the chunks of a small snapshot, in bytes.
     pub chunk_len: Option<usize>,
-    /// The size in bytes above which a state is encoded and installed in the background, and is
-    /// served from disk. It also scales the backlog that is applied in the background.
+    /// The size in bytes above which a snapshot is restored in the background and is downloaded to
+    /// disk. It also scales the backlog that is applied in the background.
     pub small_state_len: Option<usize>,
     /// The number of messages in the queue of a stream's producer or consumer.
     pub queue_len: Option<usize>,
@@ -39,6 +39,8 @@ impl Variation {
             default.snapshot_interval,
             self.snapshot_interval,
         );
+        let inline_bytes_max = self.small_state_len.map(|len| len as u64);
+        config.inline_bytes_max = inline_bytes_max.unwrap_or(config.inline_bytes_max);
         replace(&mut config.log_window, default.log_window, self.log_window);
         replace(
             &mut config.fetch_batch_size,

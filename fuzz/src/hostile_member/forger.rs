@@ -7,13 +7,14 @@ use bytes::Bytes;
 use smalti_base::id::{Digest, GroupId, Incarnation};
 use smalti_base::time::{Duration, WallTime};
 use smalti_base::wire::{decode, encode};
+use smalti_consensus::events::{EventEpoch, EventRange};
 use smalti_consensus::testing::{Packet, peer};
 use smalti_consensus::{
     Append, AppendOutcome, AppendReply, Batch, Commands, CommandsBuilder, Configuration, Entry,
-    Envelope, Generation, Genesis, Hello, Index, Intent, LeadershipPreference, Manifest, Member,
-    Merge, Message, Payload, Position, ProbeMessage, Relay, Rules, Run, Runs, Sequence, SessionId,
-    SessionOwner, SharedOptions, Status, StorageClass, Term, Vote, VoteRequest, VoterChange,
-    Winner,
+    Envelope, EventsReply, Generation, Genesis, Hello, Index, Intent, LeadershipPreference,
+    Manifest, Member, Merge, Message, Payload, Position, ProbeMessage, Relay, Rules, Run, Runs,
+    Sequence, SessionId, SessionOwner, SharedOptions, Status, StorageClass, Term, Vote,
+    VoteRequest, VoterChange, Winner,
 };
 
 use super::Group;
@@ -364,6 +365,7 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
             }),
             3..=5 => Payload::Commands(self.batch()),
             6 if self.chance(2) => Payload::Confirmed,
+            6 if self.chance(4) => Payload::EventsLost(self.number(0)..self.number(4)),
             6 => Payload::SnapshotPoint,
             11 => Payload::Rules(self.rules()),
             7 | 8 => Payload::Sealed {
@@ -489,6 +491,18 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
             pre,
             is_granted: self.script.below(4) > 1,
         })
+    }
+
+    /// Returns a refusal to send the events in `range`. Mutated messages cover the other responses.
+    fn events(&mut self, range: EventRange) -> Message {
+        let end = self.number(range.end);
+        let reply = match self.script.below(4) {
+            0 => EventsReply::Trimmed { end },
+            1 => EventsReply::Missing { end },
+            2 => EventsReply::Batches(Vec::new()),
+            _ => EventsReply::Behind,
+        };
+        Message::Events { range, reply }
     }
 
     /// Returns the chunks of a forged snapshot. The sessions and the state are derived from the
@@ -619,6 +633,7 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
                 Message::Manifest((!self.chance(8)).then(|| Box::new(manifest)))
             }
             Message::FetchChunk { position, number } => self.chunk(*position, *number),
+            Message::FetchEvents { range, .. } => self.events(*range),
             Message::RequestStop | Message::MayStop => Message::MayStop,
             Message::Quiesce { .. } => self.sleep(),
             Message::Hello(hello) => Message::Hello(Box::new(Hello {
@@ -640,6 +655,8 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
             | Message::EntriesUnavailable { .. }
             | Message::Manifest(_)
             | Message::Chunk { .. }
+            | Message::Events { .. }
+            | Message::DeclareEventsLost(_)
             | Message::Merge(Merge::Summary { .. } | Merge::Resolve { .. }) => return None,
             Message::Merge(Merge::Request { round }) => Message::Merge(Merge::Summary {
                 round: *round,
@@ -670,7 +687,17 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
 
     fn message(&mut self) -> Message {
         match self.script.below(34) {
-            0 | 15 | 21 | 22 => Message::Hello(Box::new(self.hello())),
+            0 | 15 => Message::Hello(Box::new(self.hello())),
+            21 => {
+                let generation = self.manifest().generation;
+                let range = EventRange {
+                    epoch: EventEpoch::new(generation, self.term()),
+                    first: self.number(0),
+                    end: self.number(4),
+                };
+                Message::FetchEvents { generation, range }
+            }
+            22 => Message::DeclareEventsLost(self.number(0)..self.number(4)),
             1 => Message::PreVote(self.vote_request()),
             2 => Message::RequestVote(self.vote_request()),
             3 => {

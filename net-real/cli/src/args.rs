@@ -225,6 +225,15 @@ pub(crate) enum GroupCommand {
     ///
     /// Example: smalti group recover orders --dry-run
     Recover(OperatorArguments),
+    /// Skip events of which no member has an intact copy
+    ///
+    /// Members that lack events report `missing_events`, and fetch the events from each other. Use
+    /// this command only if no member has a copy, including the members that are down. It declares
+    /// the first range that the leader lacks lost, and all members and consumers then skip that
+    /// range. Repeat the command if further events are missing.
+    ///
+    /// Example: smalti group declare-lost orders --dry-run
+    DeclareLost(OperatorArguments),
     /// Resolve a conflict by keeping one of two generations
     ///
     /// The writes of the discarded generation are removed from the group. Before that, each member
@@ -290,6 +299,7 @@ impl GroupCommand {
             | Self::Delete(arguments)
             | Self::Transfer(arguments)
             | Self::Recover(arguments)
+            | Self::DeclareLost(arguments)
             | Self::Resolve { arguments, .. }
             | Self::Remove { arguments, .. }
             | Self::Skip { arguments, .. }
@@ -305,6 +315,7 @@ impl GroupCommand {
             Self::Transfer(arguments) => (arguments, Action::Transfer),
             Self::Remove { arguments, peer } => (arguments, Action::Remove(peer)),
             Self::Recover(arguments) => (arguments, Action::Recover),
+            Self::DeclareLost(arguments) => (arguments, Action::DeclareLost),
             Self::Resolve { arguments, keep } => (arguments, Action::Resolve(keep)),
             Self::Skip { arguments, entry } => (arguments, Action::Skip(entry)),
             Self::Backup { arguments, file } => (arguments, Action::Backup(file)),

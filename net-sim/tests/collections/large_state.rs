@@ -111,11 +111,12 @@ thread_local! {
 }
 
 impl Snapshot for Chunks {
-    fn chunks(&self, _: usize) -> Vec<Bytes> {
-        vec![vec![0; self.len].into(); self.count]
+    fn chunks(&self, _: usize) -> Box<dyn Iterator<Item = Bytes> + Send> {
+        Box::new(std::iter::repeat_n(vec![0; self.len].into(), self.count))
     }
 
-    fn from_chunks(chunks: &[Bytes]) -> Result<Self, RestoreError> {
+    fn from_chunks(chunks: smalti_core::groups::ChunkReader) -> Result<Self, RestoreError> {
+        let chunks = chunks.read_to_end()?;
         // Each encoded snapshot is decoded once as a check.
         ENCODINGS.set(ENCODINGS.get() + 1);
         Ok(Self {

@@ -28,12 +28,12 @@ struct CounterSnapshot(u64);
 impl Snapshot for CounterSnapshot {
     const CANONICAL: bool = true;
 
-    fn chunks(&self, _: usize) -> Vec<Bytes> {
-        vec![Bytes::copy_from_slice(&self.0.to_le_bytes())]
+    fn chunks(&self, _: usize) -> Box<dyn Iterator<Item = Bytes> + Send> {
+        Box::new([Bytes::copy_from_slice(&self.0.to_le_bytes())].into_iter())
     }
 
-    fn from_chunks(chunks: &[Bytes]) -> Result<Self, RestoreError> {
-        let bytes = chunks.concat().try_into();
+    fn from_chunks(chunks: smalti_core::groups::ChunkReader) -> Result<Self, RestoreError> {
+        let bytes = chunks.read_to_end()?.concat().try_into();
         let bytes = bytes.map_err(|_| RestoreError("the snapshot is not a `u64`".to_owned()))?;
         Ok(Self(u64::from_le_bytes(bytes)))
     }

@@ -97,8 +97,8 @@ async fn send_all(
                 .await?;
             assert!(exchanged.is_ok(), "row {key}");
         } else {
-            let chunks = Serialized(value).chunks(64);
-            let restored = Serialized::<Zoo>::from_chunks(&chunks);
+            let chunks: Vec<_> = Serialized(value).chunks(64).collect();
+            let restored = Serialized::<Zoo>::from_chunks(ChunkReader::new(&chunks));
             let checked =
                 restored.and_then(|state| state.check_lossless(ChunkReader::new(&chunks)));
             assert!(checked.is_err());

@@ -61,8 +61,6 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::TimedOutUndecided
         | Mutant::WriteAssumedDurable
         | Mutant::VersionsIgnored
-        | Mutant::SnapshotBeforeEventsSynced
-        | Mutant::EventsNotCopied
         | Mutant::RetentionIgnoresHold
         | Mutant::ProducerSequenceIgnored => Some(SYSTEM),
         Mutant::PlacementWithoutHysteresis => Some(PLACEMENT),
@@ -77,6 +75,10 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::ReplacedWithoutBackup
         | Mutant::LeavesBeforeCommit => Some(MERGES),
         Mutant::OutcomeBeforeEffect
+        | Mutant::MissingEventsNotReported
+        | Mutant::IntactEventsDeclaredLost
+        | Mutant::ReplayedEventsNotCompared
+        | Mutant::ParticipatesWhileReplacing
         | Mutant::TornStateReported
         | Mutant::QueryWithinTurn
         | Mutant::RequiredVersionIgnored

@@ -14,7 +14,7 @@ use smalti_consensus::testing::{
     Registers,
 };
 use smalti_consensus::{
-    Config, Creation, Discarded, Envelope, Event, Generation, GenerationPhase, Index, Input,
+    Config, Creation, Discarded, Envelope, Event, Generation, GenerationPhase, Index, Input, JobId,
     LeadershipPreference, Member, Message, Outcome, Output, Relay, StopReason, StorageError, Vote,
 };
 use smalti_sim::faults::Fault;
@@ -27,6 +27,7 @@ use smalti_sim::{NodeIndex, OperationId};
 use super::clients::{CallOutcome, RaftClients, RaftWorkload, WriteCall, submit};
 use super::disk::Device;
 use super::driven::MemberDriver;
+use super::jobs::JobSettings;
 use super::network::{BondHandshake, BondRules, BondedNetwork, InFlightMessage};
 use super::recoveries::{self, RecoveryPromises, Successors};
 use super::rollbacks::RollbackState;
@@ -50,6 +51,8 @@ pub(super) enum RaftEvent {
     /// A disk sync completes. The fields are the node, the boot in which the sync began, and its
     /// id.
     Synced(NodeIndex, u32, u64),
+    /// A job finishes. The fields are the node, the boot in which the job began, and its id.
+    JobDue(NodeIndex, u32, JobId),
     /// The client of a node runs an operation.
     Client(NodeIndex),
     /// The node leaves the group.
@@ -90,6 +93,7 @@ pub(super) struct RaftSetup {
     pub(super) disk: (Duration, Duration),
     pub(super) is_canonical: bool,
     pub(super) chunk_len: usize,
+    pub(super) jobs: JobSettings,
     /// The time for which a node's driver batches inputs before it polls outputs. Zero disables
     /// batching.
     pub(super) batch_window: Duration,
@@ -121,6 +125,7 @@ pub(super) struct RaftCluster {
     pub(super) stores: RollbackState,
     /// Generates the incarnations with which departed members respond.
     pub(super) departed_rng: ChaCha8Rng,
+    pub(super) job_rng: ChaCha8Rng,
     /// Calls that completed in a step during which the node crashed.
     unchecked: Vec<(Bytes, Outcome)>,
 }
@@ -156,6 +161,7 @@ impl RaftCluster {
             promises: RecoveryPromises::default(),
             stores: RollbackState::default(),
             departed_rng: streams.stream("formers"),
+            job_rng: streams.stream("jobs"),
             unchecked: Vec::new(),
             setup,
         }
@@ -476,6 +482,9 @@ impl RaftCluster {
         if disk.unsynced() > surviving_writes {
             self.coverage.reach(rare::WRITES_LOST);
         }
+        if self.node(node).jobs().next().is_some() {
+            self.coverage.reach(rare::JOB_INTERRUPTED);
+        }
         self.unchecked
             .extend(self.harness.crash(&peer, surviving_writes));
         self.watches[number].reset();
@@ -501,6 +510,7 @@ impl Environment<MemberDriver> for RaftCluster {
             is_honest: true,
             is_canonical: self.setup.is_canonical,
             chunk_len: self.setup.chunk_len,
+            has_effects: self.setup.jobs.has_effects,
         });
         let rng = ctx.streams_of(node).stream("raft");
         let now = ctx.monotonic(node);
@@ -510,6 +520,7 @@ impl Environment<MemberDriver> for RaftCluster {
         }
         let mut boot = Boot::new(GROUP, peers::peer(node), config, registers, rng);
         boot.identity.preference = self.setup.preferences[number];
+        self.setup.jobs.apply_to(&mut boot);
         let machine = self.harness.start(now, boot);
         let machine = machine.expect("a node can start from its own disk");
         MemberDriver::new(machine, self.setup.batch_window)
@@ -525,6 +536,7 @@ impl Environment<MemberDriver> for RaftCluster {
                 self.network.send(node, to, envelope, ctx);
             }
             Output::Persist(..) => self.on_disk(node, ctx, Device::written),
+            Output::Job(id, job) => self.start_job(node, id, job, ctx),
             Output::Event(event) => self.handle_event(node, &event),
             Output::Ended(..) => {
                 for (call, outcome) in output.completions() {
@@ -568,6 +580,11 @@ impl Environment<MemberDriver> for RaftCluster {
             RaftEvent::Synced(node, boot_number, sync) => {
                 if ctx.boot(node) == boot_number {
                     self.on_disk(node, ctx, |device, disk| device.finish_sync(sync, disk));
+                }
+            }
+            RaftEvent::JobDue(node, boot_number, job) => {
+                if ctx.boot(node) == boot_number {
+                    self.finish_job(node, job, ctx);
                 }
             }
             RaftEvent::Client(node) => {
@@ -644,6 +661,9 @@ impl Environment<MemberDriver> for RaftCluster {
             | Input::Remove(peer) => digest(peer),
             Input::Message(peer, envelope) => digest(&(peer, envelope)),
             Input::Persisted(write) => digest(write),
+            Input::JobFinished(job, result) => digest(&(job, std::mem::discriminant(result))),
+            Input::EventsDamaged(range) => digest(range),
+            Input::DeclareEventsLost(offsets) => digest(offsets),
             Input::Create(creation) => digest(creation),
             Input::Confirm(generation) | Input::Resolve(generation) => digest(generation),
             Input::Deleted(generations) => digest(generations),

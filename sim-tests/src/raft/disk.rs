@@ -60,6 +60,20 @@ impl Device {
         Some((delay * self.slowdown.max(1), self.syncs))
     }
 
+    /// Returns the duration of a job that uses the disk.
+    pub(super) fn latency(&self, rng: &mut ChaCha8Rng) -> Duration {
+        between(rng, self.latency.0, self.latency.1) * self.slowdown.max(1)
+    }
+
+    /// Returns whether a job that writes to the disk fails now.
+    pub(super) fn fails_job(&mut self) -> bool {
+        let fails = self.is_full || std::mem::take(&mut self.fails_next_sync);
+        if fails {
+            self.cancel_sync();
+        }
+        fails
+    }
+
     /// Completes a sync, and returns its result unless the sync was interrupted.
     pub(super) fn finish_sync(&mut self, id: u64, disk: &mut Disk) -> Option<Input> {
         let count = self.syncing.take_if(|_| id == self.syncs)?;

@@ -148,7 +148,9 @@ fn summarize_message(peer: PeerId, envelope: &Envelope) -> ReceivedMessage {
         | Message::FetchState { .. }
         | Message::Manifest(_)
         | Message::FetchChunk { .. }
-        | Message::Chunk { .. } => MessageSummary::Snapshot,
+        | Message::Chunk { .. }
+        | Message::FetchEvents { .. }
+        | Message::Events { .. } => MessageSummary::Snapshot,
         Message::Vote(Vote {
             term,
             pre,
@@ -253,6 +255,7 @@ mod tests {
             is_honest: true,
             is_canonical: true,
             chunk_len: 64,
+            has_effects: false,
         });
         let rng = Streams::new(1).stream("raft");
         let boot = Boot::new(GROUP, peer(NodeIndex(0)), Config::default(), registers, rng);

@@ -8,6 +8,7 @@ mod disk;
 mod driven;
 mod evidence;
 mod history;
+mod jobs;
 mod network;
 mod peers;
 mod plan;

@@ -146,6 +146,7 @@ impl RaftPlan {
             is_canonical: chance(rng, 500_000),
             is_mixed: chance(&mut streams.stream("plan/settings"), settings::MIXED_PPM),
             chunk_len: if chance(rng, 500_000) { 64 } else { 1 << 16 },
+            jobs: super::jobs::JobSettings::generate(rng),
             batch_window: trials::generate_batch_window(streams),
             creation_is_known: chance(rng, 650_000)
                 && !matches!(trials.creation, CreationMode::Partitioned(..)),

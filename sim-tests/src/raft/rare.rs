@@ -14,6 +14,10 @@ pub(super) const VOTE_REMEMBERED: &str = "a second vote was refused after a rest
 pub(super) const CRASHED_UNSYNCED: &str = "a node crashed with unsynced writes";
 pub(super) const WRITES_LOST: &str = "a crash lost writes";
 pub(super) const CRASHED_IN_STEP: &str = "a node crashed between two outputs of a step";
+pub(super) const JOB_STALLED: &str = "a job stalled";
+pub(super) const JOB_FAILED: &str = "a job failed";
+pub(super) const JOB_INTERRUPTED: &str = "a node crashed during a job";
+pub(super) const EVENTS_COPIED: &str = "a member read events for another";
 pub(super) const SYNC_FAILED: &str = "a sync failed";
 pub(super) const DISK_FULL: &str = "a disk was full";
 pub(super) const PRE_VOTE_REFUSED: &str = "a pre-vote was refused";
@@ -90,6 +94,10 @@ pub(super) const ALL: &[&str] = &[
     CRASHED_UNSYNCED,
     WRITES_LOST,
     CRASHED_IN_STEP,
+    JOB_STALLED,
+    JOB_FAILED,
+    JOB_INTERRUPTED,
+    EVENTS_COPIED,
     SYNC_FAILED,
     DISK_FULL,
     PRE_VOTE_REFUSED,

@@ -159,6 +159,7 @@ impl ScriptHeader {
             is_canonical: chance(rng, 500_000),
             is_mixed: chance(rng, 300_000),
             chunk_len: if chance(rng, 500_000) { 64 } else { 1 << 16 },
+            jobs: super::jobs::JobSettings::generate(rng),
             batch_window: unit / 100 * below(rng, 8).saturating_sub(5) as u32,
             creation_is_known: chance(rng, 500_000) && separated == 0,
             leaving_ends_bonds: true,

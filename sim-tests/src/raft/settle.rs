@@ -707,11 +707,10 @@ fn divergence(
                 status.applied
             ));
         }
-        let seen = (
-            node,
-            status.applied,
-            machine.state().downcast::<Registers>().digest(),
-        );
+        let Some(state) = machine.state() else {
+            return Some(format!("a job holds the state of {node}"));
+        };
+        let seen = (node, status.applied, state.downcast::<Registers>().digest());
         let (other, applied, digest) = *first.get_or_insert(seen);
         if (applied, digest) != (seen.1, seen.2) {
             return Some(format!(

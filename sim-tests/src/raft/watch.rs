@@ -63,12 +63,11 @@ impl RaftCluster {
         }
         watch.has_new_incarnation = host.seen.me.is_some_and(|me| me != status.me);
         self.harness.begin_check(machine);
-        if let Some(generation) = &status.generation {
-            let (state, seen) = (
-                machine.state().downcast::<Registers>(),
-                self.node(node).seen.effects,
-            );
-            self.successors.observe_start(generation, node, state, seen);
+        let host = self.harness.node(&peer(node));
+        if let Some((generation, state)) = status.generation.zip(host.state(machine)) {
+            let (state, seen) = (state.downcast::<Registers>(), host.seen.effects);
+            self.successors
+                .observe_start(&generation, node, state, seen);
         }
         let mut evidence = std::mem::take(&mut self.watches[node.0 as usize].evidence);
         self.step_checker(node)
@@ -78,7 +77,9 @@ impl RaftCluster {
             self.report_coverage(node, machine, &status);
         }
         for (read, version) in self.harness.finish_check(machine) {
-            let value = |key| machine.state().downcast::<Registers>().value(key);
+            let state = self.harness.node(&peer(node)).state(machine);
+            let state = state.expect("a read needs the state");
+            let value = |key| state.downcast::<Registers>().value(key);
             let (leads, coverage) = (status.role == Role::Leader, &mut self.coverage);
             self.clients
                 .read_ready((node, read), version, value, leads, now, coverage);

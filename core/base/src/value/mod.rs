@@ -102,12 +102,6 @@ pub fn is_encoded_as<T: Serialize + ?Sized>(value: &T, bytes: &[u8]) -> bool {
     write(value, &mut comparer).is_ok() && comparer.0.is_empty()
 }
 
-/// Returns whether the encoding of `value` exceeds `limit` bytes. Encoding stops at the limit.
-pub fn exceeds<T: Serialize + ?Sized>(value: &T, limit: usize) -> bool {
-    let mut budget = Budget(Some(limit));
-    write(value, &mut budget).is_err() && budget.0.is_none()
-}
-
 #[inline]
 fn write<T: Serialize + ?Sized>(
     value: &T,
@@ -141,17 +135,6 @@ impl Sink for &mut Comparer<'_> {
     fn put(&mut self, bytes: &[u8]) -> Option<()> {
         self.0 = self.0.strip_prefix(bytes)?;
         Some(())
-    }
-}
-
-/// The number of bytes that the encoder may still produce, or `None` once it has produced more.
-struct Budget(Option<usize>);
-
-impl Sink for &mut Budget {
-    #[inline]
-    fn put(&mut self, bytes: &[u8]) -> Option<()> {
-        self.0 = self.0?.checked_sub(bytes.len());
-        self.0.map(drop)
     }
 }
 

@@ -52,7 +52,6 @@ fn encoding_matches_the_golden_bytes() {
         assert_eq!(encoded(&value), bytes);
         assert!(value::is_encoded_as(&value, bytes));
         assert!(!value::is_encoded_as(&value, &[bytes, &[0]].concat()));
-        assert!(value::exceeds(&value, bytes.len() - 1) && !value::exceeds(&value, bytes.len()));
         assert!(decode(bytes) == Ok(value));
     }
     check(

@@ -24,7 +24,8 @@ pub(crate) const fn reader_may_send(message: &Message) -> bool {
         | Message::Fetch { .. }
         | Message::FetchManifest
         | Message::FetchState { .. }
-        | Message::FetchChunk { .. } => true,
+        | Message::FetchChunk { .. }
+        | Message::FetchEvents { .. } => true,
         // The sender has left or wants to stop.
         Message::Leave | Message::RequestStop => true,
         // Commands.
@@ -48,7 +49,9 @@ pub(crate) const fn reader_may_send(message: &Message) -> bool {
         | Message::Fetched { .. }
         | Message::EntriesUnavailable { .. }
         | Message::Manifest(_)
-        | Message::Chunk { .. } => false,
+        | Message::Chunk { .. }
+        | Message::Events { .. }
+        | Message::DeclareEventsLost(_) => false,
         // Generation changes.
         Message::Merge(_) | Message::Recovery(_) => false,
     }

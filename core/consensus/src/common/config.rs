@@ -186,6 +186,11 @@ pub struct Config {
     /// batch of commands costs two more thread wake-ups, and queries wait for the running batch.
     /// Default: `false`.
     pub blocking_apply: bool,
+    /// The number of bytes that a group's task may decode or buffer without the help of another
+    /// thread. Simulations lower it, so that small states use background jobs as large ones do.
+    #[serde(skip)]
+    #[doc(hidden)]
+    pub inline_bytes_max: u64,
     /// The deliberate bug that is enabled on this member.
     #[cfg(feature = "testing")]
     #[serde(skip)]
@@ -217,6 +222,7 @@ impl Default for Config {
             session_bytes_max: 1 << 20,
             recover_after: None,
             blocking_apply: false,
+            inline_bytes_max: 1 << 20,
             #[cfg(feature = "testing")]
             mutant: None,
         }

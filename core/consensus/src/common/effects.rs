@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::de::DeserializeOwned;
@@ -149,8 +150,9 @@ pub struct Effects(RefCell<EffectsInner>);
 #[derive(Debug, Default)]
 struct EffectsInner {
     state: EffectsState,
-    /// The epoch of the current entry.
+    /// The epoch and the index of the current entry.
     epoch: EventEpoch,
+    index: Index,
     /// The batches that the driver has not taken yet, and their size in bytes.
     batches: Vec<EventBatch>,
     batches_len: usize,
@@ -180,6 +182,7 @@ impl EffectsInner {
             first: self.state.lineage.end() - u64::from(count),
             count,
             epoch: self.epoch,
+            index: self.index,
             time: self.state.time,
             digests: BatchDigests {
                 before: self.digest_before,
@@ -236,7 +239,7 @@ impl Effects {
             wall: WallTime::from_micros(wall.as_micros().saturating_add(delta)),
             elapsed: elapsed.saturating_add(delta),
         };
-        self.begin_entry(EventEpoch::NONE, time);
+        self.begin_entry(EventEpoch::NONE, Index::ZERO, time);
     }
 
     /// Removes the earliest timer that is due, and returns its id.
@@ -302,14 +305,20 @@ impl Effects {
         self.with_state(|state| state.time)
     }
 
-    /// Starts an entry of `epoch`, and advances the clocks to its `time`.
-    pub(crate) fn begin_entry(&self, epoch: EventEpoch, time: LogTime) {
+    /// Starts the entry of `epoch` at `index`, and advances the clocks to its `time`.
+    pub(crate) fn begin_entry(&self, epoch: EventEpoch, index: Index, time: LogTime) {
         let inner = &mut *self.0.borrow_mut();
         inner.seal();
         inner.epoch = epoch;
+        inner.index = index;
         let state = &mut inner.state;
         inner.is_checkpoint_due =
             time.elapsed / CHECKPOINT_INTERVAL > state.time.elapsed / CHECKPOINT_INTERVAL;
+        if state.lineage.is_long() {
+            let first = state.first_retained(0);
+            state.trimmed = first;
+            state.lineage.forget_before(first);
+        }
         let delta = time.elapsed.saturating_sub(state.time.elapsed);
         state.time = LogTime {
             wall: time.wall,
@@ -421,6 +430,11 @@ impl Effects {
             .min(state.lineage.end())
             .max(state.limits.floor);
         (state.trimmed, state.limits) = (state.first_retained(0), EventLimits { floor, ..limits });
+    }
+
+    /// Records that the events at `offsets` are lost.
+    pub(crate) fn erase_events(&self, offsets: &Range<u64>) {
+        self.0.borrow_mut().state.lineage.erase(offsets);
     }
 
     pub(super) fn set_timer(&self, id: u64, delay: Duration) -> Result<(), TooManyTimers> {

@@ -46,6 +46,7 @@ impl Entry {
                 | Payload::Open(_)
                 | Payload::SnapshotPoint
                 | Payload::Tick(..)
+                | Payload::EventsLost(_)
                 | Payload::Rules(_)
                 | Payload::Sealed { .. }
                 | Payload::Resolved { .. }
@@ -102,6 +103,8 @@ pub enum Payload {
     Rules(Rules),
     /// Advances the time without a command, so that timers fire, and sets the retention limits.
     Tick(LogTime, EventLimits),
+    /// Records that an operator has declared the events at these offsets lost.
+    EventsLost(std::ops::Range<u64>),
 }
 
 /// The retention limits of a leader. They are part of the log, so that all members retain the same

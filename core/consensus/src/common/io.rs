@@ -15,9 +15,11 @@ use super::rules::Difference;
 use super::store::{StorageError, Write};
 use super::surviving_state::QuorumLoss;
 use super::types::{Generation, Index, Member, Position, Sequence, Term, Version};
+use crate::events::{EventBatch, EventRange, EventStatus};
+use crate::{Job, JobId, JobResult};
 
 /// An input to a group's state machine.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub enum Input {
     /// A bond with the peer was established, so messages can be sent to it.
     Bonded(PeerId),
@@ -41,6 +43,13 @@ pub enum Input {
     Persisted(WriteId),
     /// A write has failed, and the state of the disk is unknown.
     PersistFailed(StorageError),
+    /// A job has finished.
+    JobFinished(JobId, JobResult),
+    /// A reader on this node cannot read these stored events. The member fetches them again.
+    EventsDamaged(EventRange),
+    /// An operator declares the events at these offsets lost. Ignored unless the leader lacks all
+    /// of them, and no member that is connected to the leader has any of them.
+    DeclareEventsLost(std::ops::Range<u64>),
     /// Creates a generation. Ignored unless the node is a [candidate](Claim::Candidate).
     Create(Creation),
     /// The bootstrap quorum has registered this generation and knows of no rival.
@@ -98,7 +107,7 @@ pub enum Input {
 }
 
 /// An action that the driver must perform for a group's state machine.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub enum Output {
     /// Send a message to a bonded peer. Safety does not depend on its delivery.
     Send(PeerId, Envelope),
@@ -107,10 +116,11 @@ pub enum Output {
     Persist(WriteId, Box<Write>),
     /// The node's claim has changed. The initial claim is [`Claim::None`].
     Claim(Claim),
-    /// Store a backup of durable state that is about to be replaced. The backup must be durable
-    /// before any later [write](Self::Persist) starts. If it fails, report
-    /// [`Input::PersistFailed`].
-    Backup(Box<Replaced>),
+    /// Run a job, and report its result. Jobs may run concurrently and finish in any order.
+    Job(JobId, Job),
+    /// The state machine's events have changed. The batches are the newest events, which readers
+    /// may receive before they are stored.
+    Events(Box<EventStatus>, Vec<EventBatch>),
     /// Publish an event to subscribers.
     Event(Event),
     /// Consecutive calls have completed, starting with this one. [`Outcome::count`] returns their
@@ -284,7 +294,8 @@ pub enum StopReason {
 pub enum LeaveRefusal {
     /// The member is the only durable voter, and no other member has taken over its data.
     LastCopy,
-    /// The group has no leader, or the remaining voters would lack a reachable majority.
+    /// The group has no leader, or the remaining voters would lack a reachable majority that has
+    /// all retained events.
     NoQuorum,
 }
 

@@ -16,6 +16,7 @@ use super::rules::SharedOptions;
 use super::store::Manifest;
 use super::surviving_state::SurvivingState;
 use super::types::{Generation, Index, Member, Position, Run, Runs, Term};
+use crate::events::{EventBatch, EventRange};
 
 /// A message together with its sender and addressee.
 ///
@@ -221,6 +222,22 @@ pub enum Message {
         /// The chunk, or `None` if the source does not have that snapshot.
         bytes: Option<Bytes>,
     },
+    /// Requests retained events. Processed in any generation.
+    FetchEvents {
+        /// The generation whose history contains the events.
+        generation: Generation,
+        /// The events.
+        range: EventRange,
+    },
+    /// The response to a request for events. Processed in any generation.
+    Events {
+        /// The requested events.
+        range: EventRange,
+        /// The first of those events, or the reason why the source cannot send them.
+        reply: EventsReply,
+    },
+    /// An operator declares the events at these offsets lost.
+    DeclareEventsLost(std::ops::Range<u64>),
     /// A message between two generations that may merge. Processed in any generation.
     Merge(Merge),
     /// Requests the manifest of a snapshot with which the sender can switch to the addressee's
@@ -406,6 +423,25 @@ impl Message {
     }
 }
 
+/// A source's response to [`Message::FetchEvents`].
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum EventsReply {
+    /// The first of the requested events.
+    Batches(Vec<EventBatch>),
+    /// The group no longer retains the first requested events.
+    Trimmed {
+        /// The offset after those events.
+        end: u64,
+    },
+    /// The source should have the first requested events, but its copy is damaged or missing.
+    Missing {
+        /// The offset after those events.
+        end: u64,
+    },
+    /// The source has not applied the first requested event.
+    Behind,
+}
+
 /// The version of a member's application.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct VersionAnnouncement {
@@ -558,6 +594,9 @@ pub struct AppendReply {
     pub outcome: AppendOutcome,
     /// Whether this acknowledges an append that [can wait](Append::can_wait).
     pub can_wait: bool,
+    /// Whether the follower may lack retained events, so that its log is not a complete copy of the
+    /// group's data.
+    pub lacks_events: bool,
 }
 
 /// The result of a follower's log consistency check.

@@ -45,18 +45,20 @@ pub use io::{
     Rejection, Replaced, StopReason, TransferError, WriteId,
 };
 pub use messages::{
-    Append, AppendOutcome, AppendReply, Envelope, ForceReason, Hello, Intent, Merge, Message,
-    Priority, ProbeMessage, RecoveryPromise, Relay, ReplicaDigest, VersionAnnouncement, Vote,
-    VoteRequest,
+    Append, AppendOutcome, AppendReply, Envelope, EventsReply, ForceReason, Hello, Intent, Merge,
+    Message, Priority, ProbeMessage, RecoveryPromise, Relay, ReplicaDigest, VersionAnnouncement,
+    Vote, VoteRequest,
 };
 pub(crate) use name::SharedNames;
 pub use name::{LocalName, NodeName};
 pub use outputs::{Outputs, OutputsBuilder};
 pub use placement::{MoveReason, Survey};
-pub use replicated_state::{ChunkStream, FrozenState, ReplicatedState, RestoreError, StateRefusal};
+pub use replicated_state::{
+    ChunkStream, FrozenState, ReplicatedState, RestoreError, StateRefusal, TestDecoder,
+};
 pub use restoring::{RestoreOutcome, RestoreStep};
 pub use rules::{Difference, RULES_RELEASE, Rules, SharedOptions};
-pub use status::{Identity, Role, Status};
+pub use status::{Identity, MemberOptions, Role, Status};
 pub(crate) use store::chunk_digest;
 pub use store::{
     CHUNK_LEN, CHUNK_LEN_MAX, CHUNKS_MAX, DownloadPart, HardState, Manifest, Recovered, Snapshot,

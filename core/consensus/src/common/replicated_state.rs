@@ -11,7 +11,6 @@ use super::apply_context::ApplyContext;
 use super::chunk::ChunkReader;
 use super::outputs::OutputsBuilder;
 use super::types::{Index, Position, Version};
-use crate::CHUNK_LEN;
 
 /// A deterministic state machine, whose state depends only on the sequence of applied commands.
 ///
@@ -96,23 +95,10 @@ pub trait ReplicatedState: Any + Send {
         false
     }
 
-    /// Returns the approximate size of the state in any unit. A large snapshot is replaced early if
+    /// Returns the approximate size of the state in any unit. A costly snapshot is replaced early if
     /// this size has halved.
     fn size_hint(&self) -> usize {
         0
-    }
-
-    /// Returns the size in bytes above which a snapshot is *large*. The driver of a state machine
-    /// with large snapshots must run [background jobs](crate::group::StateJob). By default, no
-    /// snapshot is large.
-    fn small_len_max(&self) -> u64 {
-        u64::MAX
-    }
-
-    /// Returns `false` if the current state is known not to be [large](Self::small_len_max). This
-    /// call must not encode much more than a small state. The default is `false`.
-    fn may_be_large(&self) -> bool {
-        false
     }
 
     /// Returns the state digests that were computed since the last call, each with the index of the
@@ -176,51 +162,27 @@ pub enum StateRefusal {
 
 /// A state that can be encoded as chunks.
 pub trait FrozenState: Send + Sync {
-    /// Encodes the state as chunks of about `len` bytes. Returns `None` if restoring the state from
-    /// those chunks would fail.
-    fn chunks(&self, len: usize) -> Option<Vec<Bytes>>;
+    /// Returns an iterator that encodes the state as chunks of about `len` bytes. A job calls this
+    /// method and the iterator, so both may be slow.
+    fn chunks(&self, len: usize) -> ChunkStream;
 
-    /// Checks that the result of [`chunks`](Self::chunks) can be decoded again. Only a state that
-    /// the application encodes requires this check, so the default implementation succeeds.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`RestoreError`] if the chunks are not a valid state.
-    fn check(&self, _chunks: &[Bytes]) -> Result<(), RestoreError> {
-        Ok(())
-    }
-
-    /// Returns whether the encoded state exceeds `limit` bytes, or `None` if finding out requires
-    /// encoding all of the state.
-    fn exceeds(&self, limit: usize) -> Option<bool> {
-        let mut total = 0;
-        Some(self.large_chunks(CHUNK_LEN)?.flatten().any(|chunk| {
-            total += chunk.len();
-            total > limit
-        }))
-    }
-
-    /// Cheaply checks whether restoring the state from chunks of about `len` bytes would succeed.
-    /// If this returns `false`, the log entries that produced the state are not compacted. The
-    /// default is `true`.
-    fn is_restorable(&self, len: usize) -> bool {
-        let _ = len;
-        true
-    }
-
-    /// Returns an iterator that encodes the same chunks as [`chunks`](Self::chunks). This call must
-    /// be cheap, because the iterator does the work on another thread. The default implementation
-    /// returns `None`, which is valid only if no state is [large](ReplicatedState::small_len_max).
-    fn large_chunks(&self, len: usize) -> Option<ChunkStream> {
-        let _ = len;
+    /// Returns the function that checks that the chunks can be decoded again. Only a state that the
+    /// application encodes requires this check, so the default implementation returns `None`.
+    fn test_decoder(&self) -> Option<TestDecoder> {
         None
     }
+}
 
-    /// Returns whether the state was large when its size was last measured.
-    fn is_large(&self) -> bool {
-        false
+impl dyn FrozenState + '_ {
+    /// Encodes the whole state. Returns `None` if restoring the state from its chunks would fail.
+    #[must_use]
+    pub fn to_chunks(&self, len: usize) -> Option<Vec<Bytes>> {
+        self.chunks(len).collect()
     }
 }
+
+/// A function that decodes the chunks of a state, and drops the result.
+pub type TestDecoder = fn(&[Bytes]) -> Result<(), RestoreError>;
 
 impl fmt::Debug for dyn FrozenState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -228,7 +190,7 @@ impl fmt::Debug for dyn FrozenState {
     }
 }
 
-/// The chunks of a large state. An item is `None` if the state could not be restored.
+/// The chunks of a state. An item is `None` if the state could not be restored.
 pub type ChunkStream = Box<dyn Iterator<Item = Option<Bytes>> + Send>;
 
 /// The error returned if a snapshot or backup is not a valid state of the state machine. The string

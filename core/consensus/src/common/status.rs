@@ -10,7 +10,8 @@ use super::configuration::Configuration;
 use super::conflict::{Conflict, GenerationPhase};
 use super::name::LocalName;
 use super::surviving_state::QuorumLoss;
-use super::types::{Generation, Index, Member, Position, Term};
+use super::types::{Generation, Index, Member, Position, Run, Term};
+use crate::events::EventRange;
 
 /// The identity and leadership preference of a member.
 #[derive(Clone, Copy, Debug)]
@@ -26,11 +27,46 @@ pub struct Identity {
     pub name: Option<LocalName>,
 }
 
+/// The options of a member that the other members need not share.
+#[derive(Clone, Copy, Debug)]
+pub struct MemberOptions {
+    /// The latest release of the [rules](crate::Rules) that the member supports. Upgrade tests
+    /// lower it to emulate an earlier version of the library.
+    pub supported_release: u16,
+    /// The version of the application, which the member announces to all peers.
+    pub application_version: Option<u32>,
+    /// Whether the member is an observer that never votes, creates the group or writes, regardless
+    /// of its stored state. Set this if the group requires a write key that the member lacks.
+    pub is_read_only: bool,
+    /// Whether to compute [`Status::is_ready`], which costs one strong read for each new leader.
+    pub checks_readiness: bool,
+    /// Whether to delay each event that reports a generation change until the change is durable.
+    /// Otherwise, an event is reported in the turn that causes it, as invariant checkers require.
+    pub holds_events: bool,
+    /// The maximum number of retained events while this member leads.
+    pub max_events: Option<u64>,
+}
+
+impl Default for MemberOptions {
+    fn default() -> Self {
+        Self {
+            supported_release: super::rules::RULES_RELEASE,
+            application_version: None,
+            is_read_only: false,
+            checks_readiness: false,
+            holds_events: false,
+            max_events: None,
+        }
+    }
+}
+
 /// The status of a member, for its driver, for inspection and for invariant checks.
 #[derive(Clone, Copy, Debug)]
 pub struct Status<'a> {
     /// The local member.
     pub me: Member,
+    /// The current run of the local member.
+    pub run: Run,
     /// The member's generation.
     pub generation: Option<Generation>,
     /// The member's current role.
@@ -51,10 +87,18 @@ pub struct Status<'a> {
     pub commands: u64,
     /// Whether the member is fetching missing entries from other members.
     pub is_catching_up: bool,
+    /// The progress in percent, if the member is downloading a snapshot.
+    pub download_percent: Option<usize>,
+    /// The number of events that the member must copy for the snapshot that it has downloaded.
+    pub events_to_copy: u64,
+    /// The retained events that the member lacks, although it is [current](Self::is_current).
+    pub missing_events: &'a [EventRange],
     /// Whether the member has a leader and has applied all writes that were acknowledged before it
     /// found that leader. The first time, there is one more condition: a member that is eligible to
     /// vote must have become a voter, unless the group does not need its vote. Always `false` if
     /// the readiness check is disabled.
+    pub is_current: bool,
+    /// Whether the member is current and has all retained events.
     pub is_ready: bool,
     /// Whether the member is caught up, but not ready because the group may need its vote.
     pub awaits_vote: bool,
@@ -73,6 +117,10 @@ pub struct Status<'a> {
     pub missing_peers: &'a BTreeSet<PeerId>,
     /// Whether the leader has confirmed that the group stays available if this node stops now.
     pub may_stop: bool,
+    /// Whether this member can never return once it has ended.
+    pub ends_permanently: bool,
+    /// Whether the stored state must be deleted once this member has ended.
+    pub must_delete_store: bool,
     /// The first log index that has not been compacted.
     pub first_retained: Index,
     /// The current configuration.

@@ -102,11 +102,15 @@ impl Snapshot {
         self.chunks.iter().map(Chunk::len_bytes).sum()
     }
 
-    /// Returns whether the snapshot must be decoded on a blocking thread, because it exceeds
-    /// `small_len_max` bytes or has chunks on disk.
+    /// Returns the [cost](crate::Computation::cost) of restoring the snapshot.
     #[must_use]
-    pub fn is_large(&self, small_len_max: u64) -> bool {
-        self.len_bytes() > small_len_max || self.chunks.iter().any(|it| it.in_memory().is_none())
+    pub fn decoding_cost(&self) -> u64 {
+        let is_in_memory = self.chunks.iter().all(|chunk| chunk.in_memory().is_some());
+        if is_in_memory {
+            self.len_bytes()
+        } else {
+            u64::MAX
+        }
     }
 }
 

@@ -5,13 +5,14 @@ use serde::{Deserialize, Serialize};
 
 use super::digest::{BatchDigests, EventDigest};
 use super::lineage::{EventEpoch, EventPosition};
-use crate::LogTime;
+use super::ranges::EventRange;
+use crate::{Index, LogTime};
 
 /// The maximum size of an encoded event in bytes.
 pub const EVENT_LEN_MAX: usize = crate::COMMAND_LEN_MAX;
 
 /// Consecutive events of one log entry.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct EventBatch {
     /// The offset of the first event.
     pub first: u64,
@@ -19,6 +20,8 @@ pub struct EventBatch {
     pub count: u32,
     /// The epoch of the entry.
     pub epoch: EventEpoch,
+    /// The index of the entry.
+    pub index: Index,
     /// The time of the entry.
     pub time: LogTime,
     /// The running digests before and after the events.
@@ -38,6 +41,22 @@ impl EventBatch {
     #[must_use]
     pub const fn end(&self) -> u64 {
         self.first.saturating_add(self.count as u64)
+    }
+
+    /// Returns the epoch and the offsets of the events.
+    #[must_use]
+    pub const fn range(&self) -> EventRange {
+        EventRange {
+            epoch: self.epoch,
+            first: self.first,
+            end: self.end(),
+        }
+    }
+
+    /// Returns the approximate memory use of the batch in bytes.
+    #[must_use]
+    pub const fn len_in_memory(&self) -> usize {
+        self.bytes.len() + size_of::<Self>()
     }
 
     /// Returns the position after the last event.

@@ -70,9 +70,6 @@ pub struct EventFollower {
     digest: Option<EventDigest>,
     /// The number of times that each member has failed since the last progress.
     failures: BTreeMap<PeerId, u32>,
-    /// The members that cannot read the next event, each with the position at which it can continue
-    /// and its number of voters.
-    lacking: BTreeMap<PeerId, (EventPosition, u32)>,
     /// The members that have failed before the last progress, and are therefore tried last.
     avoided: BTreeSet<PeerId>,
     /// The deliberate bug to enable.
@@ -89,7 +86,6 @@ impl EventFollower {
             next: None,
             digest: None,
             failures: BTreeMap::new(),
-            lacking: BTreeMap::new(),
             avoided: BTreeSet::new(),
             #[cfg(feature = "testing")]
             mutant: None,
@@ -110,7 +106,6 @@ impl EventFollower {
         pending: &BTreeSet<PeerId>,
     ) -> Option<(PeerId, Duration)> {
         self.failures.retain(|peer, _| members.contains(peer));
-        self.lacking.retain(|peer, _| members.contains(peer));
         self.avoided.retain(|peer| members.contains(peer));
         let failures = |peer: &PeerId| self.failures.get(peer).copied().unwrap_or(0);
         let rank = |peer: &&PeerId| (failures(peer), self.avoided.contains(*peer));
@@ -121,26 +116,6 @@ impl EventFollower {
             count => RETRY_DELAY_MIN * (1 << (count - 1).min(8)),
         };
         Some((peer, delay.min(RETRY_DELAY_MAX)))
-    }
-
-    /// Skips the next events if all `members` have failed, and if at least as many as there are
-    /// voters have reported the damage.
-    ///
-    /// Safety: one damaged file must not make the reader skip events that another member has. The
-    /// catalog may be incomplete, so the members report the number of voters.
-    pub fn skip_damaged(&mut self, members: &[PeerId]) -> Option<FollowStep> {
-        let EventStart::At(from) = self.start else {
-            return None;
-        };
-        let voters = self.lacking.values().map(|(_, voters)| *voters).max()?;
-        let are_all_tried = members.iter().all(|it| self.failures.contains_key(it));
-        if !are_all_tried || self.lacking.len() < voters as usize {
-            return None;
-        }
-        let reported = self.lacking.values().map(|(until, _)| *until);
-        let position = reported.min_by_key(|position| position.next)?;
-        self.advance(position);
-        Some(FollowStep::Missed(position.next - from.next, position))
     }
 
     /// Returns the time without a received byte after which the reader leaves `peer`. The timeout
@@ -201,15 +176,10 @@ impl EventFollower {
     }
 
     /// Records that the subscription to `peer` has ended.
-    pub fn ended(&mut self, peer: PeerId, end: FollowEnd) {
-        let next = self.next.take();
+    pub fn ended(&mut self, peer: PeerId) {
+        self.next = None;
         let failures = self.failures.entry(peer).or_default();
         *failures = failures.saturating_add(1);
-        if let FollowEnd::Refused(EventRefusal::Damaged { until, voters }) = end
-            && next.is_some_and(|next| until.next > next)
-        {
-            self.lacking.insert(peer, (until, voters));
-        }
     }
 
     fn advance(&mut self, position: EventPosition) {
@@ -217,7 +187,6 @@ impl EventFollower {
         self.next = self.next.map(|_| position.next);
         // After missed events, the reader adopts the digest of its source.
         self.digest = None;
-        self.lacking.clear();
         self.forgive();
     }
 
@@ -240,29 +209,6 @@ mod tests {
             next,
             ..EventPosition::default()
         }
-    }
-
-    fn report_damage(follower: &mut EventFollower, peer: PeerId, until: u64) {
-        follower.handle(EventReply::Started(at(5))).unwrap();
-        let (until, voters) = (at(until), 2);
-        follower.ended(
-            peer,
-            FollowEnd::Refused(EventRefusal::Damaged { until, voters }),
-        );
-    }
-
-    #[test]
-    fn damaged_events_are_skipped_only_if_no_member_has_them() {
-        let mut follower = EventFollower::new(EventStart::At(at(5)));
-        report_damage(&mut follower, A, 20);
-        assert_eq!(follower.skip_damaged(&[A, B]), None);
-        assert_eq!(
-            follower.select(&[A, B], &BTreeSet::new()),
-            Some((B, Duration::ZERO))
-        );
-        report_damage(&mut follower, B, 12);
-        let missed = FollowStep::Missed(7, at(12));
-        assert_eq!(follower.skip_damaged(&[A, B]), Some(missed));
     }
 
     #[test]
@@ -296,7 +242,7 @@ mod tests {
         let [first, ..] = replies([1, 2, 3]);
         assert!(follower.handle(EventReply::Started(at(0))).is_ok());
         assert!(follower.handle(first).is_ok());
-        follower.ended(A, FollowEnd::Lost);
+        follower.ended(A);
         let started = EventReply::Started(EventPosition { epoch, next: 1 });
         assert!(follower.handle(started).is_ok());
     }
@@ -347,7 +293,7 @@ mod tests {
         let delays = [A, B, A, B, A].map(|expected| {
             let (peer, delay) = follower.select(&[A, B], &BTreeSet::new()).unwrap();
             assert_eq!(peer, expected);
-            follower.ended(peer, FollowEnd::Lost);
+            follower.ended(peer);
             delay.as_millis()
         });
         assert_eq!(delays, [0, 0, 50, 50, 100]);

@@ -5,25 +5,31 @@
 //! histories that agree on that pair also agree on all earlier events. Kafka's leader epochs
 //! (KIP-101 and KIP-320) detect log truncation in the same way.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use super::protocol::EventStart;
+use super::ranges::EventRange;
 use crate::{Generation, Term};
 
-/// The maximum number of epochs that a lineage lists. Positions in older epochs are assumed valid.
+/// The number of epochs above which a lineage forgets those whose events are no longer retained.
+/// Positions in such epochs are assumed valid.
 const EPOCHS_MAX: usize = 1_024;
 
 /// The number of bytes of an epoch that identify the generation.
 const GENERATION_LEN: usize = 24;
 
 /// A generation and a term. The epochs of one generation are ordered by their terms.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct EventEpoch(pub [u8; 32]);
 
 impl EventEpoch {
-    /// The epoch of a position whose history is unknown, and of offsets that a restore has skipped.
+    /// The epoch of a position whose history is unknown, of offsets that a restore has skipped, and
+    /// of events that an operator has declared lost.
     pub const NONE: Self = Self([0; 32]);
 
     /// Returns the epoch of the entries of `term`.
@@ -32,6 +38,18 @@ impl EventEpoch {
         let mut bytes = *generation.0.as_bytes();
         bytes[GENERATION_LEN..].copy_from_slice(&term.0.to_be_bytes());
         Self(bytes)
+    }
+
+    /// Returns whether the epoch belongs to `generation`.
+    #[must_use]
+    pub fn is_of(&self, generation: Generation) -> bool {
+        self.generation() == &generation.0.as_bytes()[..GENERATION_LEN]
+    }
+
+    pub(crate) fn term(&self) -> Term {
+        Term(u64::from_be_bytes(std::array::from_fn(|at| {
+            self.0[GENERATION_LEN + at]
+        })))
     }
 
     fn generation(&self) -> &[u8] {
@@ -80,11 +98,50 @@ impl EventLineage {
     /// Assigns the next `count` offsets to `epoch`.
     pub fn extend(&mut self, epoch: EventEpoch, count: u64) {
         if count > 0 && self.epochs.last().is_none_or(|(last, _)| *last != epoch) {
-            let epochs = Arc::make_mut(&mut self.epochs);
-            epochs.push((epoch, self.end));
-            epochs.drain(..epochs.len().saturating_sub(EPOCHS_MAX));
+            Arc::make_mut(&mut self.epochs).push((epoch, self.end));
         }
         self.end = self.end.saturating_add(count);
+    }
+
+    /// Returns whether [`forget_before`](Self::forget_before) may have an effect.
+    pub(crate) fn is_long(&self) -> bool {
+        self.epochs.len() > EPOCHS_MAX
+    }
+
+    /// Forgets the oldest epochs that exceed the limit, if they end before the offset `first`.
+    pub(crate) fn forget_before(&mut self, first: u64) {
+        let started = self.epochs.partition_point(|(_, start)| *start <= first);
+        let excess = self.epochs.len().saturating_sub(EPOCHS_MAX);
+        let count = excess.min(started.saturating_sub(1));
+        if count > 0 {
+            Arc::make_mut(&mut self.epochs).drain(..count);
+        }
+    }
+
+    /// Assigns `offsets` to no epoch, so that members and consumers skip them.
+    pub(crate) fn erase(&mut self, offsets: &Range<u64>) {
+        let end = offsets.end.min(self.end);
+        if offsets.start >= end {
+            return;
+        }
+        let after = self.epoch_at(end).0.filter(|_| end < self.end);
+        let epochs = Arc::make_mut(&mut self.epochs);
+        epochs.retain(|(_, first)| !(offsets.start..=end).contains(first));
+        epochs.push((EventEpoch::NONE, offsets.start));
+        epochs.extend(after.map(|epoch| (epoch, end)));
+        epochs.sort_by_key(|(_, first)| *first);
+        epochs.dedup_by_key(|(epoch, _)| *epoch);
+    }
+
+    /// Returns the events from the offset `first` on, as one range for each epoch.
+    pub fn ranges_from(&self, first: u64) -> impl Iterator<Item = EventRange> + '_ {
+        let started = self.epochs.partition_point(|(_, start)| *start <= first);
+        let ranges = (started.saturating_sub(1)..self.epochs.len()).map(move |at| EventRange {
+            epoch: self.epochs[at].0,
+            first: self.epochs[at].1.max(first),
+            end: self.epochs.get(at + 1).map_or(self.end, |(_, next)| *next),
+        });
+        ranges.filter(|range| range.epoch != EventEpoch::NONE && range.first < range.end)
     }
 
     /// Returns the epoch of the event at `offset`, and the offset at which that epoch ends. The
@@ -203,10 +260,30 @@ mod tests {
     }
 
     #[test]
-    fn the_number_of_epochs_is_bounded() {
+    fn only_the_epochs_of_retained_events_exceed_the_limit() {
         let mut lineage = EventLineage::default();
         (1..=2_000).for_each(|term| lineage.extend(epoch(1, term), 1));
+        lineage.forget_before(100);
+        assert_eq!(lineage.epochs.len(), 1_900);
+        lineage.forget_before(2_000);
         assert_eq!(lineage.epochs.len(), EPOCHS_MAX);
         assert_eq!(check(&lineage, epoch(1, 5), 5), Ok(()));
+    }
+
+    #[test]
+    fn lost_events_are_skipped_and_invalidate_no_position() {
+        let mut lineage = EventLineage::default();
+        lineage.extend(epoch(1, 1), 10);
+        lineage.extend(epoch(1, 2), 10);
+        for lost in [2..4, 4..5, 8..12, 19..99] {
+            lineage.erase(&lost);
+        }
+        lineage.extend(epoch(1, 2), 1);
+        let ranges = lineage.ranges_from(1).map(|range| range.offsets());
+        assert_eq!(ranges.collect::<Vec<_>>(), [1..2, 5..8, 12..19, 20..21]);
+        for next in 1..=21 {
+            let term = if next <= 10 { 1 } else { 2 };
+            assert_eq!(check(&lineage, epoch(1, term), next), Ok(()));
+        }
     }
 }

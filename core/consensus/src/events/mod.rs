@@ -9,6 +9,9 @@ mod digest;
 mod follower;
 mod lineage;
 mod protocol;
+mod ranges;
+mod store;
+mod tracker;
 
 pub use self::batch::{EVENT_LEN_MAX, EventBatch};
 pub use self::digest::{BatchDigests, EventDigest};
@@ -17,3 +20,8 @@ pub use self::lineage::{EventEpoch, EventLineage, EventPosition, PositionError};
 pub use self::protocol::{
     EVENTS_ALPN, EventRefusal, EventReply, EventRequest, EventStart, IDLE_INTERVAL,
 };
+pub use self::ranges::EventRange;
+#[cfg(feature = "testing")]
+pub(crate) use self::ranges::EventSet;
+pub use self::store::{EventStatus, EventWrite, EventsWritten, ExcessEvents, ForeignEvents};
+pub(crate) use self::tracker::{EventHistory, EventTracker, SyncPoint};

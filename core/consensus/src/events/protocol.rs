@@ -38,9 +38,6 @@ pub struct EventRequest {
     pub proof: OperatorProof,
     /// The first event.
     pub start: EventStart,
-    /// The position of the snapshot that the reader is about to install, if it is a member that
-    /// copies the events. The source must have reached that position.
-    pub required: Option<EventPosition>,
 }
 
 /// The reason why a member ends a subscription.
@@ -53,12 +50,7 @@ pub enum EventRefusal {
     /// The member has stopped, is behind or sealed, has no leader, or has a stalled disk.
     Unavailable,
     /// The member should have the next events, but cannot read them.
-    Damaged {
-        /// The position at which the member can continue.
-        until: EventPosition,
-        /// The number of voters that should have the events.
-        voters: u32,
-    },
+    Damaged,
     /// The start position is not part of the group's current history.
     Invalid(PositionError),
 }

@@ -128,12 +128,17 @@ impl Group {
 
     // ---- Claims ----
 
+    /// Returns whether no crash can undo the member's entry into its generation.
+    pub(super) fn is_generation_stored(&self) -> bool {
+        self.ctx.disk.is_durable(self.creating.stored_by)
+    }
+
     /// Reports the node's claim if the claim has changed.
     pub(super) fn update_claim(&mut self) {
         // Report the claim only once the generation is on disk. The bootstrap quorum's registration
         // of a durable group never expires, so it must not name a generation that a crash can still
         // erase.
-        if !self.ctx.disk.is_durable(self.creating.stored_by) {
+        if !self.is_generation_stored() {
             return;
         }
         let holds_log = self.raft.may_write() && self.raft.last().index > Index::ZERO;

@@ -1,23 +1,24 @@
 //! [`GroupMachine`], which owns the components of a member and routes each input to them.
 
-mod background;
+mod applying;
 mod catching_up;
 mod clock;
 mod commands;
 mod conflicts;
 mod events;
-mod large_snapshots;
+mod jobs;
 mod leadership;
 mod lifecycle;
 mod messages;
 mod recover;
 mod replicas;
-mod slow_steps;
 mod snapshots;
+mod stages;
 mod switching;
 mod turn;
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
@@ -25,15 +26,12 @@ use smalti_base::id::{Incarnation, PeerId};
 use smalti_base::time::Instant;
 use smalti_base::{Machine, mutant};
 
-use self::background::Background;
-pub use self::background::{FinishedStateJob, StateJob};
+use self::applying::ApplyBacklog;
 use self::clock::LogClock;
 use self::commands::TermBound;
-pub use self::events::{EventStatus, ExcessEvents};
-use self::large_snapshots::LargeSnapshots;
-pub use self::large_snapshots::{ChunkRead, EncodeJob, EncodedPart};
+use self::jobs::JobPurpose;
 use self::leadership::TransferRequest;
-pub use self::slow_steps::RequiredEvents;
+use self::stages::{DownloadedSnapshot, Transition};
 use self::switching::GenerationSwitch;
 use super::departed::DepartedMember;
 use super::divergence::ReplicaDigests;
@@ -43,12 +41,15 @@ use super::reads::{PendingReads, ReadOrigin};
 use super::shared_options::Capabilities;
 use super::state::Group;
 use super::versions::Versions;
-use crate::raft::{CatchUp, Liveness, ReadIndexOrigin, SnapshotCache, SnapshotWriter};
+use crate::events::{EventRange, EventTracker};
+use crate::raft::{CatchUp, EventFetch, Liveness, ReadIndexOrigin, SnapshotCache, SnapshotWriter};
 use crate::replica::{Replica, SessionClient};
+use crate::snapshots::SnapshotEncoder;
 use crate::{
-    Config, Entry, ForceReason, Identity, Index, Input, InstallError, Merge, Message, Output,
-    Payload, RULES_RELEASE, ReadError, ReadId, Recovered, ReplicatedState, RestoreError, Run,
-    SessionOwner, Status, StopReason, StorageError, Version, WriteId,
+    Config, Entry, ForceReason, Generation, Identity, Index, Input, InstallError, JobId, Member,
+    MemberOptions, Merge, Message, Output, Payload, ReadError, ReadId, Recovered, ReplicatedState,
+    RestoreError, Run, SessionOwner, Status, StopReason, StorageClass, StorageError, Summary,
+    Version, WriteId,
 };
 
 /// The maximum number of uncommitted entries on a leader. Further commands are dropped, and their
@@ -78,8 +79,20 @@ pub struct GroupMachine {
     clock: LogClock,
     snapshot_cache: SnapshotCache,
     saving: SnapshotWriter,
-    large: LargeSnapshots,
-    background: Background,
+    encoder: SnapshotEncoder,
+    /// The latest request of each peer for a snapshot to switch to, while a job holds the state.
+    state_requests: BTreeMap<PeerId, (Member, Option<Summary>)>,
+    transition: Option<Transition>,
+    /// The installed snapshot from which the state has not been restored yet.
+    unrestored: Option<DownloadedSnapshot>,
+    backlog: ApplyBacklog,
+    events: EventTracker,
+    event_fetch: Option<EventFetch>,
+    /// The latest request of each peer for events, until it is answered or a job reads them.
+    event_requests: BTreeMap<PeerId, (Generation, EventRange)>,
+    /// The running jobs.
+    jobs: BTreeMap<JobId, JobPurpose>,
+    last_job: JobId,
     versions: Versions,
     digests: ReplicaDigests,
     readiness: Option<ReadinessCheck>,
@@ -114,28 +127,12 @@ impl GroupMachine {
         now: Instant,
         identity: Identity,
         config: Config,
+        options: MemberOptions,
         recovered: Option<Recovered>,
         state: Box<dyn ReplicatedState>,
         rng: ChaCha8Rng,
     ) -> Result<Self, InstallError> {
-        Self::with_release(RULES_RELEASE, now, identity, config, recovered, state, rng)
-    }
-
-    /// Creates a member that emulates a library version which supports the [rules](crate::Rules) up
-    /// to release `supported_release`. Upgrade tests use this constructor.
-    ///
-    /// # Errors
-    ///
-    /// Fails under the same conditions as [`new`](Self::new).
-    pub fn with_release(
-        supported_release: u16,
-        now: Instant,
-        identity: Identity,
-        config: Config,
-        recovered: Option<Recovered>,
-        state: Box<dyn ReplicatedState>,
-        rng: ChaCha8Rng,
-    ) -> Result<Self, InstallError> {
+        let supported_release = options.supported_release;
         if let Some(recovered) = &recovered {
             recovered.check().map_err(RestoreError)?;
         }
@@ -152,7 +149,11 @@ impl GroupMachine {
         }
         let (storage, forward_timeout) = (config.storage, config.forward_timeout);
         let snapshot_cache = SnapshotCache::new(&config);
-        let group = Group::new(now, identity, config, own, recovered.as_ref(), rng);
+        let mut group = Group::new(now, identity, config, own, recovered.as_ref(), rng);
+        group.is_starting = options.checks_readiness;
+        if options.is_read_only {
+            group.raft.set_read_only();
+        }
         let owner = SessionOwner {
             member: group.raft.me(),
             run: group.raft.run(),
@@ -160,12 +161,20 @@ impl GroupMachine {
         let mut replica = Replica::new(group.config.clone(), owner, state)
             .with_supported_release(supported_release);
         let initial_state = group.raft.generation().map(|_| replica.chunks());
-        let snapshot = recovered.and_then(|it| it.snapshot.map(std::sync::Arc::new));
+        let snapshot = recovered.and_then(|recovered| recovered.snapshot);
         let mut saved = Index::ZERO;
         if let Some(snapshot) = &snapshot {
             replica.install(snapshot)?;
             saved = snapshot.manifest.position.index;
         }
+        let events = match group.raft.generation() {
+            Some(_) => {
+                EventTracker::restarted(replica.effects().with_state(|state| state.lineage.end()))
+            }
+            None => EventTracker::default(),
+        };
+        let mut versions = Versions::new(identity.peer);
+        versions.own = options.application_version;
         let mut machine = Self {
             client: SessionClient::new(owner, forward_timeout),
             term_bound: TermBound::default(),
@@ -173,14 +182,22 @@ impl GroupMachine {
             reads: PendingReads::new(group.raft.run().id),
             catch_up: None,
             switch: None,
-            clock: LogClock::default(),
+            clock: LogClock::new(options.max_events),
             saving: SnapshotWriter::new(storage, saved),
-            large: LargeSnapshots::default(),
-            background: Background::default(),
-            versions: Versions::new(identity.peer),
+            encoder: SnapshotEncoder::new(&group.config),
+            state_requests: BTreeMap::new(),
+            transition: None,
+            unrestored: None,
+            backlog: ApplyBacklog::default(),
+            events,
+            event_fetch: None,
+            event_requests: BTreeMap::new(),
+            jobs: BTreeMap::new(),
+            last_job: JobId::default(),
+            versions,
             digests: ReplicaDigests::default(),
-            readiness: None,
-            held_events: None,
+            readiness: options.checks_readiness.then(ReadinessCheck::default),
+            held_events: options.holds_events.then(HeldEvents::default),
             initial_state,
             is_deleted: false,
             group,
@@ -193,34 +210,28 @@ impl GroupMachine {
             checks: Cell::new(0),
         };
         if let Some(snapshot) = &snapshot {
-            machine.offer_restored(now, snapshot);
+            machine.offer_stored(now, snapshot);
+            machine.record_restored(snapshot);
         }
+        machine.report_missing_events();
         Ok(machine)
-    }
-
-    /// Makes this member read-only. The member is an observer that never votes, creates the group
-    /// or writes, regardless of its stored state.
-    ///
-    /// Use this if the group requires a write key that the member lacks. The other members would
-    /// reject its votes and writes.
-    #[must_use]
-    pub fn read_only(mut self) -> Self {
-        self.group.raft.set_read_only();
-        self
-    }
-
-    /// Returns the current run of this member.
-    #[must_use]
-    pub const fn run(&self) -> Run {
-        self.group.raft.run()
     }
 
     /// Returns the status of this member.
     #[must_use]
     pub fn status(&self) -> Status<'_> {
         let (group, raft) = (&self.group, &self.group.raft);
+        let has_log = self.has_current_log();
+        // With this deliberate bug enabled, do not wait for the member's vote, because the wait
+        // would hide the bug.
+        let has_started = !group.is_starting || mutant!(group.config, OnlineBeforeCaughtUp);
+        let is_current = has_log && has_started && !self.events.is_replaying();
+        let has_left = group.departure.is_complete;
+        let switch = self.switch.as_ref().map(|switch| &switch.catch_up);
+        let mut catch_ups = self.catch_up.iter().chain(switch);
         Status {
             me: raft.me(),
+            run: raft.run(),
             generation: raft.generation(),
             role: group.role(),
             term: raft.term(),
@@ -230,28 +241,38 @@ impl GroupMachine {
             commit: raft.commit(),
             applied: self.replica.applied().index,
             commands: self.replica.commands(),
-            is_catching_up: self.catch_up.is_some(),
-            is_ready: self.is_ready(),
-            awaits_vote: group.is_starting && self.is_caught_up(),
+            is_catching_up: self.catch_up.is_some() || self.is_installing(),
+            download_percent: catch_ups.find_map(CatchUp::download_percent),
+            events_to_copy: self.events.count_to_copy(),
+            missing_events: if is_current {
+                self.events.missing()
+            } else {
+                &[]
+            },
+            is_current,
+            is_ready: is_current && self.events.is_complete(),
+            awaits_vote: group.is_starting && has_log,
             release: self.replica.rules().release,
             phase: self.replica.conflict_state().phase(),
             conflict: group.merging.conflict,
             quorum_loss: group.recovering.quorum_loss(),
             missing_peers: &group.recovering.missing_peers,
             may_stop: group.may_stop(self.now),
+            ends_permanently: has_left || group.config.storage == StorageClass::Volatile,
+            // A member that has left must delete its store. The other members may rely on its
+            // departure as proof that it will never vote again.
+            must_delete_store: self.is_deleted
+                || (has_left && !mutant!(group.config, StoreRetainedAfterLeave)),
             first_retained: raft.log().first_retained(),
             configuration: raft.log().configuration(),
         }
     }
 
-    /// Returns the application's state at the [applied index](Status::applied).
-    ///
-    /// # Panics
-    ///
-    /// Panics if the state is [lent](Self::is_state_lent) to a job.
+    /// Returns the application's state at the [applied index](Status::applied), unless a
+    /// [job](crate::Computation::state) holds it.
     #[must_use]
-    pub fn state(&self) -> &dyn ReplicatedState {
-        self.replica.state()
+    pub fn state(&self) -> Option<&dyn ReplicatedState> {
+        (!self.replica.is_lent()).then(|| self.replica.state())
     }
 
     /// Returns the configuration of this member.
@@ -440,6 +461,7 @@ impl GroupMachine {
         self.replica.leave_generation(owner);
         self.reads.generation_left();
         self.reset_transfers();
+        self.record_events();
     }
 
     /// Discards the downloads and the cached and saved snapshots of the previous generation.
@@ -448,9 +470,11 @@ impl GroupMachine {
         self.switch = None;
         self.snapshot_cache = SnapshotCache::new(&self.group.config);
         self.compacted = (Index::ZERO, 0);
-        self.large.reset();
+        self.encoder.reset(&self.group.config);
+        self.transition = None;
+        self.update_event_target();
         self.clock.reset();
-        self.background.counted = (Index::ZERO, 0);
+        self.backlog = ApplyBacklog::default();
         self.saving = SnapshotWriter::new(self.group.config.storage, Index::ZERO);
     }
 
@@ -481,11 +505,13 @@ impl GroupMachine {
     }
 
     fn persisted(&mut self, now: Instant, write: WriteId) {
-        let (raft, ctx) = (&mut self.group.raft, &mut self.group.ctx);
+        let ctx = &mut self.group.ctx;
         ctx.disk.persisted(write, &mut ctx.outputs);
         self.saving.persisted(&ctx.disk);
-        raft.count_votes(ctx, now);
-        self.group.reset_recovery_if_led(now);
+        if !self.is_replacing_state() {
+            self.group.raft.count_votes(&mut self.group.ctx, now);
+            self.group.reset_recovery_if_led(now);
+        }
     }
 
     fn bonded(&mut self, now: Instant, peer: PeerId, may_write: bool) {
@@ -506,7 +532,10 @@ impl GroupMachine {
     fn wake_on_input(&mut self, now: Instant, input: &Input) {
         let (raft, ctx) = (&mut self.group.raft, &mut self.group.ctx);
         let wakes = match input {
-            Input::Persisted(_) | Input::Survey(_) | Input::Receiving(_) => false,
+            Input::Persisted(_)
+            | Input::JobFinished(..)
+            | Input::Survey(_)
+            | Input::Receiving(_) => false,
             Input::Message(_, envelope) => !envelope.message.is_append_ack(),
             _ => true,
         };
@@ -527,6 +556,20 @@ impl GroupMachine {
             self.group.stop(StopReason::Storage(error));
         }
     }
+}
+
+/// Returns whether `input` would make the member act in its current generation. The senders of
+/// these inputs repeat them, or notice that the generation has changed.
+const fn concerns_generation(input: &Input) -> bool {
+    matches!(
+        input,
+        Input::Message(..)
+            | Input::Survey(_)
+            | Input::Remove(_)
+            | Input::Recover
+            | Input::Resolve(_)
+            | Input::DeclareEventsLost(_)
+    )
 }
 
 impl Machine for GroupMachine {
@@ -552,11 +595,14 @@ impl Machine for GroupMachine {
             }
             return;
         }
-        let Some(input) = self.unless_deferred(input) else {
-            return;
-        };
         if let Input::Message(peer, envelope) = &input
             && self.handle_replica_message(*peer, envelope)
+        {
+            return;
+        }
+        if self.is_replacing_state()
+            && concerns_generation(&input)
+            && !mutant!(self.group.config, ParticipatesWhileReplacing)
         {
             return;
         }
@@ -585,6 +631,9 @@ impl Machine for GroupMachine {
             Input::Message(peer, envelope) => self.message(now, peer, envelope),
             Input::Persisted(write) => self.persisted(now, write),
             Input::PersistFailed(error) => self.persist_failed(error),
+            Input::JobFinished(id, result) => self.job_finished(now, id, result),
+            Input::EventsDamaged(range) => self.events_damaged(range),
+            Input::DeclareEventsLost(offsets) => self.declare_events_lost(offsets),
             Input::Create(creation) => self.group.create(now, creation),
             Input::Confirm(generation) => self.group.confirm(generation),
             Input::Delete => self.delete(),
@@ -617,7 +666,7 @@ impl Machine for GroupMachine {
     fn handle_timeout(&mut self, now: Instant) {
         self.now = now;
         self.is_turn_open = true;
-        if self.group.is_stopped() || self.is_paused() {
+        if self.group.is_stopped() || self.is_replacing_state() {
             return;
         }
         self.group.raft.record_input(&self.group.ctx, now, false);
@@ -630,31 +679,55 @@ impl Machine for GroupMachine {
         if let Some(switch) = &mut self.switch {
             switch.handle_timeout(now);
         }
+        if let Some(fetch) = &mut self.event_fetch {
+            fetch.handle_timeout(now);
+        }
         self.snapshot_cache.handle_timeout(now);
     }
 
     fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
-        if self.group.is_stopped() || self.is_paused() {
+        fn earliest<const N: usize>(
+            deadlines: [(Option<Instant>, &'static str); N],
+        ) -> Option<(Instant, &'static str)> {
+            let pending = deadlines.into_iter();
+            pending.filter_map(|(at, label)| Some((at?, label))).min()
+        }
+        if self.group.is_stopped() {
             return None;
         }
-        let own = [
-            (self.client.poll_timeout(), "calls"),
+        let local = earliest([
             (self.reads.poll_timeout(), "reads"),
+            (
+                self.transfer.map(|transfer| transfer.until),
+                "transfer result",
+            ),
+            (self.group.departure.due_at(), "departure"),
+        ]);
+        if self.is_replacing_state() {
+            return local;
+        }
+        let own = earliest([
+            (self.client.poll_timeout(), "calls"),
             (self.tick_due_at(), "timer of the state machine"),
-            (self.transfer.map(|it| it.until), "transfer result"),
             (self.snapshot_cache.poll_timeout(), "snapshot cache"),
-            (self.large.poll_timeout(), "staggered snapshot"),
+            (self.encoder.poll_timeout(), "staggered snapshot"),
+            (
+                self.event_fetch.as_ref().and_then(EventFetch::poll_timeout),
+                "missing events",
+            ),
             (
                 self.catch_up.as_ref().and_then(CatchUp::poll_timeout),
                 "catch-up",
             ),
             match &self.switch {
                 Some(switch) => (switch.poll_timeout(), "generation switch"),
-                None => (self.group.switch_due_at(), "merging"),
+                None => (
+                    self.group.switch_due_at().filter(|_| !self.is_switching()),
+                    "merging",
+                ),
             },
-        ];
-        let own = own.into_iter().filter_map(|(at, label)| Some((at?, label)));
-        own.chain(self.group.timeouts()).min()
+        ]);
+        self.group.timeouts().chain(local).chain(own).min()
     }
 
     fn poll_output(&mut self) -> Option<Output> {
@@ -662,11 +735,12 @@ impl Machine for GroupMachine {
             if let Some(output) = self.next_output() {
                 return Some(output);
             }
-            if !self.is_turn_open {
+            if self.is_turn_open {
+                self.turn();
+                self.is_turn_open = self.check_readiness();
+            } else if !self.start_state_job() && !self.is_turn_open {
                 return None;
             }
-            self.turn();
-            self.is_turn_open = self.check_readiness();
         }
     }
 

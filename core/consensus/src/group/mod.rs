@@ -22,6 +22,7 @@
 //! | Readiness and delayed events | `readiness`, `held_events` |
 //! | Strong reads of this node | `reads` |
 //! | Reaching a leader through another member | `relay` |
+//! | Work that the driver performs in the background | `jobs` |
 //! | Message routing and the work of each turn | `machine` |
 //!
 //! `state` defines the state that these modules share. [`raft`](super::raft) implements consensus
@@ -33,6 +34,7 @@ mod departed;
 mod divergence;
 mod forming;
 mod held_events;
+pub(crate) mod jobs;
 mod leaving;
 mod machine;
 mod merging;
@@ -49,10 +51,7 @@ mod successors;
 mod versions;
 
 pub use self::departed::{DepartedMember, DepartedReply};
-pub use self::machine::{
-    ChunkRead, EncodeJob, EncodedPart, EventStatus, ExcessEvents, FinishedStateJob, GroupMachine,
-    RequiredEvents, StateJob,
-};
+pub use self::machine::GroupMachine;
 pub use self::versions::{MemberVersion, VersionLimit};
 
 #[cfg(test)]

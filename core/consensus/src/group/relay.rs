@@ -56,6 +56,8 @@ const fn is_relayable(message: &Message) -> bool {
         Message::Cleared(_) => true,
         // The request is repeated, and the permission expires soon.
         Message::RequestStop | Message::MayStop => true,
+        // The leader checks the request, so a duplicate has no effect.
+        Message::DeclareEventsLost(_) => true,
         // A leader must reach a quorum directly. A leader that depended on relays would lose its
         // quorum whenever one of them failed.
         Message::PreVote(_)
@@ -69,7 +71,9 @@ const fn is_relayable(message: &Message) -> bool {
         | Message::FetchManifest
         | Message::Manifest(_)
         | Message::FetchChunk { .. }
-        | Message::Chunk { .. } => false,
+        | Message::Chunk { .. }
+        | Message::FetchEvents { .. }
+        | Message::Events { .. } => false,
         // These messages apply only to directly connected peers.
         Message::AppVersion(_) | Message::StateDigest { .. } | Message::Quiesce { .. } => false,
         // These messages are not exchanged between a leader and a member of its generation.

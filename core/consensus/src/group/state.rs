@@ -270,10 +270,6 @@ impl RecoveryState {
     pub(super) const fn take_decision(&mut self) -> Option<RecoveryDecision> {
         self.decided.take()
     }
-
-    pub(super) const fn has_decided(&self) -> bool {
-        self.decided.is_some()
-    }
 }
 
 impl Group {
@@ -457,7 +453,6 @@ impl Group {
             .min();
         let all = [
             (hello.filter(|at| *at < Instant::FAR_FUTURE), "hello"),
-            (self.departure.due_at(), "departure"),
             (self.recovery_due_at(), "recovering"),
             (self.stopping_due_at(), "stopping"),
         ];

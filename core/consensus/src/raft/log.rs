@@ -139,6 +139,7 @@ impl Log {
             | Payload::Open(_)
             | Payload::Commands(_)
             | Payload::SnapshotPoint
+            | Payload::EventsLost(_)
             | Payload::Tick(..)
             | Payload::Rules(_)
             | Payload::Sealed { .. }

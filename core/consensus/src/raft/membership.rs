@@ -398,6 +398,7 @@ impl Raft {
                     is_spare || mutant!(self.config, ReadyBeforeVoting)
                 }
                 Intent::Stopping if votes => is_settled,
+                Intent::Leaving => is_stable && !votes && self.has_complete_quorum(),
                 _ => is_stable && !votes,
             };
             if !is_done {
@@ -416,6 +417,20 @@ impl Raft {
             }
         }
         awaits_replies
+    }
+
+    /// Returns whether a majority of the voters has all retained events. Otherwise, a member that
+    /// leaves could delete a copy from which the voters have yet to repair theirs.
+    fn has_complete_quorum(&self) -> bool {
+        self.configuration().is_quorum(|voter| {
+            let progress = self
+                .leader_state()
+                .and_then(|leading| leading.progress.get(voter));
+            match progress {
+                Some(progress) => !progress.lacks_events,
+                None => *voter == self.me && !self.lacks_events,
+            }
+        })
     }
 
     /// Returns whether the leader is still probing the log of `member`.

@@ -64,7 +64,7 @@ mod target;
 mod test_samples;
 mod transfer;
 
-pub(crate) use self::catch_up::{CatchUp, CatchUpOutput, Gap, SnapshotCache, fetch};
+pub(crate) use self::catch_up::{CatchUp, CatchUpOutput, EventFetch, Gap, SnapshotCache, fetch};
 pub(crate) use self::context::{Context, Liveness, Path, RaftPeer};
 pub(crate) use self::disk::DiskWriter;
 pub(crate) use self::leader::ReadIndexOrigin;

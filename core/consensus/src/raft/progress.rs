@@ -62,6 +62,8 @@ pub(crate) struct Progress {
     /// Whether the member's store was rolled back. Its acknowledgements are then ignored, because
     /// the entries may be lost.
     pub(crate) is_suspect: bool,
+    /// Whether the member has lacked retained events at its last reply, or has not replied yet.
+    pub(crate) lacks_events: bool,
 }
 
 impl Progress {
@@ -82,6 +84,7 @@ impl Progress {
             sent_commit: Index::ZERO,
             run: None,
             is_suspect: false,
+            lacks_events: true,
         }
     }
 

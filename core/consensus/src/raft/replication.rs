@@ -214,6 +214,7 @@ impl Raft {
             return;
         };
         progress.last_contact = now;
+        progress.lacks_events = reply.lacks_events;
         // The member may have caught up with this reply.
         leading.is_review_due |= progress.caught_up_since.is_none();
         progress.round = progress.round.max(reply.round.min(leading.round));
@@ -307,6 +308,7 @@ impl Raft {
     ) -> bool {
         if append.term < self.term {
             let stale = AppendReply {
+                lacks_events: self.lacks_events,
                 term: self.term,
                 // Do not echo the round of this stale append. The sender may lead the current term
                 // by now, and could mistake the old round for the confirmation of a read.
@@ -354,6 +356,7 @@ impl Raft {
             round,
             outcome,
             can_wait: can_wait && matches!(outcome, AppendOutcome::Matched(_)),
+            lacks_events: self.lacks_events,
         });
         if mutant!(self.config, AckBeforeFsync) {
             self.send(ctx, from.peer, reply);

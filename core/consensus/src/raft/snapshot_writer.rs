@@ -1,5 +1,4 @@
-//! Writes snapshots to disk one chunk at a time, so that the votes and entries of this and other
-//! groups do not wait for a whole snapshot.
+//! Tracks the snapshots that a member writes to its store, and compacts the log below them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,10 +19,6 @@ const COMPACTION_BYTES_MAX: usize = 4 << 20;
 #[derive(Debug)]
 pub(crate) struct SnapshotWriter {
     is_durable: bool,
-    /// The snapshot that is being written, and the number of chunks written so far.
-    current: Option<(Arc<Snapshot>, usize)>,
-    /// The write that contains the last staged chunk.
-    staged: WriteId,
     /// The writes that complete a snapshot, each with the snapshot's index.
     completing: VecDeque<(WriteId, Index)>,
     /// The index of the durable snapshot.
@@ -39,8 +34,6 @@ impl SnapshotWriter {
     pub(crate) const fn new(class: StorageClass, saved: Index) -> Self {
         Self {
             is_durable: matches!(class, StorageClass::Durable),
-            current: None,
-            staged: WriteId(0),
             completing: VecDeque::new(),
             saved,
             window: (Index::ZERO, Index::ZERO),
@@ -54,36 +47,7 @@ impl SnapshotWriter {
             .completing
             .back()
             .map_or(self.saved, |(_, index)| *index);
-        self.is_durable && self.current.is_none() && index > completing
-    }
-
-    pub(crate) fn begin(&mut self, snapshot: Arc<Snapshot>) {
-        self.current = Some((snapshot, 0));
-    }
-
-    /// Adds the next chunk to this turn's write, or completes the snapshot.
-    pub(crate) fn advance(&mut self, ctx: &mut Context) {
-        let Some((snapshot, next)) = &mut self.current else {
-            return;
-        };
-        // Waiting for the previous chunk limits the pending data to one chunk.
-        if !ctx.disk.is_durable(self.staged) {
-            return;
-        }
-        if let Some(bytes) = snapshot.chunks.get(*next) {
-            let chunk = StagedChunk {
-                position: snapshot.manifest.position,
-                number: *next as u32,
-                bytes: bytes.clone(),
-            };
-            *next += 1;
-            ctx.disk.stage(chunk, &mut ctx.outputs);
-            self.staged = ctx.disk.latest();
-            return;
-        }
-        let snapshot = Arc::clone(snapshot);
-        self.current = None;
-        self.complete(&snapshot.manifest, false, ctx);
+        self.is_durable && index > completing
     }
 
     /// Writes a snapshot that was received from another member. It is written immediately, because
@@ -94,7 +58,6 @@ impl SnapshotWriter {
         drop_log: bool,
         ctx: &mut Context,
     ) {
-        self.current = None;
         if self.is_durable {
             // Stage the stored chunks first, so that the store continues their file instead of
             // starting another one.

@@ -57,6 +57,8 @@ pub(crate) struct Raft {
     /// Whether the member has write access. If not, it neither votes nor leads, regardless of the
     /// configuration.
     pub(super) may_write: bool,
+    /// See [`AppendReply::lacks_events`](crate::AppendReply::lacks_events).
+    pub(super) lacks_events: bool,
     pub(super) me: Member,
     pub(super) run: Run,
     /// The recent runs of the store, including the current one.
@@ -194,6 +196,7 @@ impl Raft {
             intent: Intent::Running,
             is_cleared: false,
             may_write: true,
+            lacks_events: false,
             me,
             run,
             runs: Runs::NONE,
@@ -224,6 +227,10 @@ impl Raft {
     pub(crate) const fn set_read_only(&mut self) {
         self.may_write = false;
         self.preference = LeadershipPreference::Observer;
+    }
+
+    pub(crate) const fn set_lacks_events(&mut self, lacks_events: bool) {
+        self.lacks_events = lacks_events;
     }
 
     // ---- Accessors ----

@@ -11,7 +11,7 @@ use smalti_base::mutant;
 use super::conflict_state::ConflictState;
 use super::restoring::PendingRestore;
 use super::sessions::{Session, Sessions};
-use super::snapshot::{Frozen, ParsedSnapshot, SnapshotPoint, parse};
+use super::snapshot::{Frozen, ParsedSnapshot, parse};
 use crate::events::{EventDigest, EventEpoch};
 use crate::{
     Ancestor, ApplyContext, Batch, CHUNK_LEN, ChunkReader, CommandsIter, Config, Configuration,
@@ -42,7 +42,6 @@ pub(crate) struct Replica {
     state: Option<Box<dyn ReplicatedState>>,
     is_canonical: bool,
     encoding_version: u32,
-    small_len_max: u64,
     sessions: Sessions,
     restoring: PendingRestore,
     effects: Effects,
@@ -55,11 +54,24 @@ pub(crate) struct Replica {
     rules: Rules,
     /// The latest release of the rules that this member supports.
     supported_release: u16,
-    latest: Option<SnapshotPoint>,
+    /// The latest snapshot point.
+    latest: Option<Arc<Frozen>>,
     /// The total size of the entries that were applied in this generation.
     log_bytes: u64,
     /// Durable states that restores have replaced, and that have no backup yet.
     replaced: Vec<Replaced>,
+}
+
+/// The parameters of a generation that continues the applied state.
+#[derive(Clone, Debug)]
+pub(crate) struct RecoveryStart {
+    /// The only voter, and its run.
+    pub(crate) owner: SessionOwner,
+    pub(crate) generation: Generation,
+    /// The position of the generation's first snapshot.
+    pub(crate) position: Position,
+    pub(crate) ancestor: Ancestor,
+    pub(crate) by_operator: bool,
 }
 
 /// The effect of an entry on this node's calls.
@@ -101,7 +113,6 @@ impl Replica {
             owner,
             is_canonical: state.is_canonical(),
             encoding_version: state.encoding_version(),
-            small_len_max: state.small_len_max(),
             state: Some(state),
             sessions: Sessions::default(),
             restoring: PendingRestore::default(),
@@ -142,60 +153,35 @@ impl Replica {
         Ok(())
     }
 
-    /// Starts a recovered generation from the applied state, with `owner` as its only voter.
-    ///
-    /// Returns the generation's initial snapshot at `position`, or `None` if the state could not be
-    /// restored from a snapshot.
-    pub(crate) fn recover(
-        &mut self,
-        owner: SessionOwner,
-        generation: Generation,
-        position: Position,
-        (ancestor, by_operator): (Ancestor, bool),
-    ) -> Option<Arc<Snapshot>> {
-        self.owner = owner;
+    /// Starts a recovered generation from the applied state. Returns its first snapshot, or `None`
+    /// if the state could not be restored from a snapshot.
+    pub(crate) fn recover(&mut self, start: &RecoveryStart) -> Option<Snapshot> {
         // The sessions belong to incarnations that have ended.
         self.sessions = Sessions::default();
         self.restoring = PendingRestore::default();
-        self.conflict_state = self
-            .conflict_state
-            .recovered(&self.config, ancestor, by_operator);
-        self.applied = position;
-        self.generation = Some(generation);
+        self.conflict_state =
+            (self.conflict_state).recovered(&self.config, start.ancestor, start.by_operator);
+        self.applied = start.position;
+        self.generation = Some(start.generation);
         let configuration = Configuration {
-            voters: [owner.member].into(),
+            voters: [start.owner.member].into(),
             ..Configuration::default()
         };
-        self.configure(position.index, configuration);
+        self.configure(start.position.index, configuration);
         self.log_bytes = 0;
-        let snapshot = Arc::new(self.frozen(generation).to_snapshot()?);
-        self.set_encoded(&snapshot);
-        Some(snapshot)
-    }
-
-    /// Switches to another generation by installing its snapshot, and continues as `owner`.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`install`](Self::install).
-    pub(crate) fn switch_generation(
-        &mut self,
-        owner: SessionOwner,
-        snapshot: &Arc<Snapshot>,
-    ) -> Result<(), InstallError> {
-        self.install(snapshot)?;
-        self.owner = owner;
-        Ok(())
+        self.freeze();
+        self.latest.as_ref()?.to_snapshot()
     }
 
     /// Encodes the state as chunks. Returns no chunks if the state could not be restored from them.
     pub(crate) fn chunks(&self) -> Vec<Bytes> {
-        self.state().freeze().chunks(CHUNK_LEN).unwrap_or_default()
+        self.state()
+            .freeze()
+            .to_chunks(CHUNK_LEN)
+            .unwrap_or_default()
     }
 
-    /// Sets the owner whose session is reported. The owner is still this node's current run. Only
-    /// its boot number is raised, so that the leader grants it a session after a rollback of the
-    /// store.
+    /// Sets the owner whose session is reported, which is this node's current run.
     pub(crate) const fn set_owner(&mut self, owner: SessionOwner) {
         self.owner = owner;
     }
@@ -222,9 +208,9 @@ impl Replica {
 
     /// Moves the application's state into a copy of this replica, which a background job can
     /// advance. This replica still describes the entries that were applied until now.
-    pub(crate) fn lend(&mut self) -> Self {
+    pub(crate) fn lend(&mut self) -> Box<Self> {
         let copy = Effects::from_state(self.effects.with_state(EffectsState::clone));
-        Self {
+        Box::new(Self {
             config: self.config.clone(),
             effects: std::mem::replace(&mut self.effects, copy),
             state: self.state.take(),
@@ -232,17 +218,18 @@ impl Replica {
             restoring: self.restoring.clone(),
             conflict_state: self.conflict_state.clone(),
             configuration: self.configuration.clone(),
-            latest: None,
+            latest: self.latest.clone(),
             replaced: Vec::new(),
             ..*self
-        }
+        })
     }
 
     /// Continues from the replica that [`lend`](Self::lend) has returned.
-    pub(crate) fn take_back(&mut self, lent: Self) {
-        let before = std::mem::replace(self, lent);
-        self.owner = before.owner;
-        self.latest = self.latest.take().or(before.latest);
+    pub(crate) fn take_back(&mut self, lent: Box<Self>) {
+        *self = Self {
+            owner: self.owner,
+            ..*lent
+        };
     }
 
     pub(crate) const fn is_lent(&self) -> bool {
@@ -257,11 +244,6 @@ impl Replica {
     /// See [`ReplicatedState::encoding_version`].
     pub(crate) const fn encoding_version(&self) -> u32 {
         self.encoding_version
-    }
-
-    /// See [`ReplicatedState::small_len_max`].
-    pub(crate) const fn small_len_max(&self) -> u64 {
-        self.small_len_max
     }
 
     /// Returns the total size of the entries that were applied in this generation.
@@ -311,9 +293,9 @@ impl Replica {
         self.generation
     }
 
-    /// Returns the position of the latest snapshot.
-    pub(crate) fn snapshot_position(&self) -> Option<Position> {
-        self.latest.as_ref().map(SnapshotPoint::position)
+    /// Returns the latest snapshot point.
+    pub(crate) const fn latest_point(&self) -> Option<&Arc<Frozen>> {
+        self.latest.as_ref()
     }
 
     /// Applies the next committed entry, and reports its effects on this node's calls.
@@ -341,7 +323,10 @@ impl Replica {
             }
             // Members that have switched generations never see the entries after the seal. Callers
             // retry their commands if the generation is reopened.
-            Payload::Open(_) | Payload::Commands(_) | Payload::Tick(..)
+            Payload::Open(_)
+            | Payload::Commands(_)
+            | Payload::Tick(..)
+            | Payload::EventsLost(_)
                 if !self.conflict_state.is_open() && !mutant!(self.config, AppliedAfterSeal) => {}
             Payload::Open(owner) => self.open(SessionId(entry.index), *owner, report),
             Payload::Commands(batch) => {
@@ -362,6 +347,7 @@ impl Replica {
                         .apply(&self.config, ours, self.commands, entry);
                 }
             }
+            Payload::EventsLost(offsets) => self.effects.erase_events(offsets),
             Payload::Confirmed => self.conflict_state.confirm(),
             Payload::Rules(rules) => self.rules = *rules,
             Payload::Blank | Payload::SnapshotPoint => {}
@@ -388,7 +374,7 @@ impl Replica {
     }
 
     /// Returns whether replacing the state would remove writes from the disk.
-    pub(crate) fn needs_backup(&self) -> bool {
+    fn needs_backup(&self) -> bool {
         self.config.storage == StorageClass::Durable
             && self.conflict_state.has_writes()
             && !mutant!(self.config, ReplacedWithoutBackup)
@@ -402,12 +388,17 @@ impl Replica {
         })
     }
 
-    /// Returns a backup of the state, or `None` if the state could not be restored from it.
-    pub(crate) fn backup(&self) -> Option<Replaced> {
-        backup(self.state(), &self.effects, self.version())
+    /// Adds the state to the [replaced](Self::take_replaced) ones if it has durable writes. Returns
+    /// `false` if the state could not be restored from that backup.
+    pub(crate) fn back_up(&mut self) -> bool {
+        if !self.needs_backup() {
+            return true;
+        }
+        let backup = backup(self.state(), &self.effects, self.version());
+        backup.map(|backup| self.replaced.push(backup)).is_some()
     }
 
-    /// Returns the durable states that restores have replaced since the last call.
+    /// Returns the durable states that were replaced since the last call.
     pub(crate) fn take_replaced(&mut self) -> Vec<Replaced> {
         std::mem::take(&mut self.replaced)
     }
@@ -440,7 +431,8 @@ impl Replica {
             self.effects.set_hold(None);
         }
         let epoch = self.generation.map(|it| EventEpoch::new(it, at.term));
-        self.effects.begin_entry(epoch.unwrap_or_default(), time);
+        self.effects
+            .begin_entry(epoch.unwrap_or_default(), at.index, time);
         let mut context = self.effects.context(at.index, at.term);
         context.release = self.rules.release;
         let due = std::iter::from_fn(|| self.effects.pop_due_timer());
@@ -546,16 +538,10 @@ impl Replica {
         self.sessions.account(bytes_before, bytes_after);
     }
 
+    /// Makes the current state the latest snapshot point.
     fn freeze(&mut self) {
-        let Some(generation) = self.generation else {
-            return;
-        };
-        let frozen = self.frozen(generation);
-        // Skip this snapshot point if the state is not restorable, because the log below a snapshot
-        // is compacted.
-        if frozen.state.is_restorable(CHUNK_LEN) {
-            self.latest = Some(SnapshotPoint::Frozen(Box::new(frozen)));
-        }
+        let frozen = self.generation.map(|generation| self.frozen(generation));
+        self.latest = frozen.map(Arc::new);
     }
 
     fn frozen(&self, generation: Generation) -> Frozen {
@@ -573,19 +559,7 @@ impl Replica {
             effects: self.effects.with_state(EffectsState::clone),
             size_hint: self.state().size_hint(),
             state: self.state().freeze(),
-            may_be_large: false,
         }
-    }
-
-    /// Returns the snapshot at the latest snapshot point, or `None` if there is no such point or
-    /// the state could not be restored.
-    ///
-    /// The first call after each point encodes the state, in time proportional to its size. Later
-    /// calls return the cached snapshot.
-    pub(crate) fn snapshot(&mut self) -> Option<Arc<Snapshot>> {
-        let snapshot = self.latest.as_mut()?.encode();
-        self.latest.take_if(|_| snapshot.is_none());
-        snapshot
     }
 
     /// Returns the summary of the applied log, or `None` before the first entry.
@@ -593,39 +567,13 @@ impl Replica {
         Some(self.conflict_state.summary(self.generation?))
     }
 
-    /// Returns the latest snapshot point if its state is large and is not encoded in memory.
-    pub(crate) fn large_point(&self) -> Option<&Frozen> {
-        self.latest.as_ref()?.as_large()
-    }
-
-    /// Returns whether restoring the pending backup would encode or decode a large state.
-    pub(crate) fn is_restore_large(&self) -> bool {
-        self.restoring.len_bytes() > self.small_len_max || self.state().may_be_large()
-    }
-
-    /// Forgets the snapshot point at `position`, whose state could not be restored.
-    pub(crate) fn discard_point(&mut self, position: Position) {
-        if self.snapshot_position() == Some(position) {
-            self.latest = None;
-        }
-    }
-
-    /// Replaces the latest snapshot, or its absence, with a snapshot point at the current state.
-    pub(crate) fn freeze_now(&mut self) {
-        if let Some(generation) = self.generation {
-            let mut frozen = self.frozen(generation);
-            frozen.may_be_large = self.state().may_be_large();
-            self.latest = Some(SnapshotPoint::Frozen(Box::new(frozen)));
-        }
-    }
-
     /// Returns the position of the latest snapshot. If there is none, freezes the current state
     /// first.
     pub(crate) fn ensure_point(&mut self) -> Option<Position> {
         if self.latest.is_none() {
-            self.freeze_now();
+            self.freeze();
         }
-        self.snapshot_position()
+        Some(self.latest.as_ref()?.position)
     }
 
     /// Returns the position of a snapshot to which the members of the generation `loser` may
@@ -635,11 +583,11 @@ impl Replica {
         if !wins(self.summary()?) {
             return None;
         }
-        let latest = self.latest.as_ref().map(SnapshotPoint::summary);
+        let latest = self.latest.as_ref().map(|point| point.summary());
         if !latest.is_some_and(wins) {
-            self.freeze_now();
+            self.freeze();
         }
-        self.snapshot_position()
+        Some(self.latest.as_ref()?.position)
     }
 
     /// Replaces the state with a snapshot. The caller must have checked that the snapshot is newer
@@ -649,7 +597,7 @@ impl Replica {
     ///
     /// Fails if a chunk cannot be read or does not match the manifest, or if the sessions or the
     /// state are invalid for this state machine. The member must stop in that case.
-    pub(crate) fn install(&mut self, snapshot: &Arc<Snapshot>) -> Result<(), InstallError> {
+    pub(crate) fn install(&mut self, snapshot: &Snapshot) -> Result<(), InstallError> {
         let manifest = &snapshot.manifest;
         let ParsedSnapshot {
             header,
@@ -701,15 +649,8 @@ impl Replica {
         self.generation = Some(manifest.generation);
         self.configure(manifest.configured_at, manifest.configuration.clone());
         self.log_bytes = header.log_bytes;
-        self.set_encoded(snapshot);
+        self.freeze();
         Ok(())
-    }
-
-    /// Makes `snapshot`, which describes the current state, the only snapshot point.
-    fn set_encoded(&mut self, snapshot: &Arc<Snapshot>) {
-        let summary = self.conflict_state.summary(snapshot.manifest.generation);
-        let point = SnapshotPoint::Encoded(Arc::clone(snapshot), Box::new(summary));
-        self.latest = Some(point);
     }
 }
 
@@ -722,7 +663,7 @@ fn backup(
     Some(Replaced {
         version: version?,
         effects: effects.with_state(EffectsState::encode),
-        state: state.freeze().chunks(CHUNK_LEN)?,
+        state: state.freeze().to_chunks(CHUNK_LEN)?,
     })
 }
 
@@ -802,10 +743,22 @@ pub(crate) mod testing {
     }
 
     impl FrozenState for TestList {
-        fn chunks(&self, len: usize) -> Option<Vec<Bytes>> {
+        fn chunks(&self, len: usize) -> crate::ChunkStream {
             let items: Vec<_> = self.0.iter().collect();
             let bytes = wire::encode(&items).unwrap();
-            Some(bytes.chunks(len).map(Bytes::copy_from_slice).collect())
+            let chunks: Vec<_> = bytes.chunks(len).map(Bytes::copy_from_slice).collect();
+            Box::new(chunks.into_iter().map(Some))
+        }
+    }
+
+    impl Replica {
+        pub(crate) fn snapshot_position(&self) -> Option<Position> {
+            Some(self.latest.as_ref()?.position)
+        }
+
+        /// Encodes the latest snapshot point.
+        pub(crate) fn snapshot(&self) -> Option<Arc<Snapshot>> {
+            self.latest.as_ref()?.to_snapshot().map(Arc::new)
         }
     }
 
@@ -1119,10 +1072,6 @@ mod tests {
         assert_eq!(at_5.manifest.position.index, Index(5));
         assert_eq!(at_5.manifest.configuration, voters(&[1]));
         assert_eq!(at_5.manifest.configured_at, Index(1));
-        assert!(
-            Arc::ptr_eq(&at_5, &replica.snapshot().unwrap()),
-            "the snapshot is encoded once"
-        );
 
         apply_all(
             &mut replica,
@@ -1141,10 +1090,7 @@ mod tests {
         other.install(&at_7).unwrap();
         assert_eq!(items(&other), [b"4", b"5"]);
         assert_eq!(other.commands(), 2);
-        assert!(
-            Arc::ptr_eq(&at_7, &other.snapshot().unwrap()),
-            "an installed snapshot is served unchanged"
-        );
+        assert_eq!(other.snapshot(), Some(at_7));
     }
 
     #[test]

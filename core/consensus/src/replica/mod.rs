@@ -20,7 +20,7 @@ mod snapshot;
 
 #[cfg(test)]
 pub(crate) use self::apply::testing;
-pub(crate) use self::apply::{Applied, Replica};
+pub(crate) use self::apply::{Applied, RecoveryStart, Replica};
 pub(crate) use self::calls::SessionClient;
 pub(crate) use self::conflict_state::ConflictState;
-pub(crate) use self::snapshot::{SnapshotOrigin, lineage_of};
+pub(crate) use self::snapshot::{Frozen, SnapshotHeader};

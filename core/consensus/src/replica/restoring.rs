@@ -24,11 +24,6 @@ fn decode_backup(bytes: &[u8]) -> Result<(StoredEffects, Vec<Bytes>), wire::Wire
 }
 
 impl PendingRestore {
-    /// Returns the total size of the received parts.
-    pub(super) const fn len_bytes(&self) -> u64 {
-        self.len
-    }
-
     /// Applies all `steps` of one session. Calls `on_replace` before a step replaces the state.
     pub(super) fn apply(
         &mut self,
@@ -211,7 +206,7 @@ mod tests {
         let state = member.replica.state().downcast::<TestList>().clone();
         let bytes = RestoreStep::encode_state(
             &crate::EffectsState::default().encode(),
-            &state.chunks(4).unwrap(),
+            &state.chunks(4).flatten().collect::<Vec<_>>(),
         );
         let (first, second) = (bytes.slice(..5), bytes.slice(5..));
         member.command(b"undone");

@@ -249,6 +249,7 @@ impl GenerationHistory {
             | Payload::Confirmed
             | Payload::Open(_)
             | Payload::SnapshotPoint
+            | Payload::EventsLost(_)
             | Payload::Tick(..)
             | Payload::Rules(_) => {}
         }

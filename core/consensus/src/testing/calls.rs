@@ -6,9 +6,9 @@ use bytes::Bytes;
 
 use super::agreed::GenerationHistory;
 use super::ledger::Ledger;
-use super::record::recorded;
+use super::record::MemberState;
 use super::seen::LastStatus;
-use super::{Generation, GenerationPhase, GroupMachine, Index, Outcome, Seal, Version};
+use super::{Generation, GenerationPhase, Index, Outcome, Seal, Version};
 
 /// The state of each generation at the time of a read request. The read must not return an older
 /// state.
@@ -106,7 +106,7 @@ impl Ledger {
     /// requested.
     pub(super) fn read(
         &self,
-        machine: &GroupMachine,
+        (machine, state): MemberState<'_>,
         seen: &mut LastStatus,
         version: &Version,
         floor: &ReadFloor,
@@ -140,21 +140,29 @@ impl Ledger {
                 known.sealed
             );
         }
-        agreed.check_acknowledged(machine, seen);
+        agreed.check_acknowledged((machine, state), seen);
     }
 
     /// Checks that a member's state contains all acknowledged commands up to its applied index.
     /// `seen` is the status after the member's last step.
-    pub(super) fn check_acknowledged(&self, machine: &GroupMachine, seen: &mut LastStatus) {
+    pub(super) fn check_acknowledged(
+        &self,
+        (machine, state): MemberState<'_>,
+        seen: &mut LastStatus,
+    ) {
         if let Some(agreed) = seen.generation.and_then(|of| self.find(&of)) {
-            agreed.check_acknowledged(machine, seen);
+            agreed.check_acknowledged((machine, state), seen);
         }
     }
 }
 
 impl GenerationHistory {
     /// Checks that a member's state contains all acknowledged commands up to its applied index.
-    pub(super) fn check_acknowledged(&self, machine: &GroupMachine, seen: &mut LastStatus) {
+    pub(super) fn check_acknowledged(
+        &self,
+        (machine, state): MemberState<'_>,
+        seen: &mut LastStatus,
+    ) {
         let status = machine.status();
         seen.unapplied
             .extend(self.acknowledged[seen.acks..].iter().cloned());
@@ -165,7 +173,7 @@ impl GenerationHistory {
                 break;
             }
             assert!(
-                recorded(machine).has(&command),
+                state.has(&command),
                 "{} has applied {}, but lacks {command:?}, which was acknowledged at {index}",
                 status.me,
                 status.applied

@@ -1,4 +1,4 @@
-//! A group in which the test controls every delivery, disk sync and timeout.
+//! A group in which the test controls every delivery, disk sync, job and timeout.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -10,7 +10,7 @@ use super::{
     Boot, Creation, DepartedReply, Envelope, GroupMachine, Harness, Input, Ledger, Node, Output,
     Recorded, RestoreError, StorageError,
 };
-use crate::group::StateJob;
+use crate::{Job, JobId};
 
 /// The maximum number of outputs of one step.
 const OUTPUTS_MAX: usize = 4_096;
@@ -57,6 +57,12 @@ pub trait Hooks {
     /// Returns whether the writes of a node become durable at the end of each step. If not, the
     /// test must call [`Cluster::sync`].
     fn syncs_immediately(&self, _node: usize) -> bool {
+        true
+    }
+
+    /// Returns whether a job runs at the end of the step that has started it. If not, the test must
+    /// call [`Cluster::run_job`].
+    fn runs_immediately(&self, _node: usize, _job: &Job) -> bool {
         true
     }
 }
@@ -270,16 +276,24 @@ impl<H: Hooks> Cluster<H> {
         }
     }
 
-    /// Takes the next background job of a running node.
-    pub fn take_job(&mut self, node: usize) -> Option<StateJob> {
-        self.machines.get_mut(&node)?.poll_state_job()
+    /// Runs a queued job of a node, and notifies the node.
+    pub fn run_job(&mut self, node: usize, job: JobId) {
+        if let Some(input) = self.harness.run_job(&peer(node), job) {
+            self.input(node, input);
+        }
     }
 
-    /// Runs a job of a running node, and returns it to that node.
-    pub fn finish_job(&mut self, node: usize, job: StateJob) {
-        let machine = self.machines.get_mut(&node).expect("the node is running");
-        machine.state_job_finished(self.now, job.run());
-        self.drain(node);
+    /// Runs the queued jobs of a node that the [hooks](Hooks::runs_immediately) do not hold back.
+    pub fn run_jobs(&mut self, node: usize) {
+        loop {
+            let mut jobs = self.harness.node(&peer(node)).jobs();
+            let next = jobs.find(|(_, job)| self.hooks.runs_immediately(node, job));
+            let Some(job) = next.map(|(id, _)| id) else {
+                return;
+            };
+            drop(jobs);
+            self.run_job(node, job);
+        }
     }
 
     /// Checks that every running node has the acknowledged commands up to its applied index.
@@ -314,13 +328,12 @@ impl<H: Hooks> Cluster<H> {
                 Output::AccessViolation(other) => {
                     violators.insert(node_of(&other));
                 }
+                Output::Job(id, job) => self.harness.start_job(&peer(node), id, job),
                 _ => {}
             }
         }
-        if !machine.is_state_lent() {
-            self.harness.begin_check(machine);
-            self.harness.finish_check(machine);
-        }
+        self.harness.begin_check(machine);
+        self.harness.finish_check(machine);
         if self.node(node).is_candidate() {
             self.candidates
                 .entry(node)
@@ -331,6 +344,7 @@ impl<H: Hooks> Cluster<H> {
         if self.hooks.syncs_immediately(node) {
             self.sync(node, usize::MAX);
         }
+        self.run_jobs(node);
         for other in violators {
             let link = [(node, other), (other, node)];
             self.wire.retain(|it| !link.contains(&(it.from, it.to)));

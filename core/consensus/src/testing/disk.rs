@@ -2,7 +2,9 @@
 
 use std::collections::VecDeque;
 
-use super::{Image, Input, StorageError, Write, WriteId};
+use bytes::Bytes;
+
+use super::{Image, Input, Position, StorageError, Write, WriteId};
 
 /// The disk of one node. The test decides when writes become durable.
 #[derive(Debug, Default)]
@@ -43,6 +45,17 @@ impl Disk {
         self.unsynced.clear();
         self.has_failed = true;
         Input::PersistFailed(error)
+    }
+
+    /// Returns a chunk of the snapshot that the disk has after all writes, durable or not.
+    pub(super) fn chunk(&self, position: Position, number: u32) -> Option<Bytes> {
+        let writes = || self.unsynced.iter().map(|(_, write)| write);
+        if !writes().any(|write| write.reset || write.snapshot.is_some()) {
+            return self.image.chunk(position, number);
+        }
+        let mut image = self.image.clone();
+        writes().for_each(|write| image.apply(write.clone()));
+        image.chunk(position, number)
     }
 
     /// Panics if `write` revokes a promise that an earlier write has recorded.

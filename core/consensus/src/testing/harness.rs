@@ -6,12 +6,14 @@ use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
 
+use super::jobs::EventLedger;
 use super::record::recorded;
 use super::{
     Access, Boot, CallId, Event, GroupMachine, Image, Input, LastStatus, Ledger, LedgerOptions,
     Member, Node, Outcome, Output, ReadError, ReadId, Recorded, Rejection, RestoreError,
     StopReason, StorageClass, Version, check_index_order,
 };
+use crate::Job;
 
 /// The behaviour that a test expects of its members. It determines which checks apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,8 +32,8 @@ pub enum MemberBehavior {
 /// Tests outside the simulator use a [`Cluster`](super::Cluster), which makes the calls below.
 ///
 /// For each step of a node, call [`input`](Self::input) for every input,
-/// [`output`](Self::output) for every output, and then [`begin_check`](Self::begin_check) and
-/// [`finish_check`](Self::finish_check).
+/// [`output`](Self::output) for every output, [`start_job`](Self::start_job) for every job, and then
+/// [`begin_check`](Self::begin_check) and [`finish_check`](Self::finish_check).
 ///
 /// # Panics
 /// Every method panics if it detects a safety violation, or if a peer was never added or started.
@@ -39,6 +41,7 @@ pub enum MemberBehavior {
 pub struct Harness {
     /// The history of the group.
     pub ledger: Ledger,
+    pub(super) events: EventLedger,
     members: MemberBehavior,
     nodes: BTreeMap<PeerId, Node>,
 }
@@ -49,6 +52,7 @@ impl Harness {
     pub fn new(expected: LedgerOptions, members: MemberBehavior) -> Self {
         Self {
             ledger: Ledger::new(expected),
+            events: EventLedger::default(),
             members,
             nodes: BTreeMap::new(),
         }
@@ -115,6 +119,10 @@ impl Harness {
         let mut crashed = std::mem::take(node);
         crashed.disk.crash(surviving_writes);
         node.disk = crashed.disk;
+        if crashed.is_durable {
+            crashed.events.crash(surviving_writes > 0);
+            node.events = crashed.events;
+        }
         node.starts = crashed.starts;
         node.is_durable = crashed.is_durable;
         node.is_read_only = crashed.is_read_only;
@@ -166,7 +174,8 @@ impl Harness {
         }
         let members = self.members;
         let is_honest = members != MemberBehavior::Byzantine;
-        let (node, ledger) = self.parts(peer);
+        let node = self.nodes.get_mut(peer).expect("the node was added");
+        let ledger = &mut self.ledger;
         assert!(
             !node.is_stopped() || is_allowed_after_stop(output),
             "{peer} has stopped, but emits {output:?}"
@@ -179,6 +188,7 @@ impl Harness {
                 assert!(node.is_durable, "{peer} is volatile, but writes {write:?}");
                 if is_honest {
                     node.disk.check_promises(*id, write);
+                    self.events.check_snapshot(peer, node, write);
                     if let Some(manifest) = &write.snapshot {
                         ledger.snapshot(manifest);
                     }
@@ -217,9 +227,15 @@ impl Harness {
                 stop(node, ledger, members, reason);
                 node.stopped = Some(reason.clone());
             }
-            Output::Backup(backup) => node.backed_up = Some(backup.version.generation),
+            Output::Job(_, Job::WriteEvents(write)) if is_honest => {
+                self.events.check_write(peer, write)
+            }
             Output::Claim(claim) => node.claim = claim.clone(),
-            Output::Send(..) | Output::Event(_) | Output::AccessViolation(_) => {}
+            Output::Send(..)
+            | Output::Event(_)
+            | Output::Job(..)
+            | Output::Events(..)
+            | Output::AccessViolation(_) => {}
         }
     }
 
@@ -241,8 +257,11 @@ impl Harness {
                 .seen
                 .generation
                 .is_some_and(|it| Some(it) != status.generation);
-            if has_switched && !status.configuration.is_voter(&status.me) {
-                node.seen.effects = recorded(machine).effects().len();
+            if has_switched
+                && !status.configuration.is_voter(&status.me)
+                && let Some(state) = node.state(machine)
+            {
+                node.seen.effects = recorded(state).effects().len();
             }
             ledger.begin_step(&status, &mut node.seen);
         }
@@ -257,12 +276,15 @@ impl Harness {
         if self.members != MemberBehavior::Byzantine {
             let mut seen = std::mem::take(&mut self.node_mut(&peer).seen);
             let disk = |peer: &PeerId| self.nodes.get(peer)?.durable();
-            self.ledger.step(machine, &mut seen, disk);
+            let state = self.nodes[&peer].state(machine).map(recorded);
+            self.ledger.step(machine, state, &mut seen, disk);
             for (command, outcome) in &ended {
                 self.ledger.record_outcome(&seen, command, outcome);
             }
             for (_, version, floor) in &ready {
-                self.ledger.read(machine, &mut seen, version, floor);
+                let state = state.expect("a read needs the state");
+                self.ledger
+                    .read((machine, state), &mut seen, version, floor);
             }
             self.node_mut(&peer).seen = seen;
         }
@@ -271,8 +293,13 @@ impl Harness {
 
     /// Checks a member against the commands that were acknowledged since its last step.
     pub(super) fn check_acknowledged(&mut self, machine: &GroupMachine) {
-        let (node, ledger) = self.parts(&machine.status().me.peer);
-        ledger.check_acknowledged(machine, &mut node.seen);
+        let peer = machine.status().me.peer;
+        let mut seen = std::mem::take(&mut self.node_mut(&peer).seen);
+        if let Some(state) = self.nodes[&peer].state(machine) {
+            self.ledger
+                .check_acknowledged((machine, recorded(state)), &mut seen);
+        }
+        self.node_mut(&peer).seen = seen;
     }
 
     fn parts(&mut self, peer: &PeerId) -> (&mut Node, &mut Ledger) {
@@ -286,11 +313,15 @@ fn stop(node: &mut Node, ledger: &mut Ledger, members: MemberBehavior, reason: &
     match reason {
         StopReason::Left => {
             node.disk.erase();
+            node.events = super::EventDisk::default();
             if let Some(me) = node.seen.me {
                 ledger.record_left(me);
             }
         }
-        StopReason::Deleted => node.disk.erase(),
+        StopReason::Deleted => {
+            node.disk.erase();
+            node.events = super::EventDisk::default();
+        }
         StopReason::ShutDown => {}
         StopReason::Storage(error) => assert!(
             node.disk.has_failed(),
@@ -306,7 +337,8 @@ fn stop(node: &mut Node, ledger: &mut Ledger, members: MemberBehavior, reason: &
     }
 }
 
-/// Returns whether a stopped state machine may emit `output`. It may only fail requests.
+/// Returns whether a stopped state machine may emit `output`. It may only fail requests, and
+/// store its remaining events.
 fn is_allowed_after_stop(output: &Output) -> bool {
     match output {
         Output::Ended(_, outcome) => matches!(
@@ -314,6 +346,7 @@ fn is_allowed_after_stop(output: &Output) -> bool {
             Outcome::Rejected(Rejection::Stopped) | Outcome::Unknown | Outcome::Cancelled
         ),
         Output::ReadFailed(_, error) => *error == ReadError::Stopped,
+        Output::Job(_, job) => matches!(job, Job::WriteEvents(_)),
         _ => false,
     }
 }

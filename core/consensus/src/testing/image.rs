@@ -32,6 +32,10 @@ impl Image {
         }
     }
 
+    pub(super) fn chunk(&self, position: Position, number: u32) -> Option<bytes::Bytes> {
+        self.store.chunk(position, number)
+    }
+
     /// Checks that a node that has just started has restored the hard state and the log of this
     /// image.
     ///

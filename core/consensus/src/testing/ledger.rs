@@ -8,7 +8,7 @@ use smalti_base::id::PeerId;
 
 use super::agreed::{Departures, GenerationHistory, RecoveryOrigin};
 use super::image::Image;
-use super::record::recorded;
+use super::record::{MemberState, Recorded};
 use super::seen::{LastStatus, check_index_order};
 use super::{
     Configuration, Generation, GenerationPhase, GroupMachine, Index, Member, Payload, Position,
@@ -173,6 +173,7 @@ impl Ledger {
     pub(super) fn step<'a>(
         &mut self,
         machine: &GroupMachine,
+        state: Option<&dyn Recorded>,
         seen: &mut LastStatus,
         disk: impl Fn(&PeerId) -> Option<&'a Image>,
     ) {
@@ -189,14 +190,23 @@ impl Ledger {
             check_index_order(&status);
             seen.check_monotonic(&status);
             check_leader_rules(machine, seen, self.find(&generation));
-            self.check_durable_writes(machine, seen);
+            if let Some(state) = state {
+                self.check_durable_writes((machine, state), seen);
+            }
             let agreed = self.generations.entry(generation);
             let agreed = agreed.or_insert_with(|| GenerationHistory::new(generation));
             agreed.check_log(machine, seen);
             let newest = agreed.check_commits(machine, seen, &self.departures);
             agreed.check_election(machine, seen);
-            agreed.check_state(machine, seen, &self.never_applied);
-            agreed.check_acknowledged(machine, seen);
+            if let Some(state) = state {
+                agreed.check_state((machine, state), seen, &self.never_applied);
+                agreed.check_acknowledged((machine, state), seen);
+            } else {
+                assert_eq!(
+                    status.applied, seen.applied,
+                    "a state changes while it is replaced"
+                );
+            }
             agreed.merging.record_command_count(status.commands);
             if let Some(newest) = newest
                 && status.role == Role::Leader
@@ -398,7 +408,7 @@ impl GenerationHistory {
 
     fn check_state(
         &mut self,
-        machine: &GroupMachine,
+        (machine, state): MemberState<'_>,
         seen: &mut LastStatus,
         never_applied: &BTreeSet<Bytes>,
     ) {
@@ -406,7 +416,7 @@ impl GenerationHistory {
         if status.applied == seen.applied {
             return;
         }
-        let effects = recorded(machine).effects();
+        let effects = state.effects();
         // Commands that the creator applied before the recovery are part of the inherited state.
         let began_at = self.origin.map_or(Index::ZERO, |origin| origin.at.index);
         let new_effects = effects[seen.effects.min(effects.len())..].iter();
@@ -419,6 +429,6 @@ impl GenerationHistory {
             self.effect(status.me, effect);
         }
         seen.effects = effects.len();
-        self.record_applied(status.me, status.applied, recorded(machine).digest());
+        self.record_applied(status.me, status.applied, state.digest());
     }
 }

@@ -2,20 +2,25 @@
 
 use bytes::Bytes;
 use smalti_base::id::UniqueId;
+use smalti_base::time::Duration;
 
 use super::record::{Effect, EffectLog, Recorded, digest_with};
 use super::{ApplyContext, FrozenState, ReplicatedState, RestoreError};
-use crate::{ChunkReader, OutputsBuilder};
+use crate::{ChunkReader, ChunkStream, OutputsBuilder};
 
 /// A state machine that stores all commands in order.
 ///
 /// The output of a command is its 1-based position as a decimal string. Commands must be unique.
+/// A command that starts with `emit` is also emitted as an event. One that starts with `timer` sets
+/// a timer of one second, which emits its id.
 #[derive(Clone, Debug, Default)]
 pub struct List {
     commands: Vec<Bytes>,
     digest: u64,
     record: EffectLog,
     signature: [u8; 32],
+    /// The number of events that each command emits, minus one.
+    extra_events: i8,
 }
 
 impl List {
@@ -23,6 +28,13 @@ impl List {
     #[must_use]
     pub const fn with_signature(mut self, name: u8) -> Self {
         self.signature = [name; 32];
+        self
+    }
+
+    /// Changes the number of events that a command emits, to simulate a faulty upgrade.
+    #[must_use]
+    pub const fn with_events_per_command(mut self, count: i8) -> Self {
+        self.extra_events = count - 1;
         self
     }
 
@@ -49,6 +61,16 @@ impl ReplicatedState for List {
             let command = Bytes::copy_from_slice(command);
             self.digest = digest_with(self.digest, &[&command]);
             self.commands.push(command.clone());
+            if command.starts_with(b"emit") {
+                let event = String::from_utf8_lossy(&command).into_owned();
+                for _ in 0..=self.extra_events {
+                    context.emit(&event).expect("the event is small");
+                }
+            } else if command.starts_with(b"timer") {
+                let id = self.commands.len() as u64;
+                let set = context.set_timer(id, Duration::from_secs(1));
+                set.expect("a test sets few timers");
+            }
             let output = Bytes::from(self.commands.len().to_string());
             outputs.push(&output);
             let effect = Effect {
@@ -58,6 +80,12 @@ impl ReplicatedState for List {
             };
             self.record.applied(effect, is_known);
         }
+    }
+
+    fn on_timer(&mut self, context: ApplyContext, id: u64) {
+        context
+            .emit(&format!("fired-{id}"))
+            .expect("the event is small");
     }
 
     fn freeze(&self) -> Box<dyn FrozenState> {
@@ -96,7 +124,7 @@ impl Recorded for List {
 struct FrozenList(Vec<Bytes>);
 
 impl FrozenState for FrozenList {
-    fn chunks(&self, _: usize) -> Option<Vec<Bytes>> {
-        Some(self.0.clone())
+    fn chunks(&self, _: usize) -> ChunkStream {
+        Box::new(self.0.clone().into_iter().map(Some))
     }
 }

@@ -4,11 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::agreed::GenerationHistory;
 use super::ledger::Ledger;
-use super::record::recorded;
+use super::record::MemberState;
 use super::seen::LastStatus;
 use super::{
-    Config, Discarded, Entry, Generation, GenerationPhase, GroupMachine, Index, Payload, Position,
-    Seal, Summary,
+    Config, Discarded, Entry, Generation, GenerationPhase, Index, Payload, Position, Seal, Summary,
 };
 use crate::ConflictDecision;
 
@@ -175,10 +174,14 @@ impl Ledger {
 
     /// Checks that a generation in conflict applies nothing, and that a durable member discards
     /// acknowledged writes only on behalf of an operator.
-    pub(super) fn check_durable_writes(&self, machine: &GroupMachine, seen: &mut LastStatus) {
+    pub(super) fn check_durable_writes(
+        &self,
+        (machine, state): MemberState<'_>,
+        seen: &mut LastStatus,
+    ) {
         let status = machine.status();
         if matches!(seen.phase, GenerationPhase::Conflicted(_)) && seen.phase == status.phase {
-            let is_unchanged = recorded(machine).effects().len() == seen.effects;
+            let is_unchanged = state.effects().len() == seen.effects;
             assert!(is_unchanged, "{} applies commands in a conflict", status.me);
         }
         let discarded = seen.discarded.take().filter(|it| !self.is_overruled(it));
@@ -190,7 +193,7 @@ impl Ledger {
         let first_seal = agreed.merging.seals.keys().next();
         for (index, command) in &agreed.acknowledged {
             assert!(
-                Some(index) > first_seal || recorded(machine).has(command),
+                Some(index) > first_seal || state.has(command),
                 "{} discards the durable write {command:?} without an operator",
                 status.me
             );

@@ -4,7 +4,7 @@
 //! Unit tests, scripts, simulation campaigns and fuzz targets all run their nodes in a [`Harness`],
 //! which reports every step to a [`Ledger`]. The ledger implements each safety rule once, and
 //! panics if a rule is violated. A test only decides when messages arrive, writes become durable,
-//! timers expire and faults occur.
+//! jobs finish, timers expire and faults occur.
 //!
 //! | Module | Contents |
 //! | --- | --- |
@@ -13,6 +13,8 @@
 //! | `node` | start parameters, and the state that surrounds a `GroupMachine` |
 //! | `disk` | unsynced writes and disk failures |
 //! | `image` | the durable contents of a disk |
+//! | `jobs` | runs and fails jobs, and checks the rules for events and backups |
+//! | `events` | the stored events of a node |
 //! | `list` | an application state machine that stores its commands |
 //! | `registers` | an application state machine for linearizability checks |
 //! | `record` | the commands that an application state machine has applied |
@@ -34,8 +36,10 @@ mod bonds;
 mod calls;
 mod cluster;
 mod disk;
+mod events;
 mod harness;
 mod image;
+mod jobs;
 mod ledger;
 mod list;
 mod merging;
@@ -52,6 +56,7 @@ pub use bonds::{BondsNode, instant_transport};
 use calls::ReadFloor;
 pub use cluster::{Cluster, Hooks, Packet, node_of, peer};
 pub use disk::Disk;
+pub use events::EventDisk;
 pub use harness::{Harness, MemberBehavior};
 pub use image::Image;
 pub use ledger::{Ledger, LedgerOptions};
@@ -68,8 +73,7 @@ use crate::raft::StoreImage;
 use crate::{
     AppendOutcome, ApplyContext, CallId, Claim, Config, Configuration, Creation, Discarded, Entry,
     Envelope, Event, FrozenState, Generation, GenerationPhase, HardState, Identity, Index, Input,
-    LeadershipPreference, Manifest, Member, Message, Outcome, Output, Payload, Position,
-    RULES_RELEASE, ReadError, ReadId, Recovered, Recovery, Rejection, Relay, ReplicatedState,
-    RestoreError, Role, Seal, Status, StopReason, StorageClass, StorageError, Summary, Term,
-    Version, Vote, Write, WriteId,
+    LeadershipPreference, Manifest, Member, Message, Outcome, Output, Payload, Position, ReadError,
+    ReadId, Recovered, Recovery, Rejection, Relay, ReplicatedState, RestoreError, Role, Seal,
+    Status, StopReason, StorageClass, StorageError, Summary, Term, Version, Vote, Write, WriteId,
 };

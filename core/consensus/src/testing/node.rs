@@ -7,11 +7,14 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::time::Instant;
 
+use super::EventDisk;
 use super::{
     CallId, Claim, Config, DepartedMember, Disk, Generation, GroupMachine, Identity, Image,
-    LastStatus, LeadershipPreference, Outcome, RULES_RELEASE, ReadFloor, ReadId, Recovered,
-    ReplicatedState, RestoreError, StopReason, Version,
+    LastStatus, LeadershipPreference, Outcome, ReadFloor, ReadId, Recovered, ReplicatedState,
+    RestoreError, StopReason, Version,
 };
+use crate::replica::SnapshotHeader;
+use crate::{Job, JobId, MemberOptions};
 
 /// The write permission of a node.
 #[derive(Clone, Default)]
@@ -35,24 +38,16 @@ pub struct Boot<S> {
     pub state: S,
     /// The source of randomness. It must differ from that of every earlier start of the node.
     pub rng: ChaCha8Rng,
-    /// The latest release of the group's rules that the node supports.
-    pub release: u16,
+    /// The options of the member. `access` determines whether it is read-only.
+    pub options: MemberOptions,
     /// The write permission.
     pub access: Access,
-    /// Whether the member performs the readiness check.
-    pub checks_readiness: bool,
 }
 
 impl<S: ReplicatedState> Boot<S> {
     /// Creates the parameters for an ordinary member of the current release.
     #[must_use]
-    pub const fn new(
-        group: GroupId,
-        peer: PeerId,
-        config: Config,
-        state: S,
-        rng: ChaCha8Rng,
-    ) -> Self {
+    pub fn new(group: GroupId, peer: PeerId, config: Config, state: S, rng: ChaCha8Rng) -> Self {
         Self {
             identity: Identity {
                 group,
@@ -63,9 +58,8 @@ impl<S: ReplicatedState> Boot<S> {
             config,
             state,
             rng,
-            release: RULES_RELEASE,
+            options: MemberOptions::default(),
             access: Access::Open,
-            checks_readiness: false,
         }
     }
 
@@ -78,22 +72,21 @@ impl<S: ReplicatedState> Boot<S> {
         now: Instant,
         recovered: Option<Recovered>,
     ) -> Result<GroupMachine, RestoreError> {
-        let mut machine = GroupMachine::with_release(
-            self.release,
+        let options = MemberOptions {
+            is_read_only: matches!(self.access, Access::Reader),
+            ..self.options
+        };
+        let (identity, state) = (self.identity, Box::new(self.state));
+        let machine = GroupMachine::new(
             now,
-            self.identity,
+            identity,
             self.config,
+            options,
             recovered,
-            Box::new(self.state),
+            state,
             self.rng,
-        )?;
-        if self.checks_readiness {
-            machine = machine.with_readiness_check();
-        }
-        Ok(match self.access {
-            Access::Open | Access::Impostor => machine,
-            Access::Reader => machine.read_only(),
-        })
+        );
+        Ok(machine?)
     }
 }
 
@@ -102,6 +95,12 @@ impl<S: ReplicatedState> Boot<S> {
 pub struct Node {
     /// The disk, which survives crashes.
     pub disk: Disk,
+    /// The stored events, which survive the crashes of a durable node.
+    pub events: EventDisk,
+    /// The jobs that have not run yet.
+    pub(super) jobs: BTreeMap<JobId, Job>,
+    /// The header of the snapshot that the node is writing.
+    pub(super) staged: Option<SnapshotHeader>,
     /// The status after the last step.
     pub seen: LastStatus,
     /// If set, the node has left the group, and this responder handles its messages.
@@ -112,7 +111,7 @@ pub struct Node {
     pub(super) starts: u32,
     pub(super) is_durable: bool,
     pub(super) is_read_only: bool,
-    /// The generation of the last backup that the node has requested.
+    /// The generation of the last backup that the node has written.
     pub(super) backed_up: Option<Generation>,
     pub(super) stopped: Option<StopReason>,
     pub(super) calls: BTreeMap<CallId, Bytes>,
@@ -161,6 +160,24 @@ impl Node {
     #[must_use]
     pub fn durable(&self) -> Option<&Image> {
         self.is_durable.then_some(&self.disk.image)
+    }
+
+    /// Returns the jobs that have not run yet, oldest first.
+    pub fn jobs(&self) -> impl Iterator<Item = (JobId, &Job)> {
+        self.jobs.iter().map(|(id, job)| (*id, job))
+    }
+
+    /// Returns the state at the applied index, even if a queued job holds it. Returns `None` while
+    /// the member replaces its state.
+    #[must_use]
+    pub fn state<'a>(&'a self, machine: &'a GroupMachine) -> Option<&'a dyn ReplicatedState> {
+        let of_job = |job: &'a Job| match job {
+            Job::Compute(computation) => computation.state(),
+            _ => None,
+        };
+        machine
+            .state()
+            .or_else(|| self.jobs.values().find_map(of_job))
     }
 
     /// Returns the calls that have not completed, in ascending order.

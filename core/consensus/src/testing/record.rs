@@ -6,7 +6,6 @@ use bytes::Bytes;
 use smalti_base::id::Digest;
 
 use super::{Index, List, Registers, ReplicatedState};
-use crate::group::GroupMachine;
 
 /// An applied command and its output.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,12 +31,14 @@ pub trait Recorded: ReplicatedState {
     fn has(&self, command: &[u8]) -> bool;
 }
 
-/// Returns the state of `machine`, which must be a [`List`] or [`Registers`].
-pub(super) fn recorded(machine: &GroupMachine) -> &dyn Recorded {
-    let state: &dyn Any = machine.state();
-    match state.downcast_ref::<List>() {
+/// A member and the state at its applied index.
+pub(super) type MemberState<'a> = (&'a super::GroupMachine, &'a dyn Recorded);
+
+/// Returns the record of `state`, which must be a [`List`] or [`Registers`].
+pub(super) fn recorded(state: &dyn ReplicatedState) -> &dyn Recorded {
+    match (state as &dyn Any).downcast_ref::<List>() {
         Some(list) => list,
-        None => machine.state().downcast::<Registers>(),
+        None => state.downcast::<Registers>(),
     }
 }
 

@@ -5,11 +5,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use smalti_base::time::Duration;
 use smalti_base::wire::{decode, encode};
 
 use super::record::{Effect, EffectLog, Recorded, digest_with};
 use super::{ApplyContext, FrozenState, ReplicatedState, RestoreError};
-use crate::{ChunkReader, OutputsBuilder};
+use crate::{ChunkReader, ChunkStream, OutputsBuilder};
 
 /// A command id that is unique across all runs of all nodes. The numbers of a client increase
 /// monotonically.
@@ -99,6 +100,8 @@ pub struct RegisterOptions {
     pub is_canonical: bool,
     /// The maximum size of a snapshot chunk in bytes.
     pub chunk_len: usize,
+    /// Whether each command emits an event, and sets a timer that changes the state's digest.
+    pub has_effects: bool,
 }
 
 /// A set of integer registers. The output of a command is the register's previous value.
@@ -158,6 +161,12 @@ impl Registers {
         *value = command.operation.apply_to(*value);
         let index_bytes = context.index.0.to_le_bytes();
         contents.digest = digest_with(contents.digest, &[&index_bytes, bytes]);
+        if self.rules.has_effects {
+            context.emit(&(client, number)).expect("the event is small");
+            let delay = Duration::from_millis(u64::from(number % 8) * 40);
+            let set = context.set_timer(command.key.into(), delay);
+            set.expect("there is one timer for each register");
+        }
         let output = Bytes::copy_from_slice(&before);
         let effect = Effect {
             index: context.index,
@@ -179,6 +188,13 @@ impl ReplicatedState for Registers {
         for command in commands {
             outputs.push(&self.apply_one(context, command));
         }
+    }
+
+    fn on_timer(&mut self, context: ApplyContext, id: u64) {
+        let contents = Arc::make_mut(&mut self.contents);
+        let fired = [context.index.0, id].map(u64::to_le_bytes);
+        contents.digest = digest_with(contents.digest, &[fired.as_flattened()]);
+        context.emit(&id).expect("the event is small");
     }
 
     fn freeze(&self) -> Box<dyn FrozenState> {
@@ -222,10 +238,11 @@ struct FrozenRegisters {
 }
 
 impl FrozenState for FrozenRegisters {
-    fn chunks(&self, len: usize) -> Option<Vec<Bytes>> {
+    fn chunks(&self, len: usize) -> ChunkStream {
         let bytes = encode(&*self.contents).expect("maps can always be encoded");
         let len = len.min(self.chunk_len).max(1);
-        Some(bytes.chunks(len).map(Bytes::copy_from_slice).collect())
+        let chunks: Vec<_> = bytes.chunks(len).map(Bytes::copy_from_slice).collect();
+        Box::new(chunks.into_iter().map(Some))
     }
 }
 
@@ -238,6 +255,7 @@ mod tests {
         is_honest: true,
         is_canonical: true,
         chunk_len: 8,
+        has_effects: false,
     };
 
     fn apply(registers: &mut Registers, index: u64, number: u32, operation: Operation) -> u64 {
@@ -271,7 +289,7 @@ mod tests {
     fn snapshot_restores_same_state() {
         let mut registers = Registers::new(RULES);
         apply(&mut registers, 2, 1, Operation::Append(5));
-        let chunks = registers.freeze().chunks(1_000).unwrap();
+        let chunks = registers.freeze().to_chunks(1_000).unwrap();
         assert!(chunks.len() > 1);
         apply(&mut registers, 3, 2, Operation::Append(6));
         let mut other = Registers::new(RULES);

@@ -1,5 +1,6 @@
 //! Interprets the commands of a script. Only commands deliver messages or advance time.
 
+mod jobs;
 mod trace;
 mod wires;
 
@@ -39,6 +40,9 @@ pub(crate) struct Interpreter {
     supported_release: u16,
     /// The signature of the application state machine of newly started members.
     machine: u8,
+    /// The number of events that newly started members emit for one command.
+    events_per_command: i8,
+    max_events: Option<u64>,
     /// The nodes that have been started, each with the last backup of its disk.
     backups: BTreeMap<usize, Image>,
     observers: BTreeSet<usize>,
@@ -62,6 +66,8 @@ impl Interpreter {
             config,
             supported_release: RULES_RELEASE,
             machine: 0,
+            events_per_command: 1,
+            max_events: None,
             backups: BTreeMap::new(),
             observers: BTreeSet::new(),
             held: Vec::new(),
@@ -130,6 +136,8 @@ impl Interpreter {
                 Ok(())
             }
             "stall" | "unstall" | "persist" | "failwrite" => self.disk(name, &words),
+            "defer" | "finish" | "failjob" => self.jobs(name, &words),
+            "damage" | "lose" | "events" => self.events(name, &words),
             "settle" => self.settle(),
             "run" => self.run(&words),
             "advance" => self.advance(&words),
@@ -139,13 +147,14 @@ impl Interpreter {
             "prefer" => self.prefer(&words),
             "interm" => self.execute_in_term(&words),
             "leave" | "depart" | "recover" | "stop?" => {
-                let input = match name {
+                let deadline = self.cluster.now + SHUTDOWN_TIMEOUT;
+                let input = || match name {
                     "recover" => Input::Recover,
                     "depart" => Input::Depart,
                     "stop?" => Input::RequestStop,
-                    _ => Input::LeaveBy(self.cluster.now + SHUTDOWN_TIMEOUT),
+                    _ => Input::LeaveBy(deadline),
                 };
-                self.each(&words, |this, node| this.input(node, [input.clone()]))
+                self.each(&words, |this, node| this.input(node, [input()]))
             }
             "remove" => {
                 let [leader, removed] = words[..] else {
@@ -230,6 +239,10 @@ impl Interpreter {
                 "storage" if value == "durable" => config.storage = StorageClass::Durable,
                 "storage" if value == "memory" => config.storage = StorageClass::Volatile,
                 "knows" => self.supported_release = count()? as u16,
+                "emits" => self.events_per_command = count()? as i8,
+                "max_events" => self.max_events = Some(count()?),
+                "inline_bytes_max" => config.inline_bytes_max = count()?,
+                "blocking_apply" => config.blocking_apply = value == "true",
                 "machine" => self.machine = count()? as u8,
                 _ => return Err(format!("unknown setting {word}")),
             }
@@ -259,9 +272,11 @@ impl Interpreter {
             let rng = ChaCha8Rng::seed_from_u64((node as u64 + 1) * 1_000 + starts + 1);
             let (group, state) = (GroupId::named("scripts"), List::default());
             let state = state.with_signature(self.machine);
+            let state = state.with_events_per_command(self.events_per_command);
             let mut boot = Boot::new(group, peer(node), self.config.clone(), state, rng);
-            boot.release = self.supported_release;
-            boot.checks_readiness = is_probed;
+            boot.options.supported_release = self.supported_release;
+            boot.options.max_events = self.max_events;
+            boot.options.checks_readiness = is_probed;
             boot.identity.name = is_named.then(|| LocalName {
                 name: NodeName::of(&alias.unwrap_or(node + 1).to_string()),
                 since: self.cluster.now - Duration::from_secs(uptime as u64),

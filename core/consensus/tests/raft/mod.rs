@@ -82,6 +82,16 @@ scripts! {
         split_vote
         votes_survive_a_restart
     }
+    events {
+        a_member_that_lacks_events_does_not_count_towards_a_departure
+        a_new_member_copies_only_retained_events
+        a_replay_must_not_change_stored_events
+        a_shutdown_stores_the_remaining_events
+        damage_is_repaired_from_another_member
+        events_are_copied_before_a_snapshot_is_installed
+        events_are_durable_before_a_snapshot_is_saved
+        only_events_without_a_copy_can_be_declared_lost
+    }
     forming {
         a_late_node_joins_a_generation_without_a_leader
         a_lost_hello_response_is_requested_again
@@ -92,6 +102,14 @@ scripts! {
         messages_of_an_earlier_generation_are_ignored
         the_creator_leads_term_1_only_in_the_run_that_created_the_group
         three_nodes_form_a_group
+    }
+    jobs {
+        a_failed_job_stops_the_member
+        a_large_snapshot_is_encoded_and_downloaded_in_parts
+        a_member_acknowledges_entries_while_a_restore_is_deferred
+        a_member_votes_and_replicates_while_apply_is_deferred
+        a_recovering_member_ignores_its_old_generation
+        a_switch_waits_for_its_backup
     }
     membership {
         a_successor_by_name_replaces_a_voter

@@ -11,6 +11,34 @@ use crate::raft::script;
 /// injection.
 const CAUGHT: &[(Mutant, &str)] = &[
     (
+        Mutant::SnapshotBeforeEventsSynced,
+        "events/events_are_durable_before_a_snapshot_is_saved",
+    ),
+    (
+        Mutant::EventsNotCopied,
+        "events/events_are_copied_before_a_snapshot_is_installed",
+    ),
+    (
+        Mutant::BackupNotAwaited,
+        "jobs/a_switch_waits_for_its_backup",
+    ),
+    (
+        Mutant::MissingEventsNotReported,
+        "events/a_member_that_lacks_events_does_not_count_towards_a_departure",
+    ),
+    (
+        Mutant::IntactEventsDeclaredLost,
+        "events/only_events_without_a_copy_can_be_declared_lost",
+    ),
+    (
+        Mutant::ReplayedEventsNotCompared,
+        "events/a_replay_must_not_change_stored_events",
+    ),
+    (
+        Mutant::ParticipatesWhileReplacing,
+        "jobs/a_recovering_member_ignores_its_old_generation",
+    ),
+    (
         Mutant::VoteNotPersisted,
         "election/a_vote_is_durable_before_it_is_sent",
     ),

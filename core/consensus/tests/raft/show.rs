@@ -3,9 +3,9 @@
 use smalti_consensus::group::GroupMachine;
 use smalti_consensus::testing::{List, node_of};
 use smalti_consensus::{
-    Append, AppendOutcome, AppendReply, Discarded, Entry, Event, GenerationPhase, Index, Member,
-    Merge, Message, Outcome, Payload, ProbeMessage, QuorumLoss, Recovery, Rejection, Status,
-    Summary, SurvivingState, TransferError, Vote, VoteRequest, Write,
+    Append, AppendOutcome, AppendReply, Discarded, Entry, Event, EventsReply, GenerationPhase,
+    Index, Member, Merge, Message, Outcome, Payload, ProbeMessage, QuorumLoss, Recovery, Rejection,
+    Status, Summary, SurvivingState, TransferError, Vote, VoteRequest, Write,
 };
 
 use crate::raft::names::{Names, name, position};
@@ -39,6 +39,9 @@ pub(crate) const fn kind(message: &Message) -> &'static str {
         Message::Manifest(_) => "manifest",
         Message::FetchChunk { .. } => "fetchchunk",
         Message::Chunk { .. } => "chunk",
+        Message::FetchEvents { .. } => "fetchevents",
+        Message::Events { .. } => "events",
+        Message::DeclareEventsLost(_) => "lose",
         Message::FetchState { .. } => "fetchstate",
         Message::Merge(merge) => match merge {
             Merge::Request { .. } => "asksummary",
@@ -58,7 +61,10 @@ pub(crate) const fn kind(message: &Message) -> &'static str {
 }
 
 /// The message kinds that the command parser accepts.
-pub(crate) const KINDS: [&str; 31] = [
+pub(crate) const KINDS: [&str; 34] = [
+    "fetchevents",
+    "lose",
+    "events",
     "heartbeat",
     "alive",
     "probe",
@@ -169,6 +175,16 @@ impl Names {
                     manifest.chunks.len()
                 ),
             },
+            Message::FetchEvents { range, .. } => format!("fetch events {:?}", range.offsets()),
+            Message::Events {
+                reply: EventsReply::Batches(batches),
+                range,
+            } => {
+                let end = batches.last().map_or(range.first, |batch| batch.end());
+                format!("events {}..{end}", range.first)
+            }
+            Message::Events { reply, .. } => format!("no events: {reply:?}"),
+            Message::DeclareEventsLost(offsets) => format!("declare events {offsets:?} lost"),
             Message::FetchChunk {
                 position: at,
                 number,
@@ -344,6 +360,7 @@ impl Names {
                 format!("s{} from {} {commands}", batch.session.0, batch.first)
             }
             Payload::Tick(..) => "tick".to_owned(),
+            Payload::EventsLost(offsets) => format!("events {offsets:?} are lost"),
             Payload::SnapshotPoint => "snapshot point".to_owned(),
             Payload::Rules(rules) => format!("rules of release {}", rules.release),
             Payload::Sealed { target } => format!("sealed for {}", self.summary(target)),
@@ -579,7 +596,10 @@ pub(crate) fn text(bytes: &[u8]) -> String {
 /// Formats the commands that a member has applied.
 pub(crate) fn list(raft: &GroupMachine) -> String {
     const SHOWN: usize = 12;
-    let commands = raft.state().downcast::<List>().commands().iter();
+    let Some(state) = raft.state() else {
+        return "lent to a job".to_owned();
+    };
+    let commands = state.downcast::<List>().commands().iter();
     let commands: Vec<_> = commands.map(|command| text(command)).collect();
     match &commands[..] {
         [] => "nothing".to_owned(),

@@ -77,7 +77,7 @@ fn apply<M: StateMachine>(state: &mut GuardedState, commands: &[M::Command]) -> 
 fn commands_and_snapshots_round_trip() {
     let mut machine = guarded(Counter::default());
     assert_eq!(apply::<Counter>(&mut machine, &[7]), [Ok(7)]);
-    let chunks = machine.freeze().chunks(1).unwrap();
+    let chunks = machine.freeze().to_chunks(1).unwrap();
     let mut other = guarded(Counter::default());
     other.restore(ChunkReader::new(&chunks)).unwrap();
     assert_eq!(query::<Counter>(&other, ()), Ok(7));
@@ -92,11 +92,11 @@ struct Exact(u8);
 impl Snapshot for Exact {
     const CANONICAL: bool = true;
 
-    fn chunks(&self, _: usize) -> Vec<Bytes> {
-        vec![Bytes::copy_from_slice(&[self.0])]
+    fn chunks(&self, _: usize) -> Box<dyn Iterator<Item = Bytes> + Send> {
+        Box::new([Bytes::copy_from_slice(&[self.0])].into_iter())
     }
-    fn from_chunks(chunks: &[Bytes]) -> Result<Self, RestoreError> {
-        Ok(Self(chunks[0][0]))
+    fn from_chunks(chunks: ChunkReader) -> Result<Self, RestoreError> {
+        Ok(Self(chunks.read_to_end()?[0][0]))
     }
 }
 
@@ -127,14 +127,14 @@ impl StateMachine for Compared {
 #[test]
 fn digest_of_a_replaced_state_is_not_compared() {
     let mut machine = guarded(Compared::default());
-    let initial = machine.freeze().chunks(1).unwrap();
+    let initial = machine.freeze().to_chunks(1).unwrap();
     apply::<Compared>(&mut machine, &[7]);
     let old_snapshot = machine.freeze();
-    assert!(old_snapshot.chunks(1).is_some());
+    assert!(old_snapshot.to_chunks(1).is_some());
     assert_eq!(machine.take_digests().len(), 1);
     machine.restore(ChunkReader::new(&initial)).unwrap();
     // This happens if the application reads the state of a discarded generation.
-    assert!(old_snapshot.chunks(1).is_some());
+    assert!(old_snapshot.to_chunks(1).is_some());
     assert_eq!(machine.take_digests(), []);
 }
 
@@ -192,24 +192,6 @@ fn malformed_commands_are_refused_and_the_others_are_applied_in_batches() {
         [Ok(3), Ok(3), refused(), refused(), Ok(4)]
     );
     assert_eq!(query::<BatchSum>(&machine, ()), Ok(vec![3, 4]));
-}
-
-#[test]
-fn the_first_large_serialized_state_is_not_encoded_at_its_snapshot_point() {
-    for (len, is_large) in [(200_000, false), (220_000, true)] {
-        let adapter = Adapter::new(BatchSum(vec![u32::MAX; len]), Config::default());
-        let digests = Arc::<PendingDigests>::default();
-        let frozen = FrozenSnapshot {
-            state: adapter.freeze().into(),
-            is_large: Arc::default(),
-            sizes: SnapshotSizes::new(&Variation::default()),
-            digests: Some((Index(1), digests.clone())),
-        };
-        assert!(frozen.is_restorable(CHUNK_LEN));
-        assert_eq!(frozen.is_large(), is_large);
-        // Encoding the state records its digest.
-        assert_eq!(digests.take().is_empty(), is_large);
-    }
 }
 
 #[test]
@@ -278,7 +260,7 @@ fn after_a_panic_nothing_is_applied_answered_or_saved() {
     assert_eq!(machine.failed(), Some(&unlucky));
     assert!(apply::<Counter>(&mut machine, &[1]).is_empty());
     assert_eq!(query::<Counter>(&machine, ()), Err(unlucky));
-    assert_eq!(machine.freeze().chunks(8), None);
+    assert_eq!(machine.freeze().to_chunks(8), None);
     assert!(machine.restore(ChunkReader::new(&[])).is_err());
 }
 
@@ -300,9 +282,9 @@ fn refused_state_stops_the_state_machine() {
     let mut machine = guarded(Counter::default());
     apply::<Counter>(&mut machine, &[100]);
     assert_eq!(machine.failed(), Some(&refused));
-    assert_eq!(machine.freeze().chunks(8), None);
+    assert_eq!(machine.freeze().to_chunks(8), None);
     let mut other = guarded(Counter::default());
-    let mut chunks = guarded(Counter::default()).freeze().chunks(8).unwrap();
+    let mut chunks = guarded(Counter::default()).freeze().to_chunks(8).unwrap();
     chunks.splice(1.., Serialized(100_u32).chunks(8));
     assert!(other.restore(ChunkReader::new(&chunks)).is_err());
     assert_eq!(other.failed(), Some(&refused));

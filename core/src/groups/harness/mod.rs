@@ -69,7 +69,7 @@ impl Variant {
             }
             Self::Lagging => {
                 "a member that has restored a snapshot over an older state differs; check that \
-                 `restore` replaces all of the state, and that `lazy_chunks` matches `chunks`"
+                 `restore` replaces all of the state"
             }
         }
     }
@@ -251,23 +251,15 @@ impl<M: StateMachine> StateMachineHarness<M> {
 
     /// Replaces the state machines of the restarted and the lagging member.
     fn restore_snapshots(&mut self) {
-        let snapshot = self.members[0].adapter.freeze();
+        let chunks = chunks_of(&*self.members[0].adapter.freeze());
         for member in &mut self.members {
-            let lazy_chunks = match member.variant {
+            match member.variant {
                 Variant::Restarted => {
                     member.adapter = Adapter::new((self.create)(), Config::default());
-                    None
                 }
-                Variant::Lagging => {
-                    std::mem::swap(&mut member.adapter, &mut self.outdated);
-                    snapshot.large_chunks(CHUNK_LEN)
-                }
+                Variant::Lagging => std::mem::swap(&mut member.adapter, &mut self.outdated),
                 Variant::Identical | Variant::Batched | Variant::Unencoded => continue,
-            };
-            let chunks = match lazy_chunks {
-                Some(chunks) => chunks.flatten().collect(),
-                None => chunks_of(&*snapshot),
-            };
+            }
             if let Err(error) = member.adapter.restore(ChunkReader::new(&chunks)) {
                 panic!("step {}: {error}", self.index.0);
             }
@@ -342,7 +334,7 @@ fn take_events(effects: &Effects) -> Vec<EncodedValue> {
 }
 
 fn chunks_of(snapshot: &dyn FrozenState) -> Vec<Bytes> {
-    let chunks = snapshot.chunks(CHUNK_LEN);
+    let chunks = snapshot.to_chunks(CHUNK_LEN);
     chunks.expect("the adapter encodes every snapshot")
 }
 

@@ -27,7 +27,7 @@ use crate::tickets::Gate;
 /// failed member much earlier.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The time without a received byte after which a member stops copying events from other members.
+/// The time without a received byte after which the read of a single event fails.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The interval at which the number of concurrent requests doubles until a member accepts one.
@@ -61,8 +61,6 @@ struct EventTarget {
     group: GroupId,
     keys: OperatorKeys,
     gate: Option<Gate>,
-    /// The position up to which this node needs the events as a member.
-    required: Option<EventPosition>,
 }
 
 /// The requests for a subscription that members have not answered yet.
@@ -80,8 +78,6 @@ pub(crate) struct EventClient {
     follower: EventFollower,
     source: Option<EventSubscription>,
     requests: PendingRequests,
-    /// The member that has ended the last subscription.
-    previous: Option<PeerId>,
 }
 
 impl EventClient {
@@ -94,19 +90,11 @@ impl EventClient {
                 group,
                 keys,
                 gate,
-                required: None,
             },
             follower: EventFollower::new(start),
             source: None,
             requests: PendingRequests::default(),
-            previous: None,
         }
-    }
-
-    /// Uses only other members that have reached `position`.
-    pub(in crate::groups) const fn requiring(mut self, position: EventPosition) -> Self {
-        self.target.required = Some(position);
-        self
     }
 
     /// Reads the batch that starts at `offset` from another member, because this member's copy is
@@ -119,15 +107,19 @@ impl EventClient {
     ) -> Option<EventBatch> {
         let (epoch, next) = (EventEpoch::NONE, offset);
         let start = EventStart::At(EventPosition { epoch, next });
-        let client = Self::new(groups.clone(), GroupCredentials::new(group), start);
-        let mut client = client.requiring(lineage.position(offset + 1));
-        if client.target.members().is_empty() {
+        let mut client = Self::new(groups.clone(), GroupCredentials::new(group), start);
+        if client
+            .target
+            .members()
+            .iter()
+            .all(|peer| *peer == groups.0.local)
+        {
             return None;
         }
         let FollowStep::Events(batch) = client.next_unless_stalled().await? else {
             return None;
         };
-        // The later events of the batch may belong to another history.
+        // The events may belong to another history.
         batch.slice(offset, lineage.valid_until(batch.epoch, offset))
     }
 
@@ -135,7 +127,7 @@ impl EventClient {
     ///
     /// A partly received batch counts as progress, because one large event can take longer than
     /// any fixed timeout on a slow link.
-    pub(in crate::groups) async fn next_unless_stalled(&mut self) -> Option<FollowStep> {
+    async fn next_unless_stalled(&mut self) -> Option<FollowStep> {
         let tasks = self.target.groups.0.tasks.clone();
         let mut received = 0;
         loop {
@@ -148,7 +140,9 @@ impl EventClient {
                     }
                 }
             };
-            let step = tasks.timeout(STALL_TIMEOUT, "copy of events", step).await;
+            let step = tasks
+                .timeout(STALL_TIMEOUT, "read from another member", step)
+                .await;
             let buffered = self.source.as_ref().map_or(0, |it| it.receiver.buffered());
             if step.is_some() || buffered == 0 || buffered == received {
                 return step;
@@ -200,8 +194,8 @@ impl EventClient {
     }
 
     fn ended(&mut self, peer: PeerId, end: FollowEnd) -> Followed {
-        self.follower.ended(peer, end);
-        (self.source, self.previous) = (None, Some(peer));
+        self.follower.ended(peer);
+        self.source = None;
         Followed::Ended(peer, end)
     }
 
@@ -214,10 +208,6 @@ impl EventClient {
         let (node, mut catalog) = (&groups.0, groups.0.discovery.catalog_watch());
         catalog.mark_seen();
         let members = self.target.members();
-        if let Some((peer, step)) = self.previous.zip(self.follower.skip_damaged(&members)) {
-            self.requests = PendingRequests::default();
-            return Some(Followed::Step(peer, step));
-        }
         let now = node.tasks.runtime().now();
         let searched = now.since(*self.requests.since.get_or_insert(now));
         let doublings = searched.as_millis() / HEDGE_INTERVAL.as_millis();
@@ -327,7 +317,6 @@ impl EventTarget {
             info.is_some_and(|info| info.generation.is_some())
         });
         let mut members: Vec<PeerId> = listed.map(|entry| *entry.id()).collect();
-        members.retain(|peer| self.required.is_none() || *peer != node.local);
         members.sort_by_cached_key(|peer| {
             // The digest spreads the readers over members at about the same distance. A member
             // without a measured distance may not exist.
@@ -385,7 +374,6 @@ impl EventTarget {
             group: self.group,
             proof: OperatorProof::new(&session, &self.keys),
             start,
-            required: self.required,
         };
         sender.send(&request).await?;
         let refusal = match receive(&mut receiver).await? {

@@ -1,114 +1,56 @@
-//! The files that hold a group's events. All calls block.
+//! The event files of one group. All calls block.
 //!
-//! A file is named `events-GROUP-OFFSET-ELAPSED` after its first event, and is a sequence of
-//! [records](crate::store::records). Files are never truncated or reopened
-//! for writing. Instead, a file's events end where the next file starts.
-//!
-//! The Raft log makes an event durable, so appends are not synced individually. The files are
-//! synced before a snapshot is stored. After a restart, the events after that snapshot are ignored
-//! and regenerated from the log, so a torn write needs no recovery.
+//! Files are never truncated or reopened for writing. Damage is repaired by another file that holds
+//! the same events. The files of several generations can coexist, because each has one epoch.
 
 use std::io;
 use std::sync::Arc;
 
 use bytes::BytesMut;
 use smalti_base::id::GroupId;
-use smalti_base::wire;
-use smalti_consensus::events::{EventBatch, EventLineage};
-use smalti_consensus::group::{EventStatus, ExcessEvents};
+use smalti_base::{value, wire};
+use smalti_consensus::Generation;
+use smalti_consensus::events::{
+    EventBatch, EventRange, EventWrite, EventsWritten, ExcessEvents, ForeignEvents,
+};
 
+use super::file::{EventFile, FileCursor, FileRead, position_after, read_range};
 use super::retention::Retention;
 use crate::runtime::{Disk, DiskFile};
-use crate::store::records::{RecordReader, encode_record};
+use crate::store::records::encode_record;
 
 /// The number of unsynced bytes at which a file is synced. This bounds the time for which the sync
-/// before a snapshot delays the Raft log.
+/// before a snapshot delays that snapshot.
 const UNSYNCED_MAX: u64 = 4 << 20;
-
-/// The metadata of a file.
-#[derive(Clone, Debug)]
-pub(super) struct EventFile {
-    /// The name. A new file with the same name has another allocation.
-    pub(super) name: Arc<str>,
-    /// The offset of the first event.
-    pub(super) first: u64,
-    /// The number of bytes that readers may read.
-    len: u64,
-    /// The group's monotonic time at the first event, and an upper bound for the last event.
-    oldest: u64,
-    newest: u64,
-}
 
 /// Returns the prefix of the names of a group's files.
 fn prefix(group: GroupId) -> String {
     format!("events-{group}-")
 }
 
-/// Returns the prefix of the files that hold the events of another generation until a switch.
-fn staged_prefix(prefix: &str) -> String {
-    format!("{prefix}staged-")
-}
-
 /// Removes all files of `group`, except for those that were set aside after a conflict.
 pub(super) fn remove_all(disk: &dyn Disk, group: GroupId) -> io::Result<()> {
     let prefix = prefix(group);
-    remove_prefixed(disk, &staged_prefix(&prefix))?;
-    remove_prefixed(disk, &prefix)
-}
-
-fn remove_prefixed(disk: &dyn Disk, prefix: &str) -> io::Result<()> {
     let mut names = disk.list()?;
-    names.retain(|name| parse_name(name, prefix).is_some());
+    names.retain(|name| EventFile::parse(&prefix, name).is_some());
     names.iter().try_for_each(|name| disk.remove(name))
 }
 
-fn parse_name(name: &str, prefix: &str) -> Option<(u64, u64)> {
-    let (first, oldest) = name.strip_prefix(prefix)?.split_once('-')?;
-    Some((first.parse().ok()?, oldest.parse().ok()?))
+/// The source of events. Each source appends to its own file, because a member can copy old events
+/// while it emits new ones.
+#[derive(Clone, Copy)]
+enum EventOrigin {
+    Emitted,
+    Copied,
 }
 
-/// Returns the time of the event before the offset `end`, if that event is readable in `file`.
-fn time_before(disk: &dyn Disk, file: &EventFile, end: u64) -> Option<u64> {
-    let mut cursor = FileCursor::open(disk, file).ok()?;
-    let mut batches = std::iter::from_fn(|| cursor.next_batch(file).ok()?);
-    Some(batches.find(|batch| batch.end() >= end)?.time.elapsed)
-}
-
-/// Reads the batches of one file in order.
-pub(super) struct FileCursor {
-    pub(super) name: Arc<str>,
-    /// The offset after the last batch that was read.
-    pub(super) next: u64,
-    records: RecordReader,
-}
-
-impl FileCursor {
-    pub(super) fn open(disk: &dyn Disk, info: &EventFile) -> io::Result<Self> {
-        Ok(Self {
-            name: info.name.clone(),
-            next: info.first,
-            records: RecordReader::new(disk.open(&info.name)?),
-        })
-    }
-
-    /// Returns the next batch, or `None` at the end of the file and at damaged bytes.
-    pub(super) fn next_batch(&mut self, info: &EventFile) -> io::Result<Option<EventBatch>> {
-        let Some(payload) = self.records.next_record(info.len)? else {
-            return Ok(None);
-        };
-        match wire::decode::<EventBatch>(&payload) {
-            Ok(batch) if batch.first == self.next => {
-                self.next = batch.end();
-                Ok(Some(batch))
-            }
-            _ => Ok(None),
-        }
-    }
-}
-
-/// The newest file, while events are appended to it.
+/// A file to which events are appended.
 struct OpenFile {
+    /// The metadata. Its range includes the buffered events, and its length excludes them.
+    info: EventFile,
     file: Arc<dyn DiskFile>,
+    /// The group's monotonic time at the first event.
+    oldest: u64,
     /// The records that have not been written yet.
     buffer: BytesMut,
     unsynced: u64,
@@ -117,340 +59,355 @@ struct OpenFile {
 /// The files of one group.
 pub(super) struct EventFiles {
     disk: Arc<dyn Disk>,
+    is_durable: bool,
     prefix: String,
     retention: Retention,
+    is_open: bool,
+    /// The written parts of the files, ordered by their first offsets.
     pub(super) files: im::Vector<EventFile>,
-    /// The offset after the last stored event.
+    /// The highest offset at which any file ends.
     end: u64,
-    open: Option<OpenFile>,
-    /// The events of the generation to which the member is about to switch. They are separate,
-    /// because the switch can still fail, and the member's own events must then be intact.
-    staged: Option<Box<Self>>,
+    /// The open file of each [`EventOrigin`].
+    appending: [Option<OpenFile>; 2],
+    /// The cursor with which emitted events are compared with stored ones.
+    cursor: Option<FileCursor>,
 }
 
 impl EventFiles {
-    /// Lists the files of `group`. The caller must then [align](Self::align) them.
-    pub(super) fn open(
+    /// Creates the files of `group`, which are opened by the first write.
+    pub(super) fn new(
         disk: Arc<dyn Disk>,
+        is_durable: bool,
         group: GroupId,
         retention: Retention,
-    ) -> io::Result<Self> {
-        let (prefix, mut files) = (prefix(group), im::Vector::<EventFile>::new());
-        remove_prefixed(&*disk, &staged_prefix(&prefix))?;
-        for name in disk.list()? {
-            if let Some((first, oldest)) = parse_name(&name, &prefix) {
-                if let Some(previous) = files.back_mut() {
-                    previous.newest = oldest;
-                    // After an idle period, this bound would retain the file for much too long.
-                    if retention
-                        .age
-                        .is_some_and(|age| oldest.saturating_sub(previous.oldest) > age / 4)
-                    {
-                        previous.newest = time_before(&*disk, previous, first).unwrap_or(oldest);
+    ) -> Self {
+        Self {
+            disk,
+            is_durable,
+            prefix: prefix(group),
+            retention,
+            is_open: false,
+            files: im::Vector::new(),
+            end: 0,
+            appending: [None, None],
+            cursor: None,
+        }
+    }
+
+    /// Performs one step. The files must not be used after an error.
+    pub(super) fn write(&mut self, write: &EventWrite) -> io::Result<EventsWritten> {
+        let mut written = EventsWritten::default();
+        if !std::mem::replace(&mut self.is_open, true) {
+            written = self.open(write.generation)?;
+        }
+        for batch in &write.emitted {
+            written.difference = self.compare_or_append(batch)?;
+            if written.difference.is_some() {
+                return Ok(written);
+            }
+        }
+        for batch in &write.copied {
+            self.append(EventOrigin::Copied, batch)?;
+        }
+        if write.sync && write.copied.is_empty() {
+            self.close(EventOrigin::Copied)?;
+        }
+        self.flush(write.sync)?;
+        self.trim(write)?;
+        self.remove_foreign(write)?;
+        written.excess = self.excess(write);
+        Ok(written)
+    }
+
+    // ---- Opening ----
+
+    fn open(&mut self, generation: Option<Generation>) -> io::Result<EventsWritten> {
+        let mut opened = EventsWritten::default();
+        for name in self.disk.list()? {
+            let Some(mut file) = EventFile::parse(&self.prefix, &name) else {
+                continue;
+            };
+            file.len = self.disk.open(&name)?.len()?;
+            if file.range.offsets().is_empty() {
+                opened.found.extend(self.recover(file)?);
+            } else {
+                opened.found.push(file.range);
+                self.insert(file);
+            }
+        }
+        let is_own = |file: &&EventFile| generation.is_some_and(|own| file.range.epoch.is_of(own));
+        let own = self.files.iter().filter(is_own);
+        if let Some(file) = own.max_by_key(|file| file.range.end) {
+            let last = FileCursor::open(&*self.disk, file)?.seek(file, file.range.end - 1)?;
+            opened.newest =
+                Some(last.map_or((file.range, None), |last| (last.range(), Some(last.index))));
+        }
+        Ok(opened)
+    }
+
+    /// Completes a file that an earlier run was writing, and returns its intact ranges.
+    fn recover(&mut self, mut file: EventFile) -> io::Result<Vec<EventRange>> {
+        let mut cursor = FileCursor::open(&*self.disk, &file)?;
+        let mut intact: Vec<EventRange> = Vec::new();
+        while let Some(batch) = cursor.seek(&file, file.range.end)? {
+            match intact.last_mut().filter(|last| last.end == batch.first) {
+                Some(last) => last.end = batch.end(),
+                None => intact.push(batch.range()),
+            }
+            file.range.end = batch.end();
+            file.newest = batch.time.elapsed;
+        }
+        if intact.is_empty() {
+            self.disk.remove(&file.name())?;
+            return Ok(intact);
+        }
+        // The earlier run may have been killed before it synced the file.
+        self.disk.open(&file.name())?.sync()?;
+        if intact == [file.range] {
+            self.complete(file)?;
+        } else {
+            // The name of a complete file would hide the gaps from the next run.
+            let suffix = format!("{}-gaps", file.range.end);
+            self.rename(file, &suffix)?;
+        }
+        Ok(intact)
+    }
+
+    // ---- Appending ----
+
+    /// Appends the events of `batch` that have no intact copy, and compares the others. Returns the
+    /// offset of the first event that differs from its stored copy.
+    fn compare_or_append(&mut self, batch: &EventBatch) -> io::Result<Option<u64>> {
+        let mut next = batch.first;
+        while let Some(rest) = batch.slice(next, u64::MAX) {
+            let stored = if next < self.end {
+                self.flush(false)?;
+                read_range(&*self.disk, &self.files, &mut self.cursor, rest.range())?
+            } else {
+                self.cursor = None;
+                FileRead::Missing(rest.end())
+            };
+            match stored {
+                FileRead::Events(stored) => {
+                    let stored = stored.iter().flat_map(EventBatch::iter);
+                    for ((offset, stored), (_, emitted)) in stored.zip(rest.iter()) {
+                        let fingerprint = value::event_fingerprint;
+                        if stored != emitted && fingerprint(&stored) != fingerprint(&emitted) {
+                            return Ok(Some(offset));
+                        }
+                        next = offset + 1;
                     }
                 }
-                files.push_back(EventFile {
-                    len: disk.open(&name)?.len()?,
-                    name: name.into(),
-                    first,
-                    oldest,
-                    newest: u64::MAX,
-                });
+                FileRead::Missing(end) => {
+                    if let Some(events) = rest.slice(next, end) {
+                        self.append(EventOrigin::Emitted, &events)?;
+                    }
+                    next = end;
+                }
             }
         }
-        Ok(Self {
-            disk,
-            prefix,
-            retention,
-            files,
-            end: u64::MAX,
-            open: None,
-            staged: None,
-        })
+        Ok(None)
     }
 
-    /// Returns the offset at which the next [`append`](Self::append) continues.
-    pub(super) fn end(&self) -> u64 {
-        self.staged.as_ref().map_or(self.end, |staged| staged.end)
-    }
-
-    /// Returns the offset up to which the stored events belong to `lineage`, and the time of the
-    /// last of them.
-    fn common_end(&self, lineage: &EventLineage, is_switch: bool) -> io::Result<(u64, u64)> {
-        let mut limit = self.end.min(lineage.end());
-        for file in self.files.iter().rev() {
-            let mut cursor = FileCursor::open(&*self.disk, file)?;
-            let (mut end, mut newest) = (file.first, 0);
-            while end < limit
-                && end == cursor.next
-                && let Some(events) = cursor.next_batch(file)?
-                // An epoch that the lineage no longer lists may belong to an unrelated generation.
-                && !(is_switch && lineage.epoch_at(events.first).0.is_none())
-            {
-                let valid = lineage.valid_until(events.epoch, events.first);
-                end = events.end().min(valid);
-                newest = events.time.elapsed;
-            }
-            if end > file.first {
-                return Ok((end.min(limit), newest));
-            }
-            limit = limit.min(file.first);
+    /// Appends `batch`, which is readable after [`flush`](Self::flush).
+    fn append(&mut self, origin: EventOrigin, batch: &EventBatch) -> io::Result<()> {
+        let elapsed = batch.time.elapsed;
+        let has_room = self.appending[origin as usize]
+            .as_ref()
+            .is_some_and(|open| {
+                let range = open.info.range;
+                let len = open.info.len + open.buffer.len() as u64;
+                let age = elapsed.saturating_sub(open.oldest);
+                (range.epoch, range.end) == (batch.epoch, batch.first)
+                    && !self.retention.is_full(len, range.end - range.first, age)
+            });
+        if !has_room {
+            self.close(origin)?;
         }
-        Ok((0, 0))
-    }
-
-    /// Drops the newest events, until the remaining ones belong to `lineage`, and adds any staged
-    /// events.
-    ///
-    /// After a switch, the dropped events belong to a discarded generation and may have been
-    /// acknowledged. Their files are renamed instead of removed if `is_durable` is set.
-    pub(super) fn align(&mut self, lineage: &EventLineage, is_durable: bool) -> io::Result<()> {
-        self.close()?;
-        let staged = self.staged.take();
-        let (end, newest) = self.common_end(lineage, staged.is_some())?;
-        while let Some(last) = self.files.back().filter(|last| last.first >= end) {
-            if staged.is_some() && is_durable {
-                let name = format!("{}.discarded", last.name);
-                self.disk.rename(&last.name, &name)?;
-                tracing::warn!(
-                    file = name,
-                    "set aside the events of a discarded generation"
-                );
-            } else {
-                self.disk.remove(&last.name)?;
+        let open = match &mut self.appending[origin as usize] {
+            Some(open) => open,
+            empty => {
+                let suffix = ["emitted", "copied"][origin as usize];
+                let mut info = EventFile::new(&self.prefix, batch.range(), suffix);
+                let file = self.disk.create(&info.name())?;
+                info.handle = Some(file.clone());
+                empty.insert(OpenFile {
+                    info,
+                    file,
+                    oldest: elapsed,
+                    buffer: BytesMut::new(),
+                    unsynced: 0,
+                })
             }
-            self.files.pop_back();
-        }
-        self.end = end;
-        if let Some(last) = self.files.back_mut() {
-            last.newest = newest;
-            // An earlier run may have been killed before it synced the events that it had copied.
-            self.disk.open(&last.name)?.sync()?;
-        }
-        let Some(mut staged) = staged else {
-            return Ok(());
         };
-        staged.close()?;
-        for mut file in std::mem::take(&mut staged.files) {
-            let name = file.name.replacen(&staged.prefix, &self.prefix, 1);
-            self.disk.rename(&file.name, &name)?;
-            file.name = name.into();
-            self.files.push_back(file);
-        }
-        self.end = staged.end;
-        Ok(())
-    }
-
-    /// Stages the following appends, which continue the events that belong to `lineage`.
-    pub(super) fn stage(&mut self, lineage: &EventLineage) -> io::Result<()> {
-        self.flush(false)?;
-        self.staged = Some(Box::new(Self {
-            disk: self.disk.clone(),
-            prefix: staged_prefix(&self.prefix),
-            retention: self.retention,
-            files: im::Vector::new(),
-            end: self.common_end(lineage, true)?.0,
-            open: None,
-            staged: None,
-        }));
-        Ok(())
-    }
-
-    /// Removes the staged events, unless [`align`](Self::align) has added them.
-    pub(super) fn unstage(&mut self) -> io::Result<()> {
-        let staged = self.staged.take();
-        staged.map_or(Ok(()), |it| remove_prefixed(&*self.disk, &it.prefix))
-    }
-
-    /// Appends the events of `batch` that are not stored yet. They are readable after
-    /// [`flush`](Self::flush).
-    pub(super) fn append(&mut self, batch: &EventBatch) -> io::Result<()> {
-        if let Some(staged) = &mut self.staged {
-            return staged.append(batch);
-        }
-        let Some(events) = batch.slice(self.end, u64::MAX) else {
-            return Ok(());
-        };
-        let (first, elapsed) = (events.first, events.time.elapsed);
-        let buffered = self.open.as_ref().map(|open| open.buffer.len() as u64);
-        let has_room = (self.files.back().zip(buffered)).is_some_and(|(last, buffered)| {
-            let age = elapsed.saturating_sub(last.oldest);
-            !(self.retention).is_full(last.len + buffered, first - last.first, age)
-        });
-        if !has_room || first > self.end {
-            self.begin_file(first, elapsed)?;
-        }
-        let (Some(open), Some(last)) = (&mut self.open, self.files.back_mut()) else {
-            return Err(io::ErrorKind::NotFound.into());
-        };
-        self.end = events.end();
-        last.newest = elapsed;
-        encode_record(last.len, &mut open.buffer, |out| {
-            wire::encode_into(&events, out).expect("numbers and bytes can always be encoded");
-        });
-        Ok(())
-    }
-
-    fn begin_file(&mut self, first: u64, elapsed: u64) -> io::Result<()> {
-        self.close()?;
-        let name = format!("{}{first:020}-{elapsed}", self.prefix);
-        self.open = Some(OpenFile {
-            file: self.disk.create(&name)?,
-            buffer: BytesMut::new(),
-            unsynced: 0,
-        });
-        self.files.push_back(EventFile {
-            name: name.into(),
-            first,
-            len: 0,
-            oldest: elapsed,
-            newest: elapsed,
+        open.info.range.end = batch.end();
+        open.info.newest = elapsed;
+        self.end = self.end.max(batch.end());
+        encode_record(open.info.len, &mut open.buffer, |out| {
+            wire::encode_into(batch, out).expect("numbers and bytes can always be encoded");
         });
         Ok(())
     }
 
     /// Writes the appended events. If `sync` is set, also makes all events durable.
-    pub(super) fn flush(&mut self, sync: bool) -> io::Result<()> {
-        if let Some(staged) = &mut self.staged {
-            staged.flush(sync)?;
+    fn flush(&mut self, sync: bool) -> io::Result<()> {
+        for origin in [EventOrigin::Emitted, EventOrigin::Copied] {
+            if let Some(open) = &mut self.appending[origin as usize] {
+                open.flush(sync)?;
+                let info = open.info.clone();
+                self.insert(info);
+            }
         }
-        let (Some(open), Some(last)) = (&mut self.open, self.files.back_mut()) else {
+        Ok(())
+    }
+
+    fn close(&mut self, origin: EventOrigin) -> io::Result<()> {
+        let Some(mut open) = self.appending[origin as usize].take() else {
             return Ok(());
         };
-        if !open.buffer.is_empty() {
-            open.file.write_at(last.len, &open.buffer)?;
-            last.len += open.buffer.len() as u64;
-            open.unsynced += open.buffer.len() as u64;
-            open.buffer.clear();
+        open.flush(true)?;
+        self.complete(open.info)
+    }
+
+    /// Records the end of a durable file in its name.
+    fn complete(&mut self, file: EventFile) -> io::Result<()> {
+        let suffix = format!("{}-{}", file.range.end, file.newest);
+        self.rename(file, &suffix)
+    }
+
+    fn rename(&mut self, mut file: EventFile, suffix: &str) -> io::Result<()> {
+        let before = file.name();
+        file.suffix = suffix.into();
+        file.handle = None;
+        if file.name() != before {
+            self.disk.rename(&before, &file.name())?;
         }
-        if open.unsynced >= UNSYNCED_MAX || (sync && open.unsynced > 0) {
-            open.file.sync()?;
-            open.unsynced = 0;
+        // The repair of a whole file has the same name, and replaces it.
+        let is_replaced =
+            |other: &EventFile| (&other.stem, &other.suffix) == (&file.stem, &file.suffix);
+        if let Some(index) = self.find(&file, is_replaced) {
+            self.files.remove(index);
         }
+        self.insert(file);
         Ok(())
     }
 
-    fn close(&mut self) -> io::Result<()> {
-        self.flush(true)?;
-        self.open = None;
-        Ok(())
+    /// Adds `file` to the list, or updates its entry.
+    fn insert(&mut self, file: EventFile) {
+        self.end = self.end.max(file.range.end);
+        if let Some(index) = self.find(&file, |other| other.is_same(&file)) {
+            self.files.set(index, file);
+        } else {
+            let index = position_after(&self.files, file.range.first);
+            self.files.insert(index, file);
+        }
     }
 
-    /// Returns the offset after the events of the file at `index`.
-    fn end_of(&self, index: usize) -> u64 {
-        self.files.get(index + 1).map_or(self.end, |it| it.first)
+    /// Returns the index of a matching file that starts at the same offset as `file`.
+    fn find(&self, file: &EventFile, is_match: impl Fn(&EventFile) -> bool) -> Option<usize> {
+        let earlier = (0..position_after(&self.files, file.range.first)).rev();
+        let mut equal = earlier.take_while(|at| self.files[*at].range.first == file.range.first);
+        equal.find(|at| is_match(&self.files[*at]))
     }
+
+    // ---- Removing ----
 
     /// Returns the events that exceed the limits on size and age. The events must be flushed.
-    pub(super) fn excess(&self, status: &EventStatus) -> ExcessEvents {
-        let mut excess = ExcessEvents {
-            generation: status.generation,
-            ..ExcessEvents::default()
-        };
+    fn excess(&self, write: &EventWrite) -> ExcessEvents {
         let Retention {
             bytes: bytes_max,
             age,
             ..
         } = self.retention;
-        let sizes = self.files.iter().map(|file| file.len);
-        let mut bytes: u64 = bytes_max.map_or(0, |_| sizes.sum());
-        for (index, file) in self.files.iter().enumerate() {
+        let own = || self.files.iter().filter(|file| write.is_own(&file.range));
+        let mut bytes: u64 = bytes_max.map_or(0, |_| own().map(|file| file.len).sum());
+        let mut excess = ExcessEvents::default();
+        for file in own() {
             bytes = bytes.saturating_sub(file.len);
             let expiry = age.map(|age| file.newest.saturating_add(age));
             let is_excess = bytes_max.is_some_and(|limit| bytes >= limit)
-                || expiry.is_some_and(|at| at <= status.elapsed);
+                || expiry.is_some_and(|at| at <= write.elapsed);
             if !is_excess {
                 excess.next_expiry = expiry;
                 break;
             }
-            excess.floor = self.end_of(index).min(status.lineage.end());
+            // A file of an earlier generation can end with events that a recovery has discarded.
+            let end = write
+                .lineage
+                .valid_until(file.range.epoch, file.range.first);
+            excess.floor = excess.floor.max(file.range.end.min(end));
         }
         excess
     }
 
-    /// Removes the files whose events are all before the offset `first`.
-    pub(super) fn trim(&mut self, first: u64) -> io::Result<()> {
-        while let Some(oldest) = self.files.front().filter(|_| self.end_of(0) <= first) {
-            match self.disk.remove(&oldest.name) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                _ => self.files.pop_front(),
-            };
-            self.open.take_if(|_| self.files.is_empty());
+    /// Removes the member's own files whose events are all before the offset `write.trim`.
+    fn trim(&mut self, write: &EventWrite) -> io::Result<()> {
+        let files = self.files.iter();
+        let earlier = files.take_while(|file| file.range.first < write.trim);
+        let expired =
+            earlier.filter(|file| file.range.end <= write.trim && write.is_own(&file.range));
+        for file in expired.cloned().collect::<Vec<_>>() {
+            self.remove(&file, false)?;
+        }
+        Ok(())
+    }
+
+    fn remove_foreign(&mut self, write: &EventWrite) -> io::Result<()> {
+        if write.foreign == ForeignEvents::Retain {
+            return Ok(());
+        }
+        let sets_aside = self.is_durable && write.foreign == ForeignEvents::SetAside;
+        for file in self.files.clone() {
+            if !write.is_own(&file.range) {
+                self.remove(&file, sets_aside)?;
+            }
+        }
+        let ends = self.files.iter().map(|file| file.range.end);
+        self.end = ends.max().unwrap_or(0);
+        Ok(())
+    }
+
+    fn remove(&mut self, file: &EventFile, sets_aside: bool) -> io::Result<()> {
+        for slot in &mut self.appending {
+            if let Some(mut open) = slot.take_if(|open| open.info.is_same(file)) {
+                open.flush(sets_aside)?;
+            }
+        }
+        if let Some(index) = self.find(file, |other| other.is_same(file)) {
+            self.files.remove(index);
+        }
+        let removed = if sets_aside {
+            let name = format!("{}.discarded", file.name());
+            tracing::warn!(
+                file = name,
+                "set aside the events of a discarded generation"
+            );
+            self.disk.rename(&file.name(), &name)
+        } else {
+            self.disk.remove(&file.name())
+        };
+        match removed {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result,
+        }
+    }
+}
+
+impl OpenFile {
+    fn flush(&mut self, sync: bool) -> io::Result<()> {
+        if !self.buffer.is_empty() {
+            self.file.write_at(self.info.len, &self.buffer)?;
+            self.info.len += self.buffer.len() as u64;
+            self.unsynced += self.buffer.len() as u64;
+            self.buffer.clear();
+        }
+        if self.unsynced >= UNSYNCED_MAX || (sync && self.unsynced > 0) {
+            self.file.sync()?;
+            self.unsynced = 0;
         }
         Ok(())
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use smalti_consensus::LogTime;
-    use smalti_consensus::events::EventEpoch;
-
-    use super::super::memory_disk::MemoryDisk;
-    use super::*;
-
-    /// Appends `count` events of `epoch` to the files and to the lineage.
-    fn append(files: &mut EventFiles, lineage: &mut EventLineage, epoch: u8, count: u32) {
-        let events = EventBatch {
-            first: lineage.end(),
-            count,
-            epoch: EventEpoch([epoch; 32]),
-            time: LogTime::default(),
-            digests: smalti_consensus::events::BatchDigests::default(),
-            bytes: vec![0; 4 * count as usize].into(),
-        };
-        lineage.extend(events.epoch, count.into());
-        let appended = files.append(&events);
-        appended
-            .and_then(|()| files.flush(false))
-            .expect("memory does not fail");
-    }
-
-    fn open(disk: &Arc<MemoryDisk>, lineage: &EventLineage) -> EventFiles {
-        let group = GroupId::from_bytes([1; 32]);
-        let mut files = EventFiles::open(disk.clone(), group, Retention::default());
-        let aligned = files.as_mut().map(|files| files.align(lineage, true));
-        assert!(matches!(aligned, Ok(Ok(()))));
-        files.expect("memory does not fail")
-    }
-
-    /// Returns files with 10 events, in which 20 events of an unrelated generation are staged.
-    fn staged(disk: &Arc<MemoryDisk>) -> (EventFiles, EventLineage, EventLineage) {
-        let (mut own, mut other) = (EventLineage::default(), EventLineage::default());
-        let mut files = open(disk, &own);
-        append(&mut files, &mut own, 1, 10);
-        let mut target = EventLineage::default();
-        target.extend(EventEpoch([2; 32]), 20);
-        files.stage(&target).expect("memory does not fail");
-        assert_eq!(files.end(), 0);
-        append(&mut files, &mut other, 2, 20);
-        (files, own, other)
-    }
-
-    #[test]
-    fn a_failed_or_interrupted_switch_leaves_the_events_intact() {
-        for is_restart in [false, true] {
-            let disk = Arc::default();
-            let (mut files, own, _) = staged(&disk);
-            if is_restart {
-                files = open(&disk, &own);
-            }
-            files.unstage().unwrap();
-            assert_eq!(files.common_end(&own, false).unwrap().0, 10);
-            assert_eq!(disk.list().unwrap().len(), 1);
-        }
-    }
-
-    #[test]
-    fn a_switch_sets_the_old_events_aside() {
-        let disk = Arc::default();
-        let (mut files, _, other) = staged(&disk);
-        files.align(&other, true).unwrap();
-        assert_eq!(open(&disk, &other).end(), 20);
-        let names = disk.list().unwrap();
-        assert!(
-            names.len() == 2 && names[1].ends_with(".discarded"),
-            "{names:?}"
-        );
-    }
-}
+mod tests;

@@ -3,13 +3,14 @@
 //! | Module | Purpose |
 //! | --- | --- |
 //! | `retention` | The limits on retained events |
-//! | `files` | The blocking file operations |
+//! | `file`, `files` | The blocking file operations |
 //! | `memory_disk` | The files of an in-memory group |
 //! | `writer` | The worker's side of the store |
 //! | `store` | The readers' side of the store |
 //! | `server`, `client` | The two ends of a subscription |
 
 mod client;
+mod file;
 mod files;
 mod memory_disk;
 mod retention;
@@ -22,4 +23,4 @@ pub use retention::Retention;
 pub(crate) use server::EventProtocol;
 pub(super) use server::serve;
 pub(crate) use store::{EventRead, EventReader, EventStore};
-pub(super) use writer::{EventWriter, HeldWrite};
+pub(super) use writer::EventWriter;

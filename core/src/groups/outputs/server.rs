@@ -1,4 +1,4 @@
-//! Sends a group's events to consumers and to new members.
+//! Sends a group's events to consumers.
 
 use std::sync::Arc;
 
@@ -6,11 +6,11 @@ use smalti_base::id::GroupId;
 use smalti_base::mutant;
 use smalti_base::time::Duration;
 use smalti_base::wire::{self, Alpn};
+use smalti_consensus::events::EventStatus;
 use smalti_consensus::events::{
     EVENT_LEN_MAX, EVENTS_ALPN, EventPosition, EventRefusal, EventReply, EventRequest, EventStart,
     IDLE_INTERVAL,
 };
-use smalti_consensus::group::EventStatus;
 use smalti_consensus::keys::{AdminSession, MemberProof};
 
 use super::store::{EventRead, EventReader, EventStore, StoreView};
@@ -117,7 +117,7 @@ fn queue(sender: &mut LinkSender<EventProtocol>, reply: &EventReply) -> Result<(
     sender.queue_payload(&encoded, REPLY_LEN_MAX)
 }
 
-/// Returns whether `request` is from a consumer, and this member's generation is sealed.
+/// Returns whether this member's generation of the requested group is sealed.
 ///
 /// Safety: the events of a sealed generation conflict with those of the active one, to which all
 /// producers append. A consumer that received them would have to stop.
@@ -126,7 +126,6 @@ fn is_sealed(groups: &Groups, store: &EventStore, request: &EventRequest) -> boo
     let is_current = store.view.borrow().is_current;
     let status = || groups.status_and_access(request.group);
     !is_current
-        && request.required.is_none()
         && status().is_some_and(|(status, _)| status.is_sealed())
         && !mutant!(groups.default_config(), SealedMemberServesEvents)
 }
@@ -147,14 +146,9 @@ async fn resolve(
     let mut is_confirmed = false;
     loop {
         let status = store.status();
-        let lacks = |position| status.lineage.check(position).is_err();
         // Each further read from a stalled disk would block another thread.
         let is_stalled = store.reads.stall().is_some();
-        if status.generation.is_none()
-            || request.required.is_some_and(lacks)
-            || is_stalled
-            || is_sealed(groups, store, request)
-        {
+        if status.generation.is_none() || is_stalled || is_sealed(groups, store, request) {
             return Err(EventRefusal::Unavailable);
         }
         match (status.lineage.resolve(start, status.first), start) {
@@ -208,25 +202,8 @@ async fn send_events(
                 next = first;
                 queue(sender, &EventReply::Trimmed(status.lineage.position(first)))?;
             }
-            EventRead::Failed(_) if !mutant!(groups.default_config(), ReadErrorIsDamage) => {
-                return Ok(EventRefusal::Unavailable);
-            }
-            EventRead::Damaged(until) | EventRead::Failed(until) => {
-                // The reader compares the number of reports with the number of voters, so only a
-                // voter with a current configuration may report damage.
-                let group = groups.status_and_access(request.group);
-                let group = group.filter(|(it, _)| it.voters.contains(&groups.0.local));
-                let Some((group, _)) = group.filter(|_| view.borrow().is_current) else {
-                    return Ok(EventRefusal::Unavailable);
-                };
-                let copier = request.required.map(|_| sender.peer());
-                let voters = group.voters.iter().filter(|it| Some(**it) != copier);
-                return Ok(EventRefusal::Damaged {
-                    until: status.lineage.position(until),
-                    voters: voters.count() as u32,
-                });
-            }
-            EventRead::Stopped => return Ok(EventRefusal::Unavailable),
+            EventRead::Damaged => return Ok(EventRefusal::Damaged),
+            EventRead::Failed | EventRead::Stopped => return Ok(EventRefusal::Unavailable),
             EventRead::End if !is_live && view.borrow().is_current => {
                 is_live = true;
                 queue(sender, &EventReply::Live)?;

@@ -1,40 +1,29 @@
 //! The events that a member can provide to readers.
 
 use std::collections::VecDeque;
-use std::io;
-use std::ops::Range;
 use std::sync::{Arc, Weak};
 
-use smalti_consensus::events::{EventBatch, EventEpoch, EventLineage, EventPosition, EventStart};
-use smalti_consensus::group::EventStatus;
+use smalti_consensus::events::{
+    EventBatch, EventEpoch, EventPosition, EventRange, EventStart, EventStatus,
+};
 
-use super::files::{EventFile, FileCursor};
+use super::file::{EventFile, FileCursor, FileRead, READ_LEN, covering, read_range};
 use crate::runtime::Disk;
 use crate::store::ReadWatchdog;
 use crate::task::{Tasks, warn_limited};
 use crate::watch;
 
-/// The size in bytes at which a read takes no further batch.
-const READ_LEN: usize = 512 << 10;
-
 /// The size in bytes of the newest events that are read from memory.
 const TAIL_LEN: usize = 4 << 20;
 
-/// The approximate memory overhead of a batch in bytes.
-const BATCH_OVERHEAD: usize = 128;
-
-/// Returns the approximate memory use of `batch` in bytes.
-pub(super) const fn cost(batch: &EventBatch) -> usize {
-    batch.bytes.len() + BATCH_OVERHEAD
-}
+/// Notifies the group of events that a reader has found to be damaged, so that it repairs them.
+pub(in crate::groups) type DamageReporter = Box<dyn Fn(EventRange) + Send + Sync>;
 
 /// The contents of a store, as its writer has published them.
 #[derive(Default)]
 pub(super) struct StoreView {
     pub(super) status: EventStatus,
     pub(super) files: im::Vector<EventFile>,
-    /// The offset up to which the files are complete, or `None` while they are being aligned.
-    pub(super) written: Option<u64>,
     /// Whether the member has a leader and applies its entries.
     pub(super) is_current: bool,
     /// Whether the member has been current at any time.
@@ -45,34 +34,82 @@ pub(super) struct StoreView {
 }
 
 impl StoreView {
-    /// Adds the newest events, which are readable before they are written.
-    pub(super) fn push(&mut self, batch: EventBatch) {
-        self.tail_len += cost(&batch);
-        self.tail.push_back(batch);
+    /// Sets the status and adds the newest events, which are readable before they are written.
+    pub(super) fn update(&mut self, status: EventStatus, batches: Vec<EventBatch>) {
+        if status.generation != self.status.generation {
+            self.clear_tail();
+        }
+        self.status = status;
+        self.tail_len += batches.iter().map(EventBatch::len_in_memory).sum::<usize>();
+        self.tail.extend(batches);
         while self.tail_len > TAIL_LEN
             && let Some(oldest) = self.tail.pop_front()
         {
-            self.tail_len -= cost(&oldest);
+            self.tail_len -= oldest.len_in_memory();
         }
     }
 
-    /// Makes readers wait until the files have been aligned with another history.
-    pub(super) fn invalidate(&mut self) {
-        (self.tail, self.tail_len, self.written) = (VecDeque::new(), 0, None);
+    pub(super) fn stop(&mut self) {
+        self.is_stopped = true;
+        self.files.clear();
+        self.clear_tail();
     }
 
-    /// Returns the contiguous events from `offset` on that are in memory.
-    fn read_tail(&self, offset: u64) -> Vec<EventBatch> {
-        let at = self.tail.partition_point(|batch| batch.end() <= offset);
-        let (mut next, mut len) = (offset, 0);
+    fn clear_tail(&mut self) {
+        self.tail = VecDeque::new();
+        self.tail_len = 0;
+    }
+
+    /// Returns the first events of `range` that are in memory.
+    fn read_tail(&self, range: EventRange) -> Vec<EventBatch> {
+        let at = self
+            .tail
+            .partition_point(|batch| batch.end() <= range.first);
+        let (mut next, mut len) = (range.first, 0);
         let batches = self.tail.range(at..).map_while(|batch| {
             let is_taken = batch.first <= next && len < READ_LEN;
-            let taken = batch.slice(next, u64::MAX).filter(|_| is_taken);
+            let taken = batch.slice(next, range.end).filter(|_| is_taken);
             next = batch.end();
-            len += cost(batch);
+            len += batch.len_in_memory();
             taken
         });
         batches.collect()
+    }
+
+    /// Returns the next step of a read at `offset`, or `None` if the read must wait for a write.
+    fn plan(&self, offset: u64) -> Option<ReadPlan> {
+        let done = |read| Some(ReadPlan::Done(read));
+        let status = &self.status;
+        if self.is_stopped {
+            return done(EventRead::Stopped);
+        }
+        // Safety: only the replicated limits justify the absence of an event. Any other missing
+        // event is damaged on this member, and readers must try the other members.
+        if offset < status.first {
+            return done(EventRead::Trimmed(status.first));
+        }
+        let (epoch, end) = status.lineage.epoch_at(offset);
+        let Some(epoch) = epoch.filter(|_| offset < end) else {
+            return done(EventRead::End);
+        };
+        if epoch == EventEpoch::NONE {
+            return done(EventRead::Trimmed(end));
+        }
+        let range = EventRange {
+            epoch,
+            first: offset,
+            end: end.min(status.unverified_from.unwrap_or(end)),
+        };
+        let batches = self.read_tail(range);
+        if !batches.is_empty() {
+            return done(EventRead::Events(batches));
+        }
+        let mut missing = status.missing.iter();
+        if missing.any(|missing| missing.offsets().contains(&offset)) {
+            return done(EventRead::Damaged);
+        }
+        let is_written = offset < range.end && covering(&self.files, range).next().is_some();
+        is_written.then_some(ReadPlan::Files(range))
     }
 }
 
@@ -83,9 +120,10 @@ pub(crate) struct EventStore {
     pub(super) name: Arc<str>,
     /// The directory, which readers must not keep open after the group has stopped.
     pub(super) disk: Weak<dyn Disk>,
-    /// Runs all reads of the files for consumers.
-    pub(crate) reads: ReadWatchdog,
     pub(super) view: watch::Sender<StoreView>,
+    /// Runs all reads of the files for consumers and for other members.
+    pub(crate) reads: ReadWatchdog,
+    pub(super) report_damage: DamageReporter,
 }
 
 /// The result of reading at an offset.
@@ -94,10 +132,10 @@ pub(crate) enum EventRead {
     Events(Vec<EventBatch>),
     /// The events before this offset are no longer retained.
     Trimmed(u64),
-    /// The events before this offset are damaged or missing on this node.
-    Damaged(u64),
-    /// The read has failed, but the events before this offset may be intact.
-    Failed(u64),
+    /// The event is damaged or missing on this node, which fetches it from other members.
+    Damaged,
+    /// The read has failed, but the events may be intact.
+    Failed,
     /// This node has not applied the event yet.
     End,
     /// The group has stopped on this node.
@@ -117,6 +155,33 @@ impl EventStore {
         let position = view.status.lineage.resolve(start, view.status.first);
         position.ok().filter(|_| view.has_caught_up)
     }
+
+    /// Reads the first events of `range` from the files. Logs the error and returns `None` if the
+    /// read has failed for a reason that may be transient. Cancel safe.
+    pub(super) async fn read_files(
+        &self,
+        cursor: &mut Option<FileCursor>,
+        range: EventRange,
+    ) -> Option<FileRead> {
+        let (files, disk) = (self.view.borrow().files.clone(), self.disk.clone());
+        let mut taken = cursor.take();
+        let read = self.reads.run("read events", move || {
+            let read = read_range(&*disk.upgrade()?, &files, &mut taken, range);
+            Some((taken, read))
+        });
+        let (taken, read) = read.await??;
+        *cursor = taken;
+        let read = read.inspect_err(|error| {
+            warn_limited!(
+                self.tasks,
+                group = %self.name,
+                offset = range.first,
+                %error,
+                "failed to read stored events; readers use another member"
+            );
+        });
+        read.ok()
+    }
 }
 
 /// Reads a store. Reading ascending offsets is fastest, because a file has no index.
@@ -128,8 +193,7 @@ pub(crate) struct EventReader {
 /// The next step of a read.
 enum ReadPlan {
     Done(EventRead),
-    /// Read the file, whose events end at the offset.
-    File(EventFile, u64, EventLineage),
+    Files(EventRange),
 }
 
 impl EventReader {
@@ -140,57 +204,23 @@ impl EventReader {
 
     /// Reads the events from `offset` on. Cancel safe.
     pub(crate) async fn read(&mut self, offset: u64) -> EventRead {
-        let (read, error) = self.try_read(offset).await;
-        if matches!(read, EventRead::Damaged(_) | EventRead::Failed(_)) {
-            let error = error.map_or("the file is missing or damaged".into(), |it| it.to_string());
-            warn_limited!(
-                self.store.tasks,
-                group = %self.store.name,
-                offset,
-                %error,
-                "failed to read stored events; readers use another member"
-            );
-        }
-        read
-    }
-
-    async fn try_read(&mut self, offset: u64) -> (EventRead, Option<io::Error>) {
-        let (info, until, lineage) = match self.plan(offset).await {
-            ReadPlan::Done(read) => return (read, None),
-            ReadPlan::File(info, until, lineage) => (info, until, lineage),
+        let range = match self.plan(offset).await {
+            ReadPlan::Done(read) => return read,
+            ReadPlan::Files(range) => range,
         };
-        let (store, name) = (self.store.clone(), info.name.clone());
-        let is_usable = |it: &FileCursor| Arc::ptr_eq(&it.name, &name) && it.next <= offset;
-        let (mut cursor, disk) = (self.cursor.take().filter(is_usable), store.disk.clone());
-        let read = store.reads.run("read events", move || {
-            let read = read_file(&mut cursor, &disk, &info, offset..until, &lineage);
-            (cursor, read)
-        });
-        let error = match read.await {
-            None => return (EventRead::Stopped, None),
-            Some((cursor, Ok(batches))) if !batches.is_empty() => {
-                self.cursor = cursor;
-                return (EventRead::Events(batches), None);
-            }
-            Some((_, result)) => result
-                .err()
-                .map(|it| io::Error::new(it.kind(), format!("{name}: {it}"))),
+        let missing_until = match self.store.read_files(&mut self.cursor, range).await {
+            Some(FileRead::Events(batches)) => return EventRead::Events(batches),
+            Some(FileRead::Missing(end)) => Some(end),
+            None => None,
         };
-        // Safety: readers and new members skip events that are damaged on all voters. An error that
-        // may be transient, such as a lack of file descriptors, must not count as damage.
-        let is_lost = error.as_ref().is_none_or(|it| {
-            matches!(
-                it.kind(),
-                io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof
-            )
-        });
-        // Retention may have removed the file during the read.
-        match self.plan(offset).await {
-            ReadPlan::Done(read) => (read, error),
-            ReadPlan::File(info, ..) if is_lost && Arc::ptr_eq(&info.name, &name) => {
-                (EventRead::Damaged(until), error)
+        // Retention or a generation change may have removed the file during the read.
+        match (self.plan(offset).await, missing_until) {
+            (ReadPlan::Done(read), _) => read,
+            (ReadPlan::Files(now), Some(end)) if now.epoch == range.epoch => {
+                (self.store.report_damage)(EventRange { end, ..range });
+                EventRead::Damaged
             }
-            ReadPlan::File(..) => (EventRead::Failed(until), error),
+            (ReadPlan::Files(_), _) => EventRead::Failed,
         }
     }
 
@@ -198,7 +228,7 @@ impl EventReader {
     async fn plan(&self, offset: u64) -> ReadPlan {
         let mut view = self.store.view.subscribe();
         loop {
-            if let Some(plan) = plan(&view.borrow_and_update(), offset) {
+            if let Some(plan) = view.borrow_and_update().plan(offset) {
                 return plan;
             }
             if view.changed().await.is_err() {
@@ -206,70 +236,4 @@ impl EventReader {
             }
         }
     }
-}
-
-fn plan(view: &StoreView, offset: u64) -> Option<ReadPlan> {
-    let done = |read| Some(ReadPlan::Done(read));
-    if view.is_stopped {
-        return done(EventRead::Stopped);
-    }
-    let lineage = &view.status.lineage;
-    // Safety: only the replicated limits justify the absence of an event. Any other missing event
-    // is damaged on this member, and readers must try the other members.
-    if offset < view.status.first {
-        return done(EventRead::Trimmed(view.status.first));
-    }
-    if offset >= lineage.end() {
-        return done(EventRead::End);
-    }
-    if let (Some(EventEpoch::NONE), end) = lineage.epoch_at(offset) {
-        return done(EventRead::Trimmed(end));
-    }
-    let batches = view.read_tail(offset);
-    if !batches.is_empty() {
-        return done(EventRead::Events(batches));
-    }
-    let written = view.written.filter(|written| offset < *written)?;
-    let next = match view.files.binary_search_by_key(&offset, |it| it.first) {
-        Ok(at) => at + 1,
-        Err(next) => next,
-    };
-    let until = view.files.get(next).map_or(written, |it| it.first);
-    let until = until.min(written);
-    match next.checked_sub(1).and_then(|at| view.files.get(at)) {
-        Some(info) => Some(ReadPlan::File(info.clone(), until, lineage.clone())),
-        None => done(EventRead::Damaged(until)),
-    }
-}
-
-/// Reads the first events of `range` from a file. The result is empty if the first one is missing.
-fn read_file(
-    cursor: &mut Option<FileCursor>,
-    disk: &Weak<dyn Disk>,
-    info: &EventFile,
-    range: Range<u64>,
-    lineage: &EventLineage,
-) -> io::Result<Vec<EventBatch>> {
-    let cursor = match cursor {
-        Some(cursor) => cursor,
-        None => {
-            let disk = disk.upgrade().ok_or(io::ErrorKind::NotFound)?;
-            cursor.insert(FileCursor::open(&*disk, info)?)
-        }
-    };
-    let (mut batches, mut next, mut len) = (Vec::new(), range.start, 0);
-    while next < range.end
-        && len < READ_LEN
-        && cursor.next <= next
-        && let Some(batch) = cursor.next_batch(info)?
-    {
-        // A file can end with events of another history, which a later file has replaced.
-        let valid = lineage.valid_until(batch.epoch, batch.first);
-        if let Some(batch) = batch.slice(next, range.end.min(valid)) {
-            next = batch.end();
-            len += cost(&batch);
-            batches.push(batch);
-        }
-    }
-    Ok(batches)
 }

@@ -1,177 +1,203 @@
-//! Runs the work that would block a group's task: applying commands, encoding and installing large
-//! snapshots, and reading and writing the chunks of a transfer.
+//! Runs the jobs of a group's state machine. The state machine decides when each job starts.
 
-use std::collections::VecDeque;
-use std::future::poll_fn;
-use std::task::Poll;
+use std::io;
 
-use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use smalti_base::Machine;
 use smalti_base::time::{Duration, Instant};
-use smalti_consensus::group::{EncodedPart, FinishedStateJob};
-use smalti_consensus::{DownloadPart, ReplicatedState as _};
+use smalti_consensus::{Computation, Input, Job, JobId, JobResult, Replaced, StorageError};
 
 use super::GroupWorker;
-use super::events::PROGRESS_INTERVAL;
+use crate::groups::Backup;
 use crate::groups::error::Stopped;
 use crate::groups::guarded::GuardedState;
 use crate::runtime::{BoxFuture, run_blocking};
+use crate::store::text_file;
 use crate::task::warn_limited;
 
 /// The time for which applying commands may block the group's task without a warning.
 const SLOW_APPLY: Duration = Duration::from_millis(250);
 
-/// The result of a blocking job, which is `None` if the job has panicked or was not run.
-type Running<T> = Option<BoxFuture<'static, Option<T>>>;
+/// The interval at which the progress of a transfer is logged.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The running jobs of a group.
+/// A job with its result, which is `None` if the job has panicked or was not run.
+pub(super) type FinishedJob = (JobId, Option<JobResult>);
+
+/// The jobs of a group.
 #[derive(Default)]
 pub(super) struct Jobs {
-    state: Running<Box<FinishedStateJob>>,
-    state_started_at: Instant,
-    encode: Running<EncodedPart>,
-    download: Running<DownloadPart>,
-    /// The time at which the progress of the current download is logged next.
-    log_download_at: Option<Instant>,
-    reads: VecDeque<BoxFuture<'static, Option<Bytes>>>,
-}
-
-pub(super) enum FinishedJob {
-    State(Box<FinishedStateJob>),
-    Encode(EncodedPart),
-    Download(Option<DownloadPart>),
-    Read(Option<Bytes>),
-    Lost,
+    /// The job that holds the state, until the end of the turn in which it was emitted.
+    unstarted: Option<(JobId, Computation)>,
+    /// The running job that holds the state, and its start time.
+    applying: Option<(JobId, Instant)>,
+    /// The jobs that change the state or the group's files.
+    writing: FuturesUnordered<BoxFuture<'static, FinishedJob>>,
+    reading: FuturesUnordered<BoxFuture<'static, FinishedJob>>,
+    /// The time at which the progress of the current transfer is logged next.
+    log_progress_at: Option<Instant>,
 }
 
 impl Jobs {
     /// Waits until a job has finished. Cancel safe.
     pub(super) async fn finished(&mut self) -> FinishedJob {
-        poll_fn(|cx| {
-            if let Some(job) = &mut self.state
-                && let Poll::Ready(job) = job.as_mut().poll(cx)
-            {
-                self.state = None;
-                return Poll::Ready(job.map_or(FinishedJob::Lost, FinishedJob::State));
+        async fn next(jobs: &mut FuturesUnordered<BoxFuture<'static, FinishedJob>>) -> FinishedJob {
+            match jobs.next().await {
+                Some(job) => job,
+                None => std::future::pending().await,
             }
-            if let Some(job) = &mut self.encode
-                && let Poll::Ready(part) = job.as_mut().poll(cx)
-            {
-                self.encode = None;
-                return Poll::Ready(part.map_or(FinishedJob::Lost, FinishedJob::Encode));
-            }
-            if let Some(job) = &mut self.download
-                && let Poll::Ready(part) = job.as_mut().poll(cx)
-            {
-                self.download = None;
-                return Poll::Ready(FinishedJob::Download(part));
-            }
-            if let Some(read) = self.reads.front_mut()
-                && let Poll::Ready(bytes) = read.as_mut().poll(cx)
-            {
-                self.reads.pop_front();
-                return Poll::Ready(FinishedJob::Read(bytes));
-            }
-            Poll::Pending
-        })
-        .await
+        }
+        crate::select! {
+            job = next(&mut self.writing) => job,
+            job = next(&mut self.reading) => job,
+        }
     }
 
-    /// Waits until no job applies commands. Otherwise, a command could still take effect after the
+    /// Waits until no job changes anything. Otherwise, a command could still take effect after the
     /// application has left the group and joined it again.
-    pub(super) async fn stop_applying(&mut self) {
-        if let Some(job) = self.state.take() {
-            job.await;
-        }
+    pub(super) async fn stop_writing(&mut self) {
+        while self.writing.next().await.is_some() {}
     }
 }
 
 impl GroupWorker {
-    /// Returns the application's state, unless a job holds it.
+    /// Returns the application's state, unless a running job holds it.
     pub(super) fn state(&self) -> Option<&GuardedState> {
-        let machine = &self.parts.machine;
-        (!machine.is_state_lent()).then(|| GuardedState::of(machine))
+        let unstarted = || self.jobs.unstarted.as_ref()?.1.state();
+        let state = self.parts.machine.state().or_else(unstarted);
+        state.map(|state| state.downcast())
     }
 
-    pub(super) fn start_jobs(&mut self) {
-        self.parts.outputs.start_job();
-        let (machine, runtime) = (&mut self.parts.machine, &**self.parts.tasks.runtime());
-        if !self.parts.outputs.is_backlogged()
-            && let Some(job) = machine.poll_state_job()
-        {
-            job.state().prepare_for_job();
-            self.jobs.state_started_at = runtime.now();
-            let run = || Box::new(job.run());
-            self.jobs.state = Some(run_blocking(runtime, "group: apply", run));
-        }
-        if let Some(job) = machine.poll_encode_job() {
-            let run = || job.run();
-            self.jobs.encode = Some(run_blocking(runtime, "group: encode a snapshot", run));
-        }
-        if let Some(store) = &self.parts.store
-            && let Some(part) = machine.poll_download_part()
-        {
-            self.jobs.download = Some(Box::pin(store.write_download(part)));
-        }
-        while let Some(store) = &self.parts.store
-            && let Some(read) = machine.poll_chunk_read()
-        {
-            let read = store.read_chunk(read.position, read.number);
-            self.jobs.reads.push_back(Box::pin(read));
-        }
-    }
-
-    /// Periodically logs the progress of a snapshot download that takes long.
-    pub(super) fn log_download_progress(&mut self) {
-        let Some(percent) = self.parts.machine.download_percent() else {
-            self.jobs.log_download_at = None;
-            return;
+    pub(super) fn start_job(&mut self, id: JobId, job: Job) {
+        let outputs = &self.parts.outputs;
+        let store = || {
+            self.parts
+                .store
+                .as_ref()
+                .expect("only durable members use their store")
         };
-        let now = self.now();
-        if self.jobs.log_download_at.take_if(|at| *at <= now).is_some() {
-            tracing::info!(group = %self.parts.name, percent, "downloading a snapshot");
-        }
-        self.jobs
-            .log_download_at
-            .get_or_insert(now + PROGRESS_INTERVAL);
-    }
-
-    /// Moves the worker to a blocking thread for the state machine's slow step. Returns `None` if
-    /// the step has panicked or was not run, in which case dropping the worker has ended the group.
-    pub(super) async fn run_slow_step(self) -> Option<Box<Self>> {
-        let (runtime, now) = (self.parts.tasks.runtime().clone(), self.now());
-        self.state().inspect(|state| state.prepare_for_job());
-        let mut worker = Box::new(self);
-        let step = move || {
-            worker.parts.machine.run_slow_step(now);
-            worker
+        let (jobs, job): (_, BoxFuture<'static, _>) = match job {
+            Job::Compute(job) if job.uses_state() => {
+                self.jobs.unstarted = Some((id, job));
+                return;
+            }
+            Job::Compute(job) => (&self.jobs.reading, self.compute("group: encode", job)),
+            Job::ReadChunk(position, number) => {
+                let read = store().read_chunk(position, number);
+                let read = async { Some(JobResult::Chunk(read.await)) };
+                (&self.jobs.reading, Box::pin(read))
+            }
+            Job::WriteDownload(part) => {
+                let write = store().write_download(part);
+                let write = async {
+                    match write.await {
+                        Some(part) => Some(JobResult::DownloadWritten(part)),
+                        // The store has failed, and reports its error to the group itself.
+                        None => std::future::pending().await,
+                    }
+                };
+                (&self.jobs.reading, Box::pin(write))
+            }
+            Job::WriteBackup(replaced) => (&self.jobs.writing, self.write_backup(*replaced)),
+            Job::WriteEvents(write) => {
+                let write = outputs.write(write);
+                (&self.jobs.writing, Box::pin(async { Some(write.await) }))
+            }
+            Job::ReadEvents(range) => {
+                let read = outputs.read(range);
+                (&self.jobs.reading, Box::pin(async { Some(read.await) }))
+            }
         };
-        let mut worker = run_blocking(&*runtime, "group: replace the state", step).await?;
-        worker.record_events();
-        worker.parts.outputs.end_copy();
-        worker.parts.machine.resume(runtime.now());
-        Some(worker)
+        jobs.push(Box::pin(async move { (id, job.await) }));
     }
 
-    pub(super) fn job_finished(&mut self, job: FinishedJob) {
+    /// Starts the job that holds the state. Returns whether the job was cheap and has finished.
+    pub(super) fn start_state_job(&mut self) -> bool {
+        let Some((id, job)) = self.jobs.unstarted.take() else {
+            return false;
+        };
+        self.jobs.applying = Some((id, self.now()));
+        if job.cost() <= self.config().inline_bytes_max && !self.config().blocking_apply {
+            self.job_finished((id, Some(job.run())));
+            return true;
+        }
+        let job = self.compute("group: apply", job);
+        let job = Box::pin(async move { (id, job.await) });
+        self.jobs.writing.push(job);
+        false
+    }
+
+    fn compute(
+        &self,
+        name: &'static str,
+        job: Computation,
+    ) -> BoxFuture<'static, Option<JobResult>> {
+        run_blocking(&**self.parts.tasks.runtime(), name, || job.run())
+    }
+
+    /// Returns the job that writes a backup file into the data directory.
+    fn write_backup(&self, replaced: Replaced) -> BoxFuture<'static, Option<JobResult>> {
+        let parts = &self.parts;
+        let (runtime, disk) = (parts.tasks.runtime(), parts.data_dir.clone());
+        let group = (parts.group, &*parts.name);
+        let backup = Backup::new(group, self.signature, runtime.wall(), replaced);
+        let write = move || {
+            let disk = disk.ok_or(io::ErrorKind::NotFound)?;
+            let file = backup.file_name();
+            text_file::replace(&*disk, &file, &backup.to_bytes())?;
+            let (group, directory) = (backup.name(), disk.describe());
+            tracing::warn!(
+                %group,
+                directory,
+                file,
+                "backed up state before replacing it"
+            );
+            io::Result::Ok(())
+        };
+        run_blocking(&**runtime, "write a backup", move || match write() {
+            Ok(()) => JobResult::BackupWritten,
+            Err(error) => JobResult::Failed(StorageError::Disk {
+                operation: "writing a backup",
+                cause: error.to_string(),
+            }),
+        })
+    }
+
+    pub(super) fn job_finished(&mut self, (id, result): FinishedJob) {
         let now = self.read_clocks();
-        match job {
-            FinishedJob::State(job) => {
-                let took = now.since(self.jobs.state_started_at);
-                self.parts.meter.applies.record(took, 1);
-                self.parts.machine.state_job_finished(now, *job);
-            }
-            FinishedJob::Encode(part) => self.parts.machine.encode_job_finished(now, part),
-            FinishedJob::Download(Some(part)) => {
-                self.parts.machine.download_part_written(now, &part);
-            }
-            // The store has failed, and reports its error to the group separately.
-            FinishedJob::Download(None) => {}
-            FinishedJob::Read(bytes) => self.parts.machine.chunk_read_finished(bytes),
-            FinishedJob::Lost => {
+        if let Some((_, started)) = self.jobs.applying.take_if(|(job, _)| *job == id) {
+            self.parts.meter.applies.record(now.since(started), 1);
+        }
+        match result {
+            Some(result) => self
+                .parts
+                .machine
+                .handle(now, Input::JobFinished(id, result)),
+            None => {
                 let reason = Stopped::Panicked("a background job did not finish".to_owned());
                 self.stopped.get_or_insert(reason);
             }
         }
+    }
+
+    /// Periodically logs the progress of a transfer that takes long.
+    pub(super) fn log_transfer_progress(&mut self) {
+        let status = self.parts.machine.status();
+        let (percent, remaining) = (status.download_percent, status.events_to_copy);
+        if percent.is_none() && remaining == 0 {
+            self.jobs.log_progress_at = None;
+            return;
+        }
+        let (now, group) = (self.now(), &self.parts.name);
+        if self.jobs.log_progress_at.take_if(|at| *at <= now).is_some() {
+            match percent {
+                Some(percent) => tracing::info!(%group, percent, "downloading a snapshot"),
+                None => tracing::info!(%group, remaining, "copying events"),
+            }
+        }
+        let next = now + PROGRESS_INTERVAL;
+        self.jobs.log_progress_at.get_or_insert(next);
     }
 
     /// Records that the group's task has applied entries since `started`.

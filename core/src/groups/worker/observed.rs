@@ -1,9 +1,8 @@
 //! Reports the state and the status of a member to the simulator.
 
-use smalti_consensus::Index;
+use smalti_consensus::{Index, ReplicatedState as _};
 
 use super::GroupWorker;
-use crate::groups::guarded::GuardedState;
 use crate::groups::view::GroupStatus;
 use crate::observer::{self, Activity, Event, Outcome, ReplicaState, Span};
 
@@ -21,7 +20,10 @@ impl GroupWorker {
         if version.index < self.next_report {
             return;
         }
-        if let Some((state, len)) = GuardedState::of(&self.parts.machine).digest() {
+        if let Some(guarded) = self.state()
+            && let encoding_version = guarded.encoding_version()
+            && let Some((state, len)) = guarded.digest()
+        {
             // Round the interval up to a power of two. Members with different intervals then still
             // report at some of the same indexes, where their states can be compared.
             let every = (len as u64 / BYTES_PER_ENTRY).next_power_of_two();
@@ -30,7 +32,7 @@ impl GroupWorker {
             observer::report(Event::State(ReplicaState {
                 group: self.parts.group,
                 version,
-                encoding_version: self.parts.machine.state().encoding_version(),
+                encoding_version,
                 state,
             }));
         }

@@ -6,6 +6,7 @@ use smalti_consensus::{Outcome, Rejection, WriteId};
 use super::{GroupWorker, WorkerExit};
 use crate::groups::error::{QueryError, Stopped};
 use crate::groups::event::GroupEvent;
+use crate::groups::inbox::Event;
 use crate::observer;
 
 impl GroupWorker {
@@ -37,9 +38,20 @@ impl GroupWorker {
         self.parts.status.end(reason.clone());
         self.parts.budget.close();
         self.parts.events.close();
-        let (mut held, rejected) = (self.held.take(), Outcome::Rejected(Rejection::Stopped));
-        while let Some(event) = held.next().or_else(|| self.parts.events.try_recv().ok()) {
-            self.reject(event, &rejected, QueryError::Stopped(reason.clone()));
+        while let Ok(event) = self.parts.events.try_recv() {
+            match event {
+                Event::Execute {
+                    commands,
+                    cost,
+                    reply,
+                    ..
+                } => {
+                    let rejected = Outcome::Rejected(Rejection::Stopped);
+                    self.reject_commands(commands.count() as usize, cost, reply, &rejected);
+                }
+                Event::Query { query, .. } => query(Err(QueryError::Stopped(reason.clone()))),
+                _ => {}
+            }
         }
         self.calls.end_all();
         let reads = std::mem::take(&mut self.reads).into_values();
@@ -47,8 +59,8 @@ impl GroupWorker {
             query(Err(QueryError::Stopped(reason.clone())));
         }
         self.notice(GroupEvent::Stopped(reason));
-        let is_permanent = self.parts.machine.ends_permanently();
-        let must_delete = self.parts.machine.must_delete_store();
+        let status = self.parts.machine.status();
+        let (is_permanent, must_delete) = (status.ends_permanently, status.must_delete_store);
         let departed = || self.parts.machine.departed_member(self.parts.after_leaving);
         WorkerExit {
             events_removal: must_delete.then(|| self.parts.outputs.removal()),

@@ -133,10 +133,15 @@ async fn delete(observer: &Observer, target: &Target, plan: &Plan) -> Result<boo
 async fn execute(observer: &mut Observer, target: &Target, plan: &Plan) -> Result<bool, Failure> {
     let mut has_started = false;
     for _ in 0..OPERATION_TIMEOUT.as_millis() / POLL_INTERVAL.as_millis() {
-        // Two operations must be resent until they take effect. The leader discards a `remove`
-        // until the voter has been unresponsive for a few seconds. A `resolve` is lost if it
-        // arrives while the generation to keep is electing a leader.
-        if !has_started || matches!(plan.operation, Operation::Remove(_) | Operation::Resolve(_)) {
+        // Some operations must be resent until they take effect. The leader discards a `remove`
+        // until the voter has been unresponsive for a few seconds, and a `declare-lost` until all
+        // members have reported that they lack the events. A `resolve` is lost if it arrives while
+        // the generation to keep is electing a leader.
+        let is_repeated = matches!(
+            plan.operation,
+            Operation::Remove(_) | Operation::Resolve(_) | Operation::DeclareEventsLost { .. }
+        );
+        if !has_started || is_repeated {
             let (network, peer) = (observer.network(), plan.peers[0]);
             match network
                 .operate(peer, &target.credentials, plan.operation)
@@ -146,7 +151,9 @@ async fn execute(observer: &mut Observer, target: &Target, plan: &Plan) -> Resul
                 // Keep trying. The members detect a lost quorum a few seconds later than this
                 // command does.
                 Err(OperationError::Refused(OperationRefused::HasQuorum)) => {}
-                Err(OperationError::Refused(OperationRefused::NoConflict)) if has_started => {}
+                Err(OperationError::Refused(
+                    OperationRefused::NoConflict | OperationRefused::NotMissing,
+                )) if has_started => {}
                 Err(error) => return Err(Failure::Impossible(explain(peer, &error))),
             }
         }

@@ -18,6 +18,7 @@ pub(crate) enum Action {
     /// The voter to remove, identified by its name or a prefix of its id.
     Remove(String),
     Recover,
+    DeclareLost,
     /// The generation to keep, identified by a prefix of its id.
     Resolve(String),
     /// An entry at which the state machine panics.
@@ -137,6 +138,7 @@ impl Plan {
                 );
                 (vec![recipients.peer], Operation::Recover, effect)
             }
+            Action::DeclareLost => declare_lost(group)?,
             Action::Resolve(keep) => resolve(group, keep)?,
             Action::Skip(entry) => {
                 let stopped = group.members.iter().filter(|it| it.role == "stopped");
@@ -180,6 +182,9 @@ impl Plan {
                 let leaders = group.members.iter().filter(|it| it.role == "leader");
                 leaders.count() <= 1 && group.members.iter().all(|it| it.conflict.is_none())
             }
+            Operation::DeclareEventsLost { first, .. } => {
+                missing_events(group, leader).is_none_or(|offsets| offsets.start != first)
+            }
             Operation::Recover => stranded(group).is_empty(),
             _ => true,
         };
@@ -194,6 +199,31 @@ impl Plan {
 fn stranded(group: &Group) -> Vec<PeerId> {
     let members = group.members.iter().filter(|it| it.stranded);
     members.map(|it| it.peer).collect()
+}
+
+/// Returns the first events that `peer` lacks.
+fn missing_events(group: &Group, peer: PeerId) -> Option<std::ops::Range<u64>> {
+    let member = group.members.iter().find(|member| member.peer == peer)?;
+    member.unavailable.as_ref()?.missing_events.clone()
+}
+
+/// Returns the member to contact, the operation and its effect for `declare-lost`.
+fn declare_lost(group: &Group) -> Result<(Vec<PeerId>, Operation, String), String> {
+    let name = &group.name;
+    let leader = (group.leader).ok_or_else(|| format!("group {name} has no leader"))?;
+    let offsets = missing_events(group, leader).ok_or_else(|| {
+        format!("the leader of group {name} lacks no events, so the other members can copy them")
+    })?;
+    let (first, end) = (offsets.start, offsets.end);
+    let effect = format!(
+        "the events at offsets {offsets:?} of group {name} will be declared LOST, and consumers will skip them.\n\
+         Continue only if no member that is down has a copy of them."
+    );
+    Ok((
+        vec![leader],
+        Operation::DeclareEventsLost { first, end },
+        effect,
+    ))
 }
 
 /// Returns the member to contact, the operation and its effect for `resolve --keep wanted`.

@@ -171,6 +171,9 @@ pub(crate) struct Reason {
     /// Whether the member could create the group if an operator allowed it.
     #[serde(skip)]
     pub(crate) is_candidate: bool,
+    /// The offsets of the first events that the member lacks.
+    #[serde(skip)]
+    pub(crate) missing_events: Option<std::ops::Range<u64>>,
 }
 
 impl From<&Unavailable> for Reason {
@@ -180,6 +183,10 @@ impl From<&Unavailable> for Reason {
             description: text::escape(&reason.to_string()),
             remedy: reason.remedy(),
             is_candidate: matches!(reason, Unavailable::Forming(Some(_))),
+            missing_events: match reason {
+                Unavailable::MissingEvents(offsets) => Some(offsets.clone()),
+                _ => None,
+            },
         }
     }
 }

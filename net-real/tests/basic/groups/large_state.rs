@@ -29,7 +29,7 @@ fn record_thread() {
 
 /// Counts its commands. The state is large after the first command.
 #[derive(Clone, Copy)]
-struct Padded<const IS_LAZY: bool = true>(u8);
+struct Padded(u8);
 
 fn padded_chunks(commands: u8) -> impl Iterator<Item = Bytes> + Send {
     let count = if commands == 0 { 1 } else { CHUNKS };
@@ -41,21 +41,14 @@ fn padded_chunks(commands: u8) -> impl Iterator<Item = Bytes> + Send {
     })
 }
 
-impl<const IS_LAZY: bool> Snapshot for Padded<IS_LAZY> {
-    fn chunks(&self, _: usize) -> Vec<Bytes> {
-        padded_chunks(self.0).collect()
-    }
-
-    fn lazy_chunks(&self, _: usize) -> Option<Box<dyn Iterator<Item = Bytes> + Send>> {
-        IS_LAZY.then(|| Box::new(padded_chunks(self.0)) as _)
+impl Snapshot for Padded {
+    fn chunks(&self, _: usize) -> Box<dyn Iterator<Item = Bytes> + Send> {
+        Box::new(padded_chunks(self.0))
     }
 
     /// Ignores read errors, as a careless decoder does.
-    fn from_lazy_chunks(chunks: ChunkReader) -> Result<Self, RestoreError> {
-        Self::from_chunks(&chunks.flatten().collect::<Vec<_>>())
-    }
-
-    fn from_chunks(chunks: &[Bytes]) -> Result<Self, RestoreError> {
+    fn from_chunks(chunks: ChunkReader) -> Result<Self, RestoreError> {
+        let chunks: Vec<_> = chunks.flatten().collect();
         match chunks.len() {
             1 => {}
             CHUNKS => record_thread(),
@@ -65,7 +58,7 @@ impl<const IS_LAZY: bool> Snapshot for Padded<IS_LAZY> {
     }
 }
 
-impl<const IS_LAZY: bool> StateMachine for Padded<IS_LAZY> {
+impl StateMachine for Padded {
     type Command = String;
     type Output = ();
     type Query = ();
@@ -137,7 +130,7 @@ async fn a_reader_discards_a_large_state_without_blocking_the_executor() {
 }
 
 /// Writes until the log has been compacted, and returns the number of commands.
-async fn compact<const IS_LAZY: bool>(group: &Group<Padded<IS_LAZY>>) -> u8 {
+async fn compact(group: &Group<Padded>) -> u8 {
     let mut count = 0;
     while group.status().first_retained.0 <= 1 {
         group
@@ -150,11 +143,10 @@ async fn compact<const IS_LAZY: bool>(group: &Group<Padded<IS_LAZY>>) -> u8 {
 }
 
 #[tokio::test]
-async fn a_state_of_unknown_size_is_not_encoded_on_the_executor() {
+async fn a_large_state_in_memory_is_not_encoded_on_the_executor() {
     bounded(async {
         let node = builder(None).build().await.unwrap();
-        let group = padded(&node).with_state_machine(Padded::<false>(0));
-        compact(&group.join().await.unwrap()).await;
+        compact(&padded(&node).join().await.unwrap()).await;
     })
     .await;
     assert!(!THREADS.lock().unwrap().contains(&thread::current().id()));

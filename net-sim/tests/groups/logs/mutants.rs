@@ -52,14 +52,6 @@ fn snapshot_before_events_synced() {
 }
 
 #[test]
-fn events_not_copied() {
-    assert_detected(
-        Mutant::EventsNotCopied,
-        storage::assert_new_member_copies_messages,
-    );
-}
-
-#[test]
 fn event_epoch_ignored() {
     assert_detected(
         Mutant::EventEpochIgnored,

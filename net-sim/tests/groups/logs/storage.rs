@@ -9,7 +9,7 @@ use smalti_core::groups::{
 };
 use smalti_core::logs::{Log, LogError};
 use smalti_sim::faults::LinkFaults;
-use smalti_sim::sleep;
+use smalti_sim::{sleep, timeout};
 
 use super::cluster::{FileDamage, MEMBERS, OUTSIDER, run, run_with};
 use super::sequencer::KEY;
@@ -23,8 +23,9 @@ async fn assert_stores(log: &Log<u64>, offsets: Range<u64>) {
     }
 }
 
-pub(super) fn assert_new_member_copies_messages(config: ConsensusConfig) {
-    let config = compacting(config);
+#[test]
+fn a_new_member_copies_the_messages_and_serves_them_after_all_others_have_left() {
+    let config = compacting(ConsensusConfig::default());
     for storage in [in_memory(), durable()] {
         run_with(4, config.clone(), async move |cluster| {
             let founders = cluster.open(MEMBERS, &storage).await;
@@ -42,11 +43,6 @@ pub(super) fn assert_new_member_copies_messages(config: ConsensusConfig) {
             Ok(())
         });
     }
-}
-
-#[test]
-fn a_new_member_copies_the_messages_and_serves_them_after_all_others_have_left() {
-    assert_new_member_copies_messages(ConsensusConfig::default());
 }
 
 #[test]
@@ -144,12 +140,12 @@ fn assert_other_member_serves(damage: FileDamage) {
             assert_eq!((delivery.message, delivery.attempt), (offset, 1));
         }
 
+        // The member has repaired its copy.
+        sleep(SECOND).await;
         cluster.control().partition("a", ["b", "c"]);
-        let mut offset = 0;
-        while log.read(offset).await == Ok(offset) {
-            offset += 1;
+        for offset in 0..90 {
+            assert_eq!(log.read(offset).await, Ok(offset));
         }
-        assert_eq!(log.read(offset).await, Err(LogError::Damaged { offset }));
         Ok(())
     });
 }
@@ -171,6 +167,45 @@ fn another_member_serves_the_messages_of_a_deleted_file() {
 #[test]
 fn the_loss_of_the_oldest_file_is_not_mistaken_for_retention() {
     assert_other_member_serves(|disk, files| disk.remove(&files[0]));
+}
+
+#[test]
+fn messages_without_an_intact_copy_are_skipped_only_after_an_operator_declares_them_lost() {
+    run_with(2, compacting(ConsensusConfig::default()), async |cluster| {
+        let [log] = cluster.open(["a"], &durable()).await;
+        append(&log, 0..40).await;
+        // The restart completes the file, so the next one does not notice the damage.
+        cluster.reboot(&["a"]).await;
+        let [_] = cluster.open(["a"], &durable()).await;
+        let damage: FileDamage = |disk, files| {
+            let file = disk.open(&files[0])?;
+            file.write_at(file.len()? / 81 * 21, &[0xff; 2])?;
+            file.sync()
+        };
+        cluster.reboot_with_damage("a", damage).await;
+        let [log] = cluster.open(["a"], &durable()).await;
+
+        let mut consumer = log.consumer().start_at(0).build()?;
+        receive(&mut consumer, 0..10).await;
+        assert_eq!(timeout(60 * SECOND, consumer.recv()).await, None);
+        assert_eq!(log.read(10).await, Err(LogError::Damaged { offset: 10 }));
+        assert_eq!(log.read(11).await, Ok(11));
+        let status = log.status();
+        assert!(!status.is_online && status.missing_events.iter().eq([&(10..11)]));
+        let refusal = log.declare_events_lost(10..12);
+        assert_eq!(
+            refusal,
+            Err(smalti_core::groups::OperationRefused::NotMissing)
+        );
+
+        log.declare_events_lost(10..11)?;
+        receive(&mut consumer, 11..40).await;
+        assert_eq!(missed(&consumer), 1);
+        let [successor] = cluster.open(["b"], &durable()).await;
+        log.leave().await?;
+        assert_eq!(successor.read(11).await, Ok(11));
+        Ok(())
+    });
 }
 
 #[test]

@@ -3,9 +3,11 @@
 use smalti_base::mutant;
 use smalti_base::time::Instant;
 
+use super::jobs::JobPurpose;
+use super::stages::Goal;
 use super::{GroupMachine, UNCOMMITTED_MAX};
 use crate::raft::{CatchUp, CatchUpOutput, Gap};
-use crate::{Index, Member, Position};
+use crate::{Index, Job, Member, Position, Role, Snapshot};
 
 impl GroupMachine {
     /// Updates the catch-up after an append from the leader. `is_gap` specifies whether entries are
@@ -36,6 +38,10 @@ impl GroupMachine {
         let Some(generation) = self.group.raft.generation() else {
             return;
         };
+        // The member resumes its catch-up after the snapshot whose events it is copying.
+        if self.transition.is_some() {
+            return;
+        }
         let sources = self.sources();
         match &mut self.catch_up {
             Some(catch_up) if catch_up.has_sources() && !catch_up.is_complete() => {
@@ -66,7 +72,7 @@ impl GroupMachine {
 
     /// Returns the members to fetch from, each with its commit index. Read-only members are
     /// excluded, because their data cannot be trusted.
-    fn sources(&self) -> Vec<(Member, Index)> {
+    pub(super) fn sources(&self) -> Vec<(Member, Index)> {
         let group = &self.group;
         // Fetch only from peers that have received this member's hello, because a peer ignores
         // requests until then. The hello is sent only after a disk write, so a request could
@@ -94,12 +100,14 @@ impl GroupMachine {
 
     /// Stores the entries and snapshots that the catch-up has fetched, and sends its next requests.
     pub(crate) fn advance_catch_up(&mut self, now: Instant) {
+        if self.group.role() == Role::Leader {
+            // A leader has all committed entries.
+            self.catch_up = None;
+        }
         // Apply backpressure, so that a stalled disk does not cause entries to fill the memory.
         let is_disk_behind = self.group.raft.last().index.0 - self.group.ctx.disk.durable_last().0
             >= UNCOMMITTED_MAX;
         while !is_disk_behind
-            && !self.replica.is_lent()
-            && !self.is_paused()
             && !self.is_backlogged()
             && let Some(fetched) = self.catch_up.as_mut().and_then(CatchUp::poll_output)
         {
@@ -108,17 +116,58 @@ impl GroupMachine {
                     let group = &mut self.group;
                     group.raft.append_committed(&mut group.ctx, now, entries);
                 }
-                CatchUpOutput::Snapshot(snapshot) => self.install(now, snapshot),
+                CatchUpOutput::Snapshot(snapshot) => self.begin_install(now, snapshot),
             }
         }
+        self.write_download();
         let Some(catch_up) = &mut self.catch_up else {
             return;
         };
         while let Some((peer, message)) = catch_up.poll_message() {
             self.group.send(peer, message);
         }
-        if catch_up.is_complete() && !self.is_paused() {
+        if catch_up.is_complete() {
             self.catch_up = None;
+        }
+    }
+
+    fn begin_install(&mut self, now: Instant, snapshot: Snapshot) {
+        if !self.is_switching()
+            && let Some(downloaded) = self.check_download(snapshot)
+        {
+            self.begin_transition(now, Goal::Install(Box::new(downloaded)));
+        }
+        // The fetched entries after the snapshot cannot be appended until it is installed.
+        if self.transition.is_some() || self.group.is_stopped() {
+            self.catch_up = None;
+        }
+    }
+
+    /// Returns the catch-up in this generation and the catch-up of a generation switch.
+    pub(super) fn catch_ups(&mut self) -> impl Iterator<Item = &mut CatchUp> {
+        let switch = self.switch.as_mut().map(|switch| &mut switch.catch_up);
+        self.catch_up.iter_mut().chain(switch)
+    }
+
+    /// Returns the number of downloaded bytes above which they are written to the store.
+    pub(super) const fn download_buffer_len(&self) -> u64 {
+        if self.group.ctx.disk.is_persistent() {
+            self.group.config.inline_bytes_max
+        } else {
+            u64::MAX
+        }
+    }
+
+    /// Moves the next downloaded chunks from memory to the store.
+    fn write_download(&mut self) {
+        if self.is_running(JobPurpose::WriteDownload) {
+            return;
+        }
+        let part = self
+            .catch_ups()
+            .find_map(|catch_up| catch_up.unwritten_part());
+        if let Some(part) = part {
+            self.start_job(JobPurpose::WriteDownload, Job::WriteDownload(part));
         }
     }
 }

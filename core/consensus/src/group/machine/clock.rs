@@ -8,7 +8,7 @@
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant, WallTime};
 
-use super::{ExcessEvents, GroupMachine};
+use super::GroupMachine;
 use crate::{Batch, EventLimits, Index, LogTime, Payload, Position};
 
 /// The minimum time between two ticks in microseconds, which batches the timers.
@@ -32,13 +32,19 @@ pub(super) struct LogClock {
     tick: Position,
     /// The monotonic time of that tick.
     ticked_at: u64,
-    /// The retention limits that this member applies to the group while it leads.
-    excess: ExcessEvents,
+    /// The maximum number of retained events while this member leads.
     max_events: Option<u64>,
     wall: WallTime,
 }
 
 impl LogClock {
+    pub(super) fn new(max_events: Option<u64>) -> Self {
+        Self {
+            max_events,
+            ..Self::default()
+        }
+    }
+
     /// Forgets the log of the previous generation.
     pub(super) fn reset(&mut self) {
         *self = Self {
@@ -55,25 +61,9 @@ impl GroupMachine {
         self.clock.wall = wall;
     }
 
-    /// Limits the number of retained events while this member leads.
-    #[must_use]
-    pub const fn with_max_events(mut self, count: Option<u64>) -> Self {
-        self.clock.max_events = count;
-        self
-    }
-
-    /// Sets the events that the group removes while this member leads.
-    pub const fn set_excess_events(&mut self, excess: ExcessEvents) {
-        self.clock.excess = excess;
-    }
-
     /// Returns this member's retention limits, and the time at which further events expire.
     fn event_limits(&self) -> (EventLimits, Option<u64>) {
-        // An offset of another generation could remove events that are within the limits.
-        let is_current = |it: &ExcessEvents| it.generation == self.replica.generation();
-        let excess = Some(self.clock.excess)
-            .filter(is_current)
-            .unwrap_or_default();
+        let excess = self.events.excess();
         let floor = self.replica.effects().with_state(|it| it.limits.floor);
         let limits = EventLimits {
             floor: floor.max(excess.floor),
@@ -93,7 +83,10 @@ impl GroupMachine {
             Some(time) if Some(time.elapsed) == clock.own => return,
             Some(time) => time.elapsed,
             None if known.is_some() && clock.anchor.is_some() => return,
-            None => self.replica.effects().time().elapsed,
+            None => match &self.unrestored {
+                Some(installed) => installed.header.time.elapsed,
+                None => self.replica.effects().time().elapsed,
+            },
         };
         (clock.anchor, clock.own) = (Some((elapsed, self.now)), None);
     }

@@ -1,36 +1,19 @@
-//! The lifecycle of a member as its application sees it: readiness, events and shutdown.
+//! The lifecycle of a member as its application sees it: readiness, events and deletion.
 
 use smalti_base::mutant;
 use smalti_base::time::Instant;
 
 use super::GroupMachine;
-use crate::group::held_events::HeldEvents;
-use crate::group::readiness::{Leadership, ReadinessCheck};
-use crate::{Event, Generation, Index, Output, StopReason, StorageClass, WriteId};
+use super::stages::Goal;
+use crate::group::readiness::Leadership;
+use crate::{Event, Generation, Index, Output, StopReason, WriteId};
 
 impl GroupMachine {
     // ---- Readiness ----
 
-    /// Enables [`Status::is_ready`](crate::Status::is_ready), which costs one
-    /// strong read for each new leader.
-    #[must_use]
-    pub fn with_readiness_check(mut self) -> Self {
-        self.readiness = Some(ReadinessCheck::default());
-        self.group.is_starting = true;
-        self
-    }
-
-    pub(super) fn is_ready(&self) -> bool {
-        // With this deliberate bug enabled, do not wait for the member's vote, because the wait
-        // would hide the bug.
-        let has_started =
-            !self.group.is_starting || mutant!(self.group.config, OnlineBeforeCaughtUp);
-        self.is_caught_up() && has_started
-    }
-
     /// Returns whether the member has applied every write that was already acknowledged when the
     /// member found its leader.
-    pub(super) fn is_caught_up(&self) -> bool {
+    pub(super) fn has_current_log(&self) -> bool {
         let (Some(readiness), Some(leadership)) = (&self.readiness, self.leadership()) else {
             return false;
         };
@@ -58,7 +41,8 @@ impl GroupMachine {
     fn leadership(&self) -> Option<Leadership> {
         let raft = &self.group.raft;
         let is_open = !self.group.is_stopped() && self.replica.conflict_state().is_open();
-        if !is_open || self.catch_up.is_some() {
+        if !is_open || self.catch_up.is_some() || self.is_installing() || self.is_replacing_state()
+        {
             return None;
         }
         Some(Leadership {
@@ -69,14 +53,6 @@ impl GroupMachine {
     }
 
     // ---- Events ----
-
-    /// Delays each event that reports a generation change until the change is durable. By default,
-    /// an event is reported in the turn that causes it, as invariant checkers require.
-    #[must_use]
-    pub fn with_durable_events(mut self) -> Self {
-        self.held_events = Some(HeldEvents::default());
-        self
-    }
 
     /// Returns the events that are still delayed when the member ends. The caller guarantees that
     /// the store completes all writes up to `submitted`.
@@ -112,18 +88,28 @@ impl GroupMachine {
     pub(super) fn deleted(&mut self, now: Instant, generations: Vec<Generation>) {
         let ours = self.group.raft.generation();
         self.group.deleted = generations;
-        if !ours.is_some_and(|ours| self.group.deleted.contains(&ours)) {
+        // A member that is leaving its generation repeats this check in the next one.
+        if self.is_replacing_state() || !ours.is_some_and(|ours| self.group.deleted.contains(&ours))
+        {
             return;
         }
         // A member may have missed the deletion while it was down. If it has not served the old
         // state since its restart, it continues as if it had started without stored state.
-        let is_reset = match self.initial_state.take() {
-            _ if self.replica.applied().index == Index::ZERO => true,
-            Some(initial) => self.replica.reset(&initial).is_ok(),
-            None => false,
-        };
-        if is_reset {
+        let is_initial = self.replica.applied().index == Index::ZERO
+            && !self.replica.is_lent()
+            && self.unrestored.is_none();
+        match self.initial_state.take() {
+            Some(initial) if !is_initial => self.begin_transition(now, Goal::Reset(initial)),
+            _ => self.leave_deleted(now, is_initial),
+        }
+    }
+
+    /// Leaves a deleted generation if the state is the initial one, and otherwise stops.
+    pub(super) fn leave_deleted(&mut self, now: Instant, is_initial: bool) {
+        if is_initial {
             self.group.leave_generation(now);
+            self.handle_left_generation();
+            self.events.delete();
         } else {
             self.delete();
         }
@@ -132,22 +118,5 @@ impl GroupMachine {
     pub(super) fn delete(&mut self) {
         self.is_deleted = true;
         self.group.stop(StopReason::Deleted);
-    }
-
-    // ---- Shutdown ----
-
-    /// Returns whether this member can never return once it has ended.
-    #[must_use]
-    pub fn ends_permanently(&self) -> bool {
-        self.group.departure.is_complete || self.group.config.storage == StorageClass::Volatile
-    }
-
-    /// Returns whether the stored state must be deleted once this member has ended.
-    #[must_use]
-    pub fn must_delete_store(&self) -> bool {
-        // A member that has left must delete its store. The other members may rely on its departure
-        // as proof that it will never vote again.
-        let has_left = self.group.departure.is_complete;
-        self.is_deleted || (has_left && !mutant!(self.group.config, StoreRetainedAfterLeave))
     }
 }

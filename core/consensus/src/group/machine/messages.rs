@@ -9,7 +9,7 @@ use crate::common::access;
 use crate::raft::{ReadIndexOrigin, fetch};
 use crate::{
     Batch, Envelope, Index, Input, Member, Merge, Message, Output, Payload, Position, Relay,
-    SessionOwner, Summary, TERM_MAX,
+    SessionOwner, TERM_MAX,
 };
 
 impl GroupMachine {
@@ -90,7 +90,7 @@ impl GroupMachine {
         }
     }
 
-    /// Handles a message about merging or recovering generations. Returns any other message
+    /// Handles a message that is processed in any generation. Returns any other message
     /// unchanged.
     fn group_message(
         &mut self,
@@ -102,6 +102,12 @@ impl GroupMachine {
         match envelope.message {
             Message::Merge(merge) => self.on_merge(now, from, merge),
             Message::FetchState { above } => self.serve_snapshot(now, from, above.as_deref()),
+            Message::FetchEvents { generation, range } => {
+                // The peer needs the entries after its snapshot once it has copied the events.
+                self.snapshot_cache.renew(now, from.peer);
+                self.event_requests.insert(from.peer, (generation, range));
+            }
+            Message::Events { range, reply } => self.on_events(now, from.peer, range, reply),
             Message::Recovery(inquiry) => {
                 group.on_recovery(now, from, envelope.generation, *inquiry);
             }
@@ -200,6 +206,7 @@ impl GroupMachine {
                 let index = if skips_wait { Index::ZERO } else { index };
                 self.reads.set_read_index(id, index);
             }
+            Message::DeclareEventsLost(offsets) => self.append_loss(offsets),
             Message::Leave => raft.on_leave(ctx, now, from),
             Message::Cleared(intent) => raft.on_cleared(from, intent),
             Message::RequestStop => group.on_stop_request(now, from),
@@ -250,6 +257,8 @@ impl GroupMachine {
             | Message::StateDigest { .. }
             | Message::Merge(_)
             | Message::FetchState { .. }
+            | Message::FetchEvents { .. }
+            | Message::Events { .. }
             | Message::Recovery(_) => {}
         }
     }
@@ -273,38 +282,6 @@ impl GroupMachine {
                 discard,
                 epoch,
             } => self.group.on_resolve(now, keep, discard, epoch),
-        }
-    }
-
-    /// Handles a snapshot request from a member that is switching to this generation.
-    pub(super) fn serve_snapshot(&mut self, now: Instant, from: Member, above: Option<&Summary>) {
-        if self.replica.is_lent() {
-            let requests = &mut self.background.state_requests;
-            requests.insert(from.peer, (from, above.copied()));
-            return;
-        }
-        let lowest = match above {
-            // Any snapshot of this generation suffices.
-            None => self.replica.ensure_point().map(|_| Position::ZERO),
-            Some(_) if mutant!(self.group.config, LeavesWithLosingState) => {
-                self.replica.ensure_point()
-            }
-            // A generation that is not open accepts no members.
-            Some(above) if self.group.generation_status.is_open() => {
-                // Prefer an older snapshot that is already encoded. In a busy group, a large
-                // snapshot is no longer the latest one when its encoding ends.
-                let latest = self.replica.ensure_point_above(above);
-                latest.map(|latest| {
-                    self.large
-                        .lowest_above(above, &self.group.config)
-                        .unwrap_or(latest)
-                })
-            }
-            Some(_) => None,
-        };
-        match lowest {
-            Some(lowest) => self.serve_manifest(now, from.peer, lowest),
-            None => self.group.send(from.peer, Message::Manifest(None)),
         }
     }
 

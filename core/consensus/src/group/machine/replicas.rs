@@ -16,13 +16,6 @@ use crate::{
 };
 
 impl GroupMachine {
-    /// Sets the version of this member's application, which it announces to all peers.
-    #[must_use]
-    pub const fn with_application_version(mut self, version: u32) -> Self {
-        self.versions.own = Some(version);
-        self
-    }
-
     /// Returns the limit for the application version that a new command may require.
     #[must_use]
     pub fn version_limit(&self) -> VersionLimit {

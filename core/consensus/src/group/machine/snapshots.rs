@@ -1,119 +1,191 @@
-//! Installs, caches and saves snapshots, and compacts the log that they cover.
+//! Saves snapshots, compacts the log, and serves snapshots to other members.
 
 use std::sync::Arc;
 
+use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::Instant;
 
 use super::GroupMachine;
-use super::large_snapshots::SavedSnapshot;
-use super::slow_steps::SlowStep;
-use crate::replica::lineage_of;
-use crate::{Entry, Event, InstallError, Snapshot};
+use super::jobs::JobPurpose;
+use crate::replica::Frozen;
+use crate::snapshots::{Destination, Encoding};
+use crate::{
+    Computation, Entry, Index, Job, Member, Message, Payload, Position, Snapshot, Summary,
+};
+
+/// The maximum number of pending chunk reads for one peer. An honest peer requests fewer.
+const READS_PER_PEER_MAX: usize = 192;
 
 impl GroupMachine {
-    /// Replaces the state, and the log up to the snapshot's index, with `snapshot`.
-    pub(crate) fn install(&mut self, now: Instant, snapshot: Snapshot) {
-        let group = &mut self.group;
-        let position = snapshot.manifest.position;
-        let is_ours = group.raft.generation() == Some(snapshot.manifest.generation);
-        // An older snapshot would undo entries that are already committed locally.
-        let is_newer =
-            position.index > group.raft.commit() || mutant!(group.config, SnapshotOverNewerLog);
-        if !is_ours || !is_newer {
-            return;
-        }
-        let has_events = lineage_of(&snapshot).end() > 0;
-        self.run_step(now, SlowStep::Install(Box::new(snapshot)), has_events);
+    /// Writes a snapshot that this member has not encoded in parts, and offers it to other members.
+    pub(super) fn save_snapshot(&mut self, now: Instant, snapshot: &Arc<Snapshot>, drop_log: bool) {
+        self.encoder.abandon();
+        self.encoder.base = None;
+        self.saving
+            .installed(snapshot, drop_log, &mut self.group.ctx);
+        self.offer_stored(now, snapshot);
     }
 
-    /// Installs a snapshot whose events the driver has stored.
-    pub(super) fn start_install(&mut self, now: Instant, snapshot: Snapshot) {
-        let snapshot = Arc::new(snapshot);
-        if snapshot.is_large(self.replica.small_len_max()) {
-            self.background.installing = Some(snapshot);
-        } else {
-            let result = self.replica.install(&snapshot);
-            self.installed(now, &snapshot, result);
-        }
-    }
-
-    /// Completes the installation of `snapshot`, after the replica has restored it with `result`.
-    pub(super) fn installed(
-        &mut self,
-        now: Instant,
-        snapshot: &Arc<Snapshot>,
-        result: Result<(), InstallError>,
-    ) {
-        let group = &mut self.group;
-        if let Err(error) = result {
-            group.stop(error.into());
-            return;
-        }
-        let keeps_log = group.raft.install(&mut group.ctx, now, &snapshot.manifest);
-        self.saving.installed(snapshot, !keeps_log, &mut group.ctx);
-        group.event(Event::Restored(snapshot.manifest.position.index));
-        let (generation, sessions) = (snapshot.manifest.generation, self.replica.sessions());
-        self.client.restored(now, generation, sessions);
-        self.offer_restored(now, snapshot);
-    }
-
-    /// Offers the snapshot of the current state to other members. The chunks of a large snapshot
-    /// are not retained in memory.
-    pub(super) fn offer_restored(&mut self, now: Instant, snapshot: &Arc<Snapshot>) {
-        let len = snapshot.len_bytes();
-        if !snapshot.is_large(self.replica.small_len_max()) {
-            self.large.replace_saved(None);
-            return self.snapshot_cache.put(now, Arc::clone(snapshot));
-        }
-        self.replica.freeze_now();
-        self.large.replace_saved(Some(SavedSnapshot {
-            log_bytes: self.replica.log_bytes(),
-            len,
-            size_hint: self.replica.state().size_hint(),
-        }));
+    /// Offers the snapshot in the store to other members.
+    pub(super) fn offer_stored(&mut self, now: Instant, snapshot: &Snapshot) {
         if self.group.ctx.disk.is_persistent() {
             let manifest = snapshot.manifest.clone();
-            self.snapshot_cache.put_stored(now, manifest, len);
+            self.snapshot_cache
+                .put_stored(now, manifest, snapshot.len_bytes());
         }
     }
 
-    /// Adds the snapshot of the latest snapshot point to the snapshot cache.
-    pub(crate) fn cache_snapshot(&mut self, now: Instant) {
-        let cached = self.snapshot_cache.latest().map(|it| it.manifest.position);
-        if self.replica.snapshot_position() > cached
-            && let Some(snapshot) = self.replica.snapshot()
-        {
-            self.snapshot_cache.put(now, snapshot);
+    /// Records that the replica's state is the one in `snapshot`.
+    pub(super) fn record_restored(&mut self, snapshot: &Snapshot) {
+        if let Some(point) = self.replica.latest_point() {
+            self.encoder.record_size(point, snapshot.len_bytes());
+        }
+        self.record_events();
+    }
+
+    /// Appends a snapshot point if most of a large state was deleted. An idle group would otherwise
+    /// never return the disk space.
+    pub(super) fn request_point_after_deletions(&mut self) {
+        let group = &self.group;
+        if !group.ctx.disk.is_persistent() || self.replica.is_lent() || self.unrestored.is_some() {
+            return;
+        }
+        let size_hint = || self.replica.state().size_hint();
+        let is_due = group.accepts_commands() && self.encoder.has_shrunk(size_hint);
+        if !std::mem::replace(&mut self.encoder.has_requested_point, is_due) && is_due {
+            self.group.append_own(Payload::SnapshotPoint);
         }
     }
 
-    /// Saves the latest snapshot if the group is durable, and compacts the log that it covers.
-    pub(crate) fn advance_compaction(&mut self, now: Instant) {
-        if let Some(point) = self.replica.snapshot_position()
-            && self.saving.should_save(point.index)
-            && self.replica.large_point().is_none()
-            && let Some(snapshot) = self.replica.snapshot()
-        {
-            self.large.replace_saved(None);
-            self.saving.begin(snapshot);
+    // ---- Encoding ----
+
+    /// Returns the latest point from which the log continues, and which is not known to be broken.
+    fn usable_point(&self) -> Option<&Arc<Frozen>> {
+        let points = [self.replica.latest_point(), self.encoder.base.as_ref()];
+        points.into_iter().flatten().find(|point| {
+            !self.encoder.has_failed(point) && self.is_continued_by_log(point.position)
+        })
+    }
+
+    /// Returns whether the log retains the entries after a snapshot. A peer that installed any
+    /// other snapshot would need a second one.
+    fn is_continued_by_log(&self, position: Position) -> bool {
+        position.index.next() >= self.group.raft.log().first_retained()
+    }
+
+    /// Completes the current encoding, responds to the waiting peers, and starts the next step.
+    fn advance_encoding(&mut self, now: Instant) {
+        let is_in_memory = self.complete_encoding(now);
+        if !self.replica.is_lent() && self.unrestored.is_none() {
+            for (from, above) in std::mem::take(&mut self.state_requests).into_values() {
+                self.serve_snapshot(now, from, above.as_ref());
+            }
         }
-        self.advance_encoding(now);
-        let Some(point) = self.replica.snapshot_position() else {
+        for (peer, lowest) in std::mem::take(&mut self.encoder.waiting) {
+            if self.group.ctx.peers.contains_key(&peer) {
+                self.serve_manifest(now, peer, lowest);
+            }
+        }
+        if is_in_memory {
+            self.snapshot_cache.release_latest();
+        }
+        if self.encoder.is_idle() {
+            self.begin_encoding(now);
+        }
+        let log_bytes = self.replica.log_bytes();
+        if let Some(step) = self.encoder.poll_step(&self.group.ctx, now, log_bytes) {
+            let job = Job::Compute(Computation::encode(step));
+            self.start_job(JobPurpose::Compute, job);
+        }
+    }
+
+    /// Starts to encode the latest snapshot point if it is due, or if a peer waits for it.
+    fn begin_encoding(&mut self, now: Instant) {
+        let Some(point) = self.usable_point() else {
             return;
         };
+        let is_awaited = !self.encoder.waiting.is_empty();
+        let is_durable = self.group.ctx.disk.is_persistent();
+        let is_saved = self.saving.should_save(point.position.index);
+        let is_base = |base: &Arc<Frozen>| Arc::ptr_eq(base, point);
+        let is_new = is_saved || !(is_durable || self.encoder.base.as_ref().is_some_and(is_base));
+        if !is_new && !is_awaited {
+            return;
+        }
+        let point = point.clone();
+        if !is_awaited && !self.encoder.is_due(&point) {
+            // Retaining the log until the next check could double the memory of a large state.
+            self.encoder.base = (!is_durable).then_some(point);
+            return;
+        }
+        let destination = if is_saved {
+            Destination::Store(self.events.request_sync())
+        } else {
+            Destination::Peers(Vec::new())
+        };
+        let raft = &self.group.raft;
+        let voters = &raft.configuration().voters;
+        let turn = voters.range(..raft.me()).count() as u64;
+        let turn = (turn, voters.len() as u64);
+        self.encoder.begin(now, point, destination, turn);
+    }
+
+    /// Publishes a completely encoded snapshot. Returns whether its chunks are in memory.
+    fn complete_encoding(&mut self, now: Instant) -> bool {
+        let may_publish = |encoding: &Encoding| {
+            let Destination::Store(events) = encoding.destination else {
+                return true;
+            };
+            // Saving a snapshot deletes the previous one, so wait while a peer is fetching that
+            // one. The wait ends once the log has grown too much, so that a peer cannot prevent
+            // compaction.
+            let growth = (self.replica.log_bytes()).saturating_sub(encoding.point.log_bytes);
+            let awaits_peer = self.snapshot_cache.is_store_fetched()
+                && self.encoder.waiting.is_empty()
+                && growth < encoding.len.max(self.group.config.snapshot_bytes);
+            !awaits_peer && self.may_replace_snapshot(events)
+        };
+        if !self.encoder.complete().is_some_and(may_publish) {
+            return false;
+        }
+        let Some(encoding) = self.encoder.take_complete() else {
+            return false;
+        };
+        let manifest = encoding.manifest;
+        if !self.group.ctx.disk.is_persistent() {
+            self.encoder.base = Some(encoding.point);
+        }
+        match encoding.destination {
+            Destination::Store(_) => {
+                self.saving.complete(&manifest, false, &mut self.group.ctx);
+                self.snapshot_cache.put_stored(now, manifest, encoding.len);
+                false
+            }
+            Destination::Peers(chunks) => {
+                let snapshot = Arc::new(Snapshot::in_memory(manifest, chunks));
+                self.snapshot_cache.put(now, snapshot);
+                true
+            }
+            Destination::Nowhere => false,
+        }
+    }
+
+    // ---- Compaction ----
+
+    /// Saves the latest snapshot if the group is durable, and compacts the log that it covers.
+    pub(super) fn advance_compaction(&mut self, now: Instant) {
+        self.advance_encoding(now);
         let group = &mut self.group;
-        self.saving.advance(&mut group.ctx);
         // A restart loads the durable snapshot and replays the log. Compacting beyond that snapshot
         // would leave a gap (schedule H25).
-        let covered = self.saving.durable_index();
-        // Retain the entries after the snapshot that is being encoded. The peers that wait for that
-        // snapshot will need them.
-        let mut covered = covered
-            .or(self.large.encoding_index())
-            .unwrap_or(point.index);
+        let base = self.encoder.base.as_ref().map(|base| base.position.index);
+        let mut covered = self.saving.durable_index().or(base).unwrap_or(Index::ZERO);
         if mutant!(group.config, CompactBeyondDurableSnapshot) {
             covered = self.replica.applied().index;
+        }
+        if covered == Index::ZERO {
+            return;
         }
         let log = group.raft.log();
         let wanted = self.saving.window_from(covered, &group.config, log);
@@ -129,6 +201,74 @@ impl GroupMachine {
         let disk = &group.ctx.disk;
         if let Some(through) = self.saving.next_compaction(self.retain_from, log, disk) {
             group.raft.compact_through(&mut group.ctx, through);
+        }
+    }
+
+    // ---- Serving ----
+
+    /// Handles a snapshot request from a member that is switching to this generation.
+    pub(super) fn serve_snapshot(&mut self, now: Instant, from: Member, above: Option<&Summary>) {
+        // The request may need a new snapshot point, which requires the state.
+        if self.replica.is_lent() || self.unrestored.is_some() {
+            self.state_requests
+                .insert(from.peer, (from, above.copied()));
+            return;
+        }
+        let lowest = match above {
+            // Any snapshot of this generation suffices.
+            None => self.replica.ensure_point().map(|_| Position::ZERO),
+            Some(_) if mutant!(self.group.config, LeavesWithLosingState) => {
+                self.replica.ensure_point()
+            }
+            // A generation that is not open accepts no members.
+            Some(above) if self.group.generation_status.is_open() => {
+                // Prefer an older snapshot that is already encoded. In a busy group, a large
+                // snapshot is no longer the latest one when its encoding ends.
+                let latest = self.replica.ensure_point_above(above);
+                let encoded = self.encoder.lowest_above(above, &self.group.config);
+                latest.map(|latest| encoded.unwrap_or(latest))
+            }
+            Some(_) => None,
+        };
+        match lowest {
+            Some(lowest) => self.serve_manifest(now, from.peer, lowest),
+            None => self.group.send(from.peer, Message::Manifest(None)),
+        }
+    }
+
+    /// Sends `peer` the manifest of a snapshot at `lowest` or above, once one is encoded.
+    pub(super) fn serve_manifest(&mut self, now: Instant, peer: PeerId, lowest: Position) {
+        let cached = self.snapshot_cache.latest();
+        let cached = cached.map(|snapshot| snapshot.manifest.position);
+        let is_suitable = |position| position >= lowest && self.is_continued_by_log(position);
+        let point = self.usable_point().map(|point| point.position);
+        if cached.is_some_and(is_suitable) {
+            let manifest = self.snapshot_cache.manifest(now, peer);
+            self.group.send(peer, manifest);
+        } else if point.is_some_and(is_suitable) {
+            self.encoder.waiting.insert(peer, lowest);
+        } else {
+            self.group.send(peer, Message::Manifest(None));
+        }
+    }
+
+    /// Responds to [`Message::FetchChunk`].
+    pub(super) fn serve_chunk(
+        &mut self,
+        now: Instant,
+        peer: PeerId,
+        position: Position,
+        number: u32,
+    ) {
+        if !self.snapshot_cache.pin_stored(now, peer, position, number) {
+            let answer = self.snapshot_cache.chunk(now, peer, position, number);
+            return self.group.send(peer, answer);
+        }
+        let is_of_peer =
+            |job: &JobPurpose| matches!(job, JobPurpose::ServeChunk(of, ..) if *of == peer);
+        if self.count_jobs(is_of_peer) < READS_PER_PEER_MAX {
+            let purpose = JobPurpose::ServeChunk(peer, position, number);
+            self.start_job(purpose, Job::ReadChunk(position, number));
         }
     }
 }

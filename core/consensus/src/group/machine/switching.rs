@@ -6,19 +6,19 @@
 
 use std::sync::Arc;
 
-use smalti_base::id::{Incarnation, PeerId};
+use bytes::Bytes;
+use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::Instant;
 
 use super::GroupMachine;
-use super::slow_steps::SlowStep;
+use super::stages::Goal;
 use crate::group::creating::CreationState;
 use crate::group::merging::{SwitchReason, SwitchTarget};
 use crate::raft::{CatchUp, CatchUpOutput, Gap};
-use crate::replica::{SnapshotOrigin, lineage_of};
 use crate::{
-    Ancestor, ConflictDecision, Discarded, Envelope, Event, Generation, Index, Member, Message,
-    ReadError, Recovery, Seal, SessionOwner, Snapshot, Version,
+    Ancestor, ConflictDecision, Discarded, Envelope, Event, Index, Member, Message, ReadError,
+    Recovery, SessionOwner, Snapshot, Version,
 };
 
 /// A pending generation switch, which is downloading the target's snapshot.
@@ -77,11 +77,14 @@ impl GroupMachine {
     /// Postpones the timeouts that wait for `peer`, whose data is arriving.
     pub(super) fn on_receiving(&mut self, now: Instant, peer: PeerId) {
         // A deposed leader still serves a catch-up, which must not delay the next election.
-        if self.catch_up.is_none() {
+        if self.catch_up.is_none() && self.event_fetch.is_none() {
             self.group.raft.on_receiving(&mut self.group.ctx, now, peer);
         }
         for catch_up in self.catch_ups() {
             catch_up.receiving(now, peer);
+        }
+        if let Some(fetch) = &mut self.event_fetch {
+            fetch.receiving(now, peer);
         }
     }
 
@@ -94,6 +97,9 @@ impl GroupMachine {
     /// Selects a target generation, downloads its snapshot, and switches once the download is
     /// complete.
     pub(crate) fn advance_generation_switch(&mut self, now: Instant) {
+        if self.is_switching() {
+            return;
+        }
         let group = &self.group;
         let is_wanted = |switch: &GenerationSwitch| {
             switch.catch_up.has_sources()
@@ -122,16 +128,10 @@ impl GroupMachine {
             };
             self.group.send(peer, message);
         }
-        if !self.replica.is_lent()
-            && let Some(CatchUpOutput::Snapshot(snapshot)) = switch.catch_up.poll_output()
-        {
+        if let Some(CatchUpOutput::Snapshot(snapshot)) = switch.catch_up.poll_output() {
             let target = switch.target;
-            let has_events = lineage_of(&snapshot)
-                .end()
-                .max(self.event_status().lineage.end())
-                > 0;
-            let is_slow = has_events || self.is_either_large(Some(&snapshot));
-            self.run_step(now, SlowStep::Switch(Box::new((target, snapshot))), is_slow);
+            self.switch = None;
+            self.begin_switch(now, target, snapshot);
         }
     }
 
@@ -155,167 +155,137 @@ impl GroupMachine {
         GenerationSwitch { target, catch_up }
     }
 
-    /// Leaves the current generation for the generation of the downloaded `snapshot`.
-    pub(super) fn switch_generation(
-        &mut self,
-        now: Instant,
-        target: &SwitchTarget,
-        snapshot: Snapshot,
-    ) {
+    /// Checks the downloaded `snapshot`, and starts the stages of the switch to its generation.
+    fn begin_switch(&mut self, now: Instant, target: SwitchTarget, snapshot: Snapshot) {
         let Some(parent) = self.group.raft.generation() else {
             return;
         };
-        let snapshot = Arc::new(snapshot);
-        let origin = match SnapshotOrigin::of(&snapshot) {
-            Ok(origin) => origin,
-            Err(error) => return self.group.stop(error.into()),
+        let Some(downloaded) = self.check_download(snapshot) else {
+            return;
         };
-        match target.reason {
-            SwitchReason::Recovered => match origin.ancestor(&parent) {
-                Some(ancestor) => self.join_recovered(now, parent, &ancestor, &snapshot),
+        let theirs = &downloaded.header.conflict_state;
+        let summary = theirs.summary(target.generation);
+        let ancestor = match target.reason {
+            SwitchReason::Recovered => match theirs.ancestor(&parent) {
+                Some(ancestor) => Some(ancestor),
                 // The snapshot does not descend from this generation, although its source claimed
                 // so.
-                None => self.switch = None,
+                None => return,
             },
             // Repeat the comparison of the two generations with the downloaded snapshot. A lagging
             // source may send a snapshot that predates the writes or the rank with which its
             // generation won. Switching to that snapshot could discard the last copy of this
             // member's state.
             SwitchReason::Sealed(seal)
-                if seal.summary.decision(&origin.summary, &self.group.config)
+                if seal.summary.decision(&summary, &self.group.config)
                     != ConflictDecision::Switch
                     && !mutant!(self.group.config, LeavesWithLosingState) =>
             {
-                self.try_next_source(now);
+                return self.try_next_source(now);
             }
-            SwitchReason::Sealed(seal) => self.discard(now, parent, Some(seal), &snapshot),
-            SwitchReason::NoWriters => self.discard(now, parent, None, &snapshot),
-        }
+            SwitchReason::Sealed(_) | SwitchReason::NoWriters => None,
+        };
+        let goal = Goal::Switch(Box::new((target, downloaded, ancestor)));
+        self.begin_transition(now, goal);
     }
 
-    /// Switches to a generation that was recovered from the current one.
-    fn join_recovered(
-        &mut self,
-        now: Instant,
-        parent: Generation,
-        ancestor: &Ancestor,
-        snapshot: &Arc<Snapshot>,
-    ) {
-        let applied = self.replica.applied().index;
-        // Decide whether the new generation certainly contains every entry that this member knows
-        // to be committed. This holds if this member made its promise for the recovery attempt that
-        // created the generation, which the digests show. Having made a promise is not enough. It
-        // may belong to an earlier attempt that failed, and a generation from a later attempt,
-        // forced or not, may lack those entries.
+    /// Returns whether a generation that was recovered from `ancestor` certainly contains every
+    /// entry that this member knows to be committed.
+    ///
+    /// This holds if this member made its promise for the recovery attempt that created the
+    /// generation, which the digests show. Having made a promise is not enough. It may belong to an
+    /// earlier attempt that failed, and a generation from a later attempt, forced or not, may lack
+    /// those entries.
+    pub(super) fn is_included_in(&self, ancestor: &Ancestor) -> bool {
         let promise_digest = self.group.recovering.promise_digest();
         let is_ours = promise_digest == ancestor.promise_digest
             || mutant!(self.group.config, PromiseDigestNotChecked);
-        let is_included = applied == Index::ZERO || (promise_digest.is_some() && is_ours);
-        let state = (!is_included).then(|| self.replica.chunks());
-        let Some(owner) = self.enter_with(now, snapshot) else {
-            return;
-        };
-        self.client.reset_as(owner);
-        self.complete_calls();
-        self.reads.generation_left();
-        self.report_recovery(parent, applied, ancestor, state);
-        self.group.report_voting_change();
+        self.replica.applied().index == Index::ZERO || (promise_digest.is_some() && is_ours)
     }
 
-    /// Discards the current generation and joins the generation of `snapshot`.
-    fn discard(
+    /// Joins the generation of `snapshot` as a learner in a new incarnation. The member had applied
+    /// its old log up to `index`, with this many client `commands`, and `state` is the result.
+    pub(super) fn finish_switch(
         &mut self,
         now: Instant,
-        parent: Generation,
-        seal: Option<Seal>,
+        (target, ancestor): (SwitchTarget, Option<Ancestor>),
         snapshot: &Arc<Snapshot>,
+        (index, commands): (Index, u64),
+        state: Option<Vec<Bytes>>,
     ) {
-        let (index, commands) = (self.replica.applied().index, self.replica.commands());
-        let state = self.replica.chunks();
-        if let Some(seal) = seal {
-            self.group.raft.record_left(seal);
-        }
-        let Some(owner) = self.enter_with(now, snapshot) else {
+        let Some(parent) = self.group.raft.generation() else {
             return;
         };
-        let into = snapshot.manifest.generation;
-        self.client.discard(owner, parent, into);
-        self.complete_calls();
-        let outputs = &mut self.group.ctx.outputs;
-        self.reads.fail_all(ReadError::Discarded, outputs);
-        self.group.event(Event::Discarded(Box::new(Discarded {
-            version: Version {
-                generation: parent,
-                index,
-            },
-            into,
-            commands,
-            total_commands: seal.map_or(commands, |seal| seal.commands.max(commands)),
-            state,
-        })));
-        self.group.event(Event::Joined(into));
-        self.group.report_voting_change();
-    }
-
-    /// Joins the generation of `snapshot` as a learner in a new incarnation, which stores only the
-    /// snapshot. Stops the member and returns `None` if the backup or the restore fails.
-    fn enter_with(&mut self, now: Instant, snapshot: &Arc<Snapshot>) -> Option<SessionOwner> {
-        if let Err(reason) = self.back_up_log() {
-            self.group.stop(reason);
-            return None;
+        let mut total_commands = commands;
+        if let SwitchReason::Sealed(seal) = target.reason {
+            self.group.raft.record_left(seal);
+            total_commands = seal.commands.max(commands);
         }
-        let incarnation = self.group.next_incarnation();
         let owner = SessionOwner {
             member: Member {
                 peer: self.group.raft.me().peer,
-                incarnation,
+                incarnation: self.group.next_incarnation(),
             },
             run: self.group.raft.run(),
         };
-        if let Err(error) = self.replica.switch_generation(owner, snapshot) {
-            self.group.stop(error.into());
-            return None;
+        self.enter(now, snapshot, owner);
+        if let Some(ancestor) = ancestor {
+            self.client.reset_as(owner);
+            self.complete_calls();
+            self.reads.generation_left();
+            self.report_recovery(index, &ancestor, state);
+        } else {
+            let into = target.generation;
+            self.client.discard(owner, parent, into);
+            self.complete_calls();
+            let outputs = &mut self.group.ctx.outputs;
+            self.reads.fail_all(ReadError::Discarded, outputs);
+            self.group.event(Event::Discarded(Box::new(Discarded {
+                version: Version {
+                    generation: parent,
+                    index,
+                },
+                into,
+                commands,
+                total_commands,
+                state: state.unwrap_or_default(),
+            })));
+            self.group.event(Event::Joined(into));
         }
-        self.enter(now, snapshot, incarnation);
-        Some(owner)
+        self.group.report_voting_change();
     }
 
-    /// Starts a new incarnation in the generation of `snapshot`.
-    pub(crate) fn enter(
-        &mut self,
-        now: Instant,
-        snapshot: &Arc<Snapshot>,
-        incarnation: Incarnation,
-    ) {
-        let (conflict_state, commands) = (self.replica.conflict_state(), self.replica.commands());
-        self.group.enter(
-            now,
-            incarnation,
-            &snapshot.manifest,
-            (conflict_state, commands),
-        );
+    /// Starts the incarnation of `owner` in the generation of `snapshot`, which is all that the
+    /// member stores afterwards.
+    pub(super) fn enter(&mut self, now: Instant, snapshot: &Arc<Snapshot>, owner: SessionOwner) {
+        self.replica.set_owner(owner);
+        let applied = (self.replica.conflict_state(), self.replica.commands());
+        let incarnation = owner.member.incarnation;
+        self.group
+            .enter(now, incarnation, &snapshot.manifest, applied);
         self.reset_transfers();
-        self.offer_restored(now, snapshot);
-        self.saving.installed(snapshot, true, &mut self.group.ctx);
+        self.record_restored(snapshot);
+        self.report_missing_events();
+        self.save_snapshot(now, snapshot, true);
         // The hard state is persisted in the same write that discards the log.
         self.group.raft.persist_hard_state(&mut self.group.ctx);
         self.group.creating = CreationState::new(self.group.ctx.disk.latest());
     }
 
-    /// Reports that the group continues in a generation that was recovered from `parent`.
-    pub(crate) fn report_recovery(
+    /// Reports that the group continues in a generation that was recovered from `ancestor`, in
+    /// which this member had `applied` its log.
+    pub(super) fn report_recovery(
         &mut self,
-        parent: Generation,
         applied: Index,
         ancestor: &Ancestor,
-        state: Option<Vec<bytes::Bytes>>,
+        state: Option<Vec<Bytes>>,
     ) {
         let Some(generation) = self.group.raft.generation() else {
             return;
         };
         self.group.event(Event::Recovered(Box::new(Recovery {
             parent: Version {
-                generation: parent,
+                generation: ancestor.generation,
                 index: applied,
             },
             generation,

@@ -3,38 +3,41 @@
 use smalti_base::time::Instant;
 
 use super::GroupMachine;
-use crate::Role;
 
 impl GroupMachine {
     /// Processes the effects of all inputs and timeouts since the last turn.
     pub(super) fn turn(&mut self) {
         let now = self.now;
+        if !self.group.is_stopped() {
+            self.advance_transition(now);
+        }
+        // Each step can stop the member, or make it leave its generation.
+        for step in [
+            Self::advance_generations,
+            Self::advance_catch_up,
+            Self::advance_log,
+        ] {
+            if !self.group.is_stopped() && !self.is_replacing_state() {
+                step(self, now);
+            }
+        }
+        if !self.group.is_stopped() && self.is_replacing_state() {
+            self.wait_for_stage(now);
+        }
         if self.group.is_stopped() {
             self.fail_pending();
-            return;
         }
-        if self.is_paused() {
-            return;
-        }
+    }
+
+    fn advance_generations(&mut self, now: Instant) {
         self.group.expire_relayed_paths(now);
         self.handle_left_generation();
-        if self.group.is_stopped() {
-            self.fail_pending();
-            return;
-        }
         self.group.log_confirmation();
         self.advance_recovery(now);
-        if self.is_paused() {
-            return;
-        }
-        if self.group.role() == Role::Leader {
-            // A leader has all committed entries.
-            self.catch_up = None;
-        }
-        self.advance_catch_up(now);
-        if self.is_paused() {
-            return;
-        }
+    }
+
+    /// Commits, applies and replicates entries, and performs the work that follows from them.
+    fn advance_log(&mut self, now: Instant) {
         loop {
             self.commit_and_apply(now);
             self.request_read_indexes(now);
@@ -44,7 +47,6 @@ impl GroupMachine {
             self.group.advance_stop_request(now);
             self.group.raft.review_voters(&mut self.group.ctx, now);
             if self.group.is_stopped() {
-                self.fail_pending();
                 return;
             }
             // If a configuration change leaves a single voter, no append response arrives to
@@ -64,17 +66,23 @@ impl GroupMachine {
         self.group.raft.confirm_reads(&mut self.group.ctx);
         self.complete_reads(now);
         self.advance_compaction(now);
+        self.advance_events(now);
         self.group.ctx.disk.flush(&mut self.group.ctx.outputs);
         if !self.group.is_stopped() {
             self.update_replica();
         }
-        if self.initial_state.is_some() && self.is_caught_up() {
+        if self.initial_state.is_some() && self.has_current_log() {
             self.initial_state = None;
         }
         self.end_transfer(now);
+        self.advance_departure(now);
+    }
+
+    pub(super) fn advance_departure(&mut self, now: Instant) {
+        let was_stopped = self.group.is_stopped();
         self.group.advance_departure(now);
-        if self.group.is_stopped() {
-            self.fail_pending();
+        if !was_stopped && self.group.is_stopped() && !self.status().ends_permanently {
+            self.write_last_events();
         }
     }
 
@@ -82,6 +90,9 @@ impl GroupMachine {
         loop {
             self.group.raft.advance_commit(&self.group.ctx, now);
             self.apply(now);
+            if self.group.is_stopped() {
+                return;
+            }
             self.sync_generation_status(now);
             self.update_conflict();
             self.submit_calls(now);
@@ -102,8 +113,9 @@ impl GroupMachine {
     }
 
     pub(super) fn sync_generation_status(&mut self, now: Instant) {
-        // If the member has just left its generation, the replica still belongs to the old one.
-        if self.replica.generation() == self.group.raft.generation() {
+        // If the member has just left its generation, the replica still belongs to the old one. An
+        // installed snapshot is newer than the replica.
+        if self.replica.generation() == self.group.raft.generation() && self.unrestored.is_none() {
             self.group.rules = Some(self.replica.rules());
             let progress = (self.replica.applied().index, self.replica.commands());
             self.group

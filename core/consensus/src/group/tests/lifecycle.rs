@@ -87,10 +87,11 @@ fn start(storage: StorageClass) -> Subject {
 
 fn start_with(config: Config) -> Subject {
     let rng = ChaCha8Rng::seed_from_u64(1);
-    let boot = Boot::new(GroupId::named("test"), ME, config, State::default(), rng);
+    let mut boot = Boot::new(GroupId::named("test"), ME, config, State::default(), rng);
+    boot.options.checks_readiness = true;
+    boot.options.holds_events = true;
+    boot.options.application_version = Some(2);
     let machine = boot.build(Instant::ZERO, None).unwrap();
-    let machine = machine.with_readiness_check().with_durable_events();
-    let machine = machine.with_application_version(2);
     Driver::new(machine, Instant::ZERO)
 }
 
@@ -160,6 +161,7 @@ fn acknowledge(subject: &mut Subject, outputs: Vec<Output>) -> Vec<bool> {
         if let Message::Append(append) = message {
             can_wait.push(append.can_wait);
             let reply = AppendReply {
+                lacks_events: false,
                 term: append.term,
                 round: append.round,
                 outcome: AppendOutcome::Matched(subject.machine.status().last.index),
@@ -238,7 +240,7 @@ fn an_in_memory_voter_that_is_not_released_departs_at_the_deadline() {
     let leaves =
         |it: &_| matches!(it, (A, Message::Hello(hello)) if hello.intent == Intent::Leaving);
     assert!(sent.iter().any(leaves) && sent.contains(&(B, Message::Leave)));
-    assert!(subject.machine.ends_permanently());
+    assert!(subject.machine.status().ends_permanently);
 }
 
 #[test]
@@ -251,8 +253,8 @@ fn a_durable_member_keeps_its_store_unless_it_leaves() {
         let mut subject = start(StorageClass::Durable);
         connect(&mut subject, A, GENERATION);
         assert_eq!(stop_reason(&subject.input(input)), Some(reason));
-        assert_eq!(subject.machine.ends_permanently(), is_permanent);
-        assert_eq!(subject.machine.must_delete_store(), is_permanent);
+        assert_eq!(subject.machine.status().ends_permanently, is_permanent);
+        assert_eq!(subject.machine.status().must_delete_store, is_permanent);
     }
 }
 
@@ -265,7 +267,9 @@ fn deliberate_bugs_are_detected() {
         ..Config::default()
     });
     subject.input(Input::Leave);
-    assert!(subject.machine.ends_permanently() && !subject.machine.must_delete_store());
+    assert!(
+        subject.machine.status().ends_permanently && !subject.machine.status().must_delete_store
+    );
 }
 
 #[test]
@@ -279,6 +283,7 @@ fn a_voter_stops_if_a_majority_of_its_generation_has_another_state() {
     subject
         .machine
         .state()
+        .unwrap()
         .downcast::<State>()
         .digests
         .replace(vec![(index, own)]);

@@ -28,12 +28,18 @@ use crate::*;
 struct Results {
     calls: Vec<(CallId, Outcome)>,
     reads: usize,
+    /// The nodes whose jobs do not run.
+    stalled: BTreeSet<usize>,
 }
 
 impl Hooks for Results {
     fn output(&mut self, _: &GroupMachine, output: &Output, _: &mut Ledger) {
         self.calls.extend(output.completions());
         self.reads += usize::from(matches!(output, Output::ReadReady(..)));
+    }
+
+    fn runs_immediately(&self, node: usize, _: &Job) -> bool {
+        !self.stalled.contains(&node)
     }
 }
 
@@ -107,6 +113,7 @@ impl Net {
         self.machine(node)
             .unwrap()
             .state()
+            .unwrap()
             .downcast::<List>()
             .commands()
     }

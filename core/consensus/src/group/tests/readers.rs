@@ -5,7 +5,10 @@ use smalti_base::Machine;
 use smalti_base::id::{Digest, Incarnation, PeerId};
 use smalti_base::time::Duration;
 
-use super::{Single, blank, envelope, hello, position, receive_in, single};
+use smalti_base::testing::Driver;
+use smalti_base::time::Instant;
+
+use super::{Single, blank, boot, envelope, hello, position, receive_in};
 use crate::common::access;
 use crate::*;
 
@@ -15,10 +18,11 @@ const ELSEWHERE: Generation = Generation(Digest::from_bytes([9; 32]));
 
 /// Returns a member that has a bond with a reader. With `reads`, the member is a reader too.
 fn candidate(reads: bool) -> Single {
-    let mut case = single();
+    let mut boot = boot(0, Config::default(), 1);
     if reads {
-        case.machine = case.machine.read_only();
+        boot.access = testing::Access::Reader;
     }
+    let mut case = Driver::new(boot.build(Instant::ZERO, None).unwrap(), Instant::ZERO);
     case.input(Input::BondedReader(READER));
     case
 }
@@ -52,7 +56,7 @@ fn describe(case: &Single) -> String {
     format!(
         "{:?} {:?}",
         case.machine.status(),
-        case.machine.state().downcast::<testing::List>()
+        case.machine.state().unwrap().downcast::<testing::List>()
     )
 }
 
@@ -261,6 +265,7 @@ fn reader_is_served_but_its_term_is_ignored() {
     ));
     // A reader's reply with a higher term must not depose the leader, although a writer's would.
     let reply = Message::AppendReply(AppendReply {
+        lacks_events: false,
         term: Term(1_000),
         round: 1,
         outcome: AppendOutcome::Matched(Index(1_000)),
@@ -291,6 +296,7 @@ fn generation_claims_of_a_reader_are_ignored() {
     for round in 0..100 {
         let status = case.machine.status();
         let reply = Message::AppendReply(AppendReply {
+            lacks_events: false,
             term: status.term,
             round,
             outcome: AppendOutcome::Matched(status.last.index),

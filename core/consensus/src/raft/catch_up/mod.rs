@@ -8,6 +8,7 @@
 //!
 //! [`fetch`] and [`SnapshotCache`] are the server.
 
+mod events;
 mod ranges;
 mod received;
 mod serve;
@@ -25,6 +26,7 @@ use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
 
+pub(crate) use self::events::EventFetch;
 use self::ranges::FetchWindow;
 use self::serve::REPLY_BYTES;
 pub(crate) use self::serve::{LogView, fetch};
@@ -140,7 +142,7 @@ impl CatchUp {
     /// Returns whether a trusted source remains. If not, the caller must start a new catch-up,
     /// which trusts all sources again.
     pub(crate) fn has_sources(&self) -> bool {
-        self.sources.is_any_trusted()
+        self.sources.is_any_trusted(|_, _| true)
     }
 
     /// Records that a long message from `peer` is arriving.
@@ -301,7 +303,7 @@ impl CatchUp {
             .complete_request(now, from, len, |it| it.starts_at(first))?
         {
             FetchTarget::Entries { last, .. } => Some(last),
-            FetchTarget::Manifest | FetchTarget::Chunk { .. } => None,
+            FetchTarget::Manifest | FetchTarget::Chunk { .. } | FetchTarget::Events(..) => None,
         }
     }
 
@@ -323,6 +325,7 @@ impl CatchUp {
                 | Payload::Confirmed
                 | Payload::Open(_)
                 | Payload::SnapshotPoint
+                | Payload::EventsLost(_)
                 | Payload::Tick(..)
                 | Payload::Rules(_)
                 | Payload::Sealed { .. }
@@ -407,5 +410,6 @@ fn request(requested: FetchTarget) -> Message {
         FetchTarget::Entries { first, last } => Message::Fetch { first, last },
         FetchTarget::Manifest => Message::FetchManifest,
         FetchTarget::Chunk { position, number } => Message::FetchChunk { position, number },
+        FetchTarget::Events(generation, range) => Message::FetchEvents { generation, range },
     }
 }

@@ -204,6 +204,14 @@ impl SnapshotCache {
         }
     }
 
+    /// Renews the pin of `peer`, which is still preparing to install its snapshot.
+    pub(crate) fn renew(&mut self, now: Instant, peer: PeerId) {
+        let until = now + self.ttl_of(&peer);
+        if let Some(pin) = self.pins.get_mut(&peer) {
+            pin.until = until;
+        }
+    }
+
     /// Releases all data that is retained for a disconnected peer.
     pub(crate) fn forget(&mut self, peer: &PeerId) {
         self.pins.remove(peer);

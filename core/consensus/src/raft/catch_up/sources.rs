@@ -8,7 +8,8 @@ use smalti_base::time::{Duration, Instant};
 
 use super::serve::REPLY_BYTES;
 use super::window::{RequestWindow, WINDOW_MAX};
-use crate::{CHUNK_LEN, Config, Index, Member, Position};
+use crate::events::EventRange;
+use crate::{CHUNK_LEN, Config, Generation, Index, Member, Position};
 
 /// The number of consecutive timeouts after which a source is only used as a last resort.
 const FAILURES_MAX: u32 = 3;
@@ -22,6 +23,7 @@ pub(crate) enum FetchTarget {
     Entries { first: Index, last: Index },
     Manifest,
     Chunk { position: Position, number: u32 },
+    Events(Generation, EventRange),
 }
 
 impl FetchTarget {
@@ -204,9 +206,23 @@ impl Sources {
         }
     }
 
-    /// Returns whether any source can be used now or later.
-    pub(crate) fn is_any_trusted(&self) -> bool {
-        self.sources.values().any(|source| !source.distrusted)
+    /// Forgets all invalid responses.
+    pub(crate) fn trust_all(&mut self) {
+        for source in self.sources.values_mut() {
+            source.distrusted = false;
+        }
+    }
+
+    /// Returns whether this incarnation of a peer is a source.
+    pub(crate) fn contains(&self, member: &Member) -> bool {
+        let source = self.sources.get(&member.peer);
+        source.is_some_and(|source| source.member == *member)
+    }
+
+    /// Returns whether a source that satisfies `eligible` has never sent an invalid response.
+    pub(crate) fn is_any_trusted(&self, eligible: impl Fn(PeerId, &Source) -> bool) -> bool {
+        let mut sources = self.sources.iter();
+        sources.any(|(peer, source)| !source.distrusted && eligible(*peer, source))
     }
 
     /// Returns whether a trusted source has reported the entry at `index` as compacted.
@@ -311,7 +327,9 @@ impl Sources {
     pub(crate) fn record_request(&mut self, now: Instant, peer: PeerId, target: FetchTarget) {
         let timeout = match target {
             FetchTarget::Entries { .. } => self.fetch_timeout,
-            FetchTarget::Manifest | FetchTarget::Chunk { .. } => self.snapshot_request_timeout,
+            FetchTarget::Manifest | FetchTarget::Chunk { .. } | FetchTarget::Events(..) => {
+                self.snapshot_request_timeout
+            }
         };
         let Some(source) = self.sources.get_mut(&peer) else {
             return;

@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use smalti_consensus::group::GroupMachine;
 use smalti_consensus::testing::{Hooks, Ledger, node_of};
-use smalti_consensus::{Event, Outcome, Output, ReadError};
+use smalti_consensus::{Event, Job, Outcome, Output, ReadError};
 
+use super::jobs::kind_of;
 use crate::raft::names::{Names, name};
 use crate::raft::show::{list, text};
 
@@ -33,6 +34,8 @@ pub(super) struct Trace {
     pub(super) reads: Vec<String>,
     /// Nodes whose writes only become durable with the `persist` command.
     pub(super) stalled: BTreeSet<usize>,
+    /// The kinds of jobs that each node only runs with the `finish` command.
+    pub(super) deferred: BTreeSet<(usize, String)>,
 }
 
 impl Trace {
@@ -54,7 +57,7 @@ impl Hooks for Trace {
         self.names.register(member);
         let me = self.names.member(&member);
         let (detail, line) = match output {
-            Output::Send(..) | Output::Claim(_) => return,
+            Output::Send(..) | Output::Claim(_) | Output::Events(..) => return,
             Output::Ended(..) => {
                 for (call, outcome) in output.completions() {
                     if let Outcome::Applied(version, _) = &outcome {
@@ -85,12 +88,16 @@ impl Hooks for Trace {
                 let line = format!("read {read} at {}: {state}", version.index);
                 (Detail::Events, line)
             }
-            Output::Backup(backup) => {
+            Output::Job(_, Job::WriteBackup(backup)) => {
                 let commands = backup.state.iter().map(|command| text(command));
                 let commands = commands.collect::<Vec<_>>().join(" ");
                 let generation = self.names.generation(Some(&backup.version.generation));
                 (Detail::Events, format!("backs up {generation}: {commands}"))
             }
+            Output::Job(_, job) if !self.runs_immediately(node_of(&member.peer), job) => {
+                (Detail::Events, format!("defers {}", kind_of(job)))
+            }
+            Output::Job(..) => return,
             Output::ReadFailed(read, ReadError::Conflict(_)) => {
                 let read = &self.reads[read.0 as usize - 1];
                 (Detail::Events, format!("read {read} fails: conflict"))
@@ -109,5 +116,9 @@ impl Hooks for Trace {
 
     fn syncs_immediately(&self, node: usize) -> bool {
         !self.stalled.contains(&node)
+    }
+
+    fn runs_immediately(&self, node: usize, job: &Job) -> bool {
+        !self.deferred.contains(&(node, kind_of(job)))
     }
 }

@@ -86,7 +86,7 @@ fn original(config: Config) -> GuardedState {
 fn snapshot_after<const VERSION: u32>(command: New) -> Vec<Bytes> {
     let mut member = guarded(List::<New, VERSION>(Vec::new()));
     apply::<List<New, VERSION>>(&mut member, &[command]);
-    member.freeze().chunks(CHUNK_LEN).unwrap()
+    member.freeze().to_chunks(CHUNK_LEN).unwrap()
 }
 
 #[test]
@@ -99,7 +99,7 @@ fn context_has_the_versions_of_each_command_also_after_a_restore() {
     let outputs = apply::<Upgraded>(&mut member, &[PLAIN, NOVEL, PLAIN]);
     assert_eq!(outputs, [(0, 0), (1, 1), (0, 1)].map(Ok));
     let mut late = guarded(List::<New, 1>(Vec::new()));
-    let chunks = member.freeze().chunks(CHUNK_LEN).unwrap();
+    let chunks = member.freeze().to_chunks(CHUNK_LEN).unwrap();
     assert_eq!(late.check_backup(&chunks), Ok(1));
     late.restore(ChunkReader::new(&chunks)).unwrap();
     assert_eq!(
@@ -179,7 +179,7 @@ fn snapshot_of_the_same_version_with_an_unknown_field_is_rejected() {
 fn snapshot_of_a_later_version_with_an_unknown_field_is_rejected() {
     // No command has required version 1, so only the contents show that a rollback would lose data.
     let upgraded = guarded(List::<New, 1>(vec![NOVEL]));
-    let chunks = upgraded.freeze().chunks(CHUNK_LEN).unwrap();
+    let chunks = upgraded.freeze().to_chunks(CHUNK_LEN).unwrap();
     let mut member = original(Config::default());
     let error = member.restore(ChunkReader::new(&chunks)).unwrap_err();
     assert!(error.0.contains("unknown field"), "{error}");
@@ -213,7 +213,7 @@ fn value_that_its_own_type_changes_is_neither_a_command_nor_a_snapshot() {
     assert_eq!(
         guarded(List::<Lossy, 0>(vec![value]))
             .freeze()
-            .chunks(CHUNK_LEN),
+            .to_chunks(CHUNK_LEN),
         None
     );
 }

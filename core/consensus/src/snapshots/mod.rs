@@ -1,0 +1,5 @@
+//! Encodes and saves the snapshots of a member.
+
+mod encode;
+
+pub(crate) use self::encode::{Destination, EncodeStep, EncodedPart, Encoding, SnapshotEncoder};

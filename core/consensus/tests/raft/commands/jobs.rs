@@ -1,0 +1,92 @@
+//! The commands that delay and fail jobs, and that damage and show events.
+
+use smalti_base::value;
+use smalti_consensus::testing::peer;
+use smalti_consensus::{Input, Job};
+
+use super::trace::Detail;
+use super::{CommandResult, Interpreter};
+use crate::raft::names::name;
+use crate::raft::words::number;
+
+/// The kinds of jobs, as scripts name them.
+const KINDS: [&str; 10] = [
+    "apply", "restore", "reset", "capture", "recover", "encode", "read", "download", "backup",
+    "events",
+];
+
+/// Returns the kind of a job.
+pub(super) fn kind_of(job: &Job) -> String {
+    match job {
+        Job::Compute(computation) => format!("{computation:?}").to_lowercase(),
+        Job::ReadChunk(..) | Job::ReadEvents(_) => "read".to_owned(),
+        Job::WriteDownload(_) => "download".to_owned(),
+        Job::WriteBackup(_) => "backup".to_owned(),
+        Job::WriteEvents(_) => "events".to_owned(),
+    }
+}
+
+impl Interpreter {
+    /// `defer KIND NODES` holds back the jobs of one kind until `finish KIND NODES`.
+    /// `failjob KIND NODES` fails the oldest of those jobs.
+    pub(super) fn jobs(&mut self, command: &str, words: &[&str]) -> CommandResult {
+        let Some((kind, nodes)) = words.split_first().filter(|(kind, _)| KINDS.contains(kind))
+        else {
+            return Err(format!("{command} requires one of {KINDS:?}"));
+        };
+        self.each(nodes, |this, node| {
+            let cluster = &mut this.cluster;
+            let deferred = (node, (*kind).to_owned());
+            if command == "defer" {
+                cluster.hooks.deferred.insert(deferred);
+                return Ok(());
+            }
+            let oldest = cluster
+                .node(node)
+                .jobs()
+                .find(|(_, job)| kind_of(job) == *kind);
+            let oldest = oldest.map(|(id, _)| id);
+            cluster.hooks.deferred.remove(&deferred);
+            if command == "failjob" {
+                let failure = oldest.and_then(|id| cluster.harness.fail_job(&peer(node), id));
+                cluster.input(node, failure.ok_or("no such job is deferred")?);
+            }
+            cluster.run_jobs(node);
+            Ok(())
+        })
+    }
+
+    /// `damage NODE OFFSET` damages a stored event, and a reader on the node notices that unless
+    /// `unnoticed` follows. `lose NODE OFFSET` declares an event lost. `events NODES` shows the
+    /// intact events.
+    pub(super) fn events(&mut self, command: &str, words: &[&str]) -> CommandResult {
+        if command == "events" {
+            return self.each(words, |this, node| {
+                let events = this.cluster.node(node).events.intact();
+                let events = events
+                    .flat_map(|batch| batch.iter())
+                    .map(|(offset, event)| {
+                        let event: String = value::decode(&event).expect("a list emits strings");
+                        format!(" {offset}:{event}")
+                    });
+                let line = format!("  {} stores{}", name(node), events.collect::<String>());
+                this.cluster.hooks.line(Detail::Events, &line);
+                Ok(())
+            });
+        }
+        let [node, offset, options @ ..] = words else {
+            return Err(format!("{command} requires a node and an offset"));
+        };
+        let node = number(node)?;
+        let offset: u64 = offset.parse().map_err(|_| "invalid offset")?;
+        if command == "lose" {
+            return self.input(node, [Input::DeclareEventsLost(offset..offset + 1)]);
+        }
+        let report = self.cluster.harness.damage_event(&peer(node), offset);
+        let report = report.ok_or("the node does not store the event")?;
+        match options {
+            ["unnoticed"] => Ok(()),
+            _ => self.input(node, [report]),
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! Tests of the event files on a directory in memory.
+
+use std::collections::BTreeMap;
+
+use bytes::BufMut;
+use serde::Serialize;
+use smalti_base::id::Digest;
+use smalti_consensus::events::{EventEpoch, EventLineage};
+use smalti_consensus::{Effects, Index, Term};
+
+use super::super::memory_disk::MemoryDisk;
+use super::*;
+
+const OURS: Generation = Generation(Digest::from_bytes([1; 32]));
+const OTHER: Generation = Generation(Digest::from_bytes([2; 32]));
+
+/// Returns the batch in which `generation` has emitted `event` at `offset`.
+fn batch(generation: Generation, offset: u64, event: &impl Serialize) -> EventBatch {
+    let mut encoded = BytesMut::new();
+    value::encode(event, &mut encoded).unwrap();
+    let mut bytes = BytesMut::new();
+    bytes.put_u32_le(encoded.len() as u32);
+    bytes.put(encoded);
+    let effects = Effects::default();
+    effects
+        .context(Index(offset + 1), Term(1))
+        .emit(&0)
+        .unwrap();
+    EventBatch {
+        first: offset,
+        epoch: EventEpoch::new(generation, Term(1)),
+        index: Index(offset + 1),
+        bytes: bytes.freeze(),
+        ..effects.take_batches().remove(0)
+    }
+}
+
+/// Returns the batches with these offsets, in which each event equals its offset.
+fn batches(generation: Generation, offsets: std::ops::Range<u64>) -> Vec<EventBatch> {
+    offsets.map(|at| batch(generation, at, &at)).collect()
+}
+
+fn range(generation: Generation, first: u64, end: u64) -> EventRange {
+    let epoch = EventEpoch::new(generation, Term(1));
+    EventRange { epoch, first, end }
+}
+
+fn write_of(generation: Generation, emitted: Vec<EventBatch>) -> EventWrite {
+    let mut lineage = EventLineage::default();
+    lineage.extend(EventEpoch::new(generation, Term(1)), 10);
+    EventWrite {
+        generation: Some(generation),
+        lineage,
+        emitted,
+        ..EventWrite::default()
+    }
+}
+
+fn open(disk: &Arc<MemoryDisk>) -> (EventFiles, EventsWritten) {
+    let group = GroupId::from_bytes([1; 32]);
+    let mut files = EventFiles::new(disk.clone(), true, group, Retention::default());
+    let opened = files.write(&write_of(OURS, Vec::new())).unwrap();
+    (files, opened)
+}
+
+/// Returns a directory in which a run that has crashed has stored ten events.
+fn with_ten_events() -> Arc<MemoryDisk> {
+    let disk = Arc::default();
+    let write = write_of(OURS, batches(OURS, 0..10));
+    open(&disk).0.write(&write).unwrap();
+    disk
+}
+
+fn read(files: &EventFiles, range: EventRange) -> FileRead {
+    read_range(&*files.disk, &files.files, &mut None, range).unwrap()
+}
+
+/// Flips a bit in the event with the offset 5.
+fn damage(disk: &MemoryDisk) {
+    let file = disk.open(&disk.list().unwrap()[0]).unwrap();
+    let (at, mut byte) = (file.len().unwrap() * 11 / 20, [0]);
+    file.read_at(at, &mut byte).unwrap();
+    file.write_at(at, &[byte[0] ^ 1]).unwrap();
+}
+
+#[test]
+fn a_restart_finds_the_stored_events() {
+    let disk = with_ten_events();
+    // The first restart scans the file, and the second one relies on its name.
+    for _ in 0..2 {
+        let (_, opened) = open(&disk);
+        assert_eq!(opened.found, [range(OURS, 0, 10)]);
+        assert_eq!(opened.newest, Some((range(OURS, 9, 10), Some(Index(10)))));
+    }
+}
+
+#[test]
+fn a_damaged_bit_costs_one_batch_until_a_copy_repairs_it() {
+    let disk = with_ten_events();
+    let (mut files, _) = open(&disk);
+    damage(&disk);
+    let events = |offsets| FileRead::Events(batches(OURS, offsets));
+    assert_eq!(read(&files, range(OURS, 0, 10)), events(0..5));
+    assert_eq!(read(&files, range(OURS, 5, 10)), FileRead::Missing(6));
+    assert_eq!(read(&files, range(OURS, 6, 10)), events(6..10));
+    let mut write = write_of(OURS, Vec::new());
+    write.copied = batches(OURS, 5..6);
+    files.write(&write).unwrap();
+    for files in [files, open(&disk).0] {
+        assert_eq!(read(&files, range(OURS, 5, 10)), events(5..6));
+        assert_eq!(read(&files, range(OURS, 6, 10)), events(6..10));
+    }
+}
+
+#[test]
+fn every_restart_reports_the_gaps_of_an_unfinished_file() {
+    let disk = with_ten_events();
+    damage(&disk);
+    for _ in 0..2 {
+        assert_eq!(open(&disk).1.found, [range(OURS, 0, 5), range(OURS, 6, 10)]);
+    }
+}
+
+#[test]
+fn a_replay_repairs_damage_and_appends_new_events() {
+    let disk = with_ten_events();
+    damage(&disk);
+    let (mut files, _) = open(&disk);
+    let written = files.write(&write_of(OURS, batches(OURS, 0..12))).unwrap();
+    assert_eq!(written.difference, None);
+    for offset in 0..12 {
+        let expected = FileRead::Events(batches(OURS, offset..offset + 1));
+        assert_eq!(read(&files, range(OURS, offset, offset + 1)), expected);
+    }
+}
+
+#[test]
+fn a_replay_that_differs_changes_nothing() {
+    let disk = with_ten_events();
+    let (mut files, _) = open(&disk);
+    let names = disk.list().unwrap();
+    let mut replayed = batches(OURS, 0..12);
+    replayed[7] = batch(OURS, 7, &"another event");
+    let written = files.write(&write_of(OURS, replayed)).unwrap();
+    assert_eq!(written.difference, Some(7));
+    assert_eq!(disk.list().unwrap(), names);
+    let stored = FileRead::Events(batches(OURS, 0..10));
+    assert_eq!(read(&files, range(OURS, 0, 12)), stored);
+}
+
+#[test]
+fn the_stored_bytes_of_an_equivalent_event_are_retained() {
+    let disk = Arc::default();
+    let stored = batch(OURS, 0, &BTreeMap::from([("id", Some(1))]));
+    let replayed = batch(OURS, 0, &BTreeMap::from([("id", Some(1)), ("note", None)]));
+    for emitted in [&stored, &replayed] {
+        let (mut files, _) = open(&disk);
+        let written = files.write(&write_of(OURS, vec![emitted.clone()])).unwrap();
+        assert_eq!(written.difference, None);
+        let expected = FileRead::Events(vec![stored.clone()]);
+        assert_eq!(read(&files, range(OURS, 0, 1)), expected);
+    }
+}
+
+#[test]
+fn an_interrupted_switch_leaves_the_events_of_both_generations_intact() {
+    let disk = with_ten_events();
+    let mut write = write_of(OURS, Vec::new());
+    write.copied = batches(OTHER, 0..4);
+    write.trim = 5;
+    open(&disk).0.write(&write).unwrap();
+    let (files, _) = open(&disk);
+    for (generation, end) in [(OURS, 10), (OTHER, 4)] {
+        let expected = FileRead::Events(batches(generation, 0..end));
+        assert_eq!(read(&files, range(generation, 0, end)), expected);
+    }
+}
+
+#[test]
+fn a_switch_sets_the_old_events_aside_and_a_deletion_removes_them() {
+    for (foreign, remaining) in [(ForeignEvents::SetAside, 1), (ForeignEvents::Delete, 0)] {
+        let disk = with_ten_events();
+        let mut write = write_of(OTHER, Vec::new());
+        write.foreign = foreign;
+        // The new generation's retention does not apply to the old events.
+        write.trim = 10;
+        open(&disk).0.write(&write).unwrap();
+        assert_eq!(open(&disk).1.found, []);
+        let names = disk.list().unwrap();
+        assert_eq!(names.len(), remaining);
+        assert!(names.iter().all(|name| name.ends_with(".discarded")));
+    }
+}
