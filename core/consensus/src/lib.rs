@@ -3,8 +3,10 @@
 //! | Module | Contents |
 //! | --- | --- |
 //! | [`group`] | One group on one node. Drivers run [`GroupMachine`](group::GroupMachine). |
+//! | `generations` | Creates, recovers and merges the generations of a group. |
+//! | `snapshots` | Encodes, saves, serves and downloads snapshots, and catches up with the log. |
 //! | `replica` | Applies the log to the application's state machine, with exactly-once sessions. |
-//! | [`raft`] | Elections, log replication, membership changes and catch-up. |
+//! | [`raft`] | Elections, log replication and membership changes. |
 //! | [`creation`] | Creates each group once, through a quorum of the bootstrap peers. |
 //! | [`events`] | The events that state machines emit, and the protocol that reads them. |
 //! | [`bonds`], [`keys`] | Authenticated connections between members, and the keys of a group. |
@@ -18,6 +20,7 @@ pub mod bonds;
 mod common;
 pub mod creation;
 pub mod events;
+mod generations;
 pub mod group;
 pub mod keys;
 pub mod raft;

@@ -40,97 +40,49 @@
 
 // | Module | Contents |
 // | --- | --- |
-// | `registry` | the node's groups, their catalog state and their shutdown |
-// | `builder`, `join` | the options of a group, and the steps of joining it |
-// | `handle` | the public handle |
-// | `pending`, `query` | commands and queries, from submission to result |
-// | `creation`, `waiting` | group creation, and the reasons why a node waits for a group |
-// | `view`, `event` | status, conditions and events |
-// | `generation_changes` | the history of generation changes |
-// | `machine` | the traits that applications implement |
-// | `adapter`, `codec` | the encoding and the versions of commands, replies and snapshots |
-// | `harness` | the test harness for the state machines of applications |
-// | `guarded`, `frozen` | the wrappers that catch panics and check snapshots |
-// | `membership` | the state that the handles of a group share with its worker |
-// | `worker`, `inbox`, `calls` | the task that runs one group's consensus |
-// | `outputs` | the storage and transfer of emitted events |
-// | `transfers` | the callers that wait for a leadership transfer |
-// | `log` | the log lines for operators |
-// | `error` | error types |
-// | `backup` | taking and restoring backups |
-// | `authorization` | the credentials that admin commands require |
-// | `skipped` | the log entries that an operator has told this node to skip |
-// | `multiplexer`, `links`, `peers` | bonds with the members of all groups |
+// | `api` | the builder, the handle, the status, errors, and the node's registry of groups |
+// | `state` | the traits that applications implement, and their adapter |
+// | `worker` | the task that executes the outputs and jobs of one group's state machine |
+// | `bonds` | bonds with the members of all groups |
+// | `creation` | group creation |
+// | `outputs` | the readers of emitted events, and subscriptions |
+// | `admin` | admin commands, their credentials, and backups |
 //
 // An application compiles `machine`, `adapter`, `pending` and a few lines of `builder`, `handle`,
 // `query` and `guarded` once per state machine type. Everything else, including consensus, is
 // compiled once in this crate.
 
-mod adapter;
-mod admin_handle;
-mod announcement;
-mod authorization;
-mod backlog;
-mod backup;
-mod builder;
-mod calls;
-mod codec;
+mod admin;
+mod api;
+mod bonds;
 mod creation;
-mod error;
-mod event;
-mod frozen;
-mod generation_changes;
-mod guarded;
-mod handle;
-mod harness;
-mod health;
-mod inbox;
-mod join;
-mod links;
-mod log;
-mod machine;
-mod membership;
-pub(crate) mod metrics;
-mod multiplexer;
-mod operation;
 pub(crate) mod outputs;
-mod peers;
-mod pending;
-mod placement;
-mod query;
-mod registry;
-mod skipped;
+mod state;
 #[cfg(test)]
 mod tests;
-mod transfers;
-mod view;
-mod waiting;
 mod worker;
 
-pub use admin_handle::GroupAdmin;
-pub use authorization::GroupCredentials;
-pub(crate) use authorization::Keyring;
-pub use backup::{Backup, BackupError, InvalidBackup};
-pub(crate) use builder::COMMAND_TIMEOUT;
-pub use builder::GroupBuilder;
-pub(crate) use codec::{CommandCodec, push_output, push_refusal};
+pub use admin::authorization::GroupCredentials;
+pub(crate) use admin::authorization::Keyring;
+pub use admin::backup::{Backup, BackupError, InvalidBackup};
+pub use admin::handle::GroupAdmin;
+pub(crate) use admin::metrics;
+pub use admin::operation::{Operation, OperationRefused};
+pub(crate) use admin::skipped::SkippedEntries;
+pub(crate) use api::builder::COMMAND_TIMEOUT;
+pub use api::builder::GroupBuilder;
+pub use api::error::{CommandError, DeleteError, JoinError, LeaveError, QueryError, Stopped};
+pub use api::event::{Discarded, GroupEvent, Recovery};
+pub use api::generation_changes::GenerationChange;
+pub use api::handle::Group;
+pub use api::health::Unavailable;
+pub use api::join::Storage;
+pub use api::pending::{Executed, Pending, PendingMany};
+pub use api::registry::Groups;
+pub(crate) use api::registry::{GroupsSetup, start};
+pub use api::status::{Bond, Bonds, Committed, GroupConditions, GroupStatus, IndexRange};
+pub(crate) use bonds::links::BondProtocol as BondLinks;
 pub(crate) use creation::{Registrations, Setup as CreationSetup, read_registrations};
-pub use error::{CommandError, DeleteError, JoinError, LeaveError, QueryError, Stopped};
-pub use event::{Discarded, GroupEvent, Recovery};
-pub use generation_changes::GenerationChange;
-pub use handle::Group;
-pub use harness::StateMachineHarness;
-pub use health::Unavailable;
-pub use join::Storage;
-pub(crate) use links::BondProtocol as BondLinks;
-pub use machine::{NoOp, Serialized, Snapshot, StateMachine};
-pub use operation::{Operation, OperationRefused};
-pub use outputs::Retention;
-pub use pending::{Executed, Pending, PendingMany};
-pub use query::{Consistency, Queried};
-pub use registry::Groups;
-pub(crate) use registry::{GroupsSetup, start};
-pub(crate) use skipped::SkippedEntries;
 pub use smalti_consensus::bonds::{
     BondInfo, BondRefusal, BondState, BondsConfigError, Config as BondsConfig,
 };
@@ -142,9 +94,13 @@ pub use smalti_consensus::{
     Position as Cursor, RestoreError, Role, StorageClass, StorageError, Term, TooManyTimers,
     TransferError, Version,
 };
-pub use view::{Bond, Bonds, Committed, GroupConditions, GroupStatus, IndexRange};
+pub(crate) use state::codec::{CommandCodec, push_output, push_refusal};
+pub use state::harness::StateMachineHarness;
+pub use state::machine::{NoOp, Serialized, Snapshot, StateMachine};
+pub use worker::query::{Consistency, Queried};
 
 pub use crate::admin::inspection::GroupReport;
 pub use crate::admin::protocol::{OperationError, VerifiedMember};
+pub use crate::store::events::retention::Retention;
 pub use crate::streams::Events;
 pub use crate::task::condition::Condition;

@@ -12,8 +12,8 @@ use smalti_base::unique_id;
 use smalti_consensus::keys::{GroupKey, WriteKey, WriteKeyMismatch};
 use smalti_consensus::{ApplyContext, COMMAND_LEN_MAX, Config};
 
-use super::membership::BUDGET;
-use super::pending::COST_UNIT;
+use super::api::membership::BUDGET;
+use super::api::pending::COST_UNIT;
 use super::{
     CommandError, Consistency, Group, GroupEvent, JoinError, QueryError, Serialized, StateMachine,
     Stopped, Storage,

@@ -8,6 +8,7 @@
 //! successful retry would not prove that the earlier writes are durable, so no further write may be
 //! acknowledged. Every group is notified and stops until the node restarts.
 
+pub(crate) mod events;
 pub(crate) mod records;
 mod round;
 #[cfg(test)]

@@ -431,7 +431,8 @@ mod tests {
 
     #[test]
     fn loss_requires_that_a_majority_has_lost_its_copy() {
-        // The servers, whether they are durable, the crashed servers, and whether loss is permitted.
+        // The servers, whether they are durable, the crashed servers, and whether loss is
+        // permitted.
         let cases = [
             (1, false, 1, true),
             (3, false, 1, false),

@@ -95,8 +95,8 @@ pub trait ReplicatedState: Any + Send {
         false
     }
 
-    /// Returns the approximate size of the state in any unit. A costly snapshot is replaced early if
-    /// this size has halved.
+    /// Returns the approximate size of the state in any unit. A costly snapshot is replaced early
+    /// if this size has halved.
     fn size_hint(&self) -> usize {
         0
     }

@@ -73,8 +73,8 @@ pub enum ForeignEvents {
 pub struct EventsWritten {
     /// The events that the store has found, if this step has opened it. They are durable.
     pub found: Vec<EventRange>,
-    /// The last found events of the member's generation, and the index of the entry that has emitted
-    /// the last one, unless that event is damaged.
+    /// The last found events of the member's generation, and the index of the entry that has
+    /// emitted the last one, unless that event is damaged.
     pub newest: Option<(EventRange, Option<Index>)>,
     /// The offset of an emitted event that differs from the stored one.
     pub difference: Option<u64>,

@@ -39,7 +39,7 @@ fn is_available(peer: &RaftPeer) -> bool {
 
 impl Group {
     /// Begins to leave the group permanently. A repeated request does not extend the deadline.
-    pub(super) fn leave(&mut self, now: Instant, deadline: Instant) {
+    pub(crate) fn leave(&mut self, now: Instant, deadline: Instant) {
         self.departure.leave_by.get_or_insert(deadline);
         self.announce_intent(now);
         self.expect_leader_response(now);

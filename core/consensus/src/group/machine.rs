@@ -42,9 +42,9 @@ use super::shared_options::Capabilities;
 use super::state::Group;
 use super::versions::Versions;
 use crate::events::{EventRange, EventTracker};
-use crate::raft::{CatchUp, EventFetch, Liveness, ReadIndexOrigin, SnapshotCache, SnapshotWriter};
+use crate::raft::{Liveness, ReadIndexOrigin};
 use crate::replica::{Replica, SessionClient};
-use crate::snapshots::SnapshotEncoder;
+use crate::snapshots::{CatchUp, EventFetch, SnapshotCache, SnapshotEncoder, SnapshotWriter};
 use crate::{
     Config, Entry, ForceReason, Generation, Identity, Index, Input, InstallError, JobId, Member,
     MemberOptions, Merge, Message, Output, Payload, ReadError, ReadId, Recovered, ReplicatedState,

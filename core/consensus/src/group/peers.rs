@@ -45,7 +45,7 @@ impl Handshake {
 impl Group {
     // ---- Connections ----
 
-    pub(super) fn connected(&mut self, now: Instant, peer: PeerId, may_write: bool) {
+    pub(crate) fn connected(&mut self, now: Instant, peer: PeerId, may_write: bool) {
         if peer == self.raft.me().peer {
             return;
         }
@@ -54,7 +54,7 @@ impl Group {
         self.handshakes.insert(peer, Handshake::new(now));
     }
 
-    pub(super) fn disconnected(&mut self, now: Instant, peer: PeerId) {
+    pub(crate) fn disconnected(&mut self, now: Instant, peer: PeerId) {
         self.handshakes.remove(&peer);
         self.ctx.relayed.remove(&peer);
         let known = self.ctx.peers.remove(&peer);
@@ -73,7 +73,7 @@ impl Group {
 
     /// Returns whether a message comes from the sender's current run and is addressed to this
     /// incarnation.
-    pub(super) fn is_current(&mut self, now: Instant, id: PeerId, envelope: &Envelope) -> bool {
+    pub(crate) fn is_current(&mut self, now: Instant, id: PeerId, envelope: &Envelope) -> bool {
         let sender = Member {
             peer: id,
             incarnation: envelope.from,
@@ -102,7 +102,7 @@ impl Group {
     // ---- Sending hellos ----
 
     /// Schedules a new hello to all peers, because the contents of the hello have changed.
-    pub(super) fn broadcast_new_hello(&mut self, now: Instant) {
+    pub(crate) fn broadcast_new_hello(&mut self, now: Instant) {
         self.ping += 1;
         for handshake in self.handshakes.values_mut() {
             handshake.hello_at = now;

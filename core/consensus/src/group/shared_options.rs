@@ -15,7 +15,7 @@ use crate::{Difference, Entry, Event, Generation, Hello, Member, Payload, Rules,
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Capabilities {
     /// The signature of the node's state machine.
-    pub(super) machine: UniqueId,
+    pub(crate) machine: UniqueId,
     /// The latest release of the rules that the node supports.
     pub(super) supported_release: u16,
 }
@@ -81,7 +81,7 @@ impl Group {
     /// Returns whether a connected writer has incompatible options and belongs to a generation.
     /// This node must not create the group in that case, because the result would be a second,
     /// empty generation.
-    pub(super) fn has_incompatible_member(&self) -> bool {
+    pub(crate) fn has_incompatible_member(&self) -> bool {
         self.handshakes.iter().any(|(id, handshake)| {
             let differs = handshake.difference.is_some();
             let may_write = self.ctx.peers.get(id).is_some_and(|peer| peer.may_write);
@@ -130,7 +130,7 @@ impl Group {
     }
 
     /// Returns the rules of a new generation, which all connected writers must support.
-    pub(super) fn first_rules(&self) -> Rules {
+    pub(crate) fn first_rules(&self) -> Rules {
         let writers = self.writers().map(|(member, _)| member);
         let release = self
             .common_release(writers.chain([self.raft.me()]))
@@ -139,7 +139,7 @@ impl Group {
     }
 
     /// Returns the rules of a generation that continues the current one.
-    pub(super) fn recovery_rules(&self) -> Rules {
+    pub(crate) fn recovery_rules(&self) -> Rules {
         let release = self.rules.map_or(FIRST_RELEASE, |rules| rules.release);
         self.own_rules(release)
     }

@@ -7,12 +7,12 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{Digest, GroupId, PeerId};
 use smalti_base::time::{Duration, Instant};
 
-use super::creating::CreationState;
 use super::leaving::Departure;
 use super::peers::first_ping;
-use super::recovery_probe::ProbeAnswer;
 use super::shared_options::Capabilities;
 use super::stopping::StopPermission;
+use crate::generations::creating::CreationState;
+use crate::generations::recovery_probe::ProbeAnswer;
 use crate::raft::{Context, DiskWriter, Names, Raft, RaftPeer, RoleState};
 use crate::replica::ConflictState;
 use crate::{
@@ -23,39 +23,39 @@ use crate::{
 
 /// A node's state in its group. The other modules of this directory implement its methods.
 pub(crate) struct Group {
-    pub(super) id: GroupId,
-    pub(super) config: Config,
+    pub(crate) id: GroupId,
+    pub(crate) config: Config,
     pub(super) capabilities: Capabilities,
     /// The node's name, in an in-memory group.
-    pub(super) name: Option<LocalName>,
-    pub(super) ctx: Context,
-    pub(super) stage: GroupStage,
+    pub(crate) name: Option<LocalName>,
+    pub(crate) ctx: Context,
+    pub(crate) stage: GroupStage,
     /// The Raft state in the current generation. Without a generation, the log is empty and there
     /// is no leader.
-    pub(super) raft: Raft,
+    pub(crate) raft: Raft,
     /// The state of the hello handshake with each connected peer.
-    pub(super) handshakes: BTreeMap<PeerId, Handshake>,
+    pub(crate) handshakes: BTreeMap<PeerId, Handshake>,
     /// The number of this node's current hello.
     pub(super) ping: u64,
     /// The latest known run of each voter, even if the voter is disconnected.
     pub(super) runs: BTreeMap<Member, Run>,
     /// The generations that this run has left without a successor, the latest first.
-    pub(super) left: Vec<Generation>,
+    pub(crate) left: Vec<Generation>,
     /// The generations that are known to be deleted.
-    pub(super) deleted: Vec<Generation>,
+    pub(crate) deleted: Vec<Generation>,
     /// The claim that was last reported.
-    pub(super) claim: Claim,
+    pub(crate) claim: Claim,
     /// The status of the generation according to the applied log.
-    pub(super) generation_status: ConflictState,
+    pub(crate) generation_status: ConflictState,
     /// The active rules according to the applied log, or `None` before the first entry is applied.
-    pub(super) rules: Option<Rules>,
+    pub(crate) rules: Option<Rules>,
     /// The applied index. `commands` counts the client commands up to this index.
-    pub(super) applied: Index,
-    pub(super) commands: u64,
-    pub(super) creating: CreationState,
-    pub(super) merging: MergeState,
-    pub(super) recovering: RecoveryState,
-    pub(super) departure: Departure,
+    pub(crate) applied: Index,
+    pub(crate) commands: u64,
+    pub(crate) creating: CreationState,
+    pub(crate) merging: MergeState,
+    pub(crate) recovering: RecoveryState,
+    pub(crate) departure: Departure,
     /// Whether the member still waits for the leader before it first becomes ready.
     pub(super) is_starting: bool,
     pub(super) stopping: StopPermission,
@@ -78,21 +78,21 @@ pub(crate) enum GroupStage {
 #[derive(Clone, Debug)]
 pub(crate) struct Handshake {
     /// The shared option in which the peer differs from this node, if any.
-    pub(super) difference: Option<Difference>,
+    pub(crate) difference: Option<Difference>,
     /// Whether the peer belongs to a generation, even one that is incompatible with this node.
     pub(super) is_formed: bool,
     /// The seal under which the peer has left this node's generation, if any.
-    pub(super) left_by: Option<Seal>,
+    pub(crate) left_by: Option<Seal>,
     /// Set if the peer reports that its generation was recovered from this node's generation. Holds
     /// the generation that this node had announced to the peer.
-    pub(super) succeeds: Option<Generation>,
+    pub(crate) succeeds: Option<Generation>,
     /// The winner of a conflict that the peer's generation has lost. It is set while the conflict
     /// waits for an operator.
-    pub(super) winner: Option<Winner>,
+    pub(crate) winner: Option<Winner>,
     /// The highest hello number received from the peer.
     pub(super) ping: u64,
     /// The number of the latest hello that the peer's current incarnation has acknowledged.
-    pub(super) pong: u64,
+    pub(crate) pong: u64,
     /// The acknowledgement in the peer's latest hello.
     pub(super) last_pong: u64,
     /// The time at which the next hello is sent to the peer.
@@ -107,7 +107,7 @@ pub(crate) struct Handshake {
 }
 
 impl Handshake {
-    pub(super) const fn new(now: Instant) -> Self {
+    pub(crate) const fn new(now: Instant) -> Self {
         Self {
             difference: None,
             is_formed: false,
@@ -128,24 +128,24 @@ impl Handshake {
 #[derive(Debug, Default)]
 pub(crate) struct MergeState {
     /// The time at which a leader next requests the summaries of other generations.
-    pub(super) request_at: Instant,
+    pub(crate) request_at: Instant,
     /// The number of the last request. Each request goes to another member.
-    pub(super) round: u64,
+    pub(crate) round: u64,
     /// The index of the last entry that this leader has proposed to change the generation's status.
-    pub(super) proposed: Index,
+    pub(crate) proposed: Index,
     /// The time since which this member has seen at least three voters.
-    pub(super) three_voters_since: Option<Instant>,
+    pub(crate) three_voters_since: Option<Instant>,
     /// The conflict at the end of the last turn.
-    pub(super) conflict: Option<Conflict>,
+    pub(crate) conflict: Option<Conflict>,
     /// The time at which this member learned that the generation is sealed.
-    pub(super) sealed_at: Instant,
+    pub(crate) sealed_at: Instant,
     /// The time at which another generation last sent a part of its snapshot, or else the time of
     /// the seal.
-    pub(super) progress_at: Instant,
+    pub(crate) progress_at: Instant,
     /// The time of the next snapshot request to another generation.
-    pub(super) attempt_at: Instant,
+    pub(crate) attempt_at: Instant,
     /// The number of failed snapshot requests.
-    pub(super) attempts: usize,
+    pub(crate) attempts: usize,
 }
 
 impl MergeState {
@@ -165,62 +165,62 @@ impl MergeState {
 #[derive(Debug)]
 pub(crate) struct RecoveryState {
     /// The time since which the member has had no leader.
-    pub(super) since: Instant,
+    pub(crate) since: Instant,
     /// The time of the next probe.
-    pub(super) request_at: Instant,
-    pub(super) attempt: Option<ProbeRound>,
+    pub(crate) request_at: Instant,
+    pub(crate) attempt: Option<ProbeRound>,
     /// The members that were named in the last round.
-    pub(super) known: BTreeSet<Member>,
+    pub(crate) known: BTreeSet<Member>,
     /// The position that probes query, which is the highest commit position of any participant.
-    pub(super) floor: Position,
+    pub(crate) floor: Position,
     /// The number of consecutive rounds that selected another member as the candidate.
-    pub(super) rounds: u32,
+    pub(crate) rounds: u32,
     /// The reported quorum loss, and the time of the first report.
-    pub(super) quorum_loss: Option<(QuorumLoss, Instant)>,
+    pub(crate) quorum_loss: Option<(QuorumLoss, Instant)>,
     /// The peers that were missing in any round, and that the answers still name as members.
-    pub(super) missing_peers: BTreeSet<PeerId>,
+    pub(crate) missing_peers: BTreeSet<PeerId>,
     /// The pending request for a forced recovery.
-    pub(super) forced: Option<ForcedRecovery>,
+    pub(crate) forced: Option<ForcedRecovery>,
     /// Whether this member is read-only and found no writer in its generation at the last check.
-    pub(super) has_no_writers: bool,
+    pub(crate) has_no_writers: bool,
     /// Whether this member has agreed to switch to a generation that was recovered from its own.
-    pub(super) may_switch: bool,
-    pub(super) promised: Option<RecoveryPromise>,
+    pub(crate) may_switch: bool,
+    pub(crate) promised: Option<RecoveryPromise>,
     /// The decision to create the next generation in this turn.
-    pub(super) decided: Option<RecoveryDecision>,
+    pub(crate) decided: Option<RecoveryDecision>,
 }
 
 /// A decision to create a generation that continues the current one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RecoveryDecision {
     /// The digest of the promise that proves the recovery safe, or `None` for a forced recovery.
-    pub(super) promise_digest: Option<Digest>,
-    pub(super) by_operator: bool,
+    pub(crate) promise_digest: Option<Digest>,
+    pub(crate) by_operator: bool,
 }
 
 /// A request to recover without proof.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ForcedRecovery {
-    pub(super) until: Instant,
+    pub(crate) until: Instant,
     /// Whether the request originated on this member. Members do not forward a request that they
     /// received from a peer, because the request would then never expire.
-    pub(super) is_own: bool,
-    pub(super) cause: ForceReason,
+    pub(crate) is_own: bool,
+    pub(crate) cause: ForceReason,
 }
 
 /// One round of recovery probes.
 #[derive(Debug)]
 pub(crate) struct ProbeRound {
-    pub(super) round: u64,
-    pub(super) probed: BTreeSet<PeerId>,
-    pub(super) answers: BTreeMap<PeerId, ProbeAnswer>,
-    pub(super) until: Instant,
-    pub(super) promise: Option<RecoveryPromise>,
+    pub(crate) round: u64,
+    pub(crate) probed: BTreeSet<PeerId>,
+    pub(crate) answers: BTreeMap<PeerId, ProbeAnswer>,
+    pub(crate) until: Instant,
+    pub(crate) promise: Option<RecoveryPromise>,
 }
 
 impl RecoveryState {
     /// Returns the initial state, for a member that has just had a leader or entered a generation.
-    pub(super) const fn new(now: Instant) -> Self {
+    pub(crate) const fn new(now: Instant) -> Self {
         Self {
             since: now,
             request_at: now,
@@ -238,31 +238,31 @@ impl RecoveryState {
         }
     }
 
-    pub(super) fn quorum_loss(&self) -> Option<&QuorumLoss> {
+    pub(crate) fn quorum_loss(&self) -> Option<&QuorumLoss> {
         self.quorum_loss
             .as_ref()
             .map(|(quorum_loss, _)| quorum_loss)
     }
 
     /// Returns whether this member has promised to stop participating in the generation.
-    pub(super) const fn has_promised(&self) -> bool {
+    pub(crate) const fn has_promised(&self) -> bool {
         self.promised.is_some()
     }
 
     /// Revokes the promise, and any decision to recover in this turn.
-    pub(super) fn revoke_promise(&mut self) {
+    pub(crate) fn revoke_promise(&mut self) {
         self.promised = None;
         self.decided = None;
     }
 
     /// Returns whether the incarnation of `member` is known to have ended.
-    pub(super) fn has_ended(&self, member: &Member) -> bool {
+    pub(crate) fn has_ended(&self, member: &Member) -> bool {
         let promised = self.promised.as_ref();
         promised.is_some_and(|promise| promise.ended.contains(member))
     }
 
     /// Returns the digest of this member's promise.
-    pub(super) fn promise_digest(&self) -> Option<Digest> {
+    pub(crate) fn promise_digest(&self) -> Option<Digest> {
         self.promised.as_ref().map(RecoveryPromise::digest)
     }
 
@@ -273,7 +273,7 @@ impl RecoveryState {
 }
 
 impl Group {
-    pub(super) fn new(
+    pub(crate) fn new(
         now: Instant,
         identity: Identity,
         config: Config,
@@ -349,12 +349,12 @@ impl Group {
     }
 
     /// Returns whether this node belongs to a generation and is not its leader.
-    pub(super) const fn waits_for_leader(&self) -> bool {
+    pub(crate) const fn waits_for_leader(&self) -> bool {
         matches!(self.stage, GroupStage::Member)
             && !matches!(self.raft.state(), RoleState::Leader(_))
     }
 
-    pub(super) fn stop(&mut self, reason: StopReason) {
+    pub(crate) fn stop(&mut self, reason: StopReason) {
         self.stage = GroupStage::Stopped;
         self.ctx.outputs.push_back(Output::Stopped(reason));
     }
@@ -369,7 +369,7 @@ impl Group {
     }
 
     /// Resets the recovery state if this member has had a leader since the last call.
-    pub(super) fn reset_recovery_if_led(&mut self, now: Instant) {
+    pub(crate) fn reset_recovery_if_led(&mut self, now: Instant) {
         if self.raft.take_had_leader() {
             self.recovering = RecoveryState::new(now);
         }
@@ -389,13 +389,13 @@ impl Group {
     }
 
     /// Returns the connected members of this generation.
-    pub(super) fn members(&self) -> impl Iterator<Item = (Member, &RaftPeer)> {
+    pub(crate) fn members(&self) -> impl Iterator<Item = (Member, &RaftPeer)> {
         self.ctx.members_of(self.raft.generation())
     }
 
     /// Returns the connected writers of this generation. These are the only connected members on
     /// which safety depends.
-    pub(super) fn writers(&self) -> impl Iterator<Item = (Member, &RaftPeer)> {
+    pub(crate) fn writers(&self) -> impl Iterator<Item = (Member, &RaftPeer)> {
         self.members().filter(|(_, peer)| peer.may_write)
     }
 
@@ -411,41 +411,41 @@ impl Group {
     }
 
     /// Returns the entries of the log that are not applied yet.
-    pub(super) fn unapplied_entries(&self) -> impl Iterator<Item = &Entry> {
+    pub(crate) fn unapplied_entries(&self) -> impl Iterator<Item = &Entry> {
         let indexes = self.applied.0 + 1..=self.raft.last().index.0;
         indexes.filter_map(|index| self.raft.log().entry(Index(index)))
     }
 
     // ---- Shorthands for Raft and its context ----
 
-    pub(super) fn event(&mut self, event: Event) {
+    pub(crate) fn event(&mut self, event: Event) {
         self.ctx.event(event);
     }
 
-    pub(super) fn jittered(&mut self, base: Duration, jitter: Duration) -> Duration {
+    pub(crate) fn jittered(&mut self, base: Duration, jitter: Duration) -> Duration {
         self.ctx.jittered(base, jitter)
     }
 
-    pub(super) fn send(&mut self, peer: PeerId, message: Message) {
+    pub(crate) fn send(&mut self, peer: PeerId, message: Message) {
         self.raft.send(&mut self.ctx, peer, message);
     }
 
-    pub(super) fn send_durably(&mut self, peer: PeerId, message: Message) {
+    pub(crate) fn send_durably(&mut self, peer: PeerId, message: Message) {
         self.raft.send_durably(&mut self.ctx, peer, message);
     }
 
-    pub(super) fn send_to(&mut self, member: Member, message: Message) {
+    pub(crate) fn send_to(&mut self, member: Member, message: Message) {
         self.raft.send_to(&mut self.ctx, member, message);
     }
 
-    pub(super) fn append_own(&mut self, payload: Payload) -> Index {
+    pub(crate) fn append_own(&mut self, payload: Payload) -> Index {
         self.raft.append_own(&mut self.ctx, payload)
     }
 
     // ---- Timers ----
 
     /// Returns all pending deadlines, each with a label.
-    pub(super) fn timeouts(&self) -> impl Iterator<Item = (Instant, &'static str)> {
+    pub(crate) fn timeouts(&self) -> impl Iterator<Item = (Instant, &'static str)> {
         let hello = self
             .handshakes
             .values()

@@ -26,7 +26,6 @@
 //!
 //! These modules go beyond the papers:
 //!
-//! - `catch_up` fetches missing entries and snapshots from all members in parallel.
 //! - `rolled_back` tracks voters whose store has lost acknowledged writes.
 //! - `quiescence` suspends the heartbeats of idle groups.
 //! - `backoff` extends the timeouts after repeated elections.
@@ -40,7 +39,6 @@
 //! [`group`](super::group)).
 
 mod backoff;
-mod catch_up;
 mod commit;
 mod context;
 mod disk;
@@ -57,19 +55,17 @@ mod quiescence;
 mod read_index;
 mod replication;
 mod rolled_back;
-mod snapshot_writer;
 mod state;
 mod target;
 #[cfg(test)]
 mod test_samples;
 mod transfer;
 
-pub(crate) use self::catch_up::{CatchUp, CatchUpOutput, EventFetch, Gap, SnapshotCache, fetch};
 pub(crate) use self::context::{Context, Liveness, Path, RaftPeer};
 pub(crate) use self::disk::DiskWriter;
 pub(crate) use self::leader::ReadIndexOrigin;
+pub(crate) use self::log::Log;
 pub use self::log_metadata::LogMetadata;
 pub use self::memory::{InMemoryStorage, StoreImage};
 pub(crate) use self::names::Names;
-pub(crate) use self::snapshot_writer::SnapshotWriter;
 pub(crate) use self::state::{Raft, RoleState};

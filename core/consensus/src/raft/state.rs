@@ -12,7 +12,6 @@ use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
 use super::backoff::ElectionBackoff;
-use super::catch_up::LogView;
 use super::context::Context;
 use super::leader::LeaderState;
 use super::log::Log;
@@ -705,23 +704,5 @@ impl Raft {
                 "a leader records itself as the leader"
             );
         }
-    }
-}
-
-impl LogView for Raft {
-    fn entry(&self, index: Index) -> Option<&Entry> {
-        self.log.entry(index)
-    }
-
-    fn first_retained(&self) -> Index {
-        self.log.first_retained()
-    }
-
-    fn last_index(&self) -> Index {
-        self.last().index
-    }
-
-    fn commit(&self) -> Index {
-        self.commit
     }
 }

@@ -32,8 +32,8 @@ pub enum MemberBehavior {
 /// Tests outside the simulator use a [`Cluster`](super::Cluster), which makes the calls below.
 ///
 /// For each step of a node, call [`input`](Self::input) for every input,
-/// [`output`](Self::output) for every output, [`start_job`](Self::start_job) for every job, and then
-/// [`begin_check`](Self::begin_check) and [`finish_check`](Self::finish_check).
+/// [`output`](Self::output) for every output, [`start_job`](Self::start_job) for every job, and
+/// then [`begin_check`](Self::begin_check) and [`finish_check`](Self::finish_check).
 ///
 /// # Panics
 /// Every method panics if it detects a safety violation, or if a peer was never added or started.

@@ -141,8 +141,8 @@ impl Harness {
         Some(Input::JobFinished(id, result))
     }
 
-    /// Damages the stored event at `offset`. Returns the input with which a reader on the node would
-    /// report the damage, or `None` if the node does not store the event.
+    /// Damages the stored event at `offset`. Returns the input with which a reader on the node
+    /// would report the damage, or `None` if the node does not store the event.
     pub fn damage_event(&mut self, peer: &PeerId, offset: u64) -> Option<Input> {
         let range = self.node_mut(peer).events.damage(offset)?;
         self.events.has_damage = true;

@@ -5,7 +5,7 @@ use smalti_consensus::Generation;
 use smalti_consensus::creation::GroupOutput;
 use tokio::sync::mpsc;
 
-use crate::groups::inbox::Event;
+use crate::groups::worker::inbox::Event;
 use crate::task::{Tasks, warn_limited};
 use crate::tickets::Gate;
 

@@ -21,7 +21,7 @@ use super::{AfterDelete, Creation, deletions, file, ranking};
 use crate::connections::Connections;
 use crate::connections::link::{Link, Protocol};
 use crate::discovery::Discovery;
-use crate::groups::inbox;
+use crate::groups::worker::inbox;
 use crate::runtime::{Disk, oneshot};
 use crate::task::{Tasks, driver};
 use crate::tickets::Gate;

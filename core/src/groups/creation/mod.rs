@@ -30,7 +30,7 @@ use tokio::sync::mpsc;
 pub(crate) use self::file::read as read_registrations;
 use self::host::{CreationHost, Event};
 pub(crate) use self::links::Registrations;
-use super::inbox;
+use super::worker::inbox;
 use crate::connections::{Connections, Listener};
 use crate::discovery::Discovery;
 use crate::runtime::{Disk, LocalDiscovery, oneshot};

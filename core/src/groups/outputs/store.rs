@@ -7,9 +7,9 @@ use smalti_consensus::events::{
     EventBatch, EventEpoch, EventPosition, EventRange, EventStart, EventStatus,
 };
 
-use super::file::{EventFile, FileCursor, FileRead, READ_LEN, covering, read_range};
 use crate::runtime::Disk;
 use crate::store::ReadWatchdog;
+use crate::store::events::file::{EventFile, FileCursor, FileRead, READ_LEN, covering, read_range};
 use crate::task::{Tasks, warn_limited};
 use crate::watch;
 

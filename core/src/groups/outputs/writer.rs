@@ -8,12 +8,12 @@ use smalti_base::sync::IgnorePoison;
 use smalti_consensus::events::{EventBatch, EventRange, EventStatus, EventWrite};
 use smalti_consensus::{JobResult, StorageError};
 
-use super::file::{FileCursor, FileRead};
-use super::files::{EventFiles, remove_all};
-use super::memory_disk::MemoryDisk;
-use super::retention::Retention;
 use super::store::{DamageReporter, EventStore, StoreView};
 use crate::runtime::{BoxFuture, Disk, run_blocking};
+use crate::store::events::file::{FileCursor, FileRead};
+use crate::store::events::files::{EventFiles, remove_all};
+use crate::store::events::memory_disk::MemoryDisk;
+use crate::store::events::retention::Retention;
 use crate::task::Tasks;
 use crate::watch;
 

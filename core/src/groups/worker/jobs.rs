@@ -10,8 +10,8 @@ use smalti_consensus::{Computation, Input, Job, JobId, JobResult, Replaced, Stor
 
 use super::GroupWorker;
 use crate::groups::Backup;
-use crate::groups::error::Stopped;
-use crate::groups::guarded::GuardedState;
+use crate::groups::api::error::Stopped;
+use crate::groups::state::guarded::GuardedState;
 use crate::runtime::{BoxFuture, run_blocking};
 use crate::store::text_file;
 use crate::task::warn_limited;

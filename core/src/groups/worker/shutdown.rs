@@ -4,9 +4,9 @@ use smalti_consensus as consensus;
 use smalti_consensus::{Outcome, Rejection, WriteId};
 
 use super::{GroupWorker, WorkerExit};
-use crate::groups::error::{QueryError, Stopped};
-use crate::groups::event::GroupEvent;
-use crate::groups::inbox::Event;
+use crate::groups::api::error::{QueryError, Stopped};
+use crate::groups::api::event::GroupEvent;
+use crate::groups::worker::inbox::Event;
 use crate::observer;
 
 impl GroupWorker {

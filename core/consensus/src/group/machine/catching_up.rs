@@ -6,7 +6,7 @@ use smalti_base::time::Instant;
 use super::jobs::JobPurpose;
 use super::stages::Goal;
 use super::{GroupMachine, UNCOMMITTED_MAX};
-use crate::raft::{CatchUp, CatchUpOutput, Gap};
+use crate::snapshots::{CatchUp, CatchUpOutput, Gap};
 use crate::{Index, Job, Member, Position, Role, Snapshot};
 
 impl GroupMachine {

@@ -16,7 +16,7 @@ use super::GroupMachine;
 use super::jobs::JobPurpose;
 use super::stages::{DownloadedSnapshot, Transition};
 use crate::events::{EventBatch, EventEpoch, EventHistory, EventRange, EventsWritten, SyncPoint};
-use crate::raft::EventFetch;
+use crate::snapshots::EventFetch;
 use crate::{
     EffectsState, EventsReply, Generation, Index, Job, Message, Output, Payload, StopReason,
 };

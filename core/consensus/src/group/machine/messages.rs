@@ -6,7 +6,8 @@ use smalti_base::{Machine, mutant};
 
 use super::{GroupMachine, ReadOrigin};
 use crate::common::access;
-use crate::raft::{ReadIndexOrigin, fetch};
+use crate::raft::ReadIndexOrigin;
+use crate::snapshots::fetch;
 use crate::{
     Batch, Envelope, Index, Input, Member, Merge, Message, Output, Payload, Position, Relay,
     SessionOwner, TERM_MAX,

@@ -26,8 +26,8 @@ use smalti_base::time::Instant;
 use super::GroupMachine;
 use super::jobs::JobPurpose;
 use crate::events::{EventHistory, SyncPoint};
+use crate::generations::merging::SwitchTarget;
 use crate::group::jobs::{Capture, StateOutcome, StateWork};
-use crate::group::merging::SwitchTarget;
 use crate::replica::{RecoveryStart, Replica, SnapshotHeader};
 use crate::{
     Ancestor, Computation, Entry, Event, Index, InstallError, Job, Position, RestoreError,

@@ -13,9 +13,9 @@ use smalti_base::time::Instant;
 
 use super::GroupMachine;
 use super::stages::Goal;
-use crate::group::creating::CreationState;
-use crate::group::merging::{SwitchReason, SwitchTarget};
-use crate::raft::{CatchUp, CatchUpOutput, Gap};
+use crate::generations::creating::CreationState;
+use crate::generations::merging::{SwitchReason, SwitchTarget};
+use crate::snapshots::{CatchUp, CatchUpOutput, Gap};
 use crate::{
     Ancestor, ConflictDecision, Discarded, Envelope, Event, Index, Member, Message, ReadError,
     Recovery, SessionOwner, Snapshot, Version,

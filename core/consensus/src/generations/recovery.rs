@@ -1,0 +1,615 @@
+//! Recovers a group that has permanently lost its quorum.
+//!
+//! A member that has had no leader for a long time probes all bonded writers for the surviving
+//! state of the generation. If the answers prove that no leader can ever be elected, the member
+//! with the most up-to-date log creates a new generation from its state, as the only voter. The
+//! other members fetch that state and join as learners. The book's page on consensus describes the
+//! protocol in full.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use smalti_base::id::PeerId;
+use smalti_base::mutant;
+use smalti_base::time::{Duration, Instant};
+
+use super::merging::{SwitchReason, SwitchTarget};
+use super::recovery_probe::{ProbeAnswer, ProbeOutcome, RecoveryProbe, Survivors};
+use crate::group::state::{ForcedRecovery, Group, ProbeRound, RecoveryDecision, RecoveryState};
+use crate::raft::RaftPeer;
+use crate::{
+    Event, ForceReason, Generation, Index, Member, Message, NAMED_MAX, Position, ProbeMessage,
+    QuorumLoss, RecoveryPromise, SurvivingLog, SurvivingState,
+};
+
+/// A member starts probing after this many maximum election timeouts without a leader.
+const PROBE_AFTER_TIMEOUTS: u32 = 3;
+/// A request for a forced recovery expires after this many election timeouts.
+const FORCED_RECOVERY_TIMEOUTS: u32 = 8;
+/// Quorum loss is reported if the selected candidate has not recovered the group after this many
+/// probe rounds.
+const ROUNDS_MAX: u32 = 5;
+
+impl Group {
+    // ---- Timers ----
+
+    fn probe_delay(&self) -> Duration {
+        let configuration = self.raft.configuration();
+        let surviving = |voter: &Member| !self.ctx.departed.contains(voter);
+        if !configuration.voters.iter().all(surviving) && !configuration.is_quorum(surviving) {
+            // The remaining voters form no quorum, so no leader can ever be elected.
+            return Duration::ZERO;
+        }
+        PROBE_AFTER_TIMEOUTS * (self.config.election_timeout + self.config.election_timeout_jitter)
+    }
+
+    /// Returns the next deadline of the recovery protocol.
+    pub(crate) fn recovery_due_at(&self) -> Option<Instant> {
+        // A quiescent leader is not expected to send heartbeats.
+        if !self.waits_for_leader() || self.raft.follows_quiescent_leader() {
+            return None;
+        }
+        let recovering = &self.recovering;
+        if let Some(attempt) = &recovering.attempt {
+            return Some(attempt.until);
+        }
+        if recovering.forced.is_some() {
+            return Some(recovering.request_at);
+        }
+        let stalled_at = recovering.since + self.probe_delay();
+        Some(
+            recovering
+                .request_at
+                .max(stalled_at)
+                .max(self.abandoned_at()),
+        )
+    }
+
+    /// Concludes an expired probe round, and starts the next round if it is due.
+    pub(crate) fn handle_recovery_timeout(&mut self, now: Instant) {
+        if self.recovery_due_at().is_none_or(|at| at > now) {
+            return;
+        }
+        if !self.raft.may_write() {
+            self.look_for_writers(now);
+            return;
+        }
+        if self.recovering.attempt.is_some() {
+            self.conclude_probe(now);
+        }
+        if self.recovering.attempt.is_some() || self.recovering.decided.is_some() {
+            return;
+        }
+        if self.recovering.forced.is_some_and(|it| it.until <= now) {
+            self.recovering.forced = None;
+        }
+        if self.is_forced_recovery_due(now) {
+            self.force_recovery(now, ForceReason::Timeout, true);
+        }
+        if self.recovery_due_at().is_some_and(|at| at <= now) {
+            self.probe(now, None);
+        }
+    }
+
+    fn is_forced_recovery_due(&self, now: Instant) -> bool {
+        let reported_at = self.recovering.quorum_loss.as_ref().map(|(_, at)| *at);
+        let delay = self.config.recover_after;
+        delay
+            .zip(reported_at)
+            .is_some_and(|(delay, at)| now.since(at) >= delay)
+    }
+
+    /// Requests a forced recovery, which needs no proof. The request has no effect if the
+    /// generation can still elect a leader.
+    pub(crate) fn force_recovery(&mut self, now: Instant, cause: ForceReason, is_own: bool) {
+        if self.raft.generation().is_none()
+            || !self.raft.may_write()
+            || self.raft.has_live_leader(now)
+        {
+            return;
+        }
+        let before = self.recovering.forced;
+        if before.is_none() {
+            self.recovering.request_at = now;
+        }
+        self.recovering.forced = Some(ForcedRecovery {
+            until: now + FORCED_RECOVERY_TIMEOUTS * self.config.election_timeout,
+            is_own: is_own || before.is_some_and(|before| before.is_own),
+            cause: before.map_or(cause, |before| before.cause.max(cause)),
+        });
+    }
+
+    // ---- Read-only members ----
+
+    /// Lets a read-only member follow the writers to another generation, if it has had no leader
+    /// for a long time and no writer remains in its own generation.
+    ///
+    /// A read-only member does not participate in recovery, and safety does not depend on it.
+    /// Without this rule, readers would wait forever after a writer has lost its memory and created
+    /// a new generation. If the old generation resumes after all, the two generations merge.
+    fn look_for_writers(&mut self, now: Instant) {
+        let Some(of) = self.raft.generation() else {
+            return;
+        };
+        let timeout = self.config.election_timeout;
+        self.recovering.request_at = now + self.jittered(timeout, timeout / 2);
+        if self.raft.has_live_leader(now) {
+            return;
+        }
+        let voters = self.raft.configuration().voters.iter();
+        let missing = voters
+            .filter(|voter| !self.ctx.is_connected(voter))
+            .copied();
+        let missing = missing.collect();
+        self.report_quorum_loss(now, of, missing);
+        let is_alone = self.members().next().is_none();
+        self.leave_if_empty(now, is_alone);
+        let is_left = self.raft.generation() != Some(of) || self.writers().next().is_some();
+        if is_left || self.successor_generation(now).is_some() {
+            return;
+        }
+        self.recovering.has_no_writers = true;
+    }
+
+    /// Returns another generation that has writers, if this member is read-only and no writer
+    /// remains in its own generation.
+    pub(crate) fn generation_with_writers(&self) -> Option<SwitchTarget> {
+        if !self.recovering.has_no_writers || self.writers().next().is_some() {
+            return None;
+        }
+        let is_active = |peer: &RaftPeer| peer.may_write && peer.commit > Index::ZERO;
+        let mut elsewhere = self.ctx.peers.iter().filter(|(_, peer)| is_active(peer));
+        elsewhere.find_map(|(id, peer)| self.switch_target_of(*id, peer, SwitchReason::NoWriters))
+    }
+
+    /// Returns the generation of `peer` as a switch target, unless it is this member's generation.
+    fn switch_target_of(
+        &self,
+        id: PeerId,
+        peer: &RaftPeer,
+        reason: SwitchReason,
+    ) -> Option<SwitchTarget> {
+        let generation = peer
+            .generation
+            .filter(|of| Some(*of) != self.raft.generation())?;
+        let source = Member {
+            peer: id,
+            incarnation: peer.incarnation?,
+        };
+        Some(SwitchTarget {
+            source,
+            generation,
+            reason,
+        })
+    }
+
+    // ---- Sending probes ----
+
+    fn probe(&mut self, now: Instant, promise: Option<RecoveryPromise>) {
+        let Some(of) = self.raft.generation() else {
+            return;
+        };
+        let peers = self.ctx.peers.iter();
+        // Read-only members do not participate, because their answers cannot be trusted.
+        let probed = peers.filter(|(_, peer)| peer.may_write && peer.incarnation.is_some());
+        let probed: BTreeSet<PeerId> = probed.map(|(id, _)| *id).collect();
+        let round = self.ctx.random();
+        let timeout = self.config.election_timeout;
+        if let Some(promise) = &promise {
+            self.promise(now, promise);
+        }
+        let own_request = self.recovering.forced.filter(|it| it.is_own);
+        let probe = ProbeMessage::Request {
+            of,
+            round,
+            floor: self.recovering.floor,
+            forced: own_request.map(|it| it.cause),
+            promise: promise.clone(),
+        };
+        for peer in &probed {
+            self.send(*peer, Message::Recovery(Box::new(probe.clone())));
+        }
+        let pause = self.jittered(timeout, timeout / 2);
+        self.recovering.request_at = now + pause;
+        self.recovering.attempt = Some(ProbeRound {
+            round,
+            probed,
+            answers: BTreeMap::new(),
+            until: now + timeout,
+            promise,
+        });
+        self.conclude_if_complete(now);
+    }
+
+    fn on_answer(&mut self, now: Instant, answer: ProbeAnswer, of: Generation, round: u64) {
+        if let Some(seal) = answer.surviving_state.sealed {
+            self.on_seal_reported(answer.member.peer, seal);
+        }
+        if self.raft.generation() != Some(of) || !answer.surviving_state.is_valid() {
+            return;
+        }
+        self.revoke_promise_if_invalid(&answer);
+        let Some(attempt) = &mut self.recovering.attempt else {
+            return;
+        };
+        if attempt.round == round && attempt.probed.contains(&answer.member.peer) {
+            attempt.answers.insert(answer.member.peer, answer);
+            self.conclude_if_complete(now);
+        }
+    }
+
+    fn conclude_if_complete(&mut self, now: Instant) {
+        let attempt = self.recovering.attempt.as_ref();
+        if attempt.is_some_and(|attempt| attempt.answers.len() == attempt.probed.len()) {
+            self.conclude_probe(now);
+        }
+    }
+
+    /// Evaluates the answers of the current probe round, and acts on the result.
+    fn conclude_probe(&mut self, now: Instant) {
+        let (Some(attempt), Some(of)) = (self.recovering.attempt.take(), self.raft.generation())
+        else {
+            return;
+        };
+        let ours = self.surviving(now, of, self.recovering.floor);
+        let unresponsive = self.writers().map(|(member, _)| member);
+        let unresponsive =
+            unresponsive.filter(|member| !attempt.answers.contains_key(&member.peer));
+        let outcome = RecoveryProbe {
+            config: &self.config,
+            of,
+            me: self.raft.me(),
+            ours: &ours,
+            floor: self.recovering.floor,
+            known: &self.recovering.known,
+            answers: &attempt.answers,
+            unresponsive: &unresponsive.collect(),
+            successors: &self.successors(now, &attempt.answers),
+        }
+        .evaluate();
+        match outcome {
+            ProbeOutcome::Available => {
+                self.recovering.quorum_loss = None;
+                self.recovering.missing_peers.clear();
+                self.recovering.rounds = 0;
+            }
+            ProbeOutcome::RetryWithFloor(floor) => {
+                self.recovering.floor = floor;
+                self.probe(now, None);
+            }
+            ProbeOutcome::QuorumLost(survivors) => {
+                let mut answers = attempt.answers.values();
+                let has_successor = answers.any(|answer| answer.surviving_state.has_switched)
+                    || self.handshakes.values().any(|it| it.succeeds == Some(of));
+                self.on_quorum_lost(now, of, attempt.promise, survivors, has_successor);
+            }
+        }
+    }
+
+    /// Handles a round whose participants cannot elect a leader. `has_successor` is set if another
+    /// generation has already been recovered from this one.
+    fn on_quorum_lost(
+        &mut self,
+        now: Instant,
+        of: Generation,
+        promise: Option<RecoveryPromise>,
+        survivors: Survivors,
+        has_successor: bool,
+    ) {
+        let named = survivors.ended.iter().chain(&survivors.missing);
+        let named: BTreeSet<Member> = named.chain(&survivors.participants).copied().collect();
+        let has_new_members = !named.is_subset(&self.recovering.known);
+        if has_new_members {
+            self.recovering.known = named;
+        }
+        let is_proved = survivors.is_proved() || mutant!(self.config, RecoveryWithoutProof);
+        let is_ours =
+            survivors.candidate == self.raft.me() || mutant!(self.config, RecoveryFromAnyLog);
+        if is_proved {
+            if has_successor {
+                // The quorum is proved to be permanently lost, so switching to the recovered
+                // generation loses no additional data.
+                self.recovering.may_switch = true;
+            } else if is_ours {
+                self.advance_proven_recovery(now, of, promise, survivors);
+            } else {
+                self.recovering.rounds = self.recovering.rounds.saturating_add(1);
+                if self.recovering.rounds > ROUNDS_MAX {
+                    self.report_quorum_loss(now, of, Vec::new());
+                }
+            }
+            return;
+        }
+        self.recovering.rounds = 0;
+        if has_new_members {
+            // Probe again, because the participants may know more about the newly named
+            // incarnations.
+            self.probe(now, None);
+            return;
+        }
+        self.report_quorum_loss(now, of, survivors.missing.iter().copied().collect());
+        self.leave_if_empty(now, !survivors.knows_voters);
+        if self.raft.generation().is_none() {
+            return;
+        }
+        let request = self.recovering.forced;
+        let is_forced = request.is_some_and(|it| now < it.until);
+        if is_forced && has_successor {
+            self.recovering.may_switch = true;
+        } else if is_forced && is_ours {
+            self.recovering.decided = Some(RecoveryDecision {
+                promise_digest: None,
+                by_operator: request.is_some_and(|it| it.cause == ForceReason::Operator),
+            });
+        }
+    }
+
+    /// Advances a recovery after this member has proved the loss of the quorum and was selected to
+    /// create the next generation.
+    ///
+    /// Before the member creates the next generation, all participants must promise that their
+    /// answers in this round remain valid.
+    fn advance_proven_recovery(
+        &mut self,
+        now: Instant,
+        of: Generation,
+        promise: Option<RecoveryPromise>,
+        survivors: Survivors,
+    ) {
+        let size = survivors.participants.len().max(survivors.ended.len());
+        if size > NAMED_MAX {
+            // Recovery is not possible. No member accepts a promise that names so many members, and
+            // without a promise the participants' answers may change.
+            self.report_quorum_loss(now, of, Vec::new());
+            return;
+        }
+        // Check that this member's own promise still holds. Since the round began, a message from
+        // an unknown member may have revoked the promise, even if that member is no longer
+        // connected.
+        let has_promised = self.recovering.has_promised() || mutant!(self.config, PromiseBroken);
+        // The promise must list exactly the current participants. A listed member that did not
+        // answer in this round may know of members that the others do not know.
+        let valid_promise = promise.filter(|promise| {
+            survivors.participants == promise.participants
+                && survivors.ended.is_subset(&promise.ended)
+        });
+        if let Some(promise) = valid_promise
+            && has_promised
+        {
+            let word = Some(promise.digest());
+            self.recovering.decided = Some(RecoveryDecision {
+                promise_digest: word,
+                by_operator: false,
+            });
+            return;
+        }
+        let promise = RecoveryPromise {
+            participants: survivors.participants,
+            ended: survivors.ended,
+        };
+        self.probe(now, Some(promise));
+    }
+
+    fn report_quorum_loss(&mut self, now: Instant, generation: Generation, missing: Vec<Member>) {
+        let before = self.recovering.quorum_loss.as_ref();
+        let since = before.map_or(now, |(_, since)| *since);
+        let is_new = before.is_none();
+        // Accumulate the missing peers across rounds, so that their connections stay open even
+        // after they have answered. A proof requires answers from all members in the same round. If
+        // each departed node were disconnected as soon as it had answered, two such nodes could
+        // answer in alternating rounds forever, and no round would be complete.
+        let RecoveryState {
+            missing_peers,
+            known,
+            ..
+        } = &mut self.recovering;
+        missing_peers.retain(|peer| known.iter().any(|member| member.peer == *peer));
+        missing_peers.extend(missing.iter().map(|member| member.peer));
+        let stalled = QuorumLoss {
+            generation,
+            missing,
+        };
+        self.recovering.quorum_loss = Some((stalled.clone(), since));
+        if is_new {
+            self.event(Event::QuorumLost(Box::new(stalled)));
+        }
+    }
+
+    // ---- Answering probes ----
+
+    /// Returns this member's knowledge of the generation `of`.
+    fn surviving(&self, now: Instant, of: Generation, floor: Position) -> SurvivingState {
+        let is_ours = self.raft.generation() == Some(of);
+        let peers = self.ctx.peers.iter();
+        let knows = peers.filter_map(|(id, peer)| {
+            let incarnation = peer.incarnation?;
+            (peer.may_write && peer.generation == Some(of)).then_some(Member {
+                peer: *id,
+                incarnation,
+            })
+        });
+        SurvivingState {
+            has_leader: is_ours && self.raft.has_live_leader(now),
+            has_switched: self.generation_status.descends_from(&of),
+            sealed: self.raft.seal_of(&of),
+            log: is_ours.then(|| self.log_summary(floor)),
+            bonded: knows.collect(),
+            departed: self.ctx.departed.iter().copied().collect(),
+            rolled_back: self.raft.all_rolled_back().into_iter().collect(),
+        }
+    }
+
+    fn log_summary(&self, floor: Position) -> SurvivingLog {
+        let term = self
+            .raft
+            .log()
+            .term_at(self.raft.commit())
+            .unwrap_or_default();
+        let named = self.raft.log().voters_since(self.raft.commit());
+        SurvivingLog {
+            last: self.raft.last(),
+            commit: Position {
+                term,
+                index: self.raft.commit(),
+            },
+            has_floor: floor.index <= self.raft.commit() || self.raft.log().has(floor),
+            voters: self.raft.configuration().voters.iter().copied().collect(),
+            change: self.raft.configuration().change.clone(),
+            named: named.into_iter().collect(),
+            is_observer: self.raft.is_observer() || !self.raft.intent().stays(),
+        }
+    }
+
+    pub(crate) fn on_recovery(
+        &mut self,
+        now: Instant,
+        from: Member,
+        theirs: Option<Generation>,
+        recover: ProbeMessage,
+    ) {
+        // The promise of a read-only member does not count, so the member makes none.
+        if !self.raft.may_write() {
+            return;
+        }
+        match recover {
+            ProbeMessage::Request {
+                of,
+                round,
+                floor,
+                forced,
+                promise,
+            } => {
+                if self.raft.generation() == Some(of) && !self.raft.has_live_leader(now) {
+                    if let Some(promise) =
+                        promise.filter(|it| it.participants.contains(&self.raft.me()))
+                    {
+                        self.promise(now, &promise);
+                    }
+                    if let Some(cause) = forced {
+                        // The member with the best log will create the next generation, and the
+                        // others will join it.
+                        self.force_recovery(now, cause, false);
+                        self.recovering.may_switch = true;
+                    }
+                }
+                let surviving = self.surviving(now, of, floor);
+                if surviving.is_valid() {
+                    let answer = ProbeMessage::Response {
+                        of,
+                        round,
+                        surviving,
+                    };
+                    // Send the answer only after earlier writes are durable. The answer binds this
+                    // incarnation to its generation, and a crash must not undo that.
+                    self.send_durably(from.peer, Message::Recovery(Box::new(answer)));
+                }
+            }
+            ProbeMessage::Response {
+                of,
+                round,
+                surviving,
+            } => {
+                let answer = ProbeAnswer {
+                    member: from,
+                    generation: theirs,
+                    surviving_state: surviving,
+                };
+                self.on_answer(now, answer, of, round);
+            }
+        }
+    }
+
+    // ---- Recovery promises ----
+
+    /// Promises to stop participating in the generation. The member no longer votes, acknowledges
+    /// entries or advances its commit index.
+    ///
+    /// The next generation continues from the state that the participants reported, so that state
+    /// must not change. Without the promise, a delayed message from a failed leader could still
+    /// commit an entry, and an acknowledged write could be lost.
+    fn promise(&mut self, now: Instant, promise: &RecoveryPromise) {
+        if mutant!(self.config, PromiseBroken) {
+            return;
+        }
+        let size = promise.participants.len().max(promise.ended.len());
+        if size > NAMED_MAX {
+            return;
+        }
+        let term = self.raft.term();
+        self.raft.become_follower(&mut self.ctx, now, term, None);
+        let before = self.recovering.promised.take();
+        let mut promise = promise.clone();
+        if let Some(before) = before {
+            // An incarnation that has ended never returns.
+            promise.ended.extend(before.ended);
+            promise.ended = promise.ended.into_iter().take(NAMED_MAX).collect();
+        }
+        self.recovering.promised = Some(promise);
+        self.recovering.may_switch = true;
+    }
+
+    /// Returns whether a Raft message from `from` must be dropped because of this member's promise.
+    /// Revokes the promise if `from` is not one of its participants.
+    pub(crate) fn is_blocked_by_promise(&mut self, from: &Member) -> bool {
+        let Some(promise) = &self.recovering.promised else {
+            return false;
+        };
+        if promise.participants.contains(from) {
+            return true;
+        }
+        // The sender is alive, but the participants did not know of it. The generation may
+        // therefore still reach a quorum, and may need this member for it.
+        self.recovering.revoke_promise();
+        false
+    }
+
+    /// Revokes the promise if `answer` comes from a member that has a log and was unknown when the
+    /// promise was made.
+    fn revoke_promise_if_invalid(&mut self, answer: &ProbeAnswer) {
+        let has_log = |log_summary: &SurvivingLog| log_summary.last > Position::ZERO;
+        let is_wrong = self.recovering.promised.as_ref().is_some_and(|promise| {
+            answer.surviving_state.log.as_ref().is_some_and(has_log)
+                && !promise.participants.contains(&answer.member)
+        });
+        if is_wrong {
+            self.recovering.revoke_promise();
+        }
+    }
+
+    // ---- Switching generations ----
+
+    /// Returns a generation that was recovered from this one, if this member may switch to it.
+    pub(crate) fn successor_generation(&self, now: Instant) -> Option<SwitchTarget> {
+        let ours = self.raft.generation()?;
+        // Two kinds of members may switch without proof, because no quorum depends on them. A
+        // member with an empty log has nothing to lose, and a read-only member always follows the
+        // writers.
+        let is_reader =
+            !self.raft.may_write() && now.since(self.recovering.since) >= self.probe_delay();
+        let may_go = self.recovering.may_switch || is_reader || self.raft.last() == Position::ZERO;
+        if !may_go || self.raft.has_live_leader(now) {
+            return None;
+        }
+        let handshakes = self.handshakes.iter();
+        let mut successors = handshakes.filter(|(_, handshake)| handshake.succeeds == Some(ours));
+        successors.find_map(|(id, _)| {
+            let peer = self.ctx.peers.get(id)?;
+            self.switch_target_of(*id, peer, SwitchReason::Recovered)
+        })
+    }
+
+    /// Returns whether `target` is still a valid switch target.
+    pub(crate) fn is_valid_switch_target(&self, now: Instant, target: &SwitchTarget) -> bool {
+        match target.reason {
+            SwitchReason::Recovered => self.successor_generation(now).as_ref() == Some(target),
+            SwitchReason::NoWriters => self.generation_with_writers().as_ref() == Some(target),
+            SwitchReason::Sealed(seal) => {
+                let peer = self.ctx.peers.get(&target.source.peer);
+                let is_there = peer.is_some_and(|peer| {
+                    peer.incarnation == Some(target.source.incarnation)
+                        && peer.generation == Some(target.generation)
+                });
+                is_there && self.seal_to_leave_by(now) == Some(seal)
+            }
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! Tracks the snapshots that a member writes to its store, and compacts the log below them.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use crate::raft::{Context, DiskWriter, Log};
+use crate::{Config, Index, Manifest, Snapshot, StagedChunk, StorageClass, WriteId};
+
+/// The maximum number of entries that one write removes from the log. Removing a long log in one
+/// write would delay the writes of all groups.
+const COMPACTION_ENTRIES_MAX: usize = 4_096;
+
+/// The size in bytes at which a write removes no further entries from the log.
+const COMPACTION_BYTES_MAX: usize = 4 << 20;
+
+/// Saves the snapshots of a durable member. An in-memory member saves none.
+#[derive(Debug)]
+pub(crate) struct SnapshotWriter {
+    is_durable: bool,
+    /// The writes that complete a snapshot, each with the snapshot's index.
+    completing: VecDeque<(WriteId, Index)>,
+    /// The index of the durable snapshot.
+    saved: Index,
+    /// The first index of the retained log window, and the snapshot index for which it was
+    /// computed.
+    window: (Index, Index),
+    /// The write of the last compaction step that was not the final one.
+    compacting: WriteId,
+}
+
+impl SnapshotWriter {
+    pub(crate) const fn new(class: StorageClass, saved: Index) -> Self {
+        Self {
+            is_durable: matches!(class, StorageClass::Durable),
+            completing: VecDeque::new(),
+            saved,
+            window: (Index::ZERO, Index::ZERO),
+            compacting: WriteId(0),
+        }
+    }
+
+    /// Returns whether the snapshot at `index` should be saved now.
+    pub(crate) fn should_save(&self, index: Index) -> bool {
+        let completing = self
+            .completing
+            .back()
+            .map_or(self.saved, |(_, index)| *index);
+        self.is_durable && index > completing
+    }
+
+    /// Writes a snapshot that was received from another member. It is written immediately, because
+    /// the following log entries are useless without it.
+    pub(crate) fn installed(
+        &mut self,
+        snapshot: &Arc<Snapshot>,
+        drop_log: bool,
+        ctx: &mut Context,
+    ) {
+        if self.is_durable {
+            // Stage the stored chunks first, so that the store continues their file instead of
+            // starting another one.
+            let mut chunks: Vec<_> = (0..).zip(&snapshot.chunks).collect();
+            chunks.sort_by_key(|(_, chunk)| chunk.in_memory().is_some());
+            for (number, bytes) in chunks {
+                let chunk = StagedChunk {
+                    position: snapshot.manifest.position,
+                    number,
+                    bytes: bytes.clone(),
+                };
+                ctx.disk.stage(chunk, &mut ctx.outputs);
+            }
+        }
+        self.complete(&snapshot.manifest, drop_log, ctx);
+    }
+
+    /// Replaces the saved snapshot with the one whose chunks have all been staged.
+    pub(crate) fn complete(&mut self, manifest: &Manifest, drop_log: bool, ctx: &mut Context) {
+        ctx.disk.snapshot(manifest, drop_log, &mut ctx.outputs);
+        if self.is_durable {
+            let write = ctx.disk.latest();
+            self.completing.push_back((write, manifest.position.index));
+        }
+    }
+
+    /// Records the snapshots that have become durable.
+    pub(crate) fn persisted(&mut self, disk: &DiskWriter) {
+        while let Some((write, index)) = self.completing.front()
+            && disk.is_durable(*write)
+        {
+            self.saved = self.saved.max(*index);
+            self.completing.pop_front();
+        }
+    }
+
+    /// Returns the first index to retain below the snapshot at `covered`, so that slightly lagging
+    /// members need no snapshot. The result is computed once per snapshot.
+    pub(crate) fn window_from(&mut self, covered: Index, config: &Config, log: &Log) -> Index {
+        if self.window.1 != covered {
+            let (entries, bytes) = (config.log_window, config.snapshot_bytes);
+            self.window = (log.window_from(covered, entries, bytes), covered);
+        }
+        self.window.0
+    }
+
+    /// Returns the last index to compact in this turn, so that the log eventually starts at `keep`.
+    pub(crate) fn next_compaction(
+        &mut self,
+        keep: Index,
+        log: &Log,
+        disk: &DiskWriter,
+    ) -> Option<Index> {
+        if keep <= log.first_retained() || !disk.is_durable(self.compacting) {
+            return None;
+        }
+        if !self.is_durable {
+            return Some(keep.previous());
+        }
+        let (mut through, mut bytes) = (log.first_retained().previous(), 0);
+        for _ in 0..COMPACTION_ENTRIES_MAX {
+            through = through.next();
+            bytes += log.entry(through).map_or(0, crate::Entry::size);
+            if through.next() == keep {
+                return Some(through);
+            }
+            if bytes >= COMPACTION_BYTES_MAX {
+                break;
+            }
+        }
+        self.compacting = WriteId(disk.issued().0 + 1);
+        Some(through)
+    }
+
+    /// Returns the index of the durable snapshot, which limits compaction. Returns `None` for an
+    /// in-memory member, for which any snapshot suffices.
+    pub(crate) fn durable_index(&self) -> Option<Index> {
+        self.is_durable.then_some(self.saved)
+    }
+}

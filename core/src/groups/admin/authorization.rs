@@ -1,0 +1,199 @@
+//! The credentials that admin commands require.
+
+use smalti_base::id::{GroupId, PeerId};
+use smalti_base::time::Duration;
+use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteAccess, WriteKey};
+
+use crate::groups::Groups;
+use crate::tickets::{Gate, TicketValidator, Validators};
+
+/// How long a peer has to present valid tickets. A rejection is not final before this timeout,
+/// because a ticket that the peer has just added may not have been announced yet.
+const TICKET_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A group id with the keys that authorize [admin commands](crate::Network::operate) on the group.
+///
+/// A node that [names no operators](crate::NetworkBuilder::with_operators) requires the same proofs
+/// from an operator as from a writer: the group key, the write key if the group has one, and the
+/// group's tickets. The keys are never sent, and their proofs are valid on one connection only.
+/// The tickets are those [added](crate::discovery::Discovery::add_ticket) to the calling node.
+///
+/// In return, the peer must prove that it is a writer of the group. If the credentials contain
+/// keys, the group must have those keys.
+///
+/// If the calling node has joined the group, its own keys and ticket validators are used unless
+/// others are set here. For a collection, use `CollectionConfig::credentials`.
+///
+/// # Examples
+/// ```
+/// use smalti::groups::{GroupCredentials, GroupKey, Operation, OperationError};
+/// use smalti::{Network, PeerId};
+///
+/// async fn transfer(node: &Network, leader: PeerId, key: GroupKey) -> Result<(), OperationError> {
+///     let credentials = GroupCredentials::new(key.group_id(None)).with_key(key);
+///     node.operate(leader, credentials, Operation::TransferLeadership).await
+/// }
+/// ```
+#[derive(Clone, Debug)]
+pub struct GroupCredentials {
+    group: GroupId,
+    keys: OperatorKeys,
+    validators: Validators,
+}
+
+impl GroupCredentials {
+    /// Creates credentials without keys. They suffice if the calling node is a named operator, or
+    /// if it has joined the group as a writer.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     network: smalti::Network,
+    /// #     peer: smalti::PeerId,
+    /// #     id: smalti::GroupId,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::groups::GroupCredentials;
+    ///
+    /// // This node is a named operator of `peer`, so no key is required.
+    /// network.verify_member(peer, GroupCredentials::new(id)).await?;
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn new(group: GroupId) -> Self {
+        Self::from_parts(group, OperatorKeys::default(), Validators::default())
+    }
+
+    pub(crate) const fn from_parts(
+        group: GroupId,
+        keys: OperatorKeys,
+        validators: Validators,
+    ) -> Self {
+        Self {
+            group,
+            keys,
+            validators,
+        }
+    }
+
+    /// Adds a group key. If there are several keys, one of them must be the key of the group.
+    ///
+    /// A [named](GroupKey::named) key is public. If all keys are named, the group may have any key.
+    #[must_use]
+    pub fn with_key(mut self, key: GroupKey) -> Self {
+        self.keys.is_secret |= key.name().is_none();
+        self.keys.candidates.push(key);
+        self
+    }
+
+    /// Sets the write key of the group.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(key: smalti::GroupKey, write_key: smalti::groups::WriteKey) {
+    /// use smalti::groups::GroupCredentials;
+    ///
+    /// let id = key.group_id(Some(&write_key.verifier()));
+    /// let credentials = GroupCredentials::new(id).with_key(key).with_write_key(write_key);
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn with_write_key(mut self, key: WriteKey) -> Self {
+        self.keys.write_key = Some(key);
+        self
+    }
+
+    /// Requires the peer to present a ticket that `validator` accepts.
+    ///
+    /// Set this for a group that requires tickets. Otherwise, a peer that has the keys but no
+    /// ticket can pose as a member.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     network: smalti::Network,
+    /// #     peer: smalti::PeerId,
+    /// #     id: smalti::GroupId,
+    /// #     key: smalti::GroupKey,
+    /// #     jwt: smalti::tickets::Jwt,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::groups::GroupCredentials;
+    ///
+    /// let credentials = GroupCredentials::new(id).with_key(key).require_ticket(jwt);
+    /// network.verify_member(peer, credentials).await?;
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn require_ticket(mut self, validator: impl TicketValidator) -> Self {
+        self.validators.push(validator);
+        self
+    }
+
+    /// Returns the id of the group.
+    #[must_use]
+    pub const fn group(&self) -> GroupId {
+        self.group
+    }
+}
+
+impl From<GroupId> for GroupCredentials {
+    fn from(group: GroupId) -> Self {
+        Self::new(group)
+    }
+}
+
+impl From<&Self> for GroupCredentials {
+    fn from(credentials: &Self) -> Self {
+        credentials.clone()
+    }
+}
+
+/// The keys with which this node has joined a group, and the group's ticket gate.
+#[derive(Clone)]
+pub(crate) struct Keyring {
+    pub(crate) key: GroupKey,
+    pub(crate) access: WriteAccess,
+    pub(crate) gate: Option<Gate>,
+}
+
+impl Keyring {
+    pub(in crate::groups) const fn may_write(&self) -> bool {
+        self.access.may_write()
+    }
+}
+
+impl Groups {
+    /// Returns the keys that this node must prove, and the gate that validates the peer's tickets.
+    /// If `credentials` lack keys or validators and this node has joined the group, the keys or the
+    /// gate of that membership are used.
+    pub(crate) fn complete(&self, credentials: GroupCredentials) -> (OperatorKeys, Option<Gate>) {
+        let GroupCredentials {
+            group,
+            mut keys,
+            validators,
+        } = credentials;
+        let gate = self.0.gates.open(group.short(), validators);
+        let Some(own) = self.keyring(group) else {
+            return (keys, gate);
+        };
+        if keys.candidates.is_empty() {
+            keys.candidates.push(own.key);
+        }
+        if let WriteAccess::Writer(key) = own.access {
+            keys.write_key.get_or_insert(key);
+        }
+        (keys, gate.or(own.gate))
+    }
+
+    /// Returns whether `gate` admits `peer` within [`TICKET_TIMEOUT`], or `true` without a gate.
+    pub(crate) async fn has_tickets(&self, gate: Option<&Gate>, peer: PeerId) -> bool {
+        let Some(gate) = gate else { return true };
+        gate.request_decision(&peer);
+        let mut decisions = gate.decisions();
+        let admitted = async {
+            let admitted = decisions.wait_for(|it| it.get(&peer) == Some(&true));
+            admitted.await.is_ok()
+        };
+        let admitted = (self.0.tasks).timeout(TICKET_TIMEOUT, "admin tickets", admitted);
+        admitted.await == Some(true)
+    }
+}

@@ -1,0 +1,357 @@
+//! The administration handle that all replicated types share.
+
+use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
+
+use smalti_base::id::{GroupId, PeerId};
+use smalti_consensus::{Generation, LeadershipPreference, TransferError};
+
+use super::operation::OperationRefused;
+use crate::groups::api::error::{DeleteError, LeaveError};
+use crate::groups::api::event::GroupEvent;
+use crate::groups::api::membership::Membership;
+use crate::groups::api::status::{GroupConditions, GroupStatus};
+use crate::groups::worker::inbox::Event;
+use crate::runtime::oneshot;
+use crate::task::events::Events;
+
+/// A handle that monitors and administers the Raft group of a replicated type.
+///
+/// A [`Group`](crate::groups::Group), a [`Log`](crate::logs::Log),
+/// [`Leases`](crate::leases::Leases) and the [handles of a collection](crate::collections::Reader)
+/// all dereference to this type. Call its methods on them directly, or accept a `&GroupAdmin` to
+/// support all of them.
+///
+/// The handle is *read-only* if it belongs to the reader of a collection, or if this node
+/// [lacks the write key](crate::groups::GroupBuilder::with_write_verifier). A read-only handle can
+/// monitor and [leave](Self::leave) the group, and its other operations fail without effect.
+///
+/// # Examples
+/// ```
+/// use smalti::collections::MapWriter;
+/// use smalti::groups::{GroupAdmin, TransferError};
+/// use smalti::logs::Log;
+///
+/// async fn drain(prices: &MapWriter<u64, u64>, audit: &Log<String>) -> Result<(), TransferError> {
+///     let groups: [&GroupAdmin; 2] = [prices, audit];
+///     for group in groups {
+///         if group.status().is_leader() {
+///             group.transfer_leadership(None).await?;
+///         }
+///     }
+///     Ok(())
+/// }
+/// ```
+pub struct GroupAdmin {
+    pub(in crate::groups) membership: Arc<Membership>,
+    may_write: bool,
+}
+
+impl GroupAdmin {
+    pub(in crate::groups) fn new(membership: Arc<Membership>) -> Self {
+        Self {
+            may_write: membership.creation.is_some(),
+            membership,
+        }
+    }
+
+    /// Returns another handle of the group, which is read-only unless `may_write` is set.
+    pub(crate) fn share(&self, may_write: bool) -> Self {
+        Self {
+            membership: self.membership.clone(),
+            may_write: self.may_write && may_write,
+        }
+    }
+
+    /// Returns the id of the group, for admin commands and backups.
+    #[must_use]
+    pub fn group_id(&self) -> GroupId {
+        self.membership.group
+    }
+
+    /// Returns a factory for conditions that wait for a state of the group.
+    #[must_use]
+    pub fn when(&self) -> GroupConditions {
+        GroupConditions::new(
+            self.membership.status.clone(),
+            self.membership.events.clone(),
+        )
+    }
+
+    /// Returns this node's current status in the group.
+    #[must_use]
+    pub fn status(&self) -> GroupStatus {
+        self.membership.status.get()
+    }
+
+    /// Subscribes to the group's future events.
+    ///
+    /// Earlier events are not replayed. Use [`status`](Self::status) for the current state, and
+    /// [`take_generation_changes`](crate::groups::Group::take_generation_changes) for past
+    /// generation changes.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(group: smalti::Group) {
+    /// use smalti::groups::GroupEvent;
+    ///
+    /// let mut events = group.events();
+    /// while let Some(event) = events.recv().await {
+    ///     if let Ok(GroupEvent::QuorumLost { missing, .. }) = event {
+    ///         eprintln!("{} voters are unreachable", missing.len());
+    ///     }
+    /// }
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn events(&self) -> Events<GroupEvent> {
+        Events::new(&self.membership.notices)
+    }
+
+    /// Changes how willing this node is to lead, for example after a failed health check.
+    ///
+    /// The preference replaces that of the
+    /// [state machine](crate::groups::StateMachine::leadership_preference) until the node joins the
+    /// group again. Other members learn it asynchronously. A leader that becomes
+    /// [reluctant](LeadershipPreference::Reluctant) does not step down for that reason; call
+    /// [`transfer_leadership`](Self::transfer_leadership). A node that becomes an
+    /// [observer](LeadershipPreference::Observer) gives up its vote and its leadership as soon as
+    /// other members can take them.
+    ///
+    /// # Errors
+    /// Fails without effect if the handle is read-only, or if the group has stopped on this node.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::groups::{Group, LeadershipPreference, OperationRefused};
+    ///
+    /// fn report_health(group: &Group, is_healthy: bool) -> Result<(), OperationRefused> {
+    ///     group.set_leadership_preference(match is_healthy {
+    ///         true => LeadershipPreference::Normal,
+    ///         false => LeadershipPreference::Reluctant { factor: 3 },
+    ///     })
+    /// }
+    /// ```
+    pub fn set_leadership_preference(
+        &self,
+        preference: LeadershipPreference,
+    ) -> Result<(), OperationRefused> {
+        if !self.may_write {
+            return Err(OperationRefused::ReadOnly);
+        }
+        let is_sent = self.membership.send_event(Event::SetPreference(preference));
+        is_sent.then_some(()).ok_or(OperationRefused::NotAMember)
+    }
+
+    /// Transfers leadership from this node to another voter, and returns the new leader.
+    ///
+    /// If `target` is `None`, the leader selects the reachable voter with the best
+    /// [preference](Self::set_leadership_preference). If the leader's own preference is normal, the
+    /// selected voter may be reluctant. If the leader is reluctant, the voter must have a strictly
+    /// better preference than the leader, or the call fails with [`TransferError::NoCandidate`]. An
+    /// explicit `target` may be reluctant. Commands wait during the transfer, which usually takes
+    /// two round trips and at most two [election
+    /// timeouts](crate::groups::ConsensusConfig::election_timeout).
+    ///
+    /// The new leader is exempt from [automatic
+    /// placement](crate::groups::ConsensusConfig::auto_leader_placement) for as long as it leads.
+    /// To exempt the current leader, pass its own id.
+    ///
+    /// # Errors
+    /// Fails without effect if this node is not the leader, if the handle is read-only, if the
+    /// target cannot lead, or if a transfer to another target is in progress. After
+    /// [`TransferError::TimedOut`], [`TransferError::OtherElected`] or [`TransferError::Stopped`],
+    /// the leader may have changed.
+    ///
+    /// # Cancel safety
+    /// The transfer continues if the future is dropped. Another call with the same target waits for
+    /// the same transfer.
+    ///
+    /// # Examples
+    /// ```
+    /// async fn step_down(group: &smalti::Group) {
+    ///     match group.transfer_leadership(None).await {
+    ///         Ok(leader) => println!("{} leads now", leader.short()),
+    ///         Err(error) => eprintln!("{error}"),
+    ///     }
+    /// }
+    /// ```
+    pub async fn transfer_leadership(
+        &self,
+        target: Option<PeerId>,
+    ) -> Result<PeerId, TransferError> {
+        if !self.may_write {
+            return Err(TransferError::NotLeader);
+        }
+        let (reply, result) = oneshot::channel();
+        // The sender is dropped if the group has stopped.
+        self.membership
+            .send_event(Event::TransferLeadership(target, reply));
+        result.await.unwrap_or(Err(TransferError::Stopped))
+    }
+
+    /// Forces the recovery of a group that [has lost its quorum](GroupEvent::QuorumLost), without
+    /// proof that the unreachable voters have failed. The group continues in a new generation, from
+    /// the most complete log among the connected members. Writes that only the unreachable voters
+    /// have are lost. If those voters are alive and form a majority, two generations exist. If both
+    /// generations have new writes when they reconnect, they [conflict](GroupStatus::conflict). The
+    /// recovered generation wins, because it has the higher epoch.
+    ///
+    /// The method returns once the request is accepted, and [`GroupEvent::Recovered`] reports the
+    /// recovery. No recovery takes place if the group elects a leader first.
+    ///
+    /// # Errors
+    /// Fails without effect if the group has a leader, if the handle is read-only, or if the group
+    /// is still forming or has stopped on this node.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
+    /// // An operator has confirmed that the unreachable voters have failed permanently.
+    /// if group.status().quorum_lost.is_some() {
+    ///     group.recover()?;
+    ///     group.when().online().await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub fn recover(&self) -> Result<(), OperationRefused> {
+        self.status().check_recover(self.may_write)?;
+        let is_sent = self.membership.send_event(Event::Recover);
+        is_sent.then_some(()).ok_or(OperationRefused::NotAMember)
+    }
+
+    /// Resolves a [conflict](GroupStatus::conflict) by keeping one of its two generations.
+    ///
+    /// The kept generation accepts commands, even if it was sealed. The members of the discarded
+    /// generation switch to the kept one as soon as they can reach it. **Their writes are removed
+    /// from the group.** Before a member switches, it writes its state to a `.backup` file in its
+    /// data directory. [`Groups::restore`](crate::groups::Groups::restore) can restore that backup.
+    ///
+    /// Any writer of either generation can call this method. It returns immediately, and has no
+    /// effect if the kept generation has no reachable leader. Call it again if
+    /// [`GroupStatus::conflict`] is still set after a few seconds.
+    ///
+    /// # Errors
+    /// Fails without effect if the handle is read-only, if this node knows of no conflict, or if
+    /// `keep` is not part of the conflict.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::groups::{Group, OperationRefused};
+    ///
+    /// fn keep_active(group: &Group) -> Result<(), OperationRefused> {
+    ///     match group.status().conflict {
+    ///         Some(conflict) => group.resolve(conflict.active),
+    ///         None => Ok(()),
+    ///     }
+    /// }
+    /// ```
+    pub fn resolve(&self, keep: Generation) -> Result<(), OperationRefused> {
+        self.status().check_resolve(keep, self.may_write)?;
+        let is_sent = self.membership.send_event(Event::Resolve(keep));
+        is_sent.then_some(()).ok_or(OperationRefused::NotAMember)
+    }
+
+    /// Declares that the events or log messages at `offsets` are lost.
+    ///
+    /// Members repair a damaged event from any intact copy. If no member has one, they all report
+    /// the event in [`GroupStatus::missing_events`] and are offline, and consumers wait for it.
+    /// This method ends that state. **All members and consumers skip the events from then on**,
+    /// even if a member with an intact copy returns. Consumers report the skipped events as missed.
+    ///
+    /// The method returns immediately. It has no effect if the group has no leader, or if a member
+    /// that is connected to the leader may still have one of the events. Call it again if the
+    /// events are still missing after a few seconds.
+    ///
+    /// # Errors
+    /// Fails without effect if the handle is read-only, or if this node does not report all of the
+    /// events as missing.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::groups::{Group, OperationRefused};
+    ///
+    /// fn accept_loss(group: &Group) -> Result<(), OperationRefused> {
+    ///     for offsets in group.status().missing_events.iter() {
+    ///         group.declare_events_lost(offsets.clone())?;
+    ///     }
+    ///     Ok(())
+    /// }
+    /// ```
+    pub fn declare_events_lost(&self, offsets: Range<u64>) -> Result<(), OperationRefused> {
+        self.status().check_lost(&offsets, self.may_write)?;
+        let is_sent = self
+            .membership
+            .send_event(Event::DeclareEventsLost(offsets));
+        is_sent.then_some(()).ok_or(OperationRefused::NotAMember)
+    }
+
+    /// Leaves the group permanently, and deletes this node's copy of its data.
+    ///
+    /// If this node votes, the leader first transfers the vote to a learner or reduces the number
+    /// of voters. That usually takes a few round trips. The group then stops on this node with
+    /// [`Stopped::Left`](crate::groups::Stopped::Left), and the node can join it again as a new
+    /// member. An in-memory group ends when its last member leaves.
+    ///
+    /// # Errors
+    /// Fails if this node has the last durable copy, or if the remaining voters would lack a
+    /// reachable majority. Before it fails, the call waits up to the [graceful departure
+    /// window](crate::discovery::Config::graceful_departure_window) for the situation to change. It
+    /// fails without waiting if no other member could take the data. After an error, nothing has
+    /// been deleted and the node remains a member. Use [`delete`](Self::delete) to remove the last
+    /// copy.
+    ///
+    /// # Cancel safety
+    /// The request continues if the future is dropped after its first poll. Another call of `leave`
+    /// or [`join`](crate::groups::GroupBuilder::join) waits for the outcome.
+    ///
+    /// # Examples
+    /// ```
+    /// async fn retire(group: smalti::Group, network: smalti::Network) {
+    ///     if let Err(error) = group.leave().await {
+    ///         eprintln!("do not discard the disk of this node: {error}");
+    ///     }
+    ///     network.shutdown().await;
+    /// }
+    /// ```
+    pub async fn leave(&self) -> Result<(), LeaveError> {
+        self.membership.leave().await
+    }
+
+    /// Deletes the group and its data on all nodes. This cannot be undone.
+    ///
+    /// The group does not need a quorum of its voters. The deletion is stored on a quorum of the
+    /// bootstrap peers, which forward it to the members. Each member stops with
+    /// [`Stopped::Deleted`](crate::groups::Stopped::Deleted) and removes its stored state; a member
+    /// that is down does so when it returns. Joining the group again creates an empty group.
+    ///
+    /// # Errors
+    /// [`DeleteError::ReadOnly`] if the handle is read-only, and
+    /// [`DeleteError::MissingTicket`] if this node lacks a required ticket. After any other error,
+    /// the group may or may not be deleted.
+    ///
+    /// # Cancel safety
+    /// The deletion continues if the future is dropped.
+    ///
+    /// # Examples
+    /// ```
+    /// async fn remove_tenant(tenant: smalti::Group) -> Result<(), smalti::groups::DeleteError> {
+    ///     tenant.delete().await
+    /// }
+    /// ```
+    pub async fn delete(&self) -> Result<(), DeleteError> {
+        if !self.may_write {
+            return Err(DeleteError::ReadOnly);
+        }
+        self.membership.delete().await
+    }
+}
+
+impl fmt::Debug for GroupAdmin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("GroupAdmin")
+            .field("group", &self.group_id())
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,113 @@
+//! Admin commands for a group.
+
+use serde::{Deserialize, Serialize};
+use smalti_base::id::PeerId;
+use smalti_consensus::{Generation, Position};
+
+/// An admin command for a group, which an operator sends with
+/// [`Network::operate`](crate::Network::operate).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Operation {
+    /// Transfers leadership to another voter. The node must be the leader.
+    TransferLeadership,
+    /// Removes a voter that has failed permanently. The node that receives the command must be the
+    /// leader. The command has no effect if the voter is reachable, because the leader would
+    /// promote it again.
+    Remove(PeerId),
+    /// Forces the recovery of a group that has lost its quorum, from the members that the node is
+    /// connected to. **Writes that only the unreachable voters have are lost.** See
+    /// [`recover`](crate::groups::GroupAdmin::recover).
+    Recover,
+    /// Keeps this generation of a [conflict](crate::groups::GroupStatus::conflict). **The writes of
+    /// the other generation are removed.** See [`resolve`](crate::groups::GroupAdmin::resolve).
+    Resolve(Generation),
+    /// Makes the node skip this log entry, beginning with its next start. The node accepts the
+    /// command only if its own state machine has [panicked at the
+    /// entry](crate::groups::Stopped::Poisoned). The commands in the entry are rejected. **Repeat
+    /// the admin command on every member that stops at the entry.** See
+    /// [`GroupBuilder::skip_entry`](crate::groups::GroupBuilder::skip_entry).
+    Skip(Position),
+    /// Makes all members and consumers skip events of which no member has a copy. See
+    /// [`declare_events_lost`](crate::groups::GroupAdmin::declare_events_lost).
+    DeclareEventsLost {
+        /// The offset of the first lost event.
+        first: u64,
+        /// The offset after the last lost event.
+        end: u64,
+    },
+    /// Creates an empty group without a bootstrap quorum. See
+    /// [`Groups::create`](crate::groups::Groups::create).
+    Create,
+    /// Deletes the group on all nodes, and waits for the bootstrap quorum. See
+    /// [`delete`](crate::groups::GroupAdmin::delete).
+    Delete,
+}
+
+/// The reason why a node refused an admin command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[non_exhaustive]
+pub enum OperationRefused {
+    /// The node [names its operators](crate::NetworkBuilder::with_operators), and the caller is not
+    /// one of them.
+    #[error(
+        "the node accepts admin commands only from the operators that it names with with_operators"
+    )]
+    NotAnOperator,
+    /// The caller has not proved the group key. The key of a collection is derived from the
+    /// collection's name and its secret, if it has one.
+    #[error("the group key is missing or wrong")]
+    MissingGroupKey,
+    /// The group has a write key, which the caller has not proved.
+    #[error("the group's write key is missing or wrong")]
+    MissingWriteKey,
+    /// The group requires a ticket, and the caller has not presented a valid one within 5 s.
+    #[error("a ticket that the group requires is missing or invalid (see the node's log)")]
+    MissingTicket,
+    /// The node is not a member of the group, or the group has stopped on the node.
+    #[error("the node is not a member of the group, or the group has stopped on it")]
+    NotAMember,
+    /// The command requires the leader, and the node is not the leader.
+    #[error("the node is not the leader of the group")]
+    NotLeader,
+    /// The node is a read-only member, whose state is not trusted.
+    #[error("the node is a read-only member of the group; use a writer instead")]
+    ReadOnly,
+    /// The group has a quorum, and does not need a recovery.
+    #[error("the group has a quorum and does not need a recovery")]
+    HasQuorum,
+    /// The node knows of no conflict between generations of the group.
+    #[error("the node knows of no conflict in the group")]
+    NoConflict,
+    /// The generation to keep is not one of the two generations in conflict.
+    #[error("the generation to keep is not part of the conflict")]
+    NotInConflict,
+    /// The node has some of the events to declare lost, or the group does not retain them.
+    #[error("the node does not report these events as missing")]
+    NotMissing,
+    /// The node's state machine has not panicked at the entry to skip.
+    #[error("the state machine of this node has not failed at this entry")]
+    NotPoisoned,
+    /// The node cannot persist the command, because the group is in memory or the disk has failed.
+    #[error(
+        "the node cannot persist the command: the group is in memory, or the disk has failed \
+         (see the node's log)"
+    )]
+    NotStored,
+    /// The group cannot be created, because it exists.
+    #[error("the group exists, or one of its members was alive in the last 60 s")]
+    Exists,
+    /// The node has not finished looking for the group, or is not able to create it.
+    #[error(
+        "the node is not waiting to create the group; retry, or use a node that may vote and has a valid ticket"
+    )]
+    NotWaiting,
+    /// The deletion was not stored on a quorum of the bootstrap peers within 30 s.
+    #[error(
+        "no quorum of the bootstrap peers has confirmed the deletion in time; the group may still be deleted"
+    )]
+    Unconfirmed,
+    /// The group is a log, or has a custom state machine, whose state has no schema.
+    #[error("the group has no entries to show, because it is a log or a custom state machine")]
+    NotACollection,
+}

@@ -1,0 +1,357 @@
+//! The builder that configures and joins a group.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use smalti_base::time::Duration;
+use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteAccess, WriteKey, WriteVerifier};
+use smalti_consensus::{Config, LeadershipPreference, Position, ReplicatedState};
+
+use super::error::JoinError;
+use super::handle::Group;
+use super::join::{JoinOptions, LocalReplica, Storage};
+use super::registry::Groups;
+use crate::groups::GroupCredentials;
+use crate::groups::Retention;
+use crate::groups::state::adapter::Adapter;
+use crate::groups::state::machine::{NoOp, StateMachine};
+use crate::tickets::{TicketValidator, Validators};
+
+/// The default command timeout.
+pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A builder that configures and joins a group. Create it with [`Groups::with_key`].
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// use smalti::groups::{GroupKey, Storage};
+///
+/// let group = network
+///     .groups()
+///     .with_key(GroupKey::named("scheduler"))
+///     .with_storage(Storage::Durable)
+///     .join()
+///     .await?;
+/// # Ok(()) }
+/// ```
+#[must_use = "the group is not joined until `join` is awaited"]
+pub struct GroupBuilder<M: StateMachine> {
+    options: JoinOptions,
+    /// The log entries to skip.
+    machine: M,
+}
+
+impl<M: StateMachine> std::fmt::Debug for GroupBuilder<M> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("GroupBuilder").finish_non_exhaustive()
+    }
+}
+
+impl Groups {
+    /// Returns a builder that joins the group identified by `key`.
+    ///
+    /// The group id does not depend on the state machine, the storage or the ticket validators. All
+    /// members must use the same state machine and kind of storage, so use a separate key for each
+    /// state machine.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// let key = smalti::GroupKey::from_secret(&std::env::var("GROUP_SECRET")?);
+    /// let group = network.groups().with_key(key).join().await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn with_key(&self, key: impl Into<GroupKey>) -> GroupBuilder<NoOp> {
+        let key = key.into();
+        GroupBuilder {
+            options: JoinOptions {
+                groups: self.clone(),
+                name: key.name().map(Arc::from),
+                key,
+                write_key: None,
+                write_verifier: None,
+                config: self.default_config().clone(),
+                storage: Storage::InMemory,
+                retention: Retention::default(),
+                join_only: false,
+                command_timeout: COMMAND_TIMEOUT,
+                validators: Validators::default(),
+                skipped: BTreeSet::new(),
+            },
+            machine: NoOp::default(),
+        }
+    }
+
+    /// Returns the consensus settings of groups that do not set their own.
+    pub(crate) fn default_config(&self) -> &Config {
+        &self.0.default_config
+    }
+}
+
+impl<M: StateMachine> GroupBuilder<M> {
+    /// Replaces the [required tickets](Self::require_ticket) with `validators`.
+    pub(crate) fn with_validators(mut self, validators: Validators) -> Self {
+        self.options.validators = validators;
+        self
+    }
+
+    /// Sets the state machine that the group replicates. The default is [`NoOp`].
+    ///
+    /// `machine` must be in its initial state, before any command.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example<Counter: smalti::groups::StateMachine + Default>(
+    /// #     network: smalti::Network,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// let builder = network.groups().with_key(smalti::GroupKey::named("counter"));
+    /// let group = builder.with_state_machine(Counter::default()).join().await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn with_state_machine<N: StateMachine>(self, machine: N) -> GroupBuilder<N> {
+        GroupBuilder {
+            options: self.options,
+            machine,
+        }
+    }
+
+    /// Skips a log entry that makes [every member panic](crate::groups::Stopped::Poisoned), and
+    /// panic again after each restart.
+    ///
+    /// The commands in the entry are rejected. No acknowledged write is lost, because none of those
+    /// commands was acknowledged. Timers that fire at the entry are dropped.
+    ///
+    /// This is a repair tool for operators, and its effect is permanent. **Start all members with
+    /// this option**, including members that join later, until their snapshots include the entry. A
+    /// member without the option still stops at the entry.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     network: smalti::Network,
+    /// #     key: smalti::GroupKey,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// // The position has the form `index@term`, and `Stopped::Poisoned` reports it.
+    /// let group = network.groups().with_key(key).skip_entry("1042@7".parse()?).join().await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn skip_entry(mut self, entry: Position) -> Self {
+        self.options.skipped.insert(entry);
+        self
+    }
+
+    /// Sets the write key, which restricts writes to the members that have it.
+    ///
+    /// Only members with the write key can execute commands, vote, lead or create the group. All
+    /// members accept the group's history only from a member with the write key. A node that has
+    /// only the group key is [read-only](Self::with_write_verifier).
+    ///
+    /// All members must set the write key or its verifier. The verifier is part of the group id, so
+    /// nodes with different verifiers are in different groups. By default, every node that has the
+    /// group key may write.
+    ///
+    /// If all members with the write key have stopped, an in-memory group starts empty, and its
+    /// read-only members report their previous state as
+    /// [discarded](crate::groups::GroupEvent::Discarded). To preserve the state, use [durable
+    /// storage](Self::with_storage), or run an observer that has the write key.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::{Network, groups::JoinError};
+    /// # async fn example(network: Network, secret: &str) -> Result<(), JoinError> {
+    /// use smalti::groups::{GroupKey, WriteKey};
+    ///
+    /// let (key, write_key) = (GroupKey::named("prices"), WriteKey::from_secret(secret));
+    /// // Distribute the verifier to the read-only members.
+    /// let verifier = write_key.verifier();
+    /// let group = network.groups().with_key(key).with_write_key(write_key).join().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn with_write_key(mut self, key: WriteKey) -> Self {
+        self.options.write_key = Some(key);
+        self
+    }
+
+    /// Sets the verifier of the group's [write key](Self::with_write_key).
+    ///
+    /// Without the write key, this node is a read-only observer. It replicates all committed
+    /// entries and serves queries, but commands fail with
+    /// [`ReadOnly`](crate::groups::CommandError::ReadOnly). By default, every node that has the
+    /// group key may write.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     network: smalti::Network,
+    /// #     key: smalti::GroupKey,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::groups::WriteVerifier;
+    ///
+    /// let verifier: WriteVerifier = std::env::var("WRITE_VERIFIER")?.parse()?;
+    /// let reader = network.groups().with_key(key).with_write_verifier(verifier).join().await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn with_write_verifier(mut self, verifier: WriteVerifier) -> Self {
+        self.options.write_verifier = Some(verifier);
+        self
+    }
+
+    /// Requires members to present a [ticket](crate::tickets) that `validator` accepts, in addition
+    /// to the group key. By default, no ticket is required.
+    ///
+    /// If this method is called several times, a member needs a valid ticket for each validator.
+    /// Add this node's own ticket before it joins. Each member validates tickets independently,
+    /// using its own clock, so **all members must require the same tickets**. A member that
+    /// requires none admits nodes without a ticket. Validation keys and rules may change while the
+    /// group is running.
+    ///
+    /// The other members treat a member whose ticket has expired as unreachable until it presents a
+    /// new ticket. If that member is a voter, it counts as an unavailable voter.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     network: smalti::Network,
+    /// #     key: smalti::GroupKey,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::tickets::{Jwt, VerifyingKey};
+    ///
+    /// let issuer = VerifyingKey::from_pem(&std::fs::read_to_string("issuer.pem")?)?;
+    /// let jwt = Jwt::with_key(issuer).allow_audience("shop");
+    /// let group = network.groups().with_key(key).require_ticket(jwt).join().await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn require_ticket(mut self, validator: impl TicketValidator) -> Self {
+        self.options.validators.push(validator);
+        self
+    }
+
+    /// Sets the storage for the group's log and snapshots. The default is [`Storage::InMemory`].
+    pub fn with_storage(mut self, storage: Storage) -> Self {
+        self.options.storage = storage;
+        self
+    }
+
+    /// Limits the [emitted events](crate::groups::ApplyContext::emit) that the group retains while
+    /// this member leads. By default, the group retains all of them.
+    pub const fn with_retention(mut self, retention: Retention) -> Self {
+        self.options.retention = retention;
+        self
+    }
+
+    /// Returns the node's groups, the group's name and the credentials for reading its events.
+    pub(crate) fn into_reader(self) -> Result<(Groups, Arc<str>, GroupCredentials), JoinError> {
+        let options = self.options;
+        if options.key.is_empty() || options.write_key.as_ref().is_some_and(WriteKey::is_empty) {
+            return Err(JoinError::EmptyKey);
+        }
+        let access = WriteAccess::new(options.write_key, options.write_verifier)?;
+        let group = options.key.group_id(access.verifier().as_ref());
+        let keys = OperatorKeys {
+            candidates: vec![options.key],
+            is_secret: true,
+            write_key: None,
+        };
+        let name = options.name.unwrap_or_else(|| group.short().into());
+        let credentials = GroupCredentials::from_parts(group, keys, options.validators);
+        Ok((options.groups, name, credentials))
+    }
+
+    /// Prevents this node from creating the group. By default, a node creates the group if a quorum
+    /// of its bootstrap peers confirms that the group does not exist.
+    ///
+    /// The node waits until the group is created by another node, or by [`Groups::create`] or
+    /// [`Groups::restore`]. Set this option on all nodes before you restore a backup into a new
+    /// cluster, so that the application never sees an empty group.
+    pub const fn join_only(mut self) -> Self {
+        self.options.join_only = true;
+        self
+    }
+
+    /// Sets the consensus settings of this member. The default is the
+    /// [node's settings](crate::network::Config::consensus).
+    ///
+    /// Members may use different settings, which can be changed by a rolling restart. Limits that
+    /// must be equal on all members are taken from the leader.
+    pub fn with_consensus_config(mut self, config: Config) -> Self {
+        self.options.config = config;
+        self
+    }
+
+    /// Sets the name of the group in logs, metrics and inspections. Members may use different
+    /// names.
+    ///
+    /// The default is the name of a [named key](GroupKey::named), and otherwise the first ten
+    /// hexadecimal digits of the group id.
+    pub fn with_name(mut self, name: impl Into<Arc<str>>) -> Self {
+        self.options.name = Some(name.into());
+        self
+    }
+
+    /// Sets how long this node retries a command before the command times out. The default is 30 s.
+    ///
+    /// If the outcome of a command is still undecided after twice the timeout, the command fails
+    /// with [`Unknown`](crate::groups::CommandError::Unknown).
+    pub fn with_command_timeout(mut self, timeout: Duration) -> Self {
+        self.options.command_timeout = timeout;
+        self
+    }
+
+    /// Joins the group and returns a handle, without waiting for the other members.
+    ///
+    /// In the background, the node announces itself, bonds with the other members, and either
+    /// creates the group or becomes a member. Use
+    /// [`GroupConditions::online`](crate::groups::GroupConditions::online) to wait for that.
+    ///
+    /// The group may still be stopping on this node, because the last handle was dropped or
+    /// [`leave`](crate::groups::GroupAdmin::leave) was called. In that case, this method first
+    /// waits until the group has stopped. The wait usually takes a few round trips, and is limited
+    /// by the [graceful departure window](crate::discovery::Config::graceful_departure_window).
+    ///
+    /// # Errors
+    /// [`JoinError::AlreadyJoined`] if the group is running on this node and a handle of it exists,
+    /// or if another join is in progress. The other variants of [`JoinError`] report invalid
+    /// settings, a storage failure or a shutdown. The node has not joined after an error.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the node has not joined, and the call can be repeated immediately.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// let key = smalti::GroupKey::named("scheduler");
+    /// let group = network.groups().with_key(key).join().await?;
+    /// group.when().online().await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn join(self) -> Result<Group<M>, JoinError> {
+        let replica = LocalReplica {
+            preference: self.machine.leadership_preference(),
+            version: M::VERSION,
+            state: Box::new(Adapter::new(self.machine, self.options.config.clone())),
+        };
+        self.options.join(replica).await.map(Group::new)
+    }
+}
+
+impl GroupBuilder<NoOp> {
+    /// Joins the group with one of Smalti's own states, and announces the application's `version`.
+    ///
+    /// The handle must not be passed to the application. Use it with [`Group::execute_with`] and
+    /// [`Group::read_state`] instead of `execute` and `query`.
+    pub(crate) async fn join_with(
+        self,
+        state: Box<dyn ReplicatedState>,
+        preference: LeadershipPreference,
+        version: u32,
+    ) -> Result<Group, JoinError> {
+        let replica = LocalReplica {
+            state,
+            preference,
+            version,
+        };
+        self.options.join(replica).await.map(Group::new)
+    }
+}

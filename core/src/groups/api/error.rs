@@ -1,0 +1,524 @@
+//! The error types of groups.
+
+use std::fmt;
+
+use smalti_base::id::{GroupId, PeerId};
+use smalti_base::value::{DecodeError, EncodeError};
+use smalti_consensus::group::VersionLimit;
+use smalti_consensus::keys::WriteKeyMismatch;
+use smalti_consensus::{
+    COMMAND_LEN_MAX, ConfigError, Conflict, Generation, ReadError, StateRefusal, StopReason,
+    StorageError,
+};
+
+pub use crate::task::stopped::Stopped;
+
+/// The error returned by [`GroupBuilder::join`](crate::groups::GroupBuilder::join).
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum JoinError {
+    /// The consensus configuration is invalid.
+    #[error("invalid consensus configuration: {0}")]
+    Config(#[from] ConfigError),
+    /// The write key does not match the write verifier.
+    #[error(transparent)]
+    WriteKey(#[from] WriteKeyMismatch),
+    /// The group key or the write key was created from an empty string, or is all zeros.
+    #[error("the group key or the write key is empty; generate one with `smalti secret`")]
+    EmptyKey,
+    /// This node still has a handle of the group, or another join of the group is in progress.
+    ///
+    /// The group id does not depend on the state machine, so this error also occurs if two state
+    /// machines use the same key.
+    #[error(
+        "this node is in group {} already; clone its handle or leave it first. The group id does \
+         not depend on the state machine, so use a separate key for each state machine",
+        .0.short()
+    )]
+    AlreadyJoined(GroupId),
+    /// Durable storage was requested, but the node has no data directory.
+    #[error(
+        "durable storage requires a data directory; set one with NetworkBuilder::with_data_dir, \
+         or use Storage::InMemory"
+    )]
+    NoDataDir,
+    /// In-memory storage was requested for a group that is stored in the data directory. Nothing
+    /// was changed.
+    #[error(
+        "group {} is stored in the data directory, but in-memory storage was requested; join it \
+         with Storage::Durable", .0.short()
+    )]
+    StorageMismatch(GroupId),
+    /// The stored data of the group cannot be read, or is invalid.
+    #[error("failed to open the store of group {}: {error}", .group.short())]
+    Storage {
+        /// The id of the group.
+        group: GroupId,
+        /// The cause.
+        error: StorageError,
+    },
+    /// The stored state cannot be restored into this state machine.
+    #[error("failed to restore the stored state of group {}: {reason}", .group.short())]
+    Restore {
+        /// The id of the group.
+        group: GroupId,
+        /// The cause.
+        reason: String,
+    },
+    /// The node's catalog entry has no room for another group.
+    #[error("failed to announce the group: {0}")]
+    Announce(#[from] crate::discovery::Error),
+    /// The node is shutting down.
+    #[error("the node is shutting down")]
+    ShuttingDown,
+}
+
+/// The error returned by [`delete`](crate::groups::GroupAdmin::delete).
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum DeleteError {
+    /// The handle belongs to a reader, or this node lacks the write key. Nothing was deleted.
+    #[error("failed to delete the group: this node is a reader, or does not have the write key")]
+    ReadOnly,
+    /// The group requires a ticket that this node lacks or that has expired. Nothing was deleted.
+    #[error("failed to delete the group: this node does not have a valid ticket")]
+    MissingTicket,
+    /// The group has stopped on this node. It may have been deleted.
+    #[error("failed to delete the group: {0}")]
+    Stopped(Stopped),
+    /// The deletion was not stored on a quorum of the bootstrap peers within the command timeout.
+    /// The node keeps trying while it is in the group, so the group may still be deleted.
+    #[error(
+        "no quorum of the bootstrap peers has confirmed the deletion in time; the group may still \
+         be deleted"
+    )]
+    TimedOut,
+}
+
+/// The reason why a node has not left a group. No data has been deleted.
+///
+/// # Examples
+/// ```no_run
+/// # use smalti::collections::MapWriter;
+/// # async fn example(prices: MapWriter<String, u64>)
+/// # -> Result<(), Box<dyn std::error::Error>> {
+/// use smalti::collections::LeaveError;
+///
+/// if let Err(LeaveError::LastCopy) = prices.leave().await {
+///     eprintln!("add another writer first, or delete the collection");
+/// }
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum LeaveError {
+    /// The group is durable, and no other member has taken over the data from this node.
+    #[error(
+        "cannot leave the group: this node has the last durable copy; start another member \
+         first, or call `delete()` to discard the data"
+    )]
+    LastCopy,
+    /// The group has no leader, or the remaining voters would lack a reachable majority.
+    #[error(
+        "cannot leave the group: the remaining voters would lack a majority; restart or replace \
+         the unreachable voters first, or run `smalti group remove`"
+    )]
+    NoQuorum,
+    /// The durable group has stopped on this node for another reason.
+    #[error("cannot leave the group: {0}")]
+    Stopped(Stopped),
+}
+
+impl From<StopReason> for Stopped {
+    fn from(reason: StopReason) -> Self {
+        match reason {
+            StopReason::Deleted => Self::Deleted,
+            StopReason::Left => Self::Left,
+            StopReason::ShutDown => Self::ShutDown,
+            StopReason::Storage(error) => Self::Storage(error),
+            StopReason::Snapshot(reason) => Self::Snapshot(reason),
+            StopReason::Differs(difference) => Self::Incompatible(difference),
+            StopReason::Diverged(index) => Self::Diverged(index),
+            StopReason::EventsDiffer { offset } => Self::EventsDiffer { offset },
+        }
+    }
+}
+
+impl From<StateRefusal> for Stopped {
+    fn from(refusal: StateRefusal) -> Self {
+        match refusal {
+            StateRefusal::Version {
+                required,
+                supported,
+            } => Self::IncompatibleVersion {
+                required,
+                supported,
+            },
+            StateRefusal::Command(entry, error) => Self::UndecodableCommand { entry, error },
+            StateRefusal::State(reason) => Self::Refused(reason),
+        }
+    }
+}
+
+/// The error returned if a command produces no output.
+///
+/// If the command is certainly not part of the group's history and never will be, the error
+/// contains the command, so that it can be retried.
+///
+/// # Examples
+/// ```no_run
+/// # use smalti::groups::StateMachine;
+/// # async fn example<M: StateMachine>(group: smalti::Group<M>, command: M::Command) {
+/// match group.execute(command).await {
+///     Ok(executed) => println!("applied at index {}", executed.version.index),
+///     Err(error) if error.is_rejected() => println!("not applied: {error}"),
+///     Err(error) => println!("may have been applied: {error}"),
+/// }
+/// # }
+/// ```
+#[derive(Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum CommandError<C> {
+    /// The command cannot be encoded. It was not applied.
+    Unencodable {
+        /// The command.
+        command: C,
+        /// The cause.
+        error: EncodeError,
+    },
+    /// The command [requires](crate::groups::StateMachine::required_version) a later version than
+    /// that of a voter, or of a connected member that could become a voter. The command was not
+    /// applied, and can be executed once that member is upgraded or removed.
+    IncompatibleVersion {
+        /// The command.
+        command: C,
+        /// The member with the lowest version.
+        peer: PeerId,
+        /// The version that the command requires.
+        required: u32,
+        /// The member's version, or `None` if the member is unreachable and its version is unknown.
+        supported: Option<u32>,
+    },
+    /// The encoded command exceeds the maximum of 8 MiB. It was not applied.
+    TooLong {
+        /// The command.
+        command: C,
+        /// The encoded length in bytes.
+        len: usize,
+    },
+    /// This node's queue of undecided commands is full. The command was not applied.
+    Busy(C),
+    /// This node is read-only, because it has the write verifier but not the write key. The command
+    /// was not sent.
+    ReadOnly(C),
+    /// The command was [bound to a term](crate::groups::Group::execute_in_term). Either this node
+    /// is not the leader of that term, or the term ended before the command was replicated. The
+    /// command will never be applied.
+    NotLeader(C),
+    /// This node's generation is sealed until an operator
+    /// [resolves](crate::groups::GroupAdmin::resolve) a conflict. The command was not sent.
+    Conflict {
+        /// The command.
+        command: C,
+        /// The two generations.
+        conflict: Conflict,
+    },
+    /// The command timeout expired before the command was applied. It will never be applied.
+    TimedOut(C),
+    /// The group stopped on this node before the command was sent. It will never be applied.
+    Stopped {
+        /// The command.
+        command: C,
+        /// The reason why the group stopped.
+        reason: Stopped,
+    },
+    /// The members cannot decode the command, or its log entry was skipped. It was not applied.
+    Refused(C),
+    /// The outcome is unknown. The command may have been applied, at most once.
+    ///
+    /// This error occurs if no leader was reachable in time, if the command's session has ended, or
+    /// if the group stopped on this node before the outcome was known.
+    Unknown,
+    /// The command was sent to a generation that was discarded in favor of another one. The command
+    /// has no effect in the surviving generation, and can be executed again there.
+    Discarded {
+        /// The command.
+        command: C,
+        /// The discarded generation.
+        generation: Generation,
+        /// The surviving generation.
+        into: Generation,
+    },
+    /// The command was applied exactly once, but its output is no longer retained.
+    OutputLost,
+    /// The command was applied exactly once, but this node cannot decode its output.
+    Undecodable(DecodeError),
+    /// The command was applied exactly once, but its output cannot be encoded. The string names the
+    /// type and the reason.
+    UnencodableOutput(String),
+}
+
+impl CommandError<()> {
+    /// Checks that a command may require the version `required`.
+    pub(in crate::groups) fn check_version(limit: VersionLimit, required: u32) -> Result<(), Self> {
+        limit
+            .check(required)
+            .map_err(|oldest| Self::IncompatibleVersion {
+                command: (),
+                peer: oldest.peer,
+                required,
+                supported: oldest.version,
+            })
+    }
+}
+
+impl<C> CommandError<C> {
+    /// Returns the command if it is certainly not part of the group's history and never will be.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     counter: smalti::Group<impl smalti::groups::StateMachine<Command = u64>>,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// // Retry once, but only if the command cannot be applied twice.
+    /// if let Some(command) = counter.execute(5).await.err().and_then(|e| e.into_command()) {
+    ///     counter.execute(command).await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn into_command(self) -> Option<C> {
+        match self {
+            Self::Unencodable { command, .. }
+            | Self::IncompatibleVersion { command, .. }
+            | Self::TooLong { command, .. }
+            | Self::Busy(command)
+            | Self::ReadOnly(command)
+            | Self::NotLeader(command)
+            | Self::Conflict { command, .. }
+            | Self::TimedOut(command)
+            | Self::Discarded { command, .. }
+            | Self::Stopped { command, .. }
+            | Self::Refused(command) => Some(command),
+            Self::Unknown
+            | Self::OutputLost
+            | Self::Undecodable(_)
+            | Self::UnencodableOutput(_) => None,
+        }
+    }
+
+    /// Returns whether the command was certainly not applied and never will be, not even in a
+    /// [discarded](Self::Discarded) generation.
+    ///
+    /// There is one exception. If an operator or a timeout forces a
+    /// [recovery](crate::groups::GroupEvent::Recovered) while the unreachable voters are still
+    /// alive, two generations exist. The recovered generation retains the undecided commands in its
+    /// log, so it may apply a command that the original generation has rejected.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     counter: smalti::Group<impl smalti::groups::StateMachine<Command = u64>>,
+    /// # ) {
+    /// match counter.execute(5).await {
+    ///     Ok(_) => println!("applied"),
+    ///     Err(error) if error.is_rejected() => println!("not applied: {error}"),
+    ///     Err(error) => println!("may have been applied: {error}"),
+    /// }
+    /// # }
+    /// ```
+    #[must_use]
+    pub const fn is_rejected(&self) -> bool {
+        !matches!(
+            self,
+            Self::Unknown
+                | Self::Discarded { .. }
+                | Self::OutputLost
+                | Self::Undecodable(_)
+                | Self::UnencodableOutput(_)
+        )
+    }
+
+    /// Converts the command in the error with `change`.
+    pub(crate) fn map<D>(self, change: impl FnOnce(C) -> D) -> CommandError<D> {
+        match self {
+            Self::Unencodable { command, error } => CommandError::Unencodable {
+                command: change(command),
+                error,
+            },
+            Self::IncompatibleVersion {
+                command,
+                peer,
+                required,
+                supported,
+            } => CommandError::IncompatibleVersion {
+                command: change(command),
+                peer,
+                required,
+                supported,
+            },
+            Self::TooLong { command, len } => CommandError::TooLong {
+                command: change(command),
+                len,
+            },
+            Self::Busy(command) => CommandError::Busy(change(command)),
+            Self::NotLeader(command) => CommandError::NotLeader(change(command)),
+            Self::ReadOnly(command) => CommandError::ReadOnly(change(command)),
+            Self::Conflict { command, conflict } => CommandError::Conflict {
+                command: change(command),
+                conflict,
+            },
+            Self::TimedOut(command) => CommandError::TimedOut(change(command)),
+            Self::Stopped { command, reason } => CommandError::Stopped {
+                command: change(command),
+                reason,
+            },
+            Self::Refused(command) => CommandError::Refused(change(command)),
+            Self::Unknown => CommandError::Unknown,
+            Self::Discarded {
+                command,
+                generation,
+                into,
+            } => CommandError::Discarded {
+                command: change(command),
+                generation,
+                into,
+            },
+            Self::OutputLost => CommandError::OutputLost,
+            Self::Undecodable(error) => CommandError::Undecodable(error),
+            Self::UnencodableOutput(reason) => CommandError::UnencodableOutput(reason),
+        }
+    }
+}
+
+impl<C> fmt::Display for CommandError<C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unencodable { error, .. } => write!(f, "the command was not sent: {error}"),
+            Self::IncompatibleVersion {
+                peer,
+                required,
+                supported,
+                ..
+            } => {
+                let peer = peer.short();
+                write!(
+                    f,
+                    "the command requires version {required}, but member {peer} "
+                )?;
+                match supported {
+                    Some(version) => write!(f, "has version {version}; upgrade that member"),
+                    None => f.write_str("is unreachable; start or remove that member"),
+                }
+            }
+            Self::TooLong { len, .. } => write!(
+                f,
+                "the encoded command ({len} bytes) exceeds the maximum of {COMMAND_LEN_MAX} \
+                 bytes; split it"
+            ),
+            Self::Busy(_) => {
+                f.write_str("too many commands are pending; wait for some of them to complete")
+            }
+            Self::NotLeader(_) => {
+                f.write_str("the command was not applied: this node is not the leader of its term")
+            }
+            Self::ReadOnly(_) => f.write_str(
+                "this node is read-only; join the group with its write key to execute commands",
+            ),
+            Self::Discarded {
+                generation, into, ..
+            } => write!(
+                f,
+                "the command was sent to generation {generation}, which was discarded in favor \
+                 of {into} after a split brain; execute it again"
+            ),
+            Self::Conflict { conflict, .. } => write!(f, "the command was rejected: {conflict}"),
+            Self::TimedOut(_) => f.write_str(
+                "the command timed out and was not applied; check that a majority of the voters \
+                 is reachable",
+            ),
+            Self::Stopped { reason, .. } => write!(f, "the command was not sent: {reason}"),
+            Self::Refused(_) => f.write_str("the members of the group cannot decode the command"),
+            Self::Unknown => {
+                f.write_str("the outcome of the command is unknown; it may have been applied")
+            }
+            Self::OutputLost => {
+                f.write_str("the command was applied, but its output is no longer retained")
+            }
+            Self::UnencodableOutput(reason) => write!(
+                f,
+                "the command was applied, but its output is unavailable: {reason}"
+            ),
+            Self::Undecodable(error) => {
+                write!(
+                    f,
+                    "the command was applied, but its output is unavailable: {error}"
+                )
+            }
+        }
+    }
+}
+
+// Implemented manually, so that commands need not implement `Debug`.
+impl<C> fmt::Debug for CommandError<C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = match self {
+            Self::Unencodable { .. } => "Unencodable",
+            Self::IncompatibleVersion { .. } => "IncompatibleVersion",
+            Self::TooLong { .. } => "TooLong",
+            Self::Busy(_) => "Busy",
+            Self::NotLeader(_) => "NotLeader",
+            Self::ReadOnly(_) => "ReadOnly",
+            Self::Discarded { .. } => "Discarded",
+            Self::Conflict { .. } => "Conflict",
+            Self::TimedOut(_) => "TimedOut",
+            Self::Stopped { .. } => "Stopped",
+            Self::Refused(_) => "Refused",
+            Self::Unknown => "Unknown",
+            Self::OutputLost => "OutputLost",
+            Self::Undecodable(_) => "Undecodable",
+            Self::UnencodableOutput(_) => "UnencodableOutput",
+        };
+        write!(f, "{name}({self})")
+    }
+}
+
+impl<C> std::error::Error for CommandError<C> {}
+
+/// The error returned by [`Group::query`](crate::groups::Group::query).
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum QueryError {
+    /// Too many queries are pending.
+    #[error("too many queries are pending; wait for some of them to complete")]
+    Busy,
+    /// The queried generation was discarded in favor of another one.
+    #[error("the queried generation was discarded after a split brain; try again")]
+    Discarded,
+    /// This node's generation is sealed until an operator
+    /// [resolves](crate::groups::GroupAdmin::resolve) a conflict. Weak queries still read its
+    /// state.
+    #[error("the query was rejected: {0}")]
+    Conflict(Conflict),
+    /// A quorum did not confirm the leader's leadership within the query timeout.
+    #[error("the query timed out waiting for a quorum; try again")]
+    TimedOut,
+    /// The group has stopped on this node.
+    #[error("the query was not answered: {0}")]
+    Stopped(Stopped),
+    /// The collection contains a value that this node cannot decode.
+    #[error(transparent)]
+    Undecodable(smalti_collections::UndecodableValue),
+}
+
+impl QueryError {
+    pub(in crate::groups) fn of(error: ReadError, reason: impl FnOnce() -> Stopped) -> Self {
+        match error {
+            ReadError::Busy => Self::Busy,
+            ReadError::Discarded => Self::Discarded,
+            ReadError::Conflict(conflict) => Self::Conflict(conflict),
+            ReadError::TimedOut => Self::TimedOut,
+            ReadError::Stopped => Self::Stopped(reason()),
+        }
+    }
+}

@@ -1,0 +1,204 @@
+//! The reasons why a group cannot serve on a node.
+
+use std::fmt;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use smalti_base::id::PeerId;
+use smalti_base::text;
+use smalti_base::time::Duration;
+use smalti_consensus::Conflict;
+use smalti_consensus::creation::Waiting;
+
+use super::status::GroupStatus;
+
+/// The reason why a group cannot serve on a node.
+///
+/// `/readyz`, the metrics and `smalti inspect` all report this value. `Display` describes the
+/// condition, and [`remedy`](Self::remedy) describes what an operator can do about it.
+///
+/// # Examples
+/// ```
+/// # fn report(network: &smalti::Network) {
+/// for group in network.metrics().read().groups {
+///     if let Some(reason) = &group.unavailable {
+///         println!("{}: {reason}; {}", group.name, reason.remedy());
+///     }
+/// }
+/// # }
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Unavailable {
+    /// The group has stopped on this node. The string is the [cause](crate::groups::Stopped).
+    Stopped(#[serde(deserialize_with = "text::deserialize")] Box<str>),
+    /// The group is durable, and an operation on the node's disk has been pending for this long.
+    /// Reported after 5 s.
+    DiskStalled(Duration),
+    /// The node has not joined or created a generation of the group yet.
+    Forming(Option<Waiting>),
+    /// The node cannot reach a majority of the voters. These voters are unreachable.
+    QuorumLost(Arc<[PeerId]>),
+    /// The node's generation has lost this conflict, and is sealed until an operator resolves it.
+    Conflict(Conflict),
+    /// The node knows no leader, usually because an election is in progress.
+    NoLeader,
+    /// The node follows a leader, but has not applied all acknowledged writes yet.
+    CatchingUp,
+    /// The node has caught up, and is waiting either to become a voter or to learn that the group
+    /// needs no further voter.
+    AwaitingVote,
+    /// The collection contains this number of values that the node cannot decode. The node still
+    /// replicates and votes.
+    UndecodableValues(u64),
+    /// The node lacks the events at these offsets, and possibly [further
+    /// ones](GroupStatus::missing_events). It fetches them from other members.
+    MissingEvents(std::ops::Range<u64>),
+}
+
+impl Unavailable {
+    /// Returns the reason why a group with this status cannot serve. If several apply, the root
+    /// cause is returned: a stalled disk, for example, also prevents a node from catching up.
+    pub(in crate::groups) fn of(
+        status: &GroupStatus,
+        disk_stall: Option<Duration>,
+    ) -> Option<Self> {
+        if let Some(cause) = &status.stopped {
+            return Some(Self::Stopped(cause.to_string().into()));
+        }
+        if let Some(duration) = disk_stall {
+            return Some(Self::DiskStalled(duration));
+        }
+        if let Some(unreachable) = &status.quorum_lost {
+            return Some(Self::QuorumLost(unreachable.clone()));
+        }
+        if let Some(conflict) = status.conflict.filter(|_| status.is_sealed()) {
+            return Some(Self::Conflict(conflict));
+        }
+        if status.generation.is_none() || status.waiting.is_some() {
+            return Some(Self::Forming(status.waiting.clone()));
+        }
+        if status.leader.is_none() {
+            return Some(Self::NoLeader);
+        }
+        if status.awaits_vote {
+            return Some(Self::AwaitingVote);
+        }
+        if let Some(offsets) = status.missing_events.first() {
+            return Some(Self::MissingEvents(offsets.clone()));
+        }
+        if status.is_ready && status.undecodable_values > 0 {
+            return Some(Self::UndecodableValues(status.undecodable_values));
+        }
+        (!status.is_online).then_some(Self::CatchingUp)
+    }
+
+    /// Returns a stable identifier of the variant, such as `quorum_lost`. It is the `reason` label
+    /// of the metric `smalti_group_unavailable`.
+    #[must_use]
+    pub const fn code(&self) -> &'static str {
+        match self {
+            Self::Stopped(_) => "stopped",
+            Self::DiskStalled(_) => "disk_stalled",
+            Self::Forming(_) => "forming",
+            Self::QuorumLost(_) => "quorum_lost",
+            Self::Conflict(_) => "conflict",
+            Self::NoLeader => "no_leader",
+            Self::CatchingUp => "catching_up",
+            Self::AwaitingVote => "awaiting_vote",
+            Self::UndecodableValues(_) => "undecodable_values",
+            Self::MissingEvents(_) => "missing_events",
+        }
+    }
+
+    /// Returns advice for the operator. The wording may change between releases.
+    #[must_use]
+    pub const fn remedy(&self) -> &'static str {
+        match self {
+            Self::Stopped(_) => "fix the cause, then restart this node",
+            Self::DiskStalled(_) => "check the disk of this node, or replace the node",
+            // The message of a `Waiting` contains the specific remedy.
+            Self::Forming(_) => "if this persists, see \"Backup and recovery\" in the user guide",
+            Self::QuorumLost(_) => {
+                "restart or reconnect the unreachable voters; if they are permanently lost, run \
+                 `smalti group recover`"
+            }
+            Self::Conflict(_) => {
+                "choose a generation with `smalti group resolve GROUP --keep GENERATION`"
+            }
+            Self::NoLeader => "if this persists, check the network and the load of the voters",
+            Self::UndecodableValues(_) => "upgrade this node, or replace or remove the values",
+            Self::MissingEvents(_) => {
+                "if this persists, start a member that has the events; if no copy exists, run \
+                 `smalti group declare-lost`"
+            }
+            Self::CatchingUp | Self::AwaitingVote => {
+                "wait, and do not stop another node until this one is ready"
+            }
+        }
+    }
+}
+
+impl fmt::Display for Unavailable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Stopped(cause) => write!(f, "stopped: {cause}"),
+            Self::DiskStalled(duration) => {
+                write!(f, "disk stalled for {} s", duration.as_secs())
+            }
+            Self::Forming(None) => f.write_str("forming"),
+            Self::Forming(Some(waiting)) => write!(f, "forming: {waiting}"),
+            Self::QuorumLost(voters) if voters.is_empty() => f.write_str("quorum lost"),
+            Self::QuorumLost(voters) => {
+                let voters: Vec<String> = voters.iter().map(PeerId::short).collect();
+                write!(f, "quorum lost: cannot reach {}", voters.join(", "))
+            }
+            Self::Conflict(Conflict { sealed, active }) => write!(
+                f,
+                "conflict: generation {sealed} is sealed, because it and the active generation \
+                 {active} have different writes"
+            ),
+            Self::NoLeader => f.write_str("no leader"),
+            Self::CatchingUp => f.write_str("catching up"),
+            Self::AwaitingVote => f.write_str("waiting to become a voter"),
+            Self::UndecodableValues(count) => write!(f, "undecodable values: {count}"),
+            Self::MissingEvents(offsets) => write!(f, "missing events: offsets {offsets:?}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use smalti_base::id::Digest;
+    use smalti_consensus::Generation;
+
+    use super::*;
+    use crate::groups::Stopped;
+
+    #[test]
+    fn each_status_has_its_reason_and_quorum_flag() {
+        let check = |status: &GroupStatus, code: Option<&str>, has_quorum: bool| {
+            assert_eq!(Unavailable::of(status, None).map(|it| it.code()), code);
+            assert_eq!(status.has_quorum(), has_quorum, "{code:?}");
+        };
+        let peer = PeerId::from_bytes([1; 32]);
+        let mut status = GroupStatus::new();
+        check(&status, Some("forming"), false);
+        status.generation = Some(Generation(Digest::from_bytes([1; 32])));
+        check(&status, Some("no_leader"), false);
+        status.leader = Some(peer);
+        check(&status, Some("catching_up"), true);
+        status.awaits_vote = true;
+        check(&status, Some("awaiting_vote"), true);
+        (status.awaits_vote, status.is_online) = (false, true);
+        check(&status, None, true);
+        check(&status.after_stop(Stopped::Left), Some("stopped"), false);
+
+        let stall = Duration::from_secs(7);
+        let reason = Unavailable::of(&status, Some(stall));
+        assert_eq!(reason, Some(Unavailable::DiskStalled(stall)));
+
+        status.quorum_lost = Some([peer].into());
+        check(&status, Some("quorum_lost"), false);
+    }
+}

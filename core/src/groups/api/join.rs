@@ -1,0 +1,449 @@
+//! The steps of joining a group, independent of the state machine type.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
+
+use smalti_base::id::{GroupId, Incarnation};
+use smalti_base::time::Duration;
+use smalti_consensus::creation::{GroupInput, GroupSettings, Prover};
+use smalti_consensus::group::GroupMachine;
+use smalti_consensus::keys::{GroupKey, WriteAccess, WriteKey, WriteVerifier};
+use smalti_consensus::{
+    Config, Identity, InstallError, LeadershipPreference, LocalName, MemberOptions, NodeName,
+    Position, Recovered, ReplicatedState, RestoreError, StorageClass,
+};
+use tokio::sync::{Semaphore, broadcast, mpsc};
+use tokio_util::sync::CancellationToken;
+
+use super::backlog::CommandBacklog;
+use super::error::JoinError;
+use super::membership::{BUDGET, Departure, Membership};
+use super::registry::{Groups, JoinedGroup};
+use super::status::GroupStatus;
+use crate::groups::Retention;
+use crate::groups::admin::authorization::Keyring;
+use crate::groups::outputs::EventStore;
+use crate::groups::state::guarded::GuardedState;
+use crate::groups::worker::announcement::Announcement;
+use crate::groups::worker::inbox::{Event, Mailbox, MessageBytes};
+use crate::groups::worker::{GroupWorker, GroupWorkerParts, WorkerExit};
+use crate::meters::GroupMeter;
+use crate::runtime::{BoxFuture, run_blocking};
+use crate::store::GroupStore;
+use crate::task::Tasks;
+use crate::task::events::BACKLOG;
+use crate::tickets::{Gate, Validators};
+use crate::watch;
+
+/// The storage for a group's log and snapshots.
+///
+/// All members must use the same kind of storage. A node with another kind does not participate,
+/// and reports [`Waiting::Incompatible`](crate::groups::Waiting::Incompatible).
+///
+/// Custom storage backends are not supported, because the safety of consensus depends on the order
+/// in which writes become durable.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Storage {
+    /// In memory, which is the default. A restarted node joins as a new member, and the group is
+    /// lost if all of its nodes stop.
+    #[default]
+    InMemory,
+    /// In the node's [data directory](crate::NetworkBuilder::with_data_dir). Acknowledged writes
+    /// survive a restart of all nodes.
+    Durable,
+}
+
+/// The options for joining a group, except for the state machine.
+pub(in crate::groups) struct JoinOptions {
+    pub(in crate::groups) groups: Groups,
+    /// The group's name in logs and metrics.
+    pub(in crate::groups) name: Option<Arc<str>>,
+    pub(in crate::groups) key: GroupKey,
+    pub(in crate::groups) write_key: Option<WriteKey>,
+    pub(super) write_verifier: Option<WriteVerifier>,
+    pub(in crate::groups) config: Config,
+    pub(in crate::groups) storage: Storage,
+    pub(in crate::groups) retention: Retention,
+    pub(super) join_only: bool,
+    pub(in crate::groups) command_timeout: Duration,
+    /// The tickets that members must have.
+    pub(in crate::groups) validators: Validators,
+    /// The log entries whose commands are skipped.
+    pub(in crate::groups) skipped: BTreeSet<Position>,
+}
+
+/// This node's initial replica of a group.
+pub(in crate::groups) struct LocalReplica {
+    pub(in crate::groups) state: Box<dyn ReplicatedState>,
+    pub(in crate::groups) preference: LeadershipPreference,
+    /// The application version that this node announces.
+    pub(in crate::groups) version: u32,
+}
+
+impl JoinOptions {
+    /// Joins the group. See [`GroupBuilder::join`](crate::groups::GroupBuilder::join).
+    ///
+    /// The future is boxed so that it is compiled in this crate. The future of an `async fn`, with
+    /// all the code that it runs, is compiled in each crate that awaits it.
+    pub(in crate::groups) fn join(
+        self,
+        replica: LocalReplica,
+    ) -> BoxFuture<'static, Result<Arc<Membership>, JoinError>> {
+        Box::pin(self.run(replica))
+    }
+
+    async fn run(mut self, replica: LocalReplica) -> Result<Arc<Membership>, JoinError> {
+        let access = self.validate()?;
+        let group = self.key.group_id(access.verifier().as_ref());
+        if !self.groups.wait_until_vacant(group).await {
+            return Err(JoinError::AlreadyJoined(group));
+        }
+        if self.groups.shutdown().is_cancelled() {
+            return Err(JoinError::ShuttingDown);
+        }
+        let (events, queue) = mpsc::unbounded_channel();
+        let registration = self.register(group, &access, events)?;
+        let gate = registration.gate.clone();
+        self.join_creation(&registration, &access);
+
+        let queued = Arc::new(MessageBytes::default());
+        let mailbox = Arc::new(Mailbox::new(registration.events.clone(), queued.clone()));
+        let (store, recovered) = self.open_store(group, mailbox.clone()).await?;
+        let machine = self
+            .build_machine(group, &access, replica, recovered)
+            .await?;
+
+        let node = &self.groups.0;
+        let disk = node.skipped.disk().await;
+
+        // There must be no `await` below. Only the worker removes the group from the bond
+        // multiplexer, so a join that is cancelled before the worker starts would leave the group
+        // registered there.
+        let announcement =
+            Announcement::new(node.discovery.clone(), group, registration.name.clone())?;
+        let (key, multiplexer) = (self.key.clone(), node.multiplexer.clone());
+        multiplexer.join(group, key, access.clone(), gate.clone(), mailbox);
+
+        let event_disk = disk.clone().filter(|_| self.storage == Storage::Durable);
+        let name = (group, registration.name.clone());
+        let worker = registration.events.downgrade();
+        let report_damage = Box::new(move |range| {
+            // A group that has stopped repairs nothing.
+            let _ = worker
+                .upgrade()
+                .map(|worker| worker.send(Event::EventsDamaged(range)));
+        });
+        let (event_store, outputs) =
+            EventStore::new(&node.tasks, name, event_disk, self.retention, report_damage);
+        self.groups.set_event_store(group, event_store.clone());
+        let parts = GroupWorkerParts {
+            outputs,
+            group,
+            tasks: node.tasks.clone(),
+            version_limit: Arc::new(Mutex::new(machine.version_limit())),
+            machine,
+            events: queue,
+            queued,
+            multiplexer,
+            gate,
+            creation: node.creation.clone(),
+            name: registration.name.clone(),
+            store,
+            data_dir: disk,
+            status: registration.status.clone(),
+            meter: registration.meter.clone(),
+            notices: broadcast::channel(BACKLOG).0,
+            generation_changes: Arc::default(),
+            budget: Arc::new(Semaphore::new(BUDGET)),
+            announcement,
+            closing: registration.closing.clone(),
+            shutdown: self.groups.shutdown().clone(),
+            departure_window: node.departure_window,
+            command_timeout: self.command_timeout,
+            after_leaving: Incarnation::from_rng(&mut self.groups.rng()),
+        };
+        let membership = self.membership(&registration, &parts, &access, event_store);
+        self.spawn_worker(parts, access, registration.guard);
+        Ok(Arc::new(membership))
+    }
+
+    /// Completes and validates the options, and returns this node's access to the group.
+    fn validate(&mut self) -> Result<WriteAccess, JoinError> {
+        let variation = self.groups.0.tasks.runtime().variation();
+        variation.apply_to(&mut self.config);
+        self.config.storage = match self.storage {
+            Storage::InMemory => StorageClass::Volatile,
+            Storage::Durable => StorageClass::Durable,
+        };
+        self.config.validate()?;
+        if self.key.is_empty() || self.write_key.as_ref().is_some_and(WriteKey::is_empty) {
+            return Err(JoinError::EmptyKey);
+        }
+        let access = WriteAccess::new(self.write_key.take(), self.write_verifier)?;
+        Ok(access)
+    }
+
+    /// Adds the group to the node's registry, unless the node is already a member.
+    fn register(
+        &self,
+        group: GroupId,
+        access: &WriteAccess,
+        events: mpsc::UnboundedSender<Event>,
+    ) -> Result<Registration, JoinError> {
+        let name = self.name.clone().unwrap_or_else(|| group.short().into());
+        let status = watch::Sender::new(GroupStatus::new());
+        let meter = Arc::new(GroupMeter::default());
+        let (ended_sender, ended) = watch::channel(false);
+        let gate = (self.groups.0.gates).open(name.clone(), self.validators.clone());
+        let closing = self.groups.shutdown().child_token();
+        let departure = Departure {
+            released: closing.child_token(),
+            requests: Tasks::new(self.groups.0.tasks.runtime().clone()),
+        };
+        let joined = JoinedGroup {
+            name: name.clone(),
+            keyring: Keyring {
+                key: self.key.clone(),
+                access: access.clone(),
+                gate: gate.clone(),
+            },
+            events: events.clone(),
+            is_advertised: None,
+            status: status.clone(),
+            meter: meter.clone(),
+            departure: departure.clone(),
+            ended: ended.clone(),
+            is_durable: self.storage == Storage::Durable,
+            has_failed: false,
+            outputs: None,
+            attachment: None,
+        };
+        if !self.groups.register(group, joined) {
+            return Err(JoinError::AlreadyJoined(group));
+        }
+        let guard = RegistryGuard {
+            groups: self.groups.clone(),
+            group,
+            ended: ended_sender,
+        };
+        Ok(Registration {
+            group,
+            name,
+            gate,
+            events,
+            status,
+            meter,
+            closing,
+            departure,
+            ended,
+            guard,
+        })
+    }
+
+    /// Adds the group to the node's group creation.
+    fn join_creation(&self, registration: &Registration, access: &WriteAccess) {
+        let (node, group) = (&self.groups.0, registration.group);
+        let settings = GroupSettings {
+            prover: Prover::new(&self.key, access, node.secret_key.clone()),
+            storage: self.config.storage,
+            join_only: self.join_only,
+            needs_ticket: registration.gate.is_some(),
+        };
+        let (gate, worker) = (registration.gate.clone(), registration.events.clone());
+        node.creation.join(group, settings, gate, worker);
+        if let Some(gate) = &registration.gate {
+            self.await_own_ticket(group, gate);
+        }
+    }
+
+    /// Creates the protocol state machine from the initial `replica` and the stored data.
+    async fn build_machine(
+        &self,
+        group: GroupId,
+        access: &WriteAccess,
+        replica: LocalReplica,
+        recovered: Option<Recovered>,
+    ) -> Result<GroupMachine, JoinError> {
+        let node = &self.groups.0;
+        let identity = Identity {
+            group,
+            peer: node.local,
+            preference: replica.preference,
+            name: node.name.as_deref().map(|name| LocalName {
+                name: NodeName::of(name),
+                since: node.started_at,
+            }),
+        };
+        let variation = node.tasks.runtime().variation();
+        let mut state = GuardedState::new(replica.state, &variation).skipping(self.skipped.clone());
+        if let Some(generation) = recovered.as_ref().and_then(|it| it.hard_state.generation) {
+            state = state.skipping(node.skipped.of(group, generation).await);
+        }
+        let (now, config) = (node.tasks.runtime().now(), self.config.clone());
+        let options = MemberOptions {
+            application_version: Some(replica.version),
+            is_read_only: !access.may_write(),
+            checks_readiness: true,
+            holds_events: true,
+            max_events: self.retention.messages,
+            ..MemberOptions::default()
+        };
+        let snapshot = recovered
+            .as_ref()
+            .and_then(|stored| stored.snapshot.as_ref());
+        let is_costly =
+            snapshot.is_some_and(|snapshot| snapshot.decoding_cost() > config.inline_bytes_max);
+        let (state, rng) = (Box::new(state), self.groups.rng());
+        let build =
+            move || GroupMachine::new(now, identity, config, options, recovered, state, rng);
+        let machine = if is_costly {
+            let built = run_blocking(&**node.tasks.runtime(), "group: load the state", build);
+            built.await.ok_or(JoinError::ShuttingDown)?
+        } else {
+            build()
+        };
+        machine.map_err(|error| match error {
+            InstallError::Invalid(RestoreError(reason)) => JoinError::Restore { group, reason },
+            InstallError::Storage(error) => JoinError::Storage { group, error },
+        })
+    }
+
+    /// Returns the state that the group's handles share with the worker.
+    fn membership(
+        &self,
+        registration: &Registration,
+        parts: &GroupWorkerParts,
+        access: &WriteAccess,
+        outputs: Arc<EventStore>,
+    ) -> Membership {
+        Membership {
+            groups: self.groups.clone(),
+            outputs,
+            group: registration.group,
+            name: registration.name.clone(),
+            config: self.config.clone(),
+            version_limit: parts.version_limit.clone(),
+            events: registration.events.clone(),
+            status: registration.status.clone(),
+            budget: parts.budget.clone(),
+            backlog: CommandBacklog::new(),
+            notices: parts.notices.downgrade(),
+            generation_changes: parts.generation_changes.clone(),
+            multiplexer: parts.multiplexer.clone(),
+            closing: parts.closing.clone(),
+            departure: registration.departure.clone(),
+            ended: registration.ended.clone(),
+            creation: access.may_write().then(|| parts.creation.clone()),
+            gate: registration.gate.clone(),
+            local: self.groups.0.local,
+            tasks: parts.tasks.clone(),
+            command_timeout: self.command_timeout,
+            // A read-only member need not wait for the voters' versions, because its commands are
+            // always rejected.
+            knows_voters: AtomicBool::new(!access.may_write()),
+        }
+    }
+
+    /// Spawns the task that runs the group and cleans up after it.
+    fn spawn_worker(self, parts: GroupWorkerParts, access: WriteAccess, guard: RegistryGuard) {
+        let (group, multiplexer) = (parts.group, parts.multiplexer.clone());
+        let name = parts.name.clone();
+        let (key, worker) = (self.key, GroupWorker::new(parts));
+        self.groups.0.tasks.spawn("group", async move {
+            let WorkerExit {
+                store_to_delete: to_forget,
+                events_removal,
+                mut departed,
+            } = worker.run().await;
+            if let Some(store) = to_forget
+                && let Err(error) = store.forget().await
+            {
+                tracing::error!(
+                    group = %name,
+                    %error,
+                    "failed to delete the stored state of a group"
+                );
+                // The node could restart as the same member, so it must not claim to have departed.
+                departed = None;
+            } else if let Some(removal) = events_removal
+                && let Err(error) = removal.await
+            {
+                tracing::error!(group = %name, %error, "failed to delete the events of a group");
+            }
+            if let Some(departed) = departed {
+                multiplexer.respond_as_departed(departed, group, key, access);
+            }
+            drop(guard);
+        });
+    }
+
+    /// Enables group creation once this node has a ticket that its own validators accept. If a node
+    /// without a valid ticket created the group, no other node would join the group.
+    fn await_own_ticket(&self, group: GroupId, gate: &Gate) {
+        let (local, creation) = (self.groups.0.local, self.groups.0.creation.clone());
+        gate.request_decision(&local);
+        let mut decisions = gate.decisions();
+        let tasks = &self.groups.0.tasks;
+        tasks.spawn("await own ticket", async move {
+            // Fails if the node leaves the group first.
+            let admitted = decisions.wait_for(|it| it.get(&local) == Some(&true));
+            if admitted.await.is_ok() {
+                creation.send(group, GroupInput::Admitted);
+            }
+        });
+    }
+
+    async fn open_store(
+        &self,
+        group: GroupId,
+        mailbox: Arc<Mailbox>,
+    ) -> Result<(Option<GroupStore>, Option<Recovered>), JoinError> {
+        let is_durable = self.storage == Storage::Durable;
+        let store = match &self.groups.0.store {
+            Some(store) => store,
+            None if is_durable => return Err(JoinError::NoDataDir),
+            None => return Ok((None, None)),
+        };
+        let done = Box::new(move |result| mailbox.stored(result));
+        match store.open(group, done).await {
+            Ok((store, recovered)) if is_durable => Ok((Some(store), recovered)),
+            // Refuse to run a stored group in memory. The node would forget its votes and the
+            // entries that it has acknowledged.
+            Ok((_, Some(_))) => Err(JoinError::StorageMismatch(group)),
+            Ok((_, None)) => Ok((None, None)),
+            Err(error) => Err(JoinError::Storage { group, error }),
+        }
+    }
+}
+
+/// The state of a group that the node's registry shares with the worker and the handles.
+struct Registration {
+    group: GroupId,
+    name: Arc<str>,
+    /// The ticket gate, if the group requires tickets.
+    gate: Option<Gate>,
+    events: mpsc::UnboundedSender<Event>,
+    status: watch::Sender<GroupStatus>,
+    meter: Arc<GroupMeter>,
+    closing: CancellationToken,
+    departure: Departure,
+    ended: watch::Receiver<bool>,
+    guard: RegistryGuard,
+}
+
+/// A guard that keeps the group in the node's registry until it is dropped.
+struct RegistryGuard {
+    groups: Groups,
+    group: GroupId,
+    ended: watch::Sender<bool>,
+}
+
+impl Drop for RegistryGuard {
+    fn drop(&mut self) {
+        self.groups.0.creation.leave(self.group);
+        self.groups.unregister(self.group);
+        self.ended.send_replace(true);
+    }
+}

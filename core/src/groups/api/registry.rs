@@ -1,0 +1,570 @@
+//! The registry of a node's groups, which tracks their catalog state and shuts them down.
+
+use std::any::Any;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use rand::SeedableRng;
+use rand_chacha::ChaCha8Rng;
+use smalti_base::id::{GroupId, PeerId, SecretKey};
+use smalti_base::sync::IgnorePoison;
+use smalti_base::time::{Duration, Instant};
+use smalti_consensus::creation::{GroupInput, Waiting};
+use smalti_consensus::{Generation, Position, bonds};
+use smalti_discovery::{Catalog, PeerEntry, Selection};
+use tokio::sync::{Notify, mpsc};
+use tokio_util::sync::CancellationToken;
+
+use super::health::Unavailable;
+use super::membership::Departure;
+use super::placement;
+use super::status::GroupStatus;
+use crate::connections::{Connections, Listener};
+use crate::discovery::Discovery;
+use crate::groups::Stopped;
+use crate::groups::admin::authorization::Keyring;
+use crate::groups::admin::metrics::GroupMetrics;
+use crate::groups::admin::skipped::SkippedEntries;
+use crate::groups::bonds::links;
+use crate::groups::bonds::multiplexer::BondMultiplexer;
+use crate::groups::creation::{self, AfterDelete, Creation};
+use crate::groups::outputs::{self, EventProtocol, EventStore};
+use crate::groups::worker::inbox::Event;
+use crate::groups::{COMMAND_TIMEOUT, Operation, OperationRefused};
+use crate::meters::GroupMeter;
+use crate::runtime::oneshot;
+use crate::store::Store;
+use crate::streams::Streams;
+use crate::task::Tasks;
+use crate::tickets::Gates;
+use crate::watch;
+
+/// How long a node that shuts down waits until its bootstrap peers have its leave messages.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The entry point for joining and managing a node's Raft groups.
+///
+/// Get it from [`Network::groups`](crate::Network::groups). Clones refer to the same node.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+/// let groups = network.groups();
+/// let group = groups.with_key(smalti::GroupKey::named("scheduler")).join().await?;
+/// assert!(groups.joined().contains(&group.id()));
+/// # Ok(()) }
+/// ```
+#[derive(Clone)]
+pub struct Groups(pub(in crate::groups) Arc<GroupsShared>);
+
+pub(in crate::groups) struct GroupsShared {
+    pub(in crate::groups) tasks: Tasks,
+    pub(in crate::groups) local: PeerId,
+    pub(in crate::groups) secret_key: SecretKey,
+    /// The node's name, which identifies a process across restarts with a new key.
+    pub(in crate::groups) name: Option<Arc<str>>,
+    pub(in crate::groups) connections: Connections,
+    /// The node's streams, which provide the consumers of outputs.
+    streams: Streams,
+    pub(in crate::groups) discovery: Discovery,
+    pub(in crate::groups) multiplexer: BondMultiplexer,
+    pub(in crate::groups) gates: Gates,
+    pub(in crate::groups) creation: Creation,
+    pub(in crate::groups) store: Option<Store>,
+    pub(in crate::groups) skipped: SkippedEntries,
+    pub(in crate::groups) departure_window: Duration,
+    pub(in crate::groups) default_config: smalti_consensus::Config,
+    pub(super) started_at: Instant,
+    members: Mutex<BTreeMap<GroupId, JoinedGroup>>,
+    /// Notified when a group is added.
+    added: Notify,
+    shutdown: CancellationToken,
+}
+
+/// A group that the node has joined.
+pub(in crate::groups) struct JoinedGroup {
+    /// The group's name in logs and metrics.
+    pub(in crate::groups) name: Arc<str>,
+    pub(in crate::groups) keyring: Keyring,
+    /// The worker's queue. Sending fails only if the worker has ended.
+    pub(in crate::groups) events: mpsc::UnboundedSender<Event>,
+    /// Whether the catalog lists another node that holds the group's log. This is the value that
+    /// was last reported to the worker.
+    pub(super) is_advertised: Option<bool>,
+    pub(in crate::groups) status: watch::Sender<GroupStatus>,
+    pub(in crate::groups) meter: Arc<GroupMeter>,
+    pub(in crate::groups) departure: Departure,
+    pub(in crate::groups) ended: watch::Receiver<bool>,
+    /// Whether the node stores the group on disk.
+    pub(in crate::groups) is_durable: bool,
+    /// Whether the group has failed on this node, which may then join it again. The entry is
+    /// retained so that operators can see the failure.
+    pub(super) has_failed: bool,
+    /// The retained events, once the worker has started.
+    pub(in crate::groups) outputs: Option<Arc<EventStore>>,
+    /// The state that a higher layer has attached to the group.
+    pub(super) attachment: Option<Arc<dyn Any + Send + Sync>>,
+}
+
+/// The dependencies and settings of a node's groups.
+pub(crate) struct GroupsSetup<'a> {
+    pub(crate) tasks: &'a Tasks,
+    pub(crate) secret_key: SecretKey,
+    pub(crate) name: Option<Arc<str>>,
+    pub(crate) connections: &'a Connections,
+    pub(crate) discovery: &'a Discovery,
+    pub(crate) gates: &'a Gates,
+    pub(crate) listener: Listener<links::BondProtocol>,
+    pub(crate) event_listener: Listener<EventProtocol>,
+    pub(crate) streams: Streams,
+    pub(crate) creation: creation::Setup,
+    pub(crate) store: Option<Store>,
+    pub(crate) skipped: SkippedEntries,
+    pub(crate) departure_window: Duration,
+    pub(crate) bonds: bonds::Config,
+    pub(crate) consensus: smalti_consensus::Config,
+}
+
+/// Starts the bond multiplexer and group creation, and returns an empty registry.
+pub(crate) fn start(setup: GroupsSetup<'_>) -> Groups {
+    let tasks = setup.tasks.child();
+    let multiplexer = BondMultiplexer::start(
+        &tasks,
+        setup.connections,
+        setup.discovery,
+        setup.listener,
+        setup.bonds,
+    );
+    let (connections, discovery) = (setup.connections, setup.discovery);
+    let name = setup.name.clone();
+    let creation = Creation::start(&tasks, connections, discovery, name, setup.creation);
+    let groups = Groups(Arc::new(GroupsShared {
+        tasks: tasks.clone(),
+        local: setup.secret_key.peer_id(),
+        secret_key: setup.secret_key,
+        name: setup.name,
+        connections: connections.clone(),
+        streams: setup.streams,
+        discovery: setup.discovery.clone(),
+        multiplexer,
+        gates: setup.gates.clone(),
+        creation,
+        store: setup.store,
+        skipped: setup.skipped,
+        default_config: setup.consensus,
+        departure_window: setup.departure_window,
+        started_at: tasks.runtime().now(),
+        members: Mutex::default(),
+        added: Notify::new(),
+        shutdown: CancellationToken::new(),
+    }));
+    tasks.spawn("surroundings of groups", groups.clone().watch_catalog());
+    let surveys = placement::run(groups.clone(), connections.clone());
+    tasks.spawn("leader placement", surveys);
+    let serve = outputs::serve(groups.clone(), setup.event_listener);
+    tasks.spawn("accept readers of events", serve);
+    groups
+}
+
+impl Groups {
+    /// Returns the ids of the groups that this node has joined, in ascending order.
+    #[must_use]
+    pub fn joined(&self) -> Vec<GroupId> {
+        let members = self.members();
+        let joined = members.iter().filter(|(_, joined)| !joined.has_failed);
+        joined.map(|(group, _)| *group).collect()
+    }
+
+    /// Returns the bootstrap peers that this node cannot reach, each with its name, address or id
+    /// and the duration of the outage. A node that uses no group may not monitor its list.
+    #[must_use]
+    pub fn unreachable_bootstrap_peers(&self) -> Vec<(String, Duration)> {
+        let now = self.0.tasks.runtime().now();
+        let peers = self.0.creation.unreachable().into_iter();
+        peers
+            .map(|(peer, since)| (peer, now.since(since)))
+            .collect()
+    }
+
+    /// Creates an empty group that this node has joined, without a quorum of the bootstrap peers.
+    ///
+    /// Use this method if all disks of a durable group are lost, if a bootstrap peer is missing at
+    /// the first start, or with [`join_only`](crate::groups::GroupBuilder::join_only). Call it on
+    /// one node only. If the group still exists elsewhere, the two generations conflict when they
+    /// meet. The method returns once the creation has begun; wait for
+    /// [`online`](crate::groups::GroupConditions::online).
+    ///
+    /// # Errors
+    /// [`OperationRefused::Exists`] if the node belongs to a generation, or if a member was alive
+    /// in the last 60 s. [`OperationRefused::NotAMember`] if the node has not joined the group.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let key = smalti::GroupKey::named("ledger");
+    /// let group = network.groups().with_key(key).join_only().join().await?;
+    /// // Later, once an operator has confirmed that the group does not exist:
+    /// network.groups().create(group.id())?;
+    /// group.when().online().await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn create(&self, group: GroupId) -> Result<(), OperationRefused> {
+        self.force_creation(group, false)
+    }
+
+    pub(in crate::groups) fn force_creation(
+        &self,
+        group: GroupId,
+        is_restore: bool,
+    ) -> Result<(), OperationRefused> {
+        let (status, may_write) = self
+            .status_and_access(group)
+            .ok_or(OperationRefused::NotAMember)?;
+        if !may_write {
+            return Err(OperationRefused::ReadOnly);
+        }
+        match status.waiting {
+            _ if status.generation.is_some() => Err(OperationRefused::Exists),
+            Some(Waiting::Members { members, .. }) if !members.is_empty() => {
+                Err(OperationRefused::Exists)
+            }
+            Some(Waiting::Incompatible(..) | Waiting::Attempt(_)) => Err(OperationRefused::Exists),
+            None | Some(Waiting::Searching | Waiting::Ticket) => Err(OperationRefused::NotWaiting),
+            Some(_) => {
+                self.0
+                    .creation
+                    .send(group, GroupInput::Force { is_restore });
+                Ok(())
+            }
+        }
+    }
+
+    /// Returns the status and the metrics of each group.
+    pub(crate) fn metrics(&self) -> Vec<GroupMetrics> {
+        let stall = self.0.store.as_ref().and_then(Store::stall);
+        let members = self.members();
+        let metrics = members.iter().map(|(group, joined)| {
+            let status = joined.status.get();
+            let read_stall = joined
+                .outputs
+                .as_ref()
+                .and_then(|store| store.reads.stall());
+            let stall = stall.max(read_stall);
+            GroupMetrics {
+                group: *group,
+                name: joined.name.clone(),
+                unavailable: Unavailable::of(&status, stall.filter(|_| joined.is_durable)),
+                status,
+                commands: joined.meter.commands.read(),
+                applies: joined.meter.applies.read(),
+                strong_reads: joined.meter.strong_reads.read(),
+                elections: joined.meter.elections.read(),
+            }
+        });
+        metrics.collect()
+    }
+
+    /// Returns the status of each group.
+    pub(in crate::groups) fn statuses(&self) -> BTreeMap<GroupId, GroupStatus> {
+        let members = self.members();
+        let statuses = members.iter().map(|(id, it)| (*id, it.status.get()));
+        statuses.collect()
+    }
+
+    /// Returns the keys and the ticket gate of a group that this node has joined.
+    pub(crate) fn keyring(&self, group: GroupId) -> Option<Keyring> {
+        self.members().get(&group).map(|it| it.keyring.clone())
+    }
+
+    pub(crate) fn streams(&self) -> &Streams {
+        &self.0.streams
+    }
+
+    pub(in crate::groups) fn event_store(&self, group: GroupId) -> Option<Arc<EventStore>> {
+        self.members().get(&group)?.outputs.clone()
+    }
+
+    pub(super) fn set_event_store(&self, group: GroupId, store: Arc<EventStore>) {
+        if let Some(joined) = self.members().get_mut(&group) {
+            joined.outputs = Some(store);
+        }
+    }
+
+    /// Attaches the state of a higher layer to `group`, until this node leaves the group.
+    pub(crate) fn attach(&self, group: GroupId, attachment: Arc<dyn Any + Send + Sync>) {
+        if let Some(joined) = self.members().get_mut(&group) {
+            joined.attachment = Some(attachment);
+        }
+    }
+
+    pub(crate) fn attachment(&self, group: GroupId) -> Option<Arc<dyn Any + Send + Sync>> {
+        self.members().get(&group)?.attachment.clone()
+    }
+
+    /// Runs an admin command. The caller must have authorized the operator.
+    pub(crate) async fn operate(
+        &self,
+        group: GroupId,
+        operation: Operation,
+    ) -> Result<(), OperationRefused> {
+        let skips = self.dispatch_operation(group, operation)?;
+        if operation == Operation::Delete {
+            // Check this node's own ticket, because the members ignore a deletion from a node
+            // without a valid one.
+            let gate = self.keyring(group).and_then(|it| it.gate);
+            if !self.has_tickets(gate.as_ref(), self.0.local).await {
+                return Err(OperationRefused::NotAMember);
+            }
+            // The operator can send the command to any node. If this node has no generation and is
+            // only waiting for the group, it must keep waiting after the deletion, like the other
+            // waiting nodes.
+            let generation = self
+                .status_and_access(group)
+                .and_then(|(it, _)| it.generation);
+            let after = generation.map_or(AfterDelete::KeepWaiting, |_| AfterDelete::Stop);
+            let stored = self.0.creation.delete(group, after);
+            let stored = self
+                .0
+                .tasks
+                .timeout(COMMAND_TIMEOUT, "delete group", stored)
+                .await;
+            return stored
+                .and_then(Result::ok)
+                .ok_or(OperationRefused::Unconfirmed);
+        }
+        match skips {
+            Some((of, entry)) if !self.0.skipped.add(group, of, entry).await => {
+                Err(OperationRefused::NotStored)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Validates an operation and forwards it to the group. For a skip, returns the generation and
+    /// the entry to persist.
+    fn dispatch_operation(
+        &self,
+        group: GroupId,
+        operation: Operation,
+    ) -> Result<Option<(Generation, Position)>, OperationRefused> {
+        let members = self.members();
+        let joined = members.get(&group).ok_or(OperationRefused::NotAMember)?;
+        let status = joined.status.get();
+        let event = match operation {
+            Operation::Create => {
+                drop(members);
+                return self.create(group).map(|()| None);
+            }
+            Operation::Delete if joined.has_failed => return Err(OperationRefused::NotAMember),
+            Operation::Delete => return Ok(None),
+            // The operator observes the result in the group's status.
+            Operation::TransferLeadership if status.is_leader() => {
+                Event::TransferLeadership(None, oneshot::channel().0)
+            }
+            Operation::Remove(peer) if status.is_leader() => Event::Remove(peer),
+            Operation::TransferLeadership | Operation::Remove(_) => {
+                return Err(OperationRefused::NotLeader);
+            }
+            Operation::Recover if status.quorum_lost.is_some() => Event::Recover,
+            Operation::Recover => return Err(OperationRefused::HasQuorum),
+            Operation::Resolve(keep) => {
+                status.check_resolve(keep, joined.keyring.may_write())?;
+                Event::Resolve(keep)
+            }
+            Operation::DeclareEventsLost { first, end } => {
+                status.check_lost(&(first..end), joined.keyring.may_write())?;
+                Event::DeclareEventsLost(first..end)
+            }
+            Operation::Skip(wanted) => {
+                // Only the entry at which the state machine panicked may be skipped. Any other
+                // entry may hold an acknowledged write, which a skip would delete at the next
+                // restart.
+                let has_failed = matches!(
+                    status.stopped,
+                    Some(Stopped::Poisoned { entry, .. }) if entry == wanted
+                );
+                if !joined.is_durable {
+                    return Err(OperationRefused::NotStored);
+                }
+                let skipped = status.generation.filter(|_| has_failed);
+                let skipped = skipped.map(|of| Some((of, wanted)));
+                return skipped.ok_or(OperationRefused::NotPoisoned);
+            }
+        };
+        let sent = joined.events.send(event);
+        sent.map_err(|_| OperationRefused::NotAMember)?;
+        Ok(None)
+    }
+
+    /// Returns the group's name for logs, or its short id if this node is not a member.
+    pub(crate) fn name_of(&self, group: GroupId) -> Arc<str> {
+        let name = self.members().get(&group).map(|it| it.name.clone());
+        name.unwrap_or_else(|| group.short().into())
+    }
+
+    /// Sends an event to a group's worker, and returns the group's name. Returns `None` if the node
+    /// is not a member.
+    pub(in crate::groups) fn send_event(&self, group: GroupId, event: Event) -> Option<Arc<str>> {
+        let members = self.members();
+        let joined = members.get(&group)?;
+        joined.events.send(event).ok()?;
+        Some(joined.name.clone())
+    }
+
+    /// Returns the node's status in a group and whether it may write, or `None` if it is not a
+    /// member.
+    pub(in crate::groups) fn status_and_access(
+        &self,
+        group: GroupId,
+    ) -> Option<(GroupStatus, bool)> {
+        let members = self.members();
+        let joined = members.get(&group).filter(|joined| !joined.has_failed)?;
+        Some((joined.status.get(), joined.keyring.may_write()))
+    }
+
+    /// Returns the number of bond protocol violations by peers since the node started.
+    pub(crate) fn violations(&self) -> u64 {
+        self.0.multiplexer.stats().violations
+    }
+
+    pub(crate) fn tasks(&self) -> &Tasks {
+        &self.0.tasks
+    }
+
+    pub(in crate::groups) fn rng(&self) -> ChaCha8Rng {
+        ChaCha8Rng::from_seed(self.0.tasks.runtime().seed("group"))
+    }
+
+    /// Returns the token that is cancelled when the node shuts down.
+    pub(in crate::groups) fn shutdown(&self) -> &CancellationToken {
+        &self.0.shutdown
+    }
+
+    /// Waits until this node's previous membership in `group` has ended, if it is about to end.
+    /// Returns `false` if the application still uses that membership.
+    pub(super) async fn wait_until_vacant(&self, group: GroupId) -> bool {
+        let previous = self.members().get(&group).map(|joined| {
+            let status = joined.status.clone();
+            (joined.departure.clone(), status, joined.ended.clone())
+        });
+        let Some((departure, status, mut ended)) = previous else {
+            return true;
+        };
+        // The status is up to date after this wait, because a worker that ends publishes its status
+        // before it drops the requests to leave.
+        departure.requests.ended().await;
+        if !departure.released.is_cancelled() && status.get().stopped.is_none() {
+            return false;
+        }
+        // An error means that the worker has ended.
+        let _ = ended.wait_for(|ended| *ended).await;
+        true
+    }
+
+    /// Registers a group. Returns `false` if the node has already joined it.
+    pub(super) fn register(&self, group: GroupId, joined: JoinedGroup) -> bool {
+        let mut members = self.members();
+        if members.get(&group).is_some_and(|joined| !joined.has_failed) {
+            return false;
+        }
+        members.insert(group, joined);
+        drop(members);
+        self.0.added.notify_one();
+        true
+    }
+
+    pub(super) fn unregister(&self, group: GroupId) {
+        let mut members = self.members();
+        let Some(joined) = members.get_mut(&group) else {
+            return;
+        };
+        match joined.status.get().stopped {
+            None | Some(Stopped::Left | Stopped::ShutDown | Stopped::Deleted) => {
+                members.remove(&group);
+            }
+            Some(_) => joined.has_failed = true,
+        }
+    }
+
+    /// Stops all groups and then closes all bonds. Waits for the slowest departure.
+    pub(crate) async fn shut_down(&self) {
+        self.0.shutdown.cancel();
+        let ended: Vec<_> = self.members().values().map(|it| it.ended.clone()).collect();
+        for mut ended in ended {
+            // An error means that the worker has ended.
+            let _ = ended.wait_for(|ended| *ended).await;
+        }
+        // A registration that is not withdrawn in time expires later.
+        let left =
+            self.0
+                .tasks
+                .timeout(LEAVE_TIMEOUT, "leave messages", self.0.creation.shut_down());
+        futures_util::future::join(left, self.0.multiplexer.close()).await;
+    }
+
+    /// Releases the data directory. All tasks of the node must have ended.
+    pub(crate) async fn close_disk(&self) {
+        self.0.skipped.close().await;
+    }
+
+    /// Reports for each group whether the catalog lists a member, whenever that changes.
+    async fn watch_catalog(self) {
+        let mut watch = self.0.discovery.catalog_watch();
+        let mut co_members = Selection::default();
+        loop {
+            self.report_advertised(&watch.current(), &mut co_members);
+            crate::select! {
+                // Fails only if the node shuts down.
+                changed = watch.changed() => if changed.is_err() { return },
+                () = self.0.added.notified() => {},
+            }
+        }
+    }
+
+    /// Reports the changes in `catalog`. `co_members` caches the peers that share a group with this
+    /// node.
+    fn report_advertised(&self, catalog: &Catalog, co_members: &mut Selection) {
+        let mut members = self.members();
+        // If this node has just joined a group, clear the cache so that the whole catalog is
+        // scanned. The worker must learn of all existing members immediately. Otherwise, it could
+        // create the group a second time.
+        if members
+            .values()
+            .any(|membership| membership.is_advertised.is_none())
+        {
+            *co_members = Selection::default();
+        }
+        co_members.update(catalog, |entry| {
+            entry
+                .groups()
+                .keys()
+                .any(|group| members.contains_key(group))
+        });
+        // Iterate over the groups of each peer, not over this node's groups. A peer in the catalog
+        // is in few groups, but this node may be in many.
+        let groups = co_members.peers().flat_map(PeerEntry::groups);
+        let advertised = groups.filter_map(|(group, info)| info.generation.map(|_| *group));
+        let advertised: BTreeSet<GroupId> = advertised.collect();
+        for (group, membership) in &mut *members {
+            let is_advertised = advertised.contains(group);
+            if membership.is_advertised.replace(is_advertised) != Some(is_advertised) {
+                self.0
+                    .creation
+                    .send(*group, GroupInput::Advertised(is_advertised));
+            }
+        }
+    }
+
+    fn members(&self) -> MutexGuard<'_, BTreeMap<GroupId, JoinedGroup>> {
+        self.0.members.lock().ignore_poison()
+    }
+}
+
+impl fmt::Debug for Groups {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Groups")
+            .field("joined", &self.joined())
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,766 @@
+//! The status of a group, and conditions that wait for it.
+
+use std::fmt;
+use std::future::Future;
+use std::ops::RangeInclusive;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use smalti_base::id::PeerId;
+use smalti_consensus::bonds::{BondInfo, BondState};
+use smalti_consensus::creation::Waiting;
+use smalti_consensus::events::EventRange;
+use smalti_consensus::{Conflict, Generation, Index, Position, Role, Status, Term, Version};
+use tokio::sync::mpsc;
+
+use super::error::Stopped;
+use crate::groups::admin::operation::OperationRefused;
+use crate::groups::worker::inbox::Event;
+use crate::task::condition::Condition;
+use crate::watch;
+
+/// An inclusive range of log indexes.
+pub type IndexRange = RangeInclusive<Index>;
+
+/// A snapshot of a node's status in a group, returned by
+/// [`status`](crate::groups::GroupAdmin::status).
+///
+/// # Examples
+/// ```no_run
+/// # fn example(group: smalti::Group) {
+/// let status = group.status();
+/// println!("{:?} in term {}, applied index {}", status.role, status.term, status.applied);
+/// # }
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupStatus {
+    /// The generation that the node belongs to, or `None` while the node is looking for one.
+    pub generation: Option<Generation>,
+    /// The node's Raft role.
+    pub role: Role,
+    /// The latest term that the node has seen.
+    pub term: Term,
+    /// The leader that the node knows, which may be the node itself.
+    pub leader: Option<PeerId>,
+    /// The voters according to this node's log, in ascending order. While the voters are changing,
+    /// these are the previous voters.
+    pub voters: Arc<[PeerId]>,
+    /// The position of the last entry in the node's log.
+    pub last: Position,
+    /// The index of the first entry in the node's log. Earlier entries are compacted into the
+    /// snapshot.
+    pub first_retained: Index,
+    /// The highest log index that the node knows to be committed.
+    pub committed: Index,
+    /// The index of the last entry that the node has applied.
+    pub applied: Index,
+    /// The number of client commands applied in this generation. The count is equal on all members
+    /// that have applied the same entries.
+    pub commands: u64,
+    /// Whether the node knows the leader and has caught up. To catch up, it must apply all writes
+    /// that were acknowledged before it learned of that leader. A node that has just joined also
+    /// stays offline while it [waits to become a voter](Self::awaits_vote).
+    pub is_online: bool,
+    /// Whether the node would be online if it could decode all values.
+    pub(crate) is_ready: bool,
+    /// The number of values in a collection that this node
+    /// [cannot decode](crate::collections::UndecodableValue). While there are any, the node is
+    /// offline and `applied` does not advance, although the node still replicates and votes.
+    pub undecodable_values: u64,
+    /// The offsets of the retained events that this node lacks, in ascending order. While there are
+    /// any, the node is offline and fetches them from other members. It still votes, and serves its
+    /// other events. See [`declare_events_lost`](crate::groups::GroupAdmin::declare_events_lost).
+    pub missing_events: Vec<std::ops::Range<u64>>,
+    /// Whether the node is caught up, but not online yet because the group may need it as a voter.
+    /// Commands and queries already work. This usually lasts a few round trips, or up to 5 s if a
+    /// voter is unreachable.
+    pub awaits_vote: bool,
+    /// The number of [generation changes](crate::groups::Group::take_generation_changes) since the
+    /// node joined, which is also the sequence number of the latest change.
+    pub generation_changes: u64,
+    /// The version of the rules with which the group applies its log. A new release takes effect
+    /// once all members run a version of Smalti that supports it.
+    pub release: u16,
+    /// The unreachable peers, if the group [has lost its
+    /// quorum](crate::groups::GroupEvent::QuorumLost).
+    pub quorum_lost: Option<Arc<[PeerId]>>,
+    /// The conflict between two generations of a durable group, until an operator calls
+    /// [`resolve`](crate::groups::GroupAdmin::resolve). One generation stays active, and the other
+    /// is sealed. Members of the active generation report the conflict only while they are
+    /// connected to a member of the sealed generation.
+    pub conflict: Option<Conflict>,
+    /// Whether the leader has permitted this node to stop. See [`GroupConditions::safe_to_stop`].
+    pub may_stop: bool,
+    /// The reason why the node can neither join nor create the group, or why its generation is not
+    /// confirmed.
+    pub waiting: Option<Waiting>,
+    /// The reason why the group has stopped on this node, or `None` while it is running.
+    pub stopped: Option<Stopped>,
+}
+
+impl GroupStatus {
+    pub(in crate::groups) fn new() -> Self {
+        Self {
+            generation: None,
+            role: Role::Forming,
+            term: Term::ZERO,
+            leader: None,
+            voters: Arc::new([]),
+            last: Position::ZERO,
+            first_retained: Index::ZERO.next(),
+            committed: Index::ZERO,
+            applied: Index::ZERO,
+            commands: 0,
+            undecodable_values: 0,
+            missing_events: Vec::new(),
+            is_online: false,
+            is_ready: false,
+            awaits_vote: false,
+            generation_changes: 0,
+            release: 0,
+            quorum_lost: None,
+            conflict: None,
+            may_stop: false,
+            waiting: None,
+            stopped: None,
+        }
+    }
+
+    /// Returns the status that follows this one.
+    pub(in crate::groups) fn updated(&self, status: &Status<'_>, waiting: Option<Waiting>) -> Self {
+        let leader = status.leader.map(|leader| leader.peer);
+        let voters = || status.configuration.old_voters().map(|voter| voter.peer);
+        let voters = if voters().eq(self.voters.iter().copied()) {
+            self.voters.clone()
+        } else {
+            voters().collect()
+        };
+        Self {
+            generation: status.generation,
+            role: status.role,
+            term: status.term,
+            leader,
+            voters,
+            last: status.last,
+            first_retained: status.first_retained,
+            committed: status.commit,
+            applied: status.applied,
+            commands: status.commands,
+            is_online: status.is_ready,
+            is_ready: status.is_ready,
+            undecodable_values: 0,
+            missing_events: status
+                .missing_events
+                .iter()
+                .map(EventRange::offsets)
+                .collect(),
+            awaits_vote: status.awaits_vote,
+            generation_changes: self.generation_changes,
+            release: status.release,
+            quorum_lost: (status.quorum_loss)
+                .map(|stalled| stalled.missing.iter().map(|it| it.peer).collect()),
+            conflict: status.conflict,
+            may_stop: status.may_stop,
+            waiting,
+            stopped: None,
+        }
+    }
+
+    /// Returns the final status of a group that has stopped.
+    pub(in crate::groups) fn after_stop(&self, reason: Stopped) -> Self {
+        Self {
+            role: Role::Stopped,
+            leader: None,
+            is_online: false,
+            is_ready: false,
+            awaits_vote: false,
+            quorum_lost: None,
+            conflict: None,
+            missing_events: Vec::new(),
+            may_stop: false,
+            waiting: None,
+            stopped: Some(reason),
+            ..self.clone()
+        }
+    }
+
+    /// Returns the indexes of the entries in the node's log. The range is empty if the log is
+    /// empty.
+    #[must_use]
+    pub const fn log(&self) -> IndexRange {
+        self.first_retained..=self.last.index
+    }
+
+    /// Returns whether the node knows a leader and has not detected a loss of quorum. The result
+    /// is `false` during an election, and if the group is forming or has stopped on this node.
+    #[must_use]
+    pub const fn has_quorum(&self) -> bool {
+        self.leader.is_some() && self.quorum_lost.is_none()
+    }
+
+    /// Returns whether this node belongs to the sealed generation of a
+    /// [conflict](Self::conflict), and therefore rejects commands and strong queries.
+    #[must_use]
+    pub fn is_sealed(&self) -> bool {
+        self.conflict
+            .is_some_and(|it| Some(it.sealed) == self.generation)
+    }
+
+    /// Checks that this node can force a recovery.
+    pub(in crate::groups) const fn check_recover(
+        &self,
+        may_write: bool,
+    ) -> Result<(), OperationRefused> {
+        if !may_write {
+            Err(OperationRefused::ReadOnly)
+        } else if self.generation.is_none() || self.stopped.is_some() {
+            Err(OperationRefused::NotAMember)
+        } else if self.has_quorum() && self.waiting.is_none() {
+            // The existence of a leader is not sufficient to refuse the request. A group also has a
+            // leader while an automatic recovery is waiting for confirmation, and an operator may
+            // force that recovery.
+            Err(OperationRefused::HasQuorum)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Checks that this node can declare the events at `offsets` lost.
+    pub(in crate::groups) fn check_lost(
+        &self,
+        offsets: &std::ops::Range<u64>,
+        may_write: bool,
+    ) -> Result<(), OperationRefused> {
+        if !may_write {
+            return Err(OperationRefused::ReadOnly);
+        }
+        let mut missing = self.missing_events.iter();
+        let is_missing = !offsets.is_empty()
+            && missing.any(|missing| missing.start <= offsets.start && offsets.end <= missing.end);
+        is_missing.then_some(()).ok_or(OperationRefused::NotMissing)
+    }
+
+    /// Checks that this node can resolve its conflict in favor of `keep`.
+    pub(in crate::groups) fn check_resolve(
+        &self,
+        keep: Generation,
+        may_write: bool,
+    ) -> Result<(), OperationRefused> {
+        if !may_write {
+            return Err(OperationRefused::ReadOnly);
+        }
+        let conflict = self.conflict.ok_or(OperationRefused::NoConflict)?;
+        let discard = conflict.other_than(keep);
+        discard.map(drop).ok_or(OperationRefused::NotInConflict)
+    }
+
+    /// Returns whether the node is the leader.
+    #[must_use]
+    pub fn is_leader(&self) -> bool {
+        self.role == Role::Leader
+    }
+
+    /// Returns the version of the node's state, or `None` if the node has not joined a generation
+    /// yet.
+    #[must_use]
+    pub fn version(&self) -> Option<Version> {
+        self.generation.map(|generation| Version {
+            generation,
+            index: self.applied,
+        })
+    }
+}
+
+/// Creates conditions on a group.
+///
+/// A [`Condition`] is a cancel-safe future that resolves to `Ok` as soon as it is met.
+///
+/// # Errors
+/// If the group has stopped on this node, a condition that is not met resolves to [`Stopped`].
+///
+/// # Examples
+/// ```
+/// use smalti::groups::{Group, NoOp, Stopped};
+///
+/// async fn report_leadership(group: &Group<NoOp>) -> Result<(), Stopped> {
+///     loop {
+///         group.when().is_leader().await?;
+///         println!("this node is the leader");
+///         let leader = group.when().leader_changed().await?;
+///         println!("{leader} is the leader");
+///     }
+/// }
+/// ```
+#[derive(Clone)]
+pub struct GroupConditions {
+    status: watch::Sender<GroupStatus>,
+    events: mpsc::UnboundedSender<Event>,
+}
+
+impl GroupConditions {
+    pub(in crate::groups) const fn new(
+        status: watch::Sender<GroupStatus>,
+        events: mpsc::UnboundedSender<Event>,
+    ) -> Self {
+        Self { status, events }
+    }
+
+    fn condition(
+        &self,
+        is_met: impl Fn(&GroupStatus) -> bool + Send + Sync + 'static,
+    ) -> Condition {
+        Condition::when(&self.status, is_met)
+    }
+
+    /// Waits until this node knows a leader, and returns the leader.
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
+    pub fn leader_elected(&self) -> Condition<PeerId> {
+        Condition::peer(&self.status, |status| status.leader)
+    }
+
+    /// Waits until a node other than the current leader is the leader, and returns that node.
+    ///
+    /// If the condition is polled again, it waits for a leader other than the one it last returned.
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(group: smalti::Group) {
+    /// let mut changed = group.when().leader_changed();
+    /// while let Ok(leader) = (&mut changed).await {
+    ///     println!("{leader} is the new leader");
+    /// }
+    /// # }
+    /// ```
+    pub fn leader_changed(&self) -> Condition<PeerId> {
+        self.leader_elected().changed()
+    }
+
+    /// Waits until `peer` is the leader.
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
+    pub fn leader_is(&self, peer: PeerId) -> Condition {
+        self.condition(move |status| status.leader == Some(peer))
+    }
+
+    /// Waits until this node is the leader.
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
+    pub fn is_leader(&self) -> Condition {
+        self.condition(GroupStatus::is_leader)
+    }
+
+    /// Waits until another node is the leader.
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
+    pub fn is_follower(&self) -> Condition {
+        self.condition(|status| status.leader.is_some() && !status.is_leader())
+    }
+
+    /// Waits until this node is online, which means that it serves commands and queries.
+    ///
+    /// A node is online if it knows a leader that a majority of the voters has confirmed, and has
+    /// applied all writes that were acknowledged before it found that leader.
+    ///
+    /// The node stays online while it follows the same leader. If that leader loses its majority,
+    /// the node may miss newer writes until it learns of the next leader. A
+    /// [`Strong`](crate::groups::Consistency::Strong) query never misses them.
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
+    pub fn online(&self) -> Condition {
+        self.condition(|status| status.is_online)
+    }
+
+    /// Waits until this node is online. This is an alias of [`online`](Self::online).
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
+    pub fn is_online(&self) -> Condition {
+        self.online()
+    }
+
+    /// Waits until this node is not [online](Self::online).
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
+    pub fn offline(&self) -> Condition {
+        self.online().unmet()
+    }
+
+    /// Waits until this node can be stopped without making the group unavailable.
+    ///
+    /// Use this condition for rolling restarts: await it on the next node, stop that node, and
+    /// start it again.
+    ///
+    /// The leader grants permission to one node at a time, once all other nodes have caught up. The
+    /// node then has 15 s to stop. After that, call this method again. The condition is never met
+    /// on the only node of an in-memory group, because the data would be lost.
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     network: smalti::Network,
+    /// #     group: smalti::Group,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// group.when().safe_to_stop().await?;
+    /// network.shutdown().await;
+    /// # Ok(()) }
+    /// ```
+    pub fn safe_to_stop(&self) -> Condition {
+        // Sending fails only if the group has stopped.
+        let _ = self.events.send(Event::RequestStop);
+        self.condition(|status| status.may_stop)
+    }
+
+    /// Waits until the group has lost its quorum.
+    ///
+    /// [`GroupStatus::quorum_lost`] lists the unreachable peers. If they have failed permanently,
+    /// use [`recover`](crate::groups::GroupAdmin::recover).
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
+    pub fn quorum_lost(&self) -> Condition {
+        self.condition(|status| status.quorum_lost.is_some())
+    }
+
+    /// Waits for the next generation change, which follows a recovery or a split brain.
+    ///
+    /// [`take_generation_changes`](crate::groups::Group::take_generation_changes) returns the
+    /// details.
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
+    /// group.when().generation_changed().await?;
+    /// eprintln!("writes may have been lost: {:?}", group.take_generation_changes());
+    /// # Ok(()) }
+    /// ```
+    pub fn generation_changed(&self) -> Condition {
+        let now = self.status.get().generation_changes;
+        self.condition(move |status| status.generation_changes > now)
+    }
+
+    /// Waits until this node has applied all entries up to `version`.
+    ///
+    /// Use this condition to read a write that was executed on another node. The condition is not
+    /// met while the node belongs to a generation other than that of `version`.
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     group: smalti::Group,
+    /// #     version: smalti::groups::Version,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// group.when().reaches(version).await?;
+    /// // This query sees the write that returned `version`.
+    /// group.query((), smalti::Consistency::Weak).await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn reaches(&self, version: impl Into<Version>) -> Condition {
+        let version = version.into();
+        self.condition(move |status| {
+            status.generation == Some(version.generation) && status.applied >= version.index
+        })
+    }
+
+    /// Waits until this node has applied another committed entry. Use [`Committed::reaches`] to
+    /// wait for a specific index.
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
+    pub fn committed(&self) -> Committed {
+        let next = self.status.get().applied.next();
+        Committed {
+            next: self.condition(move |status| status.applied >= next),
+            status: self.status.clone(),
+        }
+    }
+}
+
+impl fmt::Debug for GroupConditions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("GroupConditions")
+    }
+}
+
+/// A future that resolves when this node applies another entry, or the group stops. See
+/// [`GroupConditions::committed`].
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(group: smalti::Group) {
+/// while group.when().committed().await.is_ok() {
+///     println!("applied index {}", group.status().applied);
+/// }
+/// # }
+/// ```
+#[derive(Clone, Debug)]
+#[must_use = "a condition does nothing unless it is awaited"]
+pub struct Committed {
+    next: Condition,
+    status: watch::Sender<GroupStatus>,
+}
+
+impl Committed {
+    /// Waits until all entries up to `index` are committed and applied on this node.
+    ///
+    /// # Errors
+    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     group: smalti::Group,
+    /// #     index: smalti::groups::Index,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// group.when().committed().reaches(index).await?;
+    /// assert!(group.status().applied >= index);
+    /// # Ok(()) }
+    /// ```
+    pub fn reaches(self, index: impl Into<Index>) -> Condition {
+        let index = index.into();
+        Condition::when(&self.status, move |status| status.applied >= index)
+    }
+}
+
+impl Future for Committed {
+    type Output = Result<(), Stopped>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.next).poll(cx)
+    }
+}
+
+/// A snapshot of this node's bonds in a group, ordered by peer.
+///
+/// A bond is an authenticated connection between two members of a group.
+///
+/// # Examples
+/// ```no_run
+/// # fn example(group: smalti::Group) {
+/// for peer in group.bonds().bonded() {
+///     println!("connected to {}", peer.short());
+/// }
+/// # }
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Bonds(pub(in crate::groups) Vec<Bond>);
+
+/// The state of this node's bond with one peer in one group.
+pub type Bond = BondInfo;
+
+impl Bonds {
+    /// Returns all bonds, including those that are not established.
+    pub fn iter(&self) -> impl Iterator<Item = &Bond> {
+        self.0.iter()
+    }
+
+    /// Returns the peers with an established bond.
+    pub fn bonded(&self) -> impl Iterator<Item = PeerId> + '_ {
+        let up = self.iter().filter(|bond| is_established(bond));
+        up.map(|bond| bond.peer)
+    }
+
+    /// Returns the number of established bonds.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.bonded().count()
+    }
+
+    /// Returns whether no bond is established.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+}
+
+const fn is_established(bond: &Bond) -> bool {
+    matches!(bond.state, BondState::Bonded { .. })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use futures_util::FutureExt;
+    use smalti_base::id::Digest;
+
+    use super::*;
+
+    fn peer(n: u8) -> PeerId {
+        PeerId::from_bytes([n; 32])
+    }
+
+    fn generation(n: u8) -> Generation {
+        Generation(Digest::from_bytes([n; 32]))
+    }
+
+    fn version(n: u8) -> Version {
+        Version {
+            generation: generation(n),
+            index: Index(4),
+        }
+    }
+
+    fn status(role: Role, leader: Option<PeerId>, applied: u64) -> GroupStatus {
+        GroupStatus {
+            generation: Some(generation(1)),
+            role,
+            leader,
+            applied: Index(applied),
+            is_online: leader.is_some(),
+            ..GroupStatus::new()
+        }
+    }
+
+    fn is_ready(condition: &mut (impl Future + Unpin)) -> bool {
+        let mut cx = Context::from_waker(Waker::noop());
+        Pin::new(condition).poll(&mut cx).is_ready()
+    }
+
+    #[test]
+    fn conditions_match_the_status() {
+        let none = status(Role::Follower, None, 3);
+        let leads = status(Role::Leader, Some(peer(1)), 3);
+        let follows = status(Role::Follower, Some(peer(2)), 4);
+        let stopped = GroupStatus {
+            generation_changes: 1,
+            ..leads.after_stop(Stopped::Left)
+        };
+        type Make = fn(&GroupConditions) -> Condition;
+        let reaches: [Make; 2] = [
+            |when| when.reaches(version(1)),
+            |when| when.reaches(version(2)),
+        ];
+        let table: [(&str, Make, [bool; 4]); 12] = [
+            ("reaches version", reaches[0], [false, false, true, false]),
+            ("another generation", reaches[1], [false; 4]),
+            (
+                "elected",
+                |when| when.leader_elected().unmet().unmet(),
+                [false, true, true, false],
+            ),
+            (
+                "is 1",
+                |when| when.leader_is(peer(1)),
+                [false, true, false, false],
+            ),
+            (
+                "leads",
+                GroupConditions::is_leader,
+                [false, true, false, false],
+            ),
+            (
+                "follows",
+                GroupConditions::is_follower,
+                [false, false, true, false],
+            ),
+            (
+                "online",
+                GroupConditions::online,
+                [false, true, true, false],
+            ),
+            (
+                "offline",
+                GroupConditions::offline,
+                [true, false, false, true],
+            ),
+            (
+                "reaches",
+                |when| when.committed().reaches(Index(4)),
+                [false, false, true, false],
+            ),
+            (
+                "not elected",
+                |when| when.leader_elected().unmet(),
+                [true, false, false, true],
+            ),
+            (
+                "changed",
+                |when| when.leader_changed().unmet().unmet(),
+                [false, true, true, false],
+            ),
+            (
+                "generation_changed",
+                GroupConditions::generation_changed,
+                [false, false, false, true],
+            ),
+        ];
+        for (name, make, expected) in table {
+            let watched = watch::Sender::new(none.clone());
+            let condition = make(&GroupConditions::new(
+                watched.clone(),
+                mpsc::unbounded_channel().0,
+            ));
+            for (status, expected) in [&none, &leads, &follows, &stopped]
+                .into_iter()
+                .zip(expected)
+            {
+                watched.send_replace(status.clone());
+                assert_eq!(condition.is_condition_met(), expected, "{name}: {status:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_condition_completes_each_time_it_becomes_true() {
+        let watched = watch::Sender::new(status(Role::Leader, Some(peer(1)), 3));
+        let when = GroupConditions::new(watched.clone(), mpsc::unbounded_channel().0);
+        let (mut led, mut changed, mut more) = (
+            when.leader_elected(),
+            when.leader_changed(),
+            when.committed(),
+        );
+        assert!(is_ready(&mut led) && !is_ready(&mut led));
+        assert!(!is_ready(&mut changed) && !is_ready(&mut more));
+        watched.send_replace(status(Role::Follower, None, 3));
+        assert!(!is_ready(&mut led) && !is_ready(&mut changed));
+        watched.send_replace(status(Role::Follower, Some(peer(2)), 4));
+        assert!(is_ready(&mut led) && is_ready(&mut changed) && is_ready(&mut more));
+    }
+
+    #[test]
+    fn leader_conditions_return_each_new_leader_and_then_the_stop_reason() {
+        let watched = watch::Sender::new(status(Role::Follower, None, 3));
+        let when = GroupConditions::new(watched.clone(), mpsc::unbounded_channel().0);
+        let (mut elected, mut changed) = (when.leader_elected(), when.leader_changed());
+        for (leader, is_elected, is_changed) in [
+            (Some(1), true, true),
+            (Some(1), false, false),
+            (Some(2), true, true),
+            (None, false, false),
+            (Some(2), true, false),
+            (Some(1), true, true),
+        ] {
+            let leader = leader.map(peer);
+            watched.send_replace(status(Role::Follower, leader, 3));
+            let expected = |is_ready: bool| leader.filter(|_| is_ready).map(Ok);
+            assert_eq!((&mut elected).now_or_never(), expected(is_elected));
+            assert_eq!((&mut changed).now_or_never(), expected(is_changed));
+            assert_eq!(elected.clone().now_or_never(), leader.map(Ok));
+        }
+        watched.send_replace(watched.get().after_stop(Stopped::Deleted));
+        watched.end(Stopped::Deleted);
+        assert_eq!(elected.now_or_never(), Some(Err(Stopped::Deleted)));
+        assert_eq!(changed.now_or_never(), Some(Err(Stopped::Deleted)));
+    }
+}

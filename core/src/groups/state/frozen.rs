@@ -1,0 +1,112 @@
+//! Checks and digests the snapshots of a replicated state while they are encoded.
+
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use smalti_base::id::Digest;
+use smalti_base::sync::IgnorePoison;
+use smalti_consensus::{CHUNK_LEN_MAX, CHUNKS_MAX, ChunkStream, FrozenState, Index};
+
+/// The maximum number of chunks when a simulation shortens the chunk length. If a state would need
+/// more chunks than this, the usual chunk length is used.
+const SHORT_CHUNKS_MAX: usize = 64;
+
+/// The maximum number of chunks of a state. A snapshot's manifest can list more, but the remaining
+/// quarter is reserved for the chunks of the client sessions.
+pub(super) const STATE_CHUNKS_MAX: usize = CHUNKS_MAX / 4 * 3;
+
+/// The state digests that were computed while snapshots were encoded, and that the group has not
+/// collected yet.
+#[derive(Default)]
+pub(in crate::groups) struct PendingDigests(Mutex<Vec<(Index, Digest)>>);
+
+impl PendingDigests {
+    fn record(&self, digest: (Index, Digest)) {
+        let mut all = self.0.lock().ignore_poison();
+        if all.last() != Some(&digest) {
+            all.push(digest);
+        }
+    }
+
+    pub(in crate::groups) fn take(&self) -> Vec<(Index, Digest)> {
+        std::mem::take(&mut *self.0.lock().ignore_poison())
+    }
+}
+
+/// A snapshot of a replicated state.
+pub(in crate::groups) struct FrozenSnapshot {
+    pub(in crate::groups) state: Box<dyn FrozenState>,
+    /// The chunk length that a [simulation](crate::runtime::Variation) uses for a small state.
+    pub(super) short_chunk_len: Option<usize>,
+    /// The index of the last applied command, and the destination of the state's digest. `None` if
+    /// other members may encode the same state differently.
+    pub(super) digests: Option<(Index, Arc<PendingDigests>)>,
+}
+
+impl FrozenState for FrozenSnapshot {
+    /// Encodes the state. After the last chunk, the stream decodes the chunks again as a check. A
+    /// snapshot that cannot be restored must not replace the log.
+    fn chunks(&self, len: usize) -> ChunkStream {
+        let is_small = |short: &usize| self.state.chunks(*short).nth(SHORT_CHUNKS_MAX).is_none();
+        let len = self.short_chunk_len.filter(is_small).unwrap_or(len);
+        let mut chunks = self.state.chunks(len).enumerate();
+        let mut test = self.state.test_decoder().map(|decode| (decode, Vec::new()));
+        let mut digests = self.digests.clone();
+        let mut sum = digest(&[]);
+        Box::new(std::iter::from_fn(move || {
+            let Some((number, chunk)) = chunks.next() else {
+                if let Some((index, digests)) = digests.take() {
+                    digests.record((index, sum));
+                }
+                let (decode, chunks) = test.take()?;
+                let error = decode(&chunks).err()?;
+                tracing::error!(%error, "failed to decode a new snapshot; the log cannot be compacted");
+                return Some(None);
+            };
+            let chunk = chunk.filter(|chunk| is_within_limit(number + 1) && is_transferable(chunk));
+            if let Some(chunk) = chunk.as_ref().filter(|_| digests.is_some()) {
+                sum = extend_digest(sum, chunk);
+            }
+            if let Some((_, chunks)) = &mut test {
+                chunks.extend(chunk.clone());
+            }
+            Some(chunk)
+        }))
+    }
+}
+
+/// Returns whether other members accept a state of `chunks` chunks, and logs an error if not.
+fn is_within_limit(chunks: usize) -> bool {
+    if chunks > STATE_CHUNKS_MAX {
+        tracing::error!(
+            maximum = STATE_CHUNKS_MAX,
+            "a new snapshot has too many chunks; encode the state as longer chunks"
+        );
+    }
+    chunks <= STATE_CHUNKS_MAX
+}
+
+/// Returns whether other members accept `chunk`, and logs an error if not. A snapshot that they
+/// reject must not replace the log, because no member could join afterwards.
+fn is_transferable(chunk: &Bytes) -> bool {
+    if chunk.len() > CHUNK_LEN_MAX {
+        tracing::error!(
+            len = chunk.len(),
+            maximum = CHUNK_LEN_MAX,
+            "a chunk of a new snapshot is too long; split the state into shorter chunks"
+        );
+    }
+    chunk.len() <= CHUNK_LEN_MAX
+}
+
+/// Returns the digest with which members compare their states.
+pub(in crate::groups) fn digest(state: &[Bytes]) -> Digest {
+    let empty = Digest::from_bytes([0; 32]);
+    state
+        .iter()
+        .fold(empty, |sum, chunk| extend_digest(sum, chunk))
+}
+
+fn extend_digest(sum: Digest, chunk: &[u8]) -> Digest {
+    Digest::of("state of a group", &[sum.as_bytes(), chunk])
+}

@@ -1,0 +1,222 @@
+//! The event queue of a group's worker.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::Bytes;
+use smalti_base::id::PeerId;
+use smalti_base::time::Instant;
+use smalti_consensus::bonds::BondRefusal;
+use smalti_consensus::creation::GroupOutput;
+use smalti_consensus::{
+    Commands, Generation, LeadershipPreference, LeaveRefusal, StorageError, Survey, Term, WriteId,
+};
+use tokio::sync::mpsc;
+
+use super::calls::Outcomes;
+use super::query::{Consistency, Query};
+use super::transfers::TransferReply;
+use crate::groups::bonds::multiplexer::BondInbox;
+use crate::runtime::oneshot;
+use crate::task::tasks::TaskGuard;
+
+/// The maximum size of the queued messages of writers, in bytes. Further messages are dropped,
+/// which consensus tolerates.
+const MESSAGE_BYTES_MAX: usize = 64 << 20;
+
+/// The separate limit for messages of read-only members, so that they can neither displace the
+/// messages of writers nor delay them for long.
+const READER_MESSAGE_BYTES_MAX: usize = 8 << 20;
+
+/// The bytes that each queued message is charged in addition to its payload.
+const MESSAGE_OVERHEAD: usize = 256;
+
+/// An input of a group's worker.
+pub(in crate::groups) enum Event {
+    Bonded {
+        peer: PeerId,
+        may_write: bool,
+    },
+    Unbonded(PeerId),
+    Reachable(PeerId, bool),
+    Receiving(PeerId),
+    Refused(PeerId, BondRefusal),
+    Message {
+        peer: PeerId,
+        may_write: bool,
+        payload: Bytes,
+    },
+    Stored(Result<WriteId, StorageError>),
+    /// A reader has found these stored events to be damaged.
+    EventsDamaged(smalti_consensus::events::EventRange),
+    /// An operator declares the events at these offsets lost.
+    DeclareEventsLost(std::ops::Range<u64>),
+    Creation(GroupOutput),
+    Execute {
+        commands: Commands,
+        /// The only term in which the commands may be applied.
+        term: Option<Term>,
+        /// The number of budget permits that the commands hold.
+        cost: usize,
+        reply: oneshot::Sender<Outcomes>,
+        sent: Instant,
+    },
+    Query {
+        query: Query,
+        consistency: Consistency,
+    },
+    TransferLeadership(Option<PeerId>, TransferReply),
+    SetPreference(LeadershipPreference),
+    Survey(Survey),
+    /// Removes a voter that has failed permanently.
+    Remove(PeerId),
+    /// Forces the recovery of a group that has lost its quorum.
+    Recover,
+    /// An operator keeps this generation of a conflict.
+    Resolve(Generation),
+    /// The node leaves the group permanently.
+    Leave(LeaveRequest),
+    /// Requests the leader's permission to stop this node.
+    RequestStop,
+}
+
+/// A request to leave the group. The worker holds the request until it is refused or the worker
+/// ends.
+pub(in crate::groups) struct LeaveRequest {
+    pub(in crate::groups) refusal: oneshot::Sender<LeaveRefusal>,
+    /// Makes a new join wait for the outcome, even if the caller of `leave` no longer waits.
+    pub(in crate::groups) _pending: TaskGuard,
+}
+
+/// Forwards events from bonds and the store to a worker's queue.
+pub(in crate::groups) struct Mailbox {
+    events: mpsc::UnboundedSender<Event>,
+    queued: Arc<MessageBytes>,
+}
+
+/// The size of the queued messages, in bytes.
+#[derive(Debug, Default)]
+pub(in crate::groups) struct MessageBytes {
+    writer_bytes: AtomicUsize,
+    reader_bytes: AtomicUsize,
+}
+
+impl MessageBytes {
+    const fn of(payload: &Bytes) -> usize {
+        payload.len() + MESSAGE_OVERHEAD
+    }
+
+    /// Returns the counter and the limit for writers or for read-only members.
+    const fn quota(&self, may_write: bool) -> (&AtomicUsize, usize) {
+        if may_write {
+            (&self.writer_bytes, MESSAGE_BYTES_MAX)
+        } else {
+            (&self.reader_bytes, READER_MESSAGE_BYTES_MAX)
+        }
+    }
+
+    /// Reserves space for a message, and returns whether it fits.
+    fn reserve(&self, may_write: bool, payload: &Bytes) -> bool {
+        let len = Self::of(payload);
+        let (queued, max) = self.quota(may_write);
+        let has_room = queued.fetch_add(len, Ordering::Relaxed) + len <= max;
+        if !has_room {
+            queued.fetch_sub(len, Ordering::Relaxed);
+        }
+        has_room
+    }
+
+    /// Releases the space of a message that the worker has dequeued.
+    pub(in crate::groups) fn release(&self, may_write: bool, payload: &Bytes) {
+        let (queued, _) = self.quota(may_write);
+        queued.fetch_sub(Self::of(payload), Ordering::Relaxed);
+    }
+}
+
+impl Mailbox {
+    pub(in crate::groups) fn new(
+        events: mpsc::UnboundedSender<Event>,
+        queued: Arc<MessageBytes>,
+    ) -> Self {
+        Self { events, queued }
+    }
+
+    /// Enqueues an event, or drops it if the worker has ended.
+    fn push(&self, event: Event) {
+        let _ = self.events.send(event);
+    }
+
+    pub(in crate::groups) fn stored(&self, result: Result<WriteId, StorageError>) {
+        self.push(Event::Stored(result));
+    }
+}
+
+impl BondInbox for Mailbox {
+    fn bonded(&self, peer: PeerId, may_write: bool) {
+        self.push(Event::Bonded { peer, may_write });
+    }
+
+    fn unbonded(&self, peer: PeerId) {
+        self.push(Event::Unbonded(peer));
+    }
+
+    fn reachable(&self, peer: PeerId, is_reachable: bool) {
+        self.push(Event::Reachable(peer, is_reachable));
+    }
+
+    fn receiving(&self, peer: PeerId) {
+        self.push(Event::Receiving(peer));
+    }
+
+    fn refused(&self, peer: PeerId, reason: BondRefusal) {
+        self.push(Event::Refused(peer, reason));
+    }
+
+    fn message(&self, peer: PeerId, may_write: bool, payload: Bytes) {
+        if self.queued.reserve(may_write, &payload) {
+            self.push(Event::Message {
+                peer,
+                may_write,
+                payload,
+            });
+        } else {
+            tracing::debug!(
+                peer = %peer.short(),
+                "dropped a message: the group's queue is full"
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reader_messages_do_not_displace_writer_messages() {
+        let (events, mut queue) = mpsc::unbounded_channel();
+        let queued = Arc::new(MessageBytes::default());
+        let mailbox = Mailbox::new(events, queued.clone());
+        let [reader, writer] = [1, 2].map(|byte| PeerId::from_bytes([byte; 32]));
+        let payload = Bytes::from(vec![0; 1 << 20]);
+        for _ in 0..100 {
+            mailbox.message(reader, false, payload.clone());
+        }
+        mailbox.message(writer, true, payload.clone());
+        let mut senders = Vec::new();
+        while let Ok(Event::Message {
+            peer,
+            may_write,
+            payload,
+        }) = queue.try_recv()
+        {
+            queued.release(may_write, &payload);
+            senders.push(peer);
+        }
+        assert_eq!(senders.pop(), Some(writer));
+        assert_eq!(senders, [reader; 7]);
+        // Dequeuing messages frees their space.
+        mailbox.message(reader, false, payload);
+        assert!(queue.try_recv().is_ok());
+    }
+}

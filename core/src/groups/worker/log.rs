@@ -1,0 +1,187 @@
+//! Logs the state changes of a group for operators. `docs/src/monitoring.md` lists the lines.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use smalti_base::id::PeerId;
+use smalti_base::time::Instant;
+use smalti_consensus::{Event, LeadershipPreference, Status, Term, TransferError};
+
+use crate::groups::api::error::Stopped;
+use crate::groups::api::status::GroupStatus;
+use crate::task::log_limit::LogLimit;
+use crate::task::{Tasks, warn_limited};
+
+/// The state of a group as it was last logged.
+pub(in crate::groups) struct GroupLog {
+    group: Arc<str>,
+    preference: LeadershipPreference,
+    /// The voters that were logged as unreachable.
+    unreachable: BTreeSet<PeerId>,
+    is_quorum_lost: bool,
+    /// `Some` during a catch-up, with whether its start was logged.
+    catch_up: Option<bool>,
+    /// Rate-limits the log lines about catching up, because an overloaded follower can fall behind
+    /// many times per second.
+    catch_up_limit: LogLimit,
+}
+
+/// Formats peers as `[a, b]`, sorted by name.
+fn names(peers: impl IntoIterator<Item = PeerId>) -> String {
+    let mut names: Vec<String> = peers.into_iter().map(|peer| peer.short()).collect();
+    names.sort();
+    format!("[{}]", names.join(", "))
+}
+
+fn leadership(status: &GroupStatus) -> Option<(PeerId, Term)> {
+    status.leader.map(|leader| (leader, status.term))
+}
+
+impl GroupLog {
+    pub(in crate::groups) fn new(group: Arc<str>, preference: LeadershipPreference) -> Self {
+        Self {
+            group,
+            preference,
+            unreachable: BTreeSet::new(),
+            is_quorum_lost: false,
+            catch_up: None,
+            catch_up_limit: LogLimit::default(),
+        }
+    }
+
+    /// Logs that the connection to a voter has failed or recovered.
+    pub(super) fn reachability(&mut self, status: &GroupStatus, peer: PeerId, is_reachable: bool) {
+        let group = &self.group;
+        if is_reachable {
+            if self.unreachable.remove(&peer) {
+                tracing::info!(%group, peer = %peer.short(), "voter reachable again");
+            }
+        } else if status.voters.contains(&peer) && self.unreachable.insert(peer) {
+            tracing::info!(%group, peer = %peer.short(), "voter unreachable");
+        }
+    }
+
+    /// Logs changes of the state that [`GroupStatus`] does not include.
+    pub(in crate::groups) fn progress(&mut self, now: Instant, status: &Status<'_>) {
+        let (group, preference) = (&self.group, status.preference);
+        if std::mem::replace(&mut self.preference, preference) != preference {
+            tracing::info!(%group, ?preference, "leadership preference changed");
+        }
+        let applied = status.applied;
+        if status.is_catching_up && self.catch_up.is_none() {
+            let is_logged = self.catch_up_limit.admit(now).is_some();
+            self.catch_up = Some(is_logged);
+            if is_logged {
+                tracing::info!(%group, %applied, "catch-up started");
+            }
+        } else if !status.is_catching_up && self.catch_up.take() == Some(true) {
+            tracing::info!(%group, %applied, "catch-up finished");
+        }
+    }
+
+    /// Logs the differences between two consecutive statuses.
+    pub(in crate::groups) fn status(&mut self, before: &GroupStatus, after: &GroupStatus) {
+        let group = &self.group;
+        match (before.generation, after.generation) {
+            (None, Some(generation)) if after.is_leader() => {
+                tracing::info!(%group, %generation, "group created");
+            }
+            (None, Some(generation)) => tracing::info!(%group, %generation, "joined group"),
+            _ => {}
+        }
+        match (before.missing_events.first(), after.missing_events.first()) {
+            (None, Some(offsets)) => {
+                tracing::warn!(%group, ?offsets, "stored events are damaged or missing");
+            }
+            (Some(_), None) if after.is_ready => tracing::info!(%group, "no events are missing"),
+            _ => {}
+        }
+        match (leadership(before), leadership(after)) {
+            (old, Some((leader, term))) if old != Some((leader, term)) => {
+                tracing::info!(%group, leader = %leader.short(), %term, "leader elected");
+            }
+            (Some((leader, term)), None) => {
+                tracing::info!(%group, leader = %leader.short(), %term, "leader lost");
+            }
+            _ => {}
+        }
+        if after.voters != before.voters && !after.voters.is_empty() {
+            self.unreachable.retain(|peer| after.voters.contains(peer));
+            let voters = names(after.voters.iter().copied());
+            tracing::info!(%group, %voters, "voters changed");
+        }
+        if let Some(missing) = after.quorum_lost.as_ref().filter(|_| !self.is_quorum_lost) {
+            self.is_quorum_lost = true;
+            let unreachable = names(missing.iter().copied());
+            tracing::warn!(%group, %unreachable, "quorum lost");
+        } else if after.has_quorum() && std::mem::take(&mut self.is_quorum_lost) {
+            tracing::info!(%group, "quorum restored");
+        }
+        match after.conflict {
+            unchanged if unchanged == before.conflict => {}
+            Some(conflict) if after.is_sealed() => {
+                tracing::error!(%group, %conflict, "lost a conflict, rejecting commands");
+            }
+            Some(conflict) => tracing::warn!(%group, %conflict, "another generation is sealed"),
+            None if before.is_sealed() => tracing::info!(%group, "conflict resolved"),
+            None => {}
+        }
+    }
+
+    /// Logs an event that the status does not show.
+    pub(in crate::groups) fn event(&self, tasks: &Tasks, event: &Event) {
+        let group = &self.group;
+        match event {
+            Event::Restored(index) => tracing::info!(%group, %index, "snapshot installed"),
+            Event::Discarded(discarded) => tracing::warn!(
+                %group,
+                discarded = %discarded.version.generation,
+                generation = %discarded.into,
+                commands = discarded.commands,
+                "discarded the local state and switched to another generation"
+            ),
+            Event::Recovered(recovered) => tracing::warn!(
+                %group,
+                parent = %recovered.parent.generation,
+                generation = %recovered.generation,
+                forced = !recovered.is_proved,
+                "group recovered from the surviving members; recent writes may be lost"
+            ),
+            Event::LeaveRefused(reason) => {
+                warn_limited!(tasks, %group, ?reason, "failed to leave group");
+            }
+            Event::TransferEnded(Ok(leader)) => {
+                tracing::info!(%group, leader = %leader.short(), "leadership transferred");
+            }
+            Event::TransferEnded(Err(error)) if *error != TransferError::NotLeader => {
+                warn_limited!(tasks, %group, %error, "leadership transfer failed");
+            }
+            Event::MovingLeadership(target, reason) => {
+                tracing::info!(%group, to = %target.short(), ?reason, "moving leadership");
+            }
+            Event::Differs(peer, difference) => {
+                let peer = peer.short();
+                warn_limited!(tasks, %group, %peer, %difference, "member has incompatible options");
+            }
+            Event::Diverged(peer, index) => {
+                tracing::error!(
+                    %group,
+                    peer = %peer.short(),
+                    %index,
+                    "state or events differ from those of another member"
+                );
+            }
+            _ => {}
+        }
+    }
+
+    pub(in crate::groups) fn stopped(&self, reason: &Stopped) {
+        let group = &self.group;
+        match reason {
+            Stopped::Left => tracing::info!(%group, "left group"),
+            Stopped::ShutDown => tracing::info!(%group, "group shut down"),
+            Stopped::Deleted => tracing::info!(%group, "group deleted"),
+            _ => tracing::error!(%group, %reason, "group stopped on this node"),
+        }
+    }
+}

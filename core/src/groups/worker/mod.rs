@@ -1,0 +1,732 @@
+//! The task that runs a group's consensus state machine on a node.
+
+pub(super) mod announcement;
+pub(super) mod calls;
+pub(super) mod inbox;
+mod jobs;
+pub(super) mod log;
+mod observed;
+pub(super) mod query;
+mod shutdown;
+pub(super) mod transfers;
+mod undecodable;
+pub(super) mod waiting;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
+use std::sync::{Arc, Mutex};
+
+use bytes::BytesMut;
+use smalti_base::id::{GroupId, Incarnation, PeerId, UniqueId};
+use smalti_base::sync::IgnorePoison;
+use smalti_base::time::{Duration, Instant};
+use smalti_base::{Machine, mutant, wire};
+use smalti_consensus as consensus;
+use smalti_consensus::creation::{GroupInput, GroupOutput};
+use smalti_consensus::group::{DepartedMember, GroupMachine, VersionLimit};
+use smalti_consensus::{
+    self, Claim, Commands, Envelope, Index, Input, Outcome, Output, ReadId, Rejection,
+    ReplicatedState as _, StorageError, Term, Version, Write, WriteId,
+};
+use tokio::sync::{Semaphore, broadcast, mpsc};
+use tokio_util::sync::CancellationToken;
+
+use self::jobs::Jobs;
+use super::api::error::{QueryError, Stopped};
+use super::api::event::GroupEvent;
+use super::api::generation_changes::{GenerationChange, GenerationChanges};
+use super::api::status::GroupStatus;
+use super::bonds::multiplexer::{BondMultiplexer, Outgoing};
+use super::creation::Creation;
+use super::outputs::EventWriter;
+use super::state::guarded::GuardedState;
+use super::worker::announcement::Announcement;
+use super::worker::calls::{Outcomes, PendingCalls};
+use super::worker::inbox::{Event, LeaveRequest, MessageBytes};
+use super::worker::log::GroupLog;
+use super::worker::query::{Consistency, Query, QueryState};
+use super::worker::transfers::Transfers;
+use super::worker::waiting::WaitTracker;
+use crate::buggify::BuggifyPoint;
+use crate::meters::{ElectionTimer, GroupMeter};
+use crate::observer::{self, Span};
+use crate::runtime::{BoxFuture, Disk, oneshot};
+use crate::store::GroupStore;
+use crate::task::timer::Timer;
+use crate::task::{Tasks, warn_limited};
+use crate::tickets::Gate;
+use crate::watch;
+
+/// The maximum number of events in one turn. In a turn, the worker handles queued events and then
+/// drains the outputs. The events of one turn share one append message per member and one disk
+/// write.
+const EVENTS_PER_TURN_MAX: usize = 1_024;
+
+/// The size of each allocation of the buffer for encoding messages, in bytes.
+const ENCODE_BUFFER_LEN: usize = 64 << 10;
+
+/// The duration of a simulated lag. It is too short to cause an election with the default settings.
+const LAG: Duration = Duration::from_millis(750);
+
+/// The resources of a worker.
+pub(super) struct GroupWorkerParts {
+    pub(super) group: GroupId,
+    pub(super) name: Arc<str>,
+    pub(super) tasks: Tasks,
+    pub(super) machine: GroupMachine,
+    pub(super) version_limit: Arc<Mutex<VersionLimit>>,
+    pub(super) events: mpsc::UnboundedReceiver<Event>,
+    pub(super) queued: Arc<MessageBytes>,
+    pub(super) multiplexer: BondMultiplexer,
+    /// Authorizes the senders of messages, if the group requires tickets.
+    pub(super) gate: Option<Gate>,
+    pub(super) creation: Creation,
+    pub(super) store: Option<GroupStore>,
+    pub(super) data_dir: Option<Arc<dyn Disk>>,
+    pub(super) outputs: EventWriter,
+    pub(super) status: watch::Sender<GroupStatus>,
+    pub(super) meter: Arc<GroupMeter>,
+    pub(super) notices: broadcast::Sender<GroupEvent>,
+    pub(super) generation_changes: Arc<GenerationChanges>,
+    pub(super) budget: Arc<Semaphore>,
+    pub(super) announcement: Announcement,
+    pub(super) closing: CancellationToken,
+    /// Cancelled when the node starts to shut down.
+    pub(super) shutdown: CancellationToken,
+    pub(super) departure_window: Duration,
+    pub(super) command_timeout: Duration,
+    /// The node's incarnation in the group after it has left permanently.
+    pub(super) after_leaving: Incarnation,
+}
+
+/// The cleanup work for a group that has ended on this node.
+#[derive(Default)]
+pub(super) struct WorkerExit {
+    /// The store to delete, if the node has left permanently.
+    pub(super) store_to_delete: Option<GroupStore>,
+    /// Removes the event files, after the store has been deleted.
+    pub(super) events_removal: Option<BoxFuture<'static, Result<(), StorageError>>>,
+    /// Responds to the other members on behalf of this node, if the node will never return as the
+    /// same member. It must not be used until the store is deleted.
+    pub(super) departed: Option<DepartedMember>,
+}
+
+/// The worker of one group.
+pub(super) struct GroupWorker {
+    parts: GroupWorkerParts,
+    calls: PendingCalls,
+    jobs: Jobs,
+    /// The signature of the application's state machine.
+    signature: UniqueId,
+    /// The start of the latest period in which a simulation may make this replica lag, and whether
+    /// it does.
+    lag: (Instant, bool),
+    /// The pending strong reads, each with its start time.
+    reads: BTreeMap<ReadId, (Instant, Query)>,
+    next_read_id: u64,
+    /// The weak reads, which run at the end of the turn. During a turn, consensus may have switched
+    /// to another generation while the state still belongs to the previous one.
+    weak_reads: Vec<Query>,
+    outgoing: Vec<Outgoing>,
+    buffer: BytesMut,
+    bonded: BTreeSet<PeerId>,
+    wait: WaitTracker,
+    published: GroupStatus,
+    leader: ElectionTimer,
+    log: GroupLog,
+    transfers: Transfers,
+    /// The last write that was submitted to the store.
+    written: WriteId,
+    /// The events of this turn. They are published after the status, so that a receiver finds the
+    /// status up to date.
+    events: Vec<GroupEvent>,
+    /// The callers of `leave`, which are notified if the request is refused.
+    leavers: Vec<LeaveRequest>,
+    stopped: Option<Stopped>,
+    has_ended: bool,
+    /// The number of undecodable values when the state was last available.
+    undecodable_values: u64,
+    /// The log index at which the state is next reported to the simulator.
+    next_report: Index,
+    /// Open while this member leads the group.
+    leadership: Span,
+}
+
+impl GroupWorker {
+    pub(super) fn new(parts: GroupWorkerParts) -> Self {
+        let state = parts.machine.state().expect("no job has started");
+        Self {
+            signature: state.signature(),
+            calls: PendingCalls::new(parts.command_timeout, parts.budget.clone()),
+            jobs: Jobs::default(),
+            lag: (Instant::ZERO, false),
+            reads: BTreeMap::new(),
+            next_read_id: 0,
+            weak_reads: Vec::new(),
+            outgoing: Vec::new(),
+            buffer: BytesMut::new(),
+            bonded: BTreeSet::new(),
+            wait: WaitTracker::default(),
+            published: GroupStatus::new(),
+            leader: ElectionTimer::default(),
+            log: GroupLog::new(parts.name.clone(), parts.machine.status().preference),
+            transfers: Transfers::default(),
+            written: WriteId::default(),
+            events: Vec::new(),
+            leavers: Vec::new(),
+            stopped: None,
+            has_ended: false,
+            undecodable_values: 0,
+            next_report: Index::ZERO,
+            leadership: Span::default(),
+            parts,
+        }
+    }
+
+    /// Runs the group until it ends on this node.
+    pub(super) async fn run(mut self) -> WorkerExit {
+        let mut batch = Vec::new();
+        let mut timer = Timer::new(self.parts.tasks.runtime().clone());
+        let mut closing = pin!(self.parts.closing.clone().cancelled_owned());
+        let mut is_closing = false;
+        loop {
+            self.end_turn();
+            if let Some(reason) = self.stopped.clone() {
+                let exit = self.end(reason);
+                self.parts.outputs.stop();
+                self.jobs.stop_writing().await;
+                return exit;
+            }
+            if self.start_state_job() {
+                continue;
+            }
+            self.log_transfer_progress();
+            let deadline = self.deadline();
+            let parts = &mut self.parts;
+            let events = parts.events.recv_many(&mut batch, EVENTS_PER_TURN_MAX);
+            crate::select! {
+                () = only_if(!is_closing, closing.as_mut()) => {
+                    is_closing = true;
+                    self.shut_down();
+                },
+                _ = timer.until(deadline) => self.handle_timeout(),
+                job = self.jobs.finished() => self.job_finished(job),
+                taken = events => {
+                    // The queue has no senders left. The handles and the bonds drop their senders
+                    // only after `closing` is cancelled, so the group is already stopping.
+                    if taken == 0 {
+                        return self.end(Stopped::Left);
+                    }
+                    let now = self.read_clocks();
+                    for event in batch.drain(..) {
+                        self.handle(now, event);
+                    }
+                },
+            }
+        }
+    }
+
+    const fn config(&self) -> &consensus::Config {
+        self.parts.machine.config()
+    }
+
+    fn now(&self) -> Instant {
+        self.parts.tasks.runtime().now()
+    }
+
+    /// Returns the current time, and passes the wall-clock time to the state machine.
+    fn read_clocks(&mut self) -> Instant {
+        let runtime = self.parts.tasks.runtime();
+        self.parts.machine.set_wall_clock(runtime.wall());
+        runtime.now()
+    }
+
+    fn deadline(&self) -> Option<(Instant, &'static str)> {
+        let calls = self.calls.poll_timeout().map(|at| (at, "command timeout"));
+        let machine = self.parts.machine.poll_timeout();
+        let waiting = self
+            .wait
+            .poll_timeout()
+            .map(|at| (at, "long wait for a group"));
+        [machine, calls, waiting].into_iter().flatten().min()
+    }
+
+    fn handle_timeout(&mut self) {
+        let now = self.read_clocks();
+        // Handle queued events before the timeout. On an overloaded node, the message that would
+        // prevent the timeout may already be in the queue.
+        for _ in 0..EVENTS_PER_TURN_MAX {
+            let Ok(event) = self.parts.events.try_recv() else {
+                break;
+            };
+            self.handle(now, event);
+        }
+        self.parts.machine.handle_timeout(now);
+        for call in self.calls.handle_timeout(now) {
+            self.parts.machine.handle(now, Input::Cancel(call));
+            // Do not report the timeout yet. The command may have been sent, so only the group can
+            // decide that it will never be applied.
+            if mutant!(self.config(), TimedOutUndecided) {
+                self.calls.ended(call, Outcome::Cancelled);
+            }
+        }
+    }
+
+    // ---- Inputs ----
+
+    fn handle(&mut self, now: Instant, event: Event) {
+        let input = match event {
+            Event::Message {
+                peer,
+                may_write,
+                payload,
+            } => {
+                self.parts.queued.release(may_write, &payload);
+                // A bond that has ended may have left messages in the queue.
+                if !self.bonded.contains(&peer) {
+                    return;
+                }
+                match wire::decode::<Envelope>(&payload) {
+                    Ok(envelope) if self.is_lagging(now, &envelope) => return,
+                    Ok(envelope) => {
+                        let GroupWorkerParts { machine, gate, .. } = &mut self.parts;
+                        machine.handle_authorized(now, peer, envelope, |sender| {
+                            gate.as_ref().is_none_or(|gate| gate.admits(sender))
+                        });
+                        return;
+                    }
+                    Err(error) => {
+                        let (group, name) = (&self.parts.name, peer.short());
+                        warn_limited!(
+                            self.parts.tasks,
+                            %group,
+                            peer = %name,
+                            %error,
+                            "failed to decode a message from a member"
+                        );
+                        self.parts
+                            .multiplexer
+                            .report_malformed(self.parts.group, peer);
+                        return;
+                    }
+                }
+            }
+            Event::Execute {
+                commands,
+                term,
+                cost,
+                reply,
+                sent,
+            } => {
+                self.execute((now, sent), (commands, term), cost, reply);
+                return;
+            }
+            Event::Query { query, consistency } => {
+                self.query(now, consistency, query);
+                return;
+            }
+            Event::Bonded { peer, may_write } => {
+                self.bonded.insert(peer);
+                self.notice(GroupEvent::Bonded(peer));
+                if may_write {
+                    Input::Bonded(peer)
+                } else {
+                    Input::BondedReader(peer)
+                }
+            }
+            Event::Unbonded(peer) => {
+                self.bonded.remove(&peer);
+                self.wait.disconnected(peer);
+                self.notice(GroupEvent::Unbonded(peer));
+                Input::Unbonded(peer)
+            }
+            Event::Reachable(peer, true) => Input::Reachable(peer),
+            Event::Reachable(peer, false) => Input::Unreachable(peer),
+            Event::Receiving(peer) => Input::Receiving(peer),
+            Event::Refused(peer, reason) => {
+                self.notice(GroupEvent::Refused(peer, reason));
+                return;
+            }
+            Event::Stored(Ok(write)) => Input::Persisted(write),
+            Event::Stored(Err(error)) => Input::PersistFailed(error),
+            Event::EventsDamaged(range) => Input::EventsDamaged(range),
+            Event::DeclareEventsLost(offsets) => Input::DeclareEventsLost(offsets),
+            Event::Creation(GroupOutput::Create { epoch, is_restore }) => {
+                Input::Create(consensus::Creation {
+                    epoch,
+                    time: self.parts.tasks.runtime().wall(),
+                    is_restore,
+                })
+            }
+            Event::Creation(GroupOutput::Confirm(generation)) => Input::Confirm(generation),
+            Event::Creation(GroupOutput::Deleted(deletions)) => {
+                Input::Deleted(deletions.into_iter().map(|(_, it)| it).collect())
+            }
+            Event::Creation(GroupOutput::Waiting(reason)) => return self.wait.reported = reason,
+            Event::Creation(GroupOutput::DeleteCommitted) => Input::Delete,
+            Event::TransferLeadership(target, reply) => {
+                if !self.transfers.request(target, reply) {
+                    return;
+                }
+                Input::TransferLeadership(target)
+            }
+            Event::SetPreference(preference) => Input::SetPreference(preference),
+            Event::Survey(survey) => Input::Survey(survey),
+            Event::Remove(peer) => Input::Remove(peer),
+            Event::Recover => Input::Recover,
+            Event::Resolve(keep) => Input::Resolve(keep),
+            Event::RequestStop => Input::RequestStop,
+            Event::Leave(request) => {
+                self.leavers.push(request);
+                Input::LeaveBy(now + self.parts.departure_window)
+            }
+        };
+        match input {
+            Input::Bonded(peer) | Input::Reachable(peer) => {
+                self.log.reachability(&self.published, peer, true);
+            }
+            Input::Unbonded(peer) | Input::Unreachable(peer) => {
+                self.log.reachability(&self.published, peer, false);
+            }
+            _ => {}
+        }
+        self.parts.machine.handle(now, input);
+    }
+
+    /// Returns whether a simulation drops `envelope` to make this replica lag.
+    fn is_lagging(&mut self, now: Instant, envelope: &Envelope) -> bool {
+        if !matches!(envelope.message, consensus::Message::Append(_)) {
+            return false;
+        }
+        if now >= self.lag.0 + 2 * LAG {
+            self.lag = (now, BuggifyPoint::LaggingReplica.fires());
+        }
+        self.lag.1 && now < self.lag.0 + LAG
+    }
+
+    fn execute(
+        &mut self,
+        (now, sent): (Instant, Instant),
+        (commands, term): (Commands, Option<Term>),
+        cost: usize,
+        reply: oneshot::Sender<Outcomes>,
+    ) {
+        let count = commands.count() as usize;
+        if let Some(outcome) = injected_failure(count) {
+            return self.reject_commands(count, cost, reply, &outcome);
+        }
+        let first = self.calls.open((now, sent), count, cost, reply);
+        let input = match term {
+            Some(term) => Input::ExecuteInTerm(term, first, commands),
+            None => Input::ExecuteMany(first, commands),
+        };
+        self.parts.machine.handle(now, input);
+    }
+
+    /// Answers `count` commands that were not submitted, and returns their `cost` to the budget.
+    fn reject_commands(
+        &self,
+        count: usize,
+        cost: usize,
+        reply: oneshot::Sender<Outcomes>,
+        outcome: &Outcome,
+    ) {
+        self.parts.budget.add_permits(cost);
+        // The caller may have dropped its future.
+        let _ = reply.send(Outcomes::all(count, outcome));
+    }
+
+    fn query(&mut self, now: Instant, consistency: Consistency, query: Query) {
+        match consistency {
+            Consistency::Weak
+                if mutant!(self.config(), QueryWithinTurn) && self.state().is_some() =>
+            {
+                self.read(query, self.version());
+            }
+            Consistency::Weak => self.weak_reads.push(query),
+            Consistency::Strong if BuggifyPoint::Busy.fires() => query(Err(QueryError::Busy)),
+            Consistency::Strong => {
+                let id = ReadId(self.next_read_id);
+                self.next_read_id += 1;
+                self.reads.insert(id, (now, query));
+                self.parts.machine.handle(now, Input::Read(id));
+            }
+        }
+    }
+
+    fn version(&self) -> Option<Version> {
+        let status = self.parts.machine.status();
+        status.generation.map(|generation| Version {
+            generation,
+            index: status.applied,
+        })
+    }
+
+    /// Runs a query on the state. If the query panics, the group stops at the end of the turn.
+    fn read(&self, query: Query, version: Option<Version>) {
+        query(Ok(QueryState {
+            machine: &self.parts.machine,
+            state: self.state().expect("a job takes the state after the reads"),
+            version,
+        }));
+    }
+
+    /// Reports a new claim to the bootstrap peers, and advertises the generation in the catalog if
+    /// this node holds its log.
+    fn claim(&self, claim: Claim) {
+        let generation = match &claim {
+            Claim::Member(registration) => Some(registration.generation),
+            _ => None,
+        };
+        self.parts.announcement.set(generation);
+        self.parts
+            .creation
+            .send(self.parts.group, GroupInput::Claim(claim));
+    }
+
+    fn shut_down(&mut self) {
+        let now = self.now();
+        let deadline = now + self.parts.departure_window;
+        self.parts.machine.handle(now, Input::ShutDownBy(deadline));
+    }
+
+    // ---- Outputs ----
+
+    /// Executes the state machine's outputs, and publishes the status.
+    fn end_turn(&mut self) {
+        self.count_undecodable_values();
+        let (started, applied) = (self.now(), self.parts.machine.status().applied);
+        self.drain_outputs();
+        if self.parts.machine.status().applied > applied {
+            self.record_inline_apply(started);
+        }
+        self.count_undecodable_values();
+        if let Some(state) = self.state() {
+            state.publish(self.version());
+            for query in std::mem::take(&mut self.weak_reads) {
+                self.read(query, self.version());
+            }
+        }
+        if let Some(reason) = self.state().and_then(GuardedState::failed).cloned() {
+            self.stopped.get_or_insert(reason);
+            if !mutant!(self.config(), TornStateReported) {
+                self.outgoing.clear();
+                return;
+            }
+        }
+        if let Some(limit) = self.parts.machine.poll_version_limit() {
+            *self.parts.version_limit.lock().ignore_poison() = limit;
+        }
+        if observer::is_observed() && self.state().is_some() {
+            self.report_state();
+        }
+        if !self.outgoing.is_empty() {
+            self.parts
+                .multiplexer
+                .send(self.parts.group, &mut self.outgoing);
+            self.outgoing.clear();
+        }
+        let now = self.now();
+        let status = self.parts.machine.status();
+        let is_forming = status.generation.is_none();
+        let waiting = self.wait.update(now, &self.parts.name, is_forming);
+        let is_current = status.is_current && self.undecodable_values == 0;
+        self.parts.outputs.set_current(is_current);
+        let mut status = self.published.updated(&status, waiting);
+        self.report_undecodable_values(&mut status);
+        if status != self.published {
+            let (leader, meter) = (&mut self.leader, &self.parts.meter);
+            leader.update(now, status.leader.is_some(), meter);
+            self.log.status(&self.published, &status);
+            self.report_status(&status);
+            if status.quorum_lost != self.published.quorum_lost {
+                // Contact the missing voters even if the catalog no longer lists them as members. A
+                // voter that has left permanently can then confirm its departure.
+                let targets = self.parts.machine.status().missing_peers.clone();
+                self.parts.multiplexer.seek(self.parts.group, targets);
+            }
+            self.published.clone_from(&status);
+            self.parts.status.send_replace(status);
+        }
+        self.log.progress(now, &self.parts.machine.status());
+        self.publish_events();
+    }
+
+    fn drain_outputs(&mut self) {
+        while let Some(output) = self.parts.machine.poll_output() {
+            let Some(state) = self.state() else {
+                self.handle_output(output);
+                continue;
+            };
+            // Outputs derived from an inconsistent state must reach neither the disk nor another
+            // member.
+            if state.failed().is_some() && !mutant!(self.config(), TornStateReported) {
+                break;
+            }
+            // A caller that receives an outcome must find its effect in the published state.
+            if !mutant!(self.config(), OutcomeBeforeEffect) {
+                state.publish(self.version());
+            }
+            self.handle_output(output);
+        }
+    }
+
+    fn handle_output(&mut self, output: Output) {
+        match output {
+            Output::Send(peer, envelope) => self.send(peer, &envelope),
+            Output::Persist(id, write) => self.persist(id, write),
+            Output::Job(id, job) => self.start_job(id, job),
+            Output::Events(status, batches) => self.parts.outputs.publish(*status, batches),
+            Output::Ended(call, outcome) => {
+                let outcome = self.reported_outcome(outcome);
+                if let Some((sent, count)) = self.calls.ended(call, outcome) {
+                    let took = self.now().since(sent);
+                    self.parts.meter.commands.record(took, count);
+                }
+            }
+            Output::ReadReady(id, version) => {
+                if let Some((started, query)) = self.reads.remove(&id) {
+                    let took = self.now().since(started);
+                    self.parts.meter.strong_reads.record(took, 1);
+                    self.read(query, Some(version));
+                }
+            }
+            Output::ReadFailed(id, error) => {
+                if let Some((_, query)) = self.reads.remove(&id) {
+                    let reason = || self.stopped.clone().unwrap_or(Stopped::ShutDown);
+                    query(Err(QueryError::of(error, reason)));
+                }
+            }
+            Output::Claim(claim) => self.claim(claim),
+            Output::Event(event) => self.event(event),
+            // Removing the bond also discards the peer's queued messages.
+            Output::AccessViolation(peer) => {
+                if self.bonded.remove(&peer) {
+                    warn_limited!(
+                        self.parts.tasks,
+                        group = %self.parts.name,
+                        peer = %peer.short(),
+                        "disconnected a read-only member that sent a writer's message"
+                    );
+                    self.parts
+                        .multiplexer
+                        .report_unauthorized(self.parts.group, peer);
+                }
+            }
+            Output::Stopped(reason) => {
+                self.stopped.get_or_insert(reason.into());
+            }
+        }
+    }
+
+    fn persist(&mut self, id: WriteId, write: Box<Write>) {
+        let Some(store) = &self.parts.store else {
+            // This cannot happen. An in-memory member never writes, and a durable member always has
+            // a store.
+            debug_assert!(false, "a member without a store has written {write:?}");
+            return;
+        };
+        self.written = id;
+        store.write(id, write);
+        // The mutant reports the write as durable too early. A crash would still lose it.
+        if mutant!(self.config(), WriteAssumedDurable) {
+            let now = self.now();
+            self.parts.machine.handle(now, Input::Persisted(id));
+        }
+    }
+
+    /// Returns the outcome to report to the caller, which only a mutant changes.
+    fn reported_outcome(&self, outcome: Outcome) -> Outcome {
+        match outcome {
+            // The mutant reports an unknown outcome as a rejection. A caller may then retry the
+            // command, which could be applied twice.
+            Outcome::Unknown if mutant!(self.config(), UnknownRejected) => {
+                Outcome::Rejected(Rejection::Stopped)
+            }
+            outcome => outcome,
+        }
+    }
+
+    fn send(&mut self, peer: PeerId, envelope: &Envelope) {
+        if self.buffer.capacity() < ENCODE_BUFFER_LEN / 16 {
+            self.buffer.reserve(ENCODE_BUFFER_LEN);
+        }
+        if let Err(error) = wire::encode_into(envelope, &mut self.buffer) {
+            debug_assert!(false, "internal messages can be encoded: {error}");
+            self.buffer.clear();
+            return;
+        }
+        self.outgoing.push(Outgoing {
+            peer,
+            payload: self.buffer.split().freeze(),
+            priority: envelope.priority(),
+        });
+    }
+
+    fn event(&mut self, event: consensus::Event) {
+        self.log.event(&self.parts.tasks, &event);
+        if let consensus::Event::TransferEnded(result) = event {
+            self.transfers.end(result);
+        }
+        if let consensus::Event::LeaveRefused(reason) = event {
+            for caller in self.leavers.drain(..) {
+                // The caller may have dropped its future.
+                let _ = caller.refusal.send(reason);
+            }
+        }
+        if let consensus::Event::Differs(peer, difference) = &event {
+            self.wait.differs(*peer, *difference);
+        }
+        self.events.extend(GroupEvent::of(event));
+    }
+
+    fn publish_events(&mut self) {
+        self.transfers.reply();
+        for event in std::mem::take(&mut self.events) {
+            self.publish_event(event);
+        }
+    }
+
+    fn publish_event(&mut self, event: GroupEvent) {
+        let change = match &event {
+            GroupEvent::Discarded(discarded) => {
+                Some(GenerationChange::Discarded(discarded.clone()))
+            }
+            GroupEvent::Recovered(recovered) => {
+                Some(GenerationChange::Recovered(recovered.clone()))
+            }
+            _ => None,
+        };
+        if let Some(change) = change {
+            let mut published = self.published.clone();
+            published.generation_changes = self.parts.generation_changes.add(change);
+            self.published.clone_from(&published);
+            self.parts.status.send_replace(published);
+        }
+        self.notice(event);
+    }
+
+    fn notice(&self, notice: GroupEvent) {
+        // Fails only if there is no subscriber.
+        let _ = self.parts.notices.send(notice);
+    }
+}
+
+/// Returns the outcome with which a simulation fails `count` commands instead of submitting them.
+fn injected_failure(count: usize) -> Option<Outcome> {
+    if BuggifyPoint::Busy.fires() {
+        return Some(Outcome::Rejected(Rejection::Busy { waiting: count }));
+    }
+    BuggifyPoint::UnknownDropped
+        .fires()
+        .then_some(Outcome::Unknown)
+}
+
+/// Awaits `future` if `is_enabled` is `true`, and otherwise never completes.
+async fn only_if<T>(is_enabled: bool, future: impl Future<Output = T>) -> T {
+    if is_enabled {
+        future.await
+    } else {
+        std::future::pending().await
+    }
+}

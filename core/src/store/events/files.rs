@@ -1,0 +1,413 @@
+//! The event files of one group. All calls block.
+//!
+//! Files are never truncated or reopened for writing. Damage is repaired by another file that holds
+//! the same events. The files of several generations can coexist, because each has one epoch.
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use smalti_base::id::GroupId;
+use smalti_base::{value, wire};
+use smalti_consensus::Generation;
+use smalti_consensus::events::{
+    EventBatch, EventRange, EventWrite, EventsWritten, ExcessEvents, ForeignEvents,
+};
+
+use super::file::{EventFile, FileCursor, FileRead, position_after, read_range};
+use super::retention::Retention;
+use crate::runtime::{Disk, DiskFile};
+use crate::store::records::encode_record;
+
+/// The number of unsynced bytes at which a file is synced. This bounds the time for which the sync
+/// before a snapshot delays that snapshot.
+const UNSYNCED_MAX: u64 = 4 << 20;
+
+/// Returns the prefix of the names of a group's files.
+fn prefix(group: GroupId) -> String {
+    format!("events-{group}-")
+}
+
+/// Removes all files of `group`, except for those that were set aside after a conflict.
+pub(crate) fn remove_all(disk: &dyn Disk, group: GroupId) -> io::Result<()> {
+    let prefix = prefix(group);
+    let mut names = disk.list()?;
+    names.retain(|name| EventFile::parse(&prefix, name).is_some());
+    names.iter().try_for_each(|name| disk.remove(name))
+}
+
+/// The source of events. Each source appends to its own file, because a member can copy old events
+/// while it emits new ones.
+#[derive(Clone, Copy)]
+enum EventOrigin {
+    Emitted,
+    Copied,
+}
+
+/// A file to which events are appended.
+struct OpenFile {
+    /// The metadata. Its range includes the buffered events, and its length excludes them.
+    info: EventFile,
+    file: Arc<dyn DiskFile>,
+    /// The group's monotonic time at the first event.
+    oldest: u64,
+    /// The records that have not been written yet.
+    buffer: BytesMut,
+    unsynced: u64,
+}
+
+/// The files of one group.
+pub(crate) struct EventFiles {
+    disk: Arc<dyn Disk>,
+    is_durable: bool,
+    prefix: String,
+    retention: Retention,
+    is_open: bool,
+    /// The written parts of the files, ordered by their first offsets.
+    pub(crate) files: im::Vector<EventFile>,
+    /// The highest offset at which any file ends.
+    end: u64,
+    /// The open file of each [`EventOrigin`].
+    appending: [Option<OpenFile>; 2],
+    /// The cursor with which emitted events are compared with stored ones.
+    cursor: Option<FileCursor>,
+}
+
+impl EventFiles {
+    /// Creates the files of `group`, which are opened by the first write.
+    pub(crate) fn new(
+        disk: Arc<dyn Disk>,
+        is_durable: bool,
+        group: GroupId,
+        retention: Retention,
+    ) -> Self {
+        Self {
+            disk,
+            is_durable,
+            prefix: prefix(group),
+            retention,
+            is_open: false,
+            files: im::Vector::new(),
+            end: 0,
+            appending: [None, None],
+            cursor: None,
+        }
+    }
+
+    /// Performs one step. The files must not be used after an error.
+    pub(crate) fn write(&mut self, write: &EventWrite) -> io::Result<EventsWritten> {
+        let mut written = EventsWritten::default();
+        if !std::mem::replace(&mut self.is_open, true) {
+            written = self.open(write.generation)?;
+        }
+        for batch in &write.emitted {
+            written.difference = self.compare_or_append(batch)?;
+            if written.difference.is_some() {
+                return Ok(written);
+            }
+        }
+        for batch in &write.copied {
+            self.append(EventOrigin::Copied, batch)?;
+        }
+        if write.sync && write.copied.is_empty() {
+            self.close(EventOrigin::Copied)?;
+        }
+        self.flush(write.sync)?;
+        self.trim(write)?;
+        self.remove_foreign(write)?;
+        written.excess = self.excess(write);
+        Ok(written)
+    }
+
+    // ---- Opening ----
+
+    fn open(&mut self, generation: Option<Generation>) -> io::Result<EventsWritten> {
+        let mut opened = EventsWritten::default();
+        for name in self.disk.list()? {
+            let Some(mut file) = EventFile::parse(&self.prefix, &name) else {
+                continue;
+            };
+            file.len = self.disk.open(&name)?.len()?;
+            if file.range.offsets().is_empty() {
+                opened.found.extend(self.recover(file)?);
+            } else {
+                opened.found.push(file.range);
+                self.insert(file);
+            }
+        }
+        let is_own = |file: &&EventFile| generation.is_some_and(|own| file.range.epoch.is_of(own));
+        let own = self.files.iter().filter(is_own);
+        if let Some(file) = own.max_by_key(|file| file.range.end) {
+            let last = FileCursor::open(&*self.disk, file)?.seek(file, file.range.end - 1)?;
+            opened.newest =
+                Some(last.map_or((file.range, None), |last| (last.range(), Some(last.index))));
+        }
+        Ok(opened)
+    }
+
+    /// Completes a file that an earlier run was writing, and returns its intact ranges.
+    fn recover(&mut self, mut file: EventFile) -> io::Result<Vec<EventRange>> {
+        let mut cursor = FileCursor::open(&*self.disk, &file)?;
+        let mut intact: Vec<EventRange> = Vec::new();
+        while let Some(batch) = cursor.seek(&file, file.range.end)? {
+            match intact.last_mut().filter(|last| last.end == batch.first) {
+                Some(last) => last.end = batch.end(),
+                None => intact.push(batch.range()),
+            }
+            file.range.end = batch.end();
+            file.newest = batch.time.elapsed;
+        }
+        if intact.is_empty() {
+            self.disk.remove(&file.name())?;
+            return Ok(intact);
+        }
+        // The earlier run may have been killed before it synced the file.
+        self.disk.open(&file.name())?.sync()?;
+        if intact == [file.range] {
+            self.complete(file)?;
+        } else {
+            // The name of a complete file would hide the gaps from the next run.
+            let suffix = format!("{}-gaps", file.range.end);
+            self.rename(file, &suffix)?;
+        }
+        Ok(intact)
+    }
+
+    // ---- Appending ----
+
+    /// Appends the events of `batch` that have no intact copy, and compares the others. Returns the
+    /// offset of the first event that differs from its stored copy.
+    fn compare_or_append(&mut self, batch: &EventBatch) -> io::Result<Option<u64>> {
+        let mut next = batch.first;
+        while let Some(rest) = batch.slice(next, u64::MAX) {
+            let stored = if next < self.end {
+                self.flush(false)?;
+                read_range(&*self.disk, &self.files, &mut self.cursor, rest.range())?
+            } else {
+                self.cursor = None;
+                FileRead::Missing(rest.end())
+            };
+            match stored {
+                FileRead::Events(stored) => {
+                    let stored = stored.iter().flat_map(EventBatch::iter);
+                    for ((offset, stored), (_, emitted)) in stored.zip(rest.iter()) {
+                        let fingerprint = value::event_fingerprint;
+                        if stored != emitted && fingerprint(&stored) != fingerprint(&emitted) {
+                            return Ok(Some(offset));
+                        }
+                        next = offset + 1;
+                    }
+                }
+                FileRead::Missing(end) => {
+                    if let Some(events) = rest.slice(next, end) {
+                        self.append(EventOrigin::Emitted, &events)?;
+                    }
+                    next = end;
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Appends `batch`, which is readable after [`flush`](Self::flush).
+    fn append(&mut self, origin: EventOrigin, batch: &EventBatch) -> io::Result<()> {
+        let elapsed = batch.time.elapsed;
+        let has_room = self.appending[origin as usize]
+            .as_ref()
+            .is_some_and(|open| {
+                let range = open.info.range;
+                let len = open.info.len + open.buffer.len() as u64;
+                let age = elapsed.saturating_sub(open.oldest);
+                (range.epoch, range.end) == (batch.epoch, batch.first)
+                    && !self.retention.is_full(len, range.end - range.first, age)
+            });
+        if !has_room {
+            self.close(origin)?;
+        }
+        let open = match &mut self.appending[origin as usize] {
+            Some(open) => open,
+            empty => {
+                let suffix = ["emitted", "copied"][origin as usize];
+                let mut info = EventFile::new(&self.prefix, batch.range(), suffix);
+                let file = self.disk.create(&info.name())?;
+                info.handle = Some(file.clone());
+                empty.insert(OpenFile {
+                    info,
+                    file,
+                    oldest: elapsed,
+                    buffer: BytesMut::new(),
+                    unsynced: 0,
+                })
+            }
+        };
+        open.info.range.end = batch.end();
+        open.info.newest = elapsed;
+        self.end = self.end.max(batch.end());
+        encode_record(open.info.len, &mut open.buffer, |out| {
+            wire::encode_into(batch, out).expect("numbers and bytes can always be encoded");
+        });
+        Ok(())
+    }
+
+    /// Writes the appended events. If `sync` is set, also makes all events durable.
+    fn flush(&mut self, sync: bool) -> io::Result<()> {
+        for origin in [EventOrigin::Emitted, EventOrigin::Copied] {
+            if let Some(open) = &mut self.appending[origin as usize] {
+                open.flush(sync)?;
+                let info = open.info.clone();
+                self.insert(info);
+            }
+        }
+        Ok(())
+    }
+
+    fn close(&mut self, origin: EventOrigin) -> io::Result<()> {
+        let Some(mut open) = self.appending[origin as usize].take() else {
+            return Ok(());
+        };
+        open.flush(true)?;
+        self.complete(open.info)
+    }
+
+    /// Records the end of a durable file in its name.
+    fn complete(&mut self, file: EventFile) -> io::Result<()> {
+        let suffix = format!("{}-{}", file.range.end, file.newest);
+        self.rename(file, &suffix)
+    }
+
+    fn rename(&mut self, mut file: EventFile, suffix: &str) -> io::Result<()> {
+        let before = file.name();
+        file.suffix = suffix.into();
+        file.handle = None;
+        if file.name() != before {
+            self.disk.rename(&before, &file.name())?;
+        }
+        // The repair of a whole file has the same name, and replaces it.
+        let is_replaced =
+            |other: &EventFile| (&other.stem, &other.suffix) == (&file.stem, &file.suffix);
+        if let Some(index) = self.find(&file, is_replaced) {
+            self.files.remove(index);
+        }
+        self.insert(file);
+        Ok(())
+    }
+
+    /// Adds `file` to the list, or updates its entry.
+    fn insert(&mut self, file: EventFile) {
+        self.end = self.end.max(file.range.end);
+        if let Some(index) = self.find(&file, |other| other.is_same(&file)) {
+            self.files.set(index, file);
+        } else {
+            let index = position_after(&self.files, file.range.first);
+            self.files.insert(index, file);
+        }
+    }
+
+    /// Returns the index of a matching file that starts at the same offset as `file`.
+    fn find(&self, file: &EventFile, is_match: impl Fn(&EventFile) -> bool) -> Option<usize> {
+        let earlier = (0..position_after(&self.files, file.range.first)).rev();
+        let mut equal = earlier.take_while(|at| self.files[*at].range.first == file.range.first);
+        equal.find(|at| is_match(&self.files[*at]))
+    }
+
+    // ---- Removing ----
+
+    /// Returns the events that exceed the limits on size and age. The events must be flushed.
+    fn excess(&self, write: &EventWrite) -> ExcessEvents {
+        let Retention {
+            bytes: bytes_max,
+            age,
+            ..
+        } = self.retention;
+        let own = || self.files.iter().filter(|file| write.is_own(&file.range));
+        let mut bytes: u64 = bytes_max.map_or(0, |_| own().map(|file| file.len).sum());
+        let mut excess = ExcessEvents::default();
+        for file in own() {
+            bytes = bytes.saturating_sub(file.len);
+            let expiry = age.map(|age| file.newest.saturating_add(age));
+            let is_excess = bytes_max.is_some_and(|limit| bytes >= limit)
+                || expiry.is_some_and(|at| at <= write.elapsed);
+            if !is_excess {
+                excess.next_expiry = expiry;
+                break;
+            }
+            // A file of an earlier generation can end with events that a recovery has discarded.
+            let end = write
+                .lineage
+                .valid_until(file.range.epoch, file.range.first);
+            excess.floor = excess.floor.max(file.range.end.min(end));
+        }
+        excess
+    }
+
+    /// Removes the member's own files whose events are all before the offset `write.trim`.
+    fn trim(&mut self, write: &EventWrite) -> io::Result<()> {
+        let files = self.files.iter();
+        let earlier = files.take_while(|file| file.range.first < write.trim);
+        let expired =
+            earlier.filter(|file| file.range.end <= write.trim && write.is_own(&file.range));
+        for file in expired.cloned().collect::<Vec<_>>() {
+            self.remove(&file, false)?;
+        }
+        Ok(())
+    }
+
+    fn remove_foreign(&mut self, write: &EventWrite) -> io::Result<()> {
+        if write.foreign == ForeignEvents::Retain {
+            return Ok(());
+        }
+        let sets_aside = self.is_durable && write.foreign == ForeignEvents::SetAside;
+        for file in self.files.clone() {
+            if !write.is_own(&file.range) {
+                self.remove(&file, sets_aside)?;
+            }
+        }
+        let ends = self.files.iter().map(|file| file.range.end);
+        self.end = ends.max().unwrap_or(0);
+        Ok(())
+    }
+
+    fn remove(&mut self, file: &EventFile, sets_aside: bool) -> io::Result<()> {
+        for slot in &mut self.appending {
+            if let Some(mut open) = slot.take_if(|open| open.info.is_same(file)) {
+                open.flush(sets_aside)?;
+            }
+        }
+        if let Some(index) = self.find(file, |other| other.is_same(file)) {
+            self.files.remove(index);
+        }
+        let removed = if sets_aside {
+            let name = format!("{}.discarded", file.name());
+            tracing::warn!(
+                file = name,
+                "set aside the events of a discarded generation"
+            );
+            self.disk.rename(&file.name(), &name)
+        } else {
+            self.disk.remove(&file.name())
+        };
+        match removed {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result,
+        }
+    }
+}
+
+impl OpenFile {
+    fn flush(&mut self, sync: bool) -> io::Result<()> {
+        if !self.buffer.is_empty() {
+            self.file.write_at(self.info.len, &self.buffer)?;
+            self.info.len += self.buffer.len() as u64;
+            self.unsynced += self.buffer.len() as u64;
+            self.buffer.clear();
+        }
+        if self.unsynced >= UNSYNCED_MAX || (sync && self.unsynced > 0) {
+            self.file.sync()?;
+            self.unsynced = 0;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests;
