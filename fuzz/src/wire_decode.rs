@@ -245,7 +245,7 @@ fn event_replies(input: &[u8]) {
                 assert!(Segment::from_parts(header, &events.bytes).is_ok());
             }
             Ok(FollowStep::Live | FollowStep::Idle) => {}
-            Err(end) => follower.ended(CONTEXT.acceptor, end),
+            Err(_) => follower.ended(CONTEXT.acceptor),
         }
     }
 }

@@ -249,7 +249,7 @@ impl InspectionSources {
     /// Returns the reports that answer an inspection.
     pub(super) fn reports(&self) -> Vec<Report> {
         let mut reports = Vec::new();
-        for tag in self.discovery.me().tags().iter() {
+        for tag in self.discovery.me().tags() {
             reports.extend(
                 tag.name()
                     .map(|name| Report::Tag(*tag, truncate_name(name))),

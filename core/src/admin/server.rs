@@ -144,7 +144,7 @@ impl AdminResponder {
             (Command::Read { .. }, _)
             | (Command::Verify, Ok(_) | Err(OperationRefused::ReadOnly)) => {}
             (command, Ok(_)) => {
-                tracing::info!(%operator, %group, ?command, "admin command accepted")
+                tracing::info!(%operator, %group, ?command, "admin command accepted");
             }
             (command, Err(reason)) => {
                 warn_limited!(tasks, %operator, %group, ?command, %reason, "admin command refused");

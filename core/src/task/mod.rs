@@ -5,6 +5,7 @@ pub(crate) mod clock;
 pub(crate) mod condition;
 pub(crate) mod driver;
 pub(crate) mod events;
+pub(crate) mod future_set;
 pub(crate) mod log_limit;
 pub mod select;
 pub(crate) mod stopped;

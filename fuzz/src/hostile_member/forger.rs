@@ -466,6 +466,7 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
     fn append_reply(&mut self) -> AppendReply {
         AppendReply {
             term: self.term(),
+            lacks_events: self.chance(8),
             round: self.number(1),
             can_wait: false,
             outcome: if self.chance(2) {
@@ -603,6 +604,7 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
                     .saturating_add(append.entries.len() as u64);
                 Message::AppendReply(AppendReply {
                     term: append.term,
+                    lacks_events: self.chance(8),
                     round: self.number(append.round),
                     can_wait: append.can_wait,
                     outcome: match self.script.below(4) {

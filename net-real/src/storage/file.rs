@@ -32,7 +32,7 @@ pub(super) const PAGE_LEN: u64 = 4_096;
 const MAGIC: &[u8; 16] = b"\x89smalti store\r\n\x1a";
 /// The format version. Increment it for any change that breaks compatibility, either of new code
 /// with old files or of old code with new files.
-const FORMAT: u32 = 10;
+const FORMAT: u32 = 11;
 
 const CHECKSUM_LEN: usize = 8;
 const HEADER_LEN: usize = MAGIC.len() + 4 + CHECKSUM_LEN;

@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use smalti_base::id::{NetworkId, PeerId, SecretKey};
@@ -607,14 +608,17 @@ impl Simulation {
     {
         let earlier = self.script.take();
         self.script = Some(Rc::new(move |control| {
-            let earlier = earlier.as_ref().map(|earlier| earlier(control.clone()));
-            let later = script(control);
-            match earlier {
-                None => Box::pin(later),
-                Some(earlier) => Box::pin(async move {
-                    tokio::join!(biased; earlier, later);
-                }),
-            }
+            let earlier = earlier.iter().map(|earlier| earlier(control.clone()));
+            let mut scripts: Vec<_> = earlier.collect();
+            scripts.push(Box::pin(script(control)));
+            Box::pin(std::future::poll_fn(move |context| {
+                scripts.retain_mut(|script| script.as_mut().poll(context).is_pending());
+                if scripts.is_empty() {
+                    Poll::Ready(())
+                } else {
+                    Poll::Pending
+                }
+            }))
         }));
         self
     }

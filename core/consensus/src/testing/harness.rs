@@ -228,7 +228,7 @@ impl Harness {
                 node.stopped = Some(reason.clone());
             }
             Output::Job(_, Job::WriteEvents(write)) if is_honest => {
-                self.events.check_write(peer, write)
+                self.events.check_write(peer, write);
             }
             Output::Claim(claim) => node.claim = claim.clone(),
             Output::Send(..)

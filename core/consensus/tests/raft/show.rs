@@ -1,5 +1,6 @@
 //! Formats messages, entries, writes and events as short lines.
 
+use smalti_consensus::events::EventBatch;
 use smalti_consensus::group::GroupMachine;
 use smalti_consensus::testing::{List, node_of};
 use smalti_consensus::{
@@ -180,7 +181,7 @@ impl Names {
                 reply: EventsReply::Batches(batches),
                 range,
             } => {
-                let end = batches.last().map_or(range.first, |batch| batch.end());
+                let end = batches.last().map_or(range.first, EventBatch::end);
                 format!("events {}..{end}", range.first)
             }
             Message::Events { reply, .. } => format!("no events: {reply:?}"),

@@ -131,9 +131,9 @@ impl JoinOptions {
         let worker = registration.events.downgrade();
         let report_damage = Box::new(move |range| {
             // A group that has stopped repairs nothing.
-            let _ = worker
-                .upgrade()
-                .map(|worker| worker.send(Event::EventsDamaged(range)));
+            if let Some(worker) = worker.upgrade() {
+                let _ = worker.send(Event::EventsDamaged(range));
+            }
         });
         let (event_store, outputs) =
             EventStore::new(&node.tasks, name, event_disk, self.retention, report_damage);

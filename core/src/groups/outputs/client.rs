@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
 use smalti_base::id::{Digest, GroupId, PeerId};
 use smalti_base::liveness::Traffic;
 use smalti_base::time::{Duration, Instant};
@@ -19,7 +17,7 @@ use super::server::{EventProtocol, REPLY_LEN_MAX, session};
 use crate::connections::link::{LinkReceiver, LinkSender};
 use crate::connections::{LinkError, PeerWatch};
 use crate::groups::{GroupCredentials, Groups};
-use crate::runtime::BoxFuture;
+use crate::task::future_set::FutureSet;
 use crate::task::warn_limited;
 use crate::tickets::Gate;
 
@@ -67,7 +65,7 @@ struct EventTarget {
 #[derive(Default)]
 struct PendingRequests {
     peers: BTreeSet<PeerId>,
-    answers: FuturesUnordered<BoxFuture<'static, (PeerId, Result<EventSubscription, FollowEnd>)>>,
+    answers: FutureSet<(PeerId, Result<EventSubscription, FollowEnd>)>,
     /// The time at which the current search for a member began.
     since: Option<Instant>,
 }
@@ -244,7 +242,7 @@ impl EventClient {
         let (peer, answer) = node
             .tasks
             .timeout(HEDGE_INTERVAL, "hedged request", answer)
-            .await??;
+            .await?;
         self.requests.peers.remove(&peer);
         match answer {
             Ok(source) => {

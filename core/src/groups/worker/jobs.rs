@@ -2,8 +2,6 @@
 
 use std::io;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
 use smalti_base::Machine;
 use smalti_base::time::{Duration, Instant};
 use smalti_consensus::{Computation, Input, Job, JobId, JobResult, Replaced, StorageError};
@@ -14,6 +12,7 @@ use crate::groups::api::error::Stopped;
 use crate::groups::state::guarded::GuardedState;
 use crate::runtime::{BoxFuture, run_blocking};
 use crate::store::text_file;
+use crate::task::future_set::FutureSet;
 use crate::task::warn_limited;
 
 /// The time for which applying commands may block the group's task without a warning.
@@ -33,8 +32,8 @@ pub(super) struct Jobs {
     /// The running job that holds the state, and its start time.
     applying: Option<(JobId, Instant)>,
     /// The jobs that change the state or the group's files.
-    writing: FuturesUnordered<BoxFuture<'static, FinishedJob>>,
-    reading: FuturesUnordered<BoxFuture<'static, FinishedJob>>,
+    writing: FutureSet<FinishedJob>,
+    reading: FutureSet<FinishedJob>,
     /// The time at which the progress of the current transfer is logged next.
     log_progress_at: Option<Instant>,
 }
@@ -42,22 +41,18 @@ pub(super) struct Jobs {
 impl Jobs {
     /// Waits until a job has finished. Cancel safe.
     pub(super) async fn finished(&mut self) -> FinishedJob {
-        async fn next(jobs: &mut FuturesUnordered<BoxFuture<'static, FinishedJob>>) -> FinishedJob {
-            match jobs.next().await {
-                Some(job) => job,
-                None => std::future::pending().await,
-            }
-        }
         crate::select! {
-            job = next(&mut self.writing) => job,
-            job = next(&mut self.reading) => job,
+            job = self.writing.next() => job,
+            job = self.reading.next() => job,
         }
     }
 
     /// Waits until no job changes anything. Otherwise, a command could still take effect after the
     /// application has left the group and joined it again.
     pub(super) async fn stop_writing(&mut self) {
-        while self.writing.next().await.is_some() {}
+        while !self.writing.is_empty() {
+            self.writing.next().await;
+        }
     }
 }
 
@@ -66,7 +61,7 @@ impl GroupWorker {
     pub(super) fn state(&self) -> Option<&GuardedState> {
         let unstarted = || self.jobs.unstarted.as_ref()?.1.state();
         let state = self.parts.machine.state().or_else(unstarted);
-        state.map(|state| state.downcast())
+        Some(state?.downcast())
     }
 
     pub(super) fn start_job(&mut self, id: JobId, job: Job) {
@@ -77,16 +72,16 @@ impl GroupWorker {
                 .as_ref()
                 .expect("only durable members use their store")
         };
-        let (jobs, job): (_, BoxFuture<'static, _>) = match job {
+        let (is_writing, job): (_, BoxFuture<'static, _>) = match job {
             Job::Compute(job) if job.uses_state() => {
                 self.jobs.unstarted = Some((id, job));
                 return;
             }
-            Job::Compute(job) => (&self.jobs.reading, self.compute("group: encode", job)),
+            Job::Compute(job) => (false, self.compute("group: encode", job)),
             Job::ReadChunk(position, number) => {
                 let read = store().read_chunk(position, number);
                 let read = async { Some(JobResult::Chunk(read.await)) };
-                (&self.jobs.reading, Box::pin(read))
+                (false, Box::pin(read))
             }
             Job::WriteDownload(part) => {
                 let write = store().write_download(part);
@@ -97,17 +92,22 @@ impl GroupWorker {
                         None => std::future::pending().await,
                     }
                 };
-                (&self.jobs.reading, Box::pin(write))
+                (false, Box::pin(write))
             }
-            Job::WriteBackup(replaced) => (&self.jobs.writing, self.write_backup(*replaced)),
+            Job::WriteBackup(replaced) => (true, self.write_backup(*replaced)),
             Job::WriteEvents(write) => {
                 let write = outputs.write(write);
-                (&self.jobs.writing, Box::pin(async { Some(write.await) }))
+                (true, Box::pin(async { Some(write.await) }))
             }
             Job::ReadEvents(range) => {
                 let read = outputs.read(range);
-                (&self.jobs.reading, Box::pin(async { Some(read.await) }))
+                (false, Box::pin(async { Some(read.await) }))
             }
+        };
+        let jobs = if is_writing {
+            &mut self.jobs.writing
+        } else {
+            &mut self.jobs.reading
         };
         jobs.push(Box::pin(async move { (id, job.await) }));
     }

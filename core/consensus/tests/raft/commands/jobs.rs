@@ -1,6 +1,7 @@
 //! The commands that delay and fail jobs, and that damage and show events.
 
 use smalti_base::value;
+use smalti_consensus::events::EventBatch;
 use smalti_consensus::testing::peer;
 use smalti_consensus::{Input, Job};
 
@@ -63,12 +64,10 @@ impl Interpreter {
         if command == "events" {
             return self.each(words, |this, node| {
                 let events = this.cluster.node(node).events.intact();
-                let events = events
-                    .flat_map(|batch| batch.iter())
-                    .map(|(offset, event)| {
-                        let event: String = value::decode(&event).expect("a list emits strings");
-                        format!(" {offset}:{event}")
-                    });
+                let events = events.flat_map(EventBatch::iter).map(|(offset, event)| {
+                    let event: String = value::decode(&event).expect("a list emits strings");
+                    format!(" {offset}:{event}")
+                });
                 let line = format!("  {} stores{}", name(node), events.collect::<String>());
                 this.cluster.hooks.line(Detail::Events, &line);
                 Ok(())
