@@ -45,8 +45,6 @@ struct RunningWrite {
     ranges: Vec<EventRange>,
     /// The events that are durable afterwards.
     synced: SyncPoint,
-    /// The offset up to which the emitted events have been compared afterwards.
-    compared: Option<u64>,
     ends_replay: bool,
     generation: Option<Generation>,
 }
@@ -65,8 +63,9 @@ pub(crate) struct EventTracker {
     missing: Vec<EventRange>,
     missing_of_target: Vec<EventRange>,
     replay: Option<Replay>,
-    /// The offset up to which the replay has confirmed the stored events.
-    verified: u64,
+    /// The offset from which the member emits events again. Until the replay is complete, such an
+    /// offset may denote another event than it did in the earlier run.
+    replayed_from: u64,
     emitted: Vec<EventBatch>,
     copied: Vec<EventBatch>,
     queued_len: usize,
@@ -76,6 +75,8 @@ pub(crate) struct EventTracker {
     queued: SyncPoint,
     sync_wanted: SyncPoint,
     synced: SyncPoint,
+    /// The point after the last copied event. No replay could emit such an event again.
+    copied_until: SyncPoint,
     /// The offset before which `stored` is empty.
     trimmed: u64,
     /// Whether the store may hold events of another generation.
@@ -92,7 +93,7 @@ impl EventTracker {
     pub(crate) fn restarted(end: u64) -> Self {
         let mut tracker = Self {
             replay: Some(Replay::Opening),
-            verified: end,
+            replayed_from: end,
             ..Self::default()
         };
         tracker.open();
@@ -201,7 +202,7 @@ impl EventTracker {
             lineage: self.applied.lineage.clone(),
             first: self.applied.first,
             missing: self.missing.clone(),
-            unverified_from: self.replay.map(|_| self.verified),
+            unverified_from: self.replay.map(|_| self.replayed_from),
         })
     }
 
@@ -249,9 +250,12 @@ impl EventTracker {
         }
     }
 
-    /// Returns whether the member is known to have all retained events.
+    /// Returns whether the member is known to have all retained events, even after a crash.
     pub(crate) fn is_complete(&self) -> bool {
-        !self.is_replaying() && self.missing.is_empty() && self.missing_of_target.is_empty()
+        !self.is_replaying()
+            && self.missing.is_empty()
+            && self.missing_of_target.is_empty()
+            && self.is_synced(self.copied_until)
     }
 
     /// Queues events that another member has sent.
@@ -260,6 +264,7 @@ impl EventTracker {
             self.count_queued(&batch);
             self.copied.push(batch);
         }
+        self.copied_until = self.queued;
         self.update_missing();
     }
 
@@ -274,7 +279,7 @@ impl EventTracker {
 
     /// Returns the longest prefix of `range` that is stored or queued.
     pub(crate) fn stored_prefix(&self, range: EventRange) -> Option<EventRange> {
-        let is_verified = !self.is_replaying() || range.first < self.verified;
+        let is_verified = !self.is_replaying() || range.first < self.replayed_from;
         self.stored.prefix_of(range).filter(|_| is_verified)
     }
 
@@ -295,6 +300,9 @@ impl EventTracker {
         self.missing_of_target = self.target.as_ref().map(of).unwrap_or_default();
         self.has_news |= missing != self.missing;
         self.missing = missing;
+        if self.missing.is_empty() && self.missing_of_target.is_empty() {
+            self.sync_wanted = self.sync_wanted.max(self.copied_until);
+        }
     }
 
     // ---- Other generations ----
@@ -383,7 +391,6 @@ impl EventTracker {
         self.running = Some(RunningWrite {
             ranges: batches.map(EventBatch::range).collect(),
             synced: if write.sync { self.queued } else { self.synced },
-            compared: (!is_opening).then(|| self.applied.lineage.end()),
             ends_replay: self.replay == Some(Replay::Ending),
             generation: self.applied.generation,
         });
@@ -395,6 +402,7 @@ impl EventTracker {
         // Another generation may retain events that it shares with this one for longer.
         let is_foreign = |target: &EventHistory| target.generation != self.applied.generation;
         if self.target.as_ref().is_some_and(is_foreign) {
+            self.trimmed = 0;
             return 0;
         }
         if self.trimmed < self.applied.first {
@@ -426,10 +434,9 @@ impl EventTracker {
             return;
         };
         self.has_news = true;
-        self.verified = self.verified.max(write.compared.unwrap_or(0));
         let newest = written
             .newest
-            .filter(|(range, _)| range.end > self.verified);
+            .filter(|(range, _)| range.end > self.replayed_from);
         self.replay = match (replay, newest) {
             (Replay::Opening, Some((range, index))) => Some(Replay::Until(range, index)),
             (Replay::Opening, None) => None,

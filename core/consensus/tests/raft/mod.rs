@@ -85,6 +85,8 @@ scripts! {
     events {
         a_member_that_lacks_events_does_not_count_towards_a_departure
         a_new_member_copies_only_retained_events
+        a_repair_counts_only_once_it_is_durable
+        a_replay_is_verified_before_a_snapshot_is_saved
         a_replay_must_not_change_stored_events
         a_shutdown_stores_the_remaining_events
         damage_is_repaired_from_another_member

@@ -7,7 +7,7 @@ use super::jobs::JobPurpose;
 use super::stages::Goal;
 use super::{GroupMachine, UNCOMMITTED_MAX};
 use crate::snapshots::{CatchUp, CatchUpOutput, Gap};
-use crate::{Index, Job, Member, Position, Role, Snapshot};
+use crate::{Generation, Index, Job, Member, Position, Role, Snapshot};
 
 impl GroupMachine {
     /// Updates the catch-up after an append from the leader. `is_gap` specifies whether entries are
@@ -73,6 +73,11 @@ impl GroupMachine {
     /// Returns the members to fetch from, each with its commit index. Read-only members are
     /// excluded, because their data cannot be trusted.
     pub(super) fn sources(&self) -> Vec<(Member, Index)> {
+        self.sources_in(self.group.raft.generation())
+    }
+
+    /// Returns the [sources](Self::sources) among the members of `generation`.
+    pub(super) fn sources_in(&self, generation: Option<Generation>) -> Vec<(Member, Index)> {
         let group = &self.group;
         // Fetch only from peers that have received this member's hello, because a peer ignores
         // requests until then. The hello is sent only after a disk write, so a request could
@@ -81,8 +86,9 @@ impl GroupMachine {
             let handshake = group.handshakes.get(&member.peer);
             handshake.is_some_and(|it| it.pong > 0) || group.raft.leader() == Some(*member)
         };
-        let members = group.writers();
+        let members = group.ctx.members_of(generation);
         members
+            .filter(|(_, peer)| peer.may_write)
             .filter(|(member, _)| !group.ctx.relayed.contains_key(&member.peer))
             .filter(|(member, _)| knows_us(member))
             .map(|(member, peer)| (member, peer.commit))

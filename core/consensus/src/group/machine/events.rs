@@ -17,9 +17,7 @@ use super::jobs::JobPurpose;
 use super::stages::{DownloadedSnapshot, Transition};
 use crate::events::{EventBatch, EventEpoch, EventHistory, EventRange, EventsWritten, SyncPoint};
 use crate::snapshots::EventFetch;
-use crate::{
-    EffectsState, EventsReply, Generation, Index, Job, Message, Output, Payload, StopReason,
-};
+use crate::{EffectsState, EventsReply, Generation, Job, Message, Output, Payload, StopReason};
 
 impl GroupMachine {
     /// Returns the [effects](crate::Replaced::effects) for a backup of the current state.
@@ -157,10 +155,7 @@ impl GroupMachine {
             self.event_fetch = None;
             return;
         };
-        let sources = match self.transition.as_ref().and_then(Transition::switch_target) {
-            Some(target) => vec![(target.source, Index::ZERO)],
-            None => self.sources(),
-        };
+        let sources = self.sources_in(Some(generation));
         let group = &mut self.group;
         let leader = group.raft.leader().map(|leader| leader.peer);
         self.event_fetch
@@ -179,13 +174,11 @@ impl GroupMachine {
     pub(super) fn has_copied_events(&self) -> bool {
         let wanted = self.events.wanted();
         wanted.is_some_and(|(_, wanted)| wanted.is_empty())
-            || self.is_fetch_exhausted()
+            || self
+                .event_fetch
+                .as_ref()
+                .is_some_and(EventFetch::is_exhausted)
             || mutant!(self.group.config, EventsNotCopied)
-    }
-
-    fn is_fetch_exhausted(&self) -> bool {
-        let fetch = self.event_fetch.as_ref();
-        fetch.is_some_and(EventFetch::is_exhausted)
     }
 
     pub(super) fn on_events(
@@ -232,10 +225,11 @@ impl GroupMachine {
                 next
             }
         });
+        let fetch = self.event_fetch.as_ref();
         let has_no_copy = self.transition.is_none()
             && self.unrestored.is_none()
             && missing_until >= offsets.end
-            && (self.is_fetch_exhausted() || self.sources().is_empty());
+            && (fetch.is_some_and(EventFetch::has_no_copy) || self.sources().is_empty());
         let is_allowed = has_no_copy || mutant!(self.group.config, IntactEventsDeclaredLost);
         if is_allowed && !offsets.is_empty() && self.group.accepts_commands() && !self.is_full() {
             self.group.append_own(Payload::EventsLost(offsets));

@@ -144,7 +144,8 @@ impl GroupMachine {
             let awaits_peer = self.snapshot_cache.is_store_fetched()
                 && self.encoder.waiting.is_empty()
                 && growth < encoding.len.max(self.group.config.snapshot_bytes);
-            !awaits_peer && self.may_replace_snapshot(events)
+            // A state whose replay has emitted other events must not replace the log.
+            !awaits_peer && self.may_replace_snapshot(events) && !self.events.is_replaying()
         };
         if !self.encoder.complete().is_some_and(may_publish) {
             return false;

@@ -36,6 +36,8 @@ pub(crate) struct EventFetch {
     retry_interval: Duration,
     /// Whether the last pass has shown that no source can ever send the wanted events.
     is_exhausted: bool,
+    /// Whether a source was behind in that pass, so that it may yet turn out to have events.
+    was_any_behind: bool,
 }
 
 impl EventFetch {
@@ -47,6 +49,7 @@ impl EventFetch {
             retry_at: None,
             retry_interval: config.election_timeout,
             is_exhausted: false,
+            was_any_behind: false,
         }
     }
 
@@ -58,6 +61,11 @@ impl EventFetch {
     /// should have it while no other source has it.
     pub(crate) const fn is_exhausted(&self) -> bool {
         self.is_exhausted
+    }
+
+    /// Returns whether every source has stated that it lacks the wanted events.
+    pub(crate) const fn has_no_copy(&self) -> bool {
+        self.is_exhausted && !self.was_any_behind
     }
 
     /// Updates the sources, and returns the next request for the `wanted` events.
@@ -106,6 +114,8 @@ impl EventFetch {
             }
         }
         self.is_exhausted = is_exhausted;
+        let mut refusals = self.refusals.values().flatten();
+        self.was_any_behind = refusals.any(|refusal| refusal.reason == RefusalReason::Behind);
         self.retry_at.get_or_insert(now + self.retry_interval);
         None
     }
