@@ -279,8 +279,13 @@ impl EventTracker {
 
     /// Returns the longest prefix of `range` that is stored or queued.
     pub(crate) fn stored_prefix(&self, range: EventRange) -> Option<EventRange> {
-        let is_verified = !self.is_replaying() || range.first < self.replayed_from;
-        self.stored.prefix_of(range).filter(|_| is_verified)
+        let stored = self.stored.prefix_of(range);
+        stored.filter(|_| self.is_verified(range.first))
+    }
+
+    /// Returns whether a replay cannot change which event `offset` denotes.
+    pub(crate) const fn is_verified(&self, offset: u64) -> bool {
+        !self.is_replaying() || offset < self.replayed_from
     }
 
     /// Returns whether the first event of `range` cannot be read from the store yet.

@@ -600,10 +600,7 @@ impl Machine for GroupMachine {
         {
             return;
         }
-        if self.is_replacing_state()
-            && concerns_generation(&input)
-            && !mutant!(self.group.config, ParticipatesWhileReplacing)
-        {
+        if !self.participates() && concerns_generation(&input) {
             return;
         }
         self.wake_on_input(now, &input);

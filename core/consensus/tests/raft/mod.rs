@@ -88,6 +88,7 @@ scripts! {
         a_repair_counts_only_once_it_is_durable
         a_replay_is_verified_before_a_snapshot_is_saved
         a_replay_must_not_change_stored_events
+        a_replaying_leader_does_not_block_a_copy
         a_shutdown_stores_the_remaining_events
         damage_is_repaired_from_another_member
         events_are_copied_before_a_snapshot_is_installed

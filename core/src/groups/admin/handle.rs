@@ -260,7 +260,7 @@ impl GroupAdmin {
     /// This method ends that state. **All members and consumers skip the events from then on**,
     /// even if a member with an intact copy returns. Consumers report the skipped events as missed.
     ///
-    /// The method returns immediately. It has no effect if the group has no leader, or if a member
+    /// The method returns immediately. It has no effect if the group has no leader, or if a writer
     /// that is connected to the leader may still have one of the events. Call it again if the
     /// events are still missing after a few seconds.
     ///

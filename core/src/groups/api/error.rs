@@ -118,10 +118,12 @@ pub enum LeaveError {
          first, or call `delete()` to discard the data"
     )]
     LastCopy,
-    /// The group has no leader, or the remaining voters would lack a reachable majority.
+    /// The group has no leader, or the remaining voters would lack a reachable majority that has
+    /// all retained events.
     #[error(
         "cannot leave the group: the remaining voters would lack a majority; restart or replace \
-         the unreachable voters first, or run `smalti group remove`"
+         the voters that are unreachable or report missing events first, or run `smalti group \
+         remove`"
     )]
     NoQuorum,
     /// The durable group has stopped on this node for another reason.

@@ -214,7 +214,7 @@ impl GroupMachine {
         }
     }
 
-    /// Appends the loss of `offsets`, unless a connected member may have one of those events. All
+    /// Appends the loss of `offsets`, unless a connected writer may have one of those events. All
     /// members stop serving the range, so the entry would destroy such a copy.
     pub(super) fn append_loss(&mut self, offsets: Range<u64>) {
         let missing = self.events.missing().iter();
@@ -260,7 +260,9 @@ impl GroupMachine {
     /// Returns the reason why this member does not store the first event of `range`.
     fn refusal_of(&self, generation: Generation, range: EventRange) -> EventsReply {
         let applied = self.events.applied();
-        if applied.generation != Some(generation) || self.events.is_replaying() {
+        // A replay can wait for a commit that needs the requesting member. The events before the
+        // replayed ones therefore get a final answer.
+        if applied.generation != Some(generation) || !self.events.is_verified(range.first) {
             return EventsReply::Behind;
         }
         // Only the replicated limits justify the absence of an event.

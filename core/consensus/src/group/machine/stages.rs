@@ -112,6 +112,12 @@ impl GroupMachine {
         })
     }
 
+    /// Returns whether the member votes and replicates. A member that is replacing its state would
+    /// discard the votes and entries that it acknowledged in the meantime.
+    pub(super) fn participates(&self) -> bool {
+        !self.is_replacing_state() || mutant!(self.group.config, ParticipatesWhileReplacing)
+    }
+
     /// Returns whether the member has downloaded a snapshot of another generation.
     pub(super) fn is_switching(&self) -> bool {
         let transition = self.transition.as_ref();

@@ -17,7 +17,7 @@ impl GroupMachine {
             Self::advance_catch_up,
             Self::advance_log,
         ] {
-            if !self.group.is_stopped() && !self.is_replacing_state() {
+            if !self.group.is_stopped() && self.participates() {
                 step(self, now);
             }
         }

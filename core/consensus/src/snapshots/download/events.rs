@@ -29,15 +29,15 @@ enum RefusalReason {
 pub(crate) struct EventFetch {
     generation: Generation,
     sources: Sources,
-    /// The refusals of each source in the current pass over the wanted events.
+    /// The refusals of each source since the requests last started from the beginning.
     refusals: BTreeMap<PeerId, Vec<Refusal>>,
-    /// The time at which the next pass starts, once the current one has ended.
+    /// The time at which the requests start again, once every source has refused.
     retry_at: Option<Instant>,
     retry_interval: Duration,
-    /// Whether the last pass has shown that no source can ever send the wanted events.
+    /// Whether the last round of requests has shown that no source can ever send the wanted events.
     is_exhausted: bool,
-    /// Whether a source was behind in that pass, so that it may yet turn out to have events.
-    was_any_behind: bool,
+    /// Whether a source may yet turn out to have events, because it was behind or is asked again.
+    is_undecided: bool,
 }
 
 impl EventFetch {
@@ -49,7 +49,7 @@ impl EventFetch {
             retry_at: None,
             retry_interval: config.election_timeout,
             is_exhausted: false,
-            was_any_behind: false,
+            is_undecided: false,
         }
     }
 
@@ -65,7 +65,7 @@ impl EventFetch {
 
     /// Returns whether every source has stated that it lacks the wanted events.
     pub(crate) const fn has_no_copy(&self) -> bool {
-        self.is_exhausted && !self.was_any_behind
+        self.is_exhausted && !self.is_undecided
     }
 
     /// Updates the sources, and returns the next request for the `wanted` events.
@@ -115,7 +115,7 @@ impl EventFetch {
         }
         self.is_exhausted = is_exhausted;
         let mut refusals = self.refusals.values().flatten();
-        self.was_any_behind = refusals.any(|refusal| refusal.reason == RefusalReason::Behind);
+        self.is_undecided = refusals.any(|refusal| refusal.reason == RefusalReason::Behind);
         self.retry_at.get_or_insert(now + self.retry_interval);
         None
     }
@@ -175,6 +175,7 @@ impl EventFetch {
         self.sources.expire(now);
         if self.retry_at.take_if(|at| *at <= now).is_some() {
             self.refusals.clear();
+            self.is_undecided = true;
             self.sources.trust_all();
         }
     }
