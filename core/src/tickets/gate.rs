@@ -14,7 +14,7 @@ use smalti_discovery::tickets::GateId;
 use tokio::sync::mpsc;
 
 use super::validator::TicketValidator;
-use super::worker::{Event, Waiter};
+use super::worker::{Event, TicketWaiter};
 use crate::runtime::oneshot;
 use crate::watch;
 
@@ -144,7 +144,7 @@ impl Gate {
             return true;
         }
         let (reply, is_admitted) = oneshot::channel();
-        let waiter = Waiter {
+        let waiter = TicketWaiter {
             gate: self.0.id,
             peer: *peer,
             version,

@@ -42,7 +42,7 @@ pub(crate) enum Event {
     },
     Closed(GateId),
     Wanted(GateId, PeerId),
-    Awaited(Waiter),
+    Awaited(TicketWaiter),
     KeysChanged(GateId),
     Fetched {
         peer: PeerId,
@@ -55,7 +55,7 @@ pub(crate) enum Event {
 }
 
 /// A request that waits for the decision of a gate.
-pub(crate) struct Waiter {
+pub(crate) struct TicketWaiter {
     pub(super) gate: GateId,
     pub(super) peer: PeerId,
     /// A rejection must be based on this version of the peer's entry, or on a later version.
@@ -123,7 +123,7 @@ struct TicketWorker {
     changed: BTreeSet<GateId>,
     fetch_slots: Arc<Semaphore>,
     follow_ups: VecDeque<Input>,
-    waiters: Vec<Waiter>,
+    waiters: Vec<TicketWaiter>,
 }
 
 impl MachineHost for TicketWorker {
@@ -270,7 +270,7 @@ impl TicketWorker {
     }
 
     /// Returns whether the peer of `waiter` is admitted, or `None` if that is not known yet.
-    fn outcome(&self, waiter: &Waiter, machine: &Machine) -> Option<bool> {
+    fn outcome(&self, waiter: &TicketWaiter, machine: &Machine) -> Option<bool> {
         let gate = self.gates.get(&waiter.gate)?;
         if *gate.decisions.get(&waiter.peer)? {
             return Some(true);

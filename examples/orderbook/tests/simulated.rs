@@ -1,5 +1,7 @@
 //! Simulates the exchange with packet loss while the matchers crash one after another.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use orderbook::auditor::Auditor;
@@ -14,9 +16,16 @@ const TRADERS: [(&str, u64); 2] = [("trader 1", 1), ("trader 2", 2)];
 const ORDERS: usize = 120;
 const PACE: Duration = Duration::from_millis(400);
 
-async fn run_matcher(network: Network) -> AppResult {
+/// Runs a matcher, and increments `promotions` once it votes.
+async fn run_matcher(network: Network, promotions: Arc<AtomicUsize>) -> AppResult {
     let group = matcher::join(&network).await?;
-    matcher::run(&network, &group).await;
+    let report_promotion = async {
+        while !group.status().voters.contains(&network.local().id()) {
+            tokio::time::sleep(PACE).await;
+        }
+        promotions.fetch_add(1, Ordering::Relaxed);
+    };
+    tokio::join!(biased; report_promotion, matcher::run(&network, &group));
     Ok(())
 }
 
@@ -34,8 +43,11 @@ fn every_order_is_matched_once_while_matchers_crash() {
     check(5, |seed| {
         let links = FaultPlan::for_seed(seed).links;
         let mut exchange = Simulation::new(seed).faults(FaultPlan::default().with_links(links));
+        let promotions = Arc::new(AtomicUsize::new(0));
         for name in MATCHERS {
-            exchange = exchange.service(name, run_matcher);
+            let promotions = promotions.clone();
+            let run = move |network| run_matcher(network, promotions.clone());
+            exchange = exchange.service(name, run);
         }
         for (name, seed) in TRADERS {
             exchange = exchange.host(name, move |network| async move {
@@ -46,8 +58,11 @@ fn every_order_is_matched_once_while_matchers_crash() {
         }
         let exchange = exchange.host("auditor", audit);
         exchange.script(|control| async move {
-            for name in MATCHERS {
+            for (restarts, name) in MATCHERS.into_iter().enumerate() {
                 control.sleep(Duration::from_secs(10)).await;
+                // Three matchers tolerate one failure, so the previous one must vote again.
+                let all_vote = || promotions.load(Ordering::Relaxed) == MATCHERS.len() + restarts;
+                control.wait_until(all_vote).await;
                 control.crash(name);
                 control.sleep(Duration::from_secs(5)).await;
                 control.restart(name);

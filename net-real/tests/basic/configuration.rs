@@ -28,7 +28,7 @@ fn assert_documented(heading: &str, config: &impl Debug) {
     for field in fields.filter(|field| !field.starts_with([' ', '}', ')', ']'])) {
         let (name, value) = field.split_once(": ").expect("a field has a name");
         // These fields are internal.
-        if ["remembered", "mutant", "storage"].contains(&name) {
+        if ["remembered", "mutant", "storage", "inline_bytes_max"].contains(&name) {
             continue;
         }
         let row = match value.strip_suffix(',') {

@@ -80,9 +80,9 @@ async fn work(
     network: Network,
     host: usize,
     error_offset: u64,
+    config: ConsensusConfig,
     reports: Rc<RefCell<MemberReports>>,
 ) -> AppResult {
-    let config = ConsensusConfig::default().with_snapshot_interval(8);
     let group = network.groups().with_key(GroupKey::from_bytes([3; 32]));
     let count = FaultyCounter {
         count: 0,
@@ -115,12 +115,16 @@ async fn work(
 }
 
 /// Creates a group of three members, each with its own counting error.
-fn members(error_offset: [u64; 3], reports: &Rc<RefCell<MemberReports>>) -> Simulation {
+fn members(
+    error_offset: [u64; 3],
+    config: &ConsensusConfig,
+    reports: &Rc<RefCell<MemberReports>>,
+) -> Simulation {
     let mut simulation = Simulation::new(1).duration(Duration::from_secs(60));
     for (host, error_offset) in error_offset.into_iter().enumerate() {
-        let reports = reports.clone();
+        let (config, reports) = (config.clone(), reports.clone());
         simulation = simulation.service(&format!("host-{host}"), move |network| {
-            work(network, host, error_offset, reports.clone())
+            work(network, host, error_offset, config.clone(), reports.clone())
         });
     }
     simulation
@@ -129,7 +133,8 @@ fn members(error_offset: [u64; 3], reports: &Rc<RefCell<MemberReports>>) -> Simu
 /// Runs the members until they detect the divergence, and returns their reports.
 fn run(error_offset: [u64; 3]) -> MemberReports {
     let reports = Rc::new(RefCell::new(MemberReports::default()));
-    let simulation = members(error_offset, &reports).states_may_differ();
+    let config = ConsensusConfig::default().with_snapshot_interval(8);
+    let simulation = members(error_offset, &config, &reports).states_may_differ();
     let seen = reports.clone();
     let simulation = simulation.script(move |control| {
         let seen = seen.clone();
@@ -153,7 +158,11 @@ fn run(error_offset: [u64; 3]) -> MemberReports {
 
 #[test]
 fn simulation_fails_if_member_states_diverge() {
-    let error = members([0, 0, 1], &Rc::default()).run().unwrap_err();
+    // The members compare their states only at snapshot points, which this run does not reach.
+    let config = ConsensusConfig::default();
+    let error = members([0, 0, 1], &config, &Rc::default())
+        .run()
+        .unwrap_err();
     let Cause::StatesDiffer { hosts, entry } = &error.cause else {
         panic!("{error}");
     };
@@ -161,7 +170,7 @@ fn simulation_fails_if_member_states_diverge() {
         hosts.contains(&"host-2".to_owned()) && *entry >= 20,
         "{error}"
     );
-    members([0; 3], &Rc::default()).run().unwrap();
+    members([0; 3], &config, &Rc::default()).run().unwrap();
 }
 
 #[test]

@@ -37,7 +37,7 @@ const ROLLBACK_TIMEOUTS: u32 = 48;
 
 impl Small {
     /// The length of the header of a script in bytes. The last byte is left to the fuzz target.
-    pub const HEADER_LEN: usize = 48;
+    pub const HEADER_LEN: usize = 54;
     /// The length of an action in bytes: its kind, its node, its argument and the following wait.
     pub const ACTION_LEN: usize = 4;
 
@@ -159,7 +159,7 @@ impl ScriptHeader {
             is_canonical: chance(rng, 500_000),
             is_mixed: chance(rng, 300_000),
             chunk_len: if chance(rng, 500_000) { 64 } else { 1 << 16 },
-            jobs: super::jobs::JobSettings::generate(rng),
+            jobs: super::jobs::JobSettings::generate(&mut at(48)),
             batch_window: unit / 100 * below(rng, 8).saturating_sub(5) as u32,
             creation_is_known: chance(rng, 500_000) && separated == 0,
             leaving_ends_bonds: true,

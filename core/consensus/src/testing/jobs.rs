@@ -74,9 +74,9 @@ impl EventLedger {
 
 /// A downloaded chunk that the simulated store has written.
 #[derive(Debug)]
-struct WrittenChunk(Bytes);
+struct DownloadedChunk(Bytes);
 
-impl ChunkHandle for WrittenChunk {
+impl ChunkHandle for DownloadedChunk {
     fn len_bytes(&self) -> u64 {
         self.0.len() as u64
     }
@@ -103,7 +103,7 @@ impl Harness {
             Job::WriteDownload(mut part) => {
                 for (_, chunk) in &mut part.chunks {
                     let bytes = chunk.read().expect("simulated chunks can be read");
-                    *chunk = Chunk::Stored(Arc::new(WrittenChunk(bytes)));
+                    *chunk = Chunk::Stored(Arc::new(DownloadedChunk(bytes)));
                 }
                 JobResult::DownloadWritten(part)
             }

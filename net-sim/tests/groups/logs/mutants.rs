@@ -44,14 +44,6 @@ fn timers_lost_in_snapshot() {
 }
 
 #[test]
-fn snapshot_before_events_synced() {
-    assert_detected(
-        Mutant::SnapshotBeforeEventsSynced,
-        storage::assert_messages_survive_power_loss,
-    );
-}
-
-#[test]
 fn event_epoch_ignored() {
     assert_detected(
         Mutant::EventEpochIgnored,

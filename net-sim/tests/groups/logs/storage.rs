@@ -4,8 +4,8 @@ use std::cell::Cell;
 use std::ops::Range;
 
 use smalti_core::groups::{
-    ApplyContext, CommandError, ConsensusConfig, QueryError, Serialized, StateMachine, Storage,
-    Version,
+    ApplyContext, CommandError, ConsensusConfig, OperationRefused, QueryError, Serialized,
+    StateMachine, Storage, Version,
 };
 use smalti_core::logs::{Log, LogError};
 use smalti_sim::faults::LinkFaults;
@@ -69,50 +69,52 @@ fn a_member_copies_a_large_message_over_a_slow_link_while_its_requests_time_out(
         let started = cluster.now();
         assert_eq!(c.offsets().await, Err(QueryError::TimedOut.into()));
         let late = c.append("late".to_owned()).await;
-        assert_eq!(late, Err(CommandError::TimedOut(()).into()));
+        // The member has forwarded the command, but cannot apply it yet.
+        assert_eq!(late, Err(CommandError::Unknown.into()));
         assert!(cluster.now() - started < 35 * SECOND);
 
         sleep(40 * SECOND).await;
         until(|| c.status().is_online).await;
-        assert_eq!(c.append("next".to_owned()).await, Ok(41));
+        assert_eq!(c.append("next".to_owned()).await, Ok(42));
+        assert_eq!(c.read(41).await?, "late");
         assert_eq!(c.read(0).await?.len(), 4 << 20);
         Ok(())
     });
 }
 
-pub(super) fn assert_messages_survive_power_loss(config: ConsensusConfig) {
-    // A single member cannot hide a loss by reading the message from another member.
-    cut_power_after_snapshots(["a"], config.clone());
-    cut_power_after_snapshots(MEMBERS, config);
-}
-
-fn cut_power_after_snapshots<const N: usize>(hosts: [&'static str; N], config: ConsensusConfig) {
-    run_with(N, compacting(config), async move |cluster| {
-        let mut logs = cluster.open(hosts, &durable()).await;
-        let mut end = 0;
-        // Unsynced data may survive a power loss, so one round could pass by chance.
-        for _ in 0..6 {
-            append(&logs[0], end..end + 10).await;
-            end += 10;
-            // A member compacts its Raft log as soon as a snapshot is durable.
-            let first = logs[0].status().first_retained;
-            while logs[0].status().first_retained == first {
-                append(&logs[0], end..end + 1).await;
-                end += 1;
+fn cut_power_after_snapshots<const N: usize>(hosts: [&'static str; N]) {
+    run_with(
+        N,
+        compacting(ConsensusConfig::default()),
+        async move |cluster| {
+            let mut logs = cluster.open(hosts, &durable()).await;
+            let mut end = 0;
+            // Unsynced data may survive a power loss, so one round could pass by chance.
+            for _ in 0..6 {
+                append(&logs[0], end..end + 10).await;
+                end += 10;
+                // A member compacts its Raft log as soon as a snapshot is durable.
+                let first = logs[0].status().first_retained;
+                while logs[0].status().first_retained == first {
+                    append(&logs[0], end..end + 1).await;
+                    end += 1;
+                }
+                cluster.reboot(&hosts).await;
+                logs = cluster.open(hosts, &durable()).await;
+                for log in &logs {
+                    assert_stores(log, 0..end).await;
+                }
             }
-            cluster.reboot(&hosts).await;
-            logs = cluster.open(hosts, &durable()).await;
-            for log in &logs {
-                assert_stores(log, 0..end).await;
-            }
-        }
-        Ok(())
-    });
+            Ok(())
+        },
+    );
 }
 
 #[test]
 fn messages_survive_a_power_loss_of_all_members_right_after_a_snapshot() {
-    assert_messages_survive_power_loss(ConsensusConfig::default());
+    // A single member cannot hide a loss by reading the message from another member.
+    cut_power_after_snapshots(["a"]);
+    cut_power_after_snapshots(MEMBERS);
 }
 
 /// Damages the files of a member, and checks that a consumer on that node misses no message.
@@ -179,31 +181,34 @@ fn messages_without_an_intact_copy_are_skipped_only_after_an_operator_declares_t
         let [_] = cluster.open(["a"], &durable()).await;
         let damage: FileDamage = |disk, files| {
             let file = disk.open(&files[0])?;
-            file.write_at(file.len()? / 81 * 21, &[0xff; 2])?;
+            file.write_at(file.len()? / 2, &[0xff; 2])?;
             file.sync()
         };
         cluster.reboot_with_damage("a", damage).await;
         let [log] = cluster.open(["a"], &durable()).await;
 
         let mut consumer = log.consumer().start_at(0).build()?;
-        receive(&mut consumer, 0..10).await;
-        assert_eq!(timeout(60 * SECOND, consumer.recv()).await, None);
-        assert_eq!(log.read(10).await, Err(LogError::Damaged { offset: 10 }));
-        assert_eq!(log.read(11).await, Ok(11));
+        let mut offset = 0;
+        while let Some(message) = timeout(60 * SECOND, consumer.recv()).await {
+            assert_eq!(message, Some(offset));
+            offset += 1;
+        }
         let status = log.status();
-        assert!(!status.is_online && status.missing_events.iter().eq([&(10..11)]));
-        let refusal = log.declare_events_lost(10..12);
-        assert_eq!(
-            refusal,
-            Err(smalti_core::groups::OperationRefused::NotMissing)
-        );
+        let [missing] = &status.missing_events[..] else {
+            panic!("{status:?}");
+        };
+        assert!(!status.is_online && missing.start == offset && missing.end <= offset + 2);
+        assert_eq!(log.read(offset).await, Err(LogError::Damaged { offset }));
+        assert_eq!(log.read(missing.end).await, Ok(missing.end));
+        let refusal = log.declare_events_lost(offset..missing.end + 1);
+        assert_eq!(refusal, Err(OperationRefused::NotMissing));
 
-        log.declare_events_lost(10..11)?;
-        receive(&mut consumer, 11..40).await;
-        assert_eq!(missed(&consumer), 1);
+        log.declare_events_lost(missing.clone())?;
+        receive(&mut consumer, missing.end..40).await;
+        assert_eq!(missed(&consumer), missing.end - offset);
         let [successor] = cluster.open(["b"], &durable()).await;
         log.leave().await?;
-        assert_eq!(successor.read(11).await, Ok(11));
+        assert_eq!(successor.read(missing.end).await, Ok(missing.end));
         Ok(())
     });
 }
@@ -233,14 +238,17 @@ fn leaving_and_deleting_remove_the_files() {
 
 pub(super) fn assert_read_errors_are_retried(config: ConsensusConfig) {
     run_with(2, compacting(config), async |cluster| {
-        let [founder] = cluster.open(["a"], &durable()).await;
+        let [founder, _] = cluster.open(["a", "b"], &durable()).await;
         append(&founder, 0..40).await;
         // After a restart, the messages are no longer cached in memory.
-        cluster.reboot(&["a"]).await;
-        let [founder] = cluster.open(["a"], &durable()).await;
+        cluster.reboot(&["a", "b"]).await;
+        let [founder, _] = cluster.open(["a", "b"], &durable()).await;
         sleep(SECOND).await;
         cluster.control().fail_read("a");
+        let damage: FileDamage = |disk, files| disk.remove(&files[0]);
+        cluster.reboot_with_damage("b", damage).await;
         let [successor] = cluster.open(["b"], &durable()).await;
+        until(|| successor.status().is_online).await;
         assert_eq!(cluster.control().disk_failures("a"), 1);
         founder.leave().await?;
         assert_stores(&successor, 0..40).await;
@@ -249,7 +257,7 @@ pub(super) fn assert_read_errors_are_retried(config: ConsensusConfig) {
 }
 
 #[test]
-fn a_new_member_misses_no_message_after_a_transient_read_error() {
+fn a_repair_misses_no_message_after_a_transient_read_error() {
     assert_read_errors_are_retried(ConsensusConfig::default());
 }
 

@@ -126,6 +126,8 @@ impl GroupMachine {
                 },
                 message => message,
             };
+            // The source drops a request that overtakes this member's first hello.
+            self.group.send_due_hellos(now);
             self.group.send(peer, message);
         }
         if let Some(CatchUpOutput::Snapshot(snapshot)) = switch.catch_up.poll_output() {
