@@ -8,7 +8,7 @@ use orderbook::auditor::Auditor;
 use orderbook::{matcher, trader};
 use smalti::Network;
 use smalti_sim::faults::FaultPlan;
-use smalti_sim::{AppResult, Simulation, check};
+use smalti_sim::{AppResult, Control, Simulation, check};
 
 const MATCHERS: [&str; 3] = ["matcher 1", "matcher 2", "matcher 3"];
 const TRADERS: [(&str, u64); 2] = [("trader 1", 1), ("trader 2", 2)];
@@ -38,6 +38,18 @@ async fn audit(network: Network) -> AppResult {
     Ok(())
 }
 
+async fn crash_in_turn(control: Control, promotions: Arc<AtomicUsize>) {
+    for (restarts, name) in MATCHERS.into_iter().enumerate() {
+        control.sleep(Duration::from_secs(10)).await;
+        // Three matchers tolerate one failure, so the previous one must vote again.
+        let all_vote = || promotions.load(Ordering::Relaxed) == MATCHERS.len() + restarts;
+        control.wait_until(all_vote).await;
+        control.crash(name);
+        control.sleep(Duration::from_secs(5)).await;
+        control.restart(name);
+    }
+}
+
 #[test]
 fn every_order_is_matched_once_while_matchers_crash() {
     check(5, |seed| {
@@ -57,16 +69,6 @@ fn every_order_is_matched_once_while_matchers_crash() {
             });
         }
         let exchange = exchange.host("auditor", audit);
-        exchange.script(|control| async move {
-            for (restarts, name) in MATCHERS.into_iter().enumerate() {
-                control.sleep(Duration::from_secs(10)).await;
-                // Three matchers tolerate one failure, so the previous one must vote again.
-                let all_vote = || promotions.load(Ordering::Relaxed) == MATCHERS.len() + restarts;
-                control.wait_until(all_vote).await;
-                control.crash(name);
-                control.sleep(Duration::from_secs(5)).await;
-                control.restart(name);
-            }
-        })
+        exchange.script(move |control| crash_in_turn(control, promotions.clone()))
     });
 }

@@ -70,7 +70,7 @@ fn a_member_copies_a_large_message_over_a_slow_link_while_its_requests_time_out(
         assert_eq!(c.offsets().await, Err(QueryError::TimedOut.into()));
         let late = c.append("late".to_owned()).await;
         // The member has forwarded the command, but cannot apply it yet.
-        assert_eq!(late, Err(CommandError::Unknown.into()));
+        assert_eq!(late, Err(CommandError::<()>::Unknown.into()));
         assert!(cluster.now() - started < 35 * SECOND);
 
         sleep(40 * SECOND).await;
