@@ -482,15 +482,20 @@ impl GroupConditions {
         })
     }
 
-    /// Waits until this node has applied another committed entry. Use [`Committed::reaches`] to
-    /// wait for a specific index.
+    /// Waits until this node has applied another committed entry, or has changed its generation.
+    /// Use [`Committed::reaches`] to wait for a specific index.
     ///
     /// # Errors
     /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
     pub fn committed(&self) -> Committed {
-        let next = self.status.get().applied.next();
+        let before = self.status.get();
+        let (applied, changes) = (before.applied, before.generation_changes);
+        // The indexes of another generation can be lower.
+        let has_advanced = move |status: &GroupStatus| {
+            status.applied > applied || status.generation_changes != changes
+        };
         Committed {
-            next: self.condition(move |status| status.applied >= next),
+            next: self.condition(has_advanced),
             status: self.status.clone(),
         }
     }

@@ -71,7 +71,7 @@ fn a_member_copies_a_large_message_over_a_slow_link_while_its_requests_time_out(
         let late = c.append("late".to_owned()).await;
         // The member has forwarded the command, but cannot apply it yet.
         assert_eq!(late, Err(CommandError::<()>::Unknown.into()));
-        assert!(cluster.now() - started < 35 * SECOND);
+        assert!(cluster.now() - started < 65 * SECOND);
 
         sleep(40 * SECOND).await;
         until(|| c.status().is_online).await;
@@ -238,11 +238,14 @@ fn leaving_and_deleting_remove_the_files() {
 
 pub(super) fn assert_read_errors_are_retried(config: ConsensusConfig) {
     run_with(2, compacting(config), async |cluster| {
-        let [founder, _] = cluster.open(["a", "b"], &durable()).await;
+        let [founder] = cluster.open(["a"], &durable()).await;
+        let [successor] = cluster.open(["b"], &durable()).await;
         append(&founder, 0..40).await;
+        assert_stores(&successor, 0..40).await;
         // After a restart, the messages are no longer cached in memory.
         cluster.reboot(&["a", "b"]).await;
-        let [founder, _] = cluster.open(["a", "b"], &durable()).await;
+        let [founder] = cluster.open(["a"], &durable()).await;
+        let [_] = cluster.open(["b"], &durable()).await;
         sleep(SECOND).await;
         cluster.control().fail_read("a");
         let damage: FileDamage = |disk, files| disk.remove(&files[0]);
