@@ -233,10 +233,10 @@ pub trait StateMachine: Send + 'static {
 ///
 /// # Examples
 /// ```
-/// use smalti::groups::{RestoreError, Serialized, Snapshot};
+/// use smalti::groups::{ChunkReader, RestoreError, Serialized, Snapshot};
 ///
-/// let chunks = Serialized(vec![1_u64, 2, 3]).chunks(1024);
-/// let Serialized(numbers) = Serialized::<Vec<u64>>::from_chunks(&chunks)?;
+/// let chunks: Vec<_> = Serialized(vec![1_u64, 2, 3]).chunks(1024).collect();
+/// let Serialized(numbers) = Serialized::<Vec<u64>>::from_chunks(ChunkReader::new(&chunks))?;
 /// assert_eq!(numbers, [1, 2, 3]);
 /// # Ok::<(), RestoreError>(())
 /// ```
