@@ -66,7 +66,10 @@ pub enum LogError {
         messages: u64,
     },
     /// This node cannot read the message from its disk, and no other member has provided it.
-    #[error("failed to read the message at offset {offset}, and no other member has provided it")]
+    #[error(
+        "failed to read the message at offset {offset}, and no other member has provided it; start \
+         a member that has a copy, or run `smalti group declare-lost` if no copy exists"
+    )]
     Damaged {
         /// The offset of the message.
         offset: u64,

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use super::control::Control;
 use super::current::CurrentRun;
-use super::deployment::await_current_process;
 use super::error::Cause;
 use super::injector::Injector;
 use super::simulation::{AppResult, LocalFuture, Simulation};
@@ -75,20 +74,13 @@ pub fn phase() -> Phase {
 
 /// Waits until the current run has reached `phase`, or a later phase.
 ///
-/// If a [`Workload::process`](crate::Workload::process) waits for [`Phase::Check`], the run does
-/// not end before that method has returned. Its checks therefore cannot be skipped.
-///
 /// # Panics
 /// Panics if the future is awaited outside a simulation.
 ///
 /// # Cancel safety
 /// This function is cancel safe.
 pub async fn wait_for_phase(phase: Phase) {
-    let run = current_run();
-    if phase == Phase::Check {
-        await_current_process(&run);
-    }
-    let mut phases = run.lock().phase.subscribe();
+    let mut phases = current_run().lock().phase.subscribe();
     // The run holds the sender, so waiting cannot fail.
     let _ = phases.wait_for(|current| *current >= phase).await;
 }

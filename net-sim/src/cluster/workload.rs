@@ -71,6 +71,10 @@ use super::{AppResult, Control, Phase, Replica, Simulation};
 /// simulation.run().unwrap();
 /// ```
 pub trait Workload: 'static {
+    /// Whether [`process`](Self::process) runs until its process exits, so that the run must not
+    /// wait for it. Such a workload has its checks in the phase methods. The default is `false`.
+    const IS_ENDLESS: bool = false;
+
     /// Returns the name of the workload in failure reports. The default is the name of its type.
     fn name(&self) -> &str {
         let path = std::any::type_name::<Self>();
@@ -92,9 +96,8 @@ pub trait Workload: 'static {
     /// The future is dropped when the process exits or crashes. Like a request handler, it keeps
     /// running while the application shuts the node down, so its operations can then fail.
     ///
-    /// The run waits for this method to return only if the method has
-    /// [waited](crate::wait_for_phase) for [`Phase::Check`]. Without a deployment, the method is
-    /// never called.
+    /// The run does not end until this method has returned in every running process, unless
+    /// [`IS_ENDLESS`](Self::IS_ENDLESS) is set. Without a deployment, the method is never called.
     fn process(&self, network: Network, replica: Replica) -> impl Future<Output = AppResult> {
         let _ = (network, replica);
         ready(Ok(()))
@@ -136,6 +139,8 @@ pub trait Workload: 'static {
 pub(super) trait AnyWorkload {
     fn name(&self) -> &str;
 
+    fn is_endless(&self) -> bool;
+
     fn process(self: Rc<Self>, network: Network, replica: Replica) -> LocalFuture<AppResult>;
 
     fn run_phase(
@@ -149,6 +154,10 @@ pub(super) trait AnyWorkload {
 impl<W: Workload> AnyWorkload for W {
     fn name(&self) -> &str {
         Workload::name(self)
+    }
+
+    fn is_endless(&self) -> bool {
+        W::IS_ENDLESS
     }
 
     fn process(self: Rc<Self>, network: Network, replica: Replica) -> LocalFuture<AppResult> {
@@ -376,7 +385,8 @@ mod tests {
         struct Audit;
         impl Workload for Audit {
             async fn process(&self, _: Network, _: Replica) -> AppResult {
-                wait_for_phase(Phase::Check).await;
+                // The process is still busy when the check phase begins.
+                wait_for_phase(Phase::Healed).await;
                 sleep(5 * SECOND).await;
                 Err("money was lost".into())
             }

@@ -122,8 +122,8 @@ pub enum LeaveError {
     /// all retained events.
     #[error(
         "cannot leave the group: the remaining voters would lack a majority; restart or replace \
-         the voters that are unreachable or report missing events first, or run `smalti group \
-         remove`"
+         the unreachable voters first, or run `smalti group remove`; if voters report missing \
+         events, start a member that has a copy, or run `smalti group declare-lost`"
     )]
     NoQuorum,
     /// The durable group has stopped on this node for another reason.

@@ -17,7 +17,6 @@ use smalti_core::{Network, NetworkBuilder};
 pub(super) use self::dns::resolve;
 pub use self::orchestrator::{DiskSnapshot, NotReady, Orchestrator};
 pub use self::replica::Replica;
-pub(super) use self::replica::await_current_process;
 pub(super) use self::state::{Fleet, HostAction, ReplicaState};
 use super::control::HostNames;
 use super::simulation::{AppResult, HostSpec, LocalFuture, Simulation};

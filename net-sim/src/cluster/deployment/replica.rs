@@ -25,18 +25,6 @@ use crate::rng::between;
 /// listed without a node id.
 const NETWORK_SECRET: &str = "the secret of all simulated deployments";
 
-tokio::task_local! {
-    /// The host and the gate of the workload whose `process` method the current task runs.
-    static WORKLOAD: (NodeIndex, usize);
-}
-
-/// Makes the run wait until the `process` method that calls this function has returned.
-pub(in crate::cluster) fn await_current_process(run: &Run) {
-    if let Ok((node, gate)) = WORKLOAD.try_with(|workload| *workload) {
-        run.lock().replica_mut(node).process.checking.insert(gate);
-    }
-}
-
 /// The environment of one process of a [`Deployment`]: its name, its revision and its signals.
 ///
 /// # Examples
@@ -189,11 +177,14 @@ pub(super) async fn run(
             gate,
             ..replica.clone()
         };
+        if !workload.is_endless() {
+            run.lock().replica_mut(node).process.checking.insert(gate);
+        }
         let run = run.clone();
         let process = workload.clone().process(network.clone(), replica);
         #[expect(clippy::disallowed_methods, reason = "a workload is not `Send`")]
         tokio::task::spawn_local(async move {
-            let result = WORKLOAD.scope((node, gate), process).await;
+            let result = process.await;
             run.lock().replica_mut(node).process.checking.remove(&gate);
             if let Err(error) = result {
                 let error = format!("workload {}: {error}", workload.name());

@@ -70,7 +70,7 @@ pub(super) struct Process {
     pub(super) sigterm: Arc<Notify>,
     /// The readiness gates that are closed. The application and each workload have one gate.
     pub(super) closed_gates: BTreeSet<usize>,
-    /// The gates of the workloads that have waited for the check phase and have not returned.
+    /// The gates of the workloads whose `process` must return before the run ends.
     pub(super) checking: BTreeSet<usize>,
     /// The result of the latest readiness probe.
     pub(super) probe: Result<(), String>,

@@ -213,6 +213,8 @@ impl CallWorkload {
 }
 
 impl Workload for CallWorkload {
+    const IS_ENDLESS: bool = true;
+
     async fn process(&self, network: Network, replica: Replica) -> AppResult {
         let host = replica.name();
         self.requests.lock().open.remove(host);

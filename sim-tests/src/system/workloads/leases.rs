@@ -132,6 +132,8 @@ impl LeaseWorkload {
 }
 
 impl Workload for LeaseWorkload {
+    const IS_ENDLESS: bool = true;
+
     async fn process(&self, network: Network, replica: Replica) -> AppResult {
         if !is_server(&replica) {
             return Ok(());

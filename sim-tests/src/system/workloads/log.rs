@@ -324,6 +324,8 @@ impl LogWorkload {
 }
 
 impl Workload for LogWorkload {
+    const IS_ENDLESS: bool = true;
+
     async fn process(&self, network: Network, replica: Replica) -> AppResult {
         if is_server(&replica) {
             return serve(&replica, self.member(&network, &replica)).await;

@@ -265,6 +265,8 @@ impl MachineWorkload {
 }
 
 impl Workload for MachineWorkload {
+    const IS_ENDLESS: bool = true;
+
     async fn process(&self, network: Network, replica: Replica) -> AppResult {
         let member = async {
             match replica.revision() {

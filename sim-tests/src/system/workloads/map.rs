@@ -284,6 +284,8 @@ impl MapWorkload {
 }
 
 impl Workload for MapWorkload {
+    const IS_ENDLESS: bool = true;
+
     async fn process(&self, network: Network, replica: Replica) -> AppResult {
         serve(&replica, async {
             let config = self.run.setup.collection_config();

@@ -197,6 +197,8 @@ impl<C: QueueKind> QueueWorkload<C> {
 }
 
 impl<C: QueueKind> Workload for QueueWorkload<C> {
+    const IS_ENDLESS: bool = true;
+
     async fn process(&self, network: Network, replica: Replica) -> AppResult {
         if !is_server(&replica) {
             return Ok(());

@@ -156,6 +156,8 @@ impl StreamWorkload {
 }
 
 impl Workload for StreamWorkload {
+    const IS_ENDLESS: bool = true;
+
     async fn process(&self, network: Network, replica: Replica) -> AppResult {
         let host = replica.name();
         let produce = async {
