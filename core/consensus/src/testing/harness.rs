@@ -231,11 +231,8 @@ impl Harness {
                 self.events.check_write(peer, write);
             }
             Output::Claim(claim) => node.claim = claim.clone(),
-            Output::Send(..)
-            | Output::Event(_)
-            | Output::Job(..)
-            | Output::Events(..)
-            | Output::AccessViolation(_) => {}
+            Output::Events(status, _) => self.events.record_retention(status.first),
+            Output::Send(..) | Output::Event(_) | Output::Job(..) | Output::AccessViolation(_) => {}
         }
     }
 

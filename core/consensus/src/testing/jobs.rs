@@ -16,16 +16,20 @@ use crate::{Chunk, ChunkHandle, Job, JobId, JobResult};
 #[derive(Debug, Default)]
 pub(super) struct EventLedger {
     events: BTreeMap<(EventEpoch, u64), Bytes>,
-    /// The highest offset before which any node has removed events.
+    /// The highest offset before which a committed entry has ended the retention of events.
     trimmed: u64,
     /// Whether the test has damaged an event, so that a node may be unable to obtain it.
     has_damage: bool,
 }
 
 impl EventLedger {
+    /// Records the first offset that the applied state of a node retains.
+    pub(super) fn record_retention(&mut self, first: u64) {
+        self.trimmed = self.trimmed.max(first);
+    }
+
     /// Checks that all nodes store the same bytes for an event.
     pub(super) fn check_write(&mut self, peer: &PeerId, write: &EventWrite) {
-        self.trimmed = self.trimmed.max(write.trim);
         for event in each_event(&write.copied) {
             let emitted = self.events.get(&(event.epoch, event.first));
             assert!(
