@@ -3,7 +3,7 @@
 //! The member starts a job only once the job may run, and the driver reports the result with
 //! [`Input::JobFinished`](crate::Input::JobFinished). The driver may delay any job for any length
 //! of time. The member continues to vote and to replicate in the meantime. The exception is a
-//! change of generation, during which the member takes part in neither generation.
+//! change of generation, during which the member participates in neither generation.
 
 use std::fmt;
 use std::sync::Arc;
