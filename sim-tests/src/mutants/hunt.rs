@@ -61,6 +61,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::TimedOutUndecided
         | Mutant::WriteAssumedDurable
         | Mutant::VersionsIgnored
+        | Mutant::TimersFollowWallClock
         | Mutant::RetentionIgnoresHold
         | Mutant::ProducerSequenceIgnored => Some(SYSTEM),
         Mutant::PlacementWithoutHysteresis => Some(PLACEMENT),
@@ -73,6 +74,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::ReadWhileSealed
         | Mutant::DurableLoserDiscarded
         | Mutant::ReplacedWithoutBackup
+        | Mutant::BackupNotAwaited
         | Mutant::LeavesBeforeCommit => Some(MERGES),
         Mutant::OutcomeBeforeEffect
         | Mutant::MissingEventsNotReported
@@ -126,16 +128,13 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::ReaderMessagesUnrestricted
         // These need a wrong clock, a recovery or a slow member at a particular moment.
         | Mutant::TimestampDecreases
-        | Mutant::TimersFollowWallClock
         | Mutant::TimeNotCheckpointed
-        | Mutant::TimersLostInSnapshot
         | Mutant::EventEpochIgnored
         | Mutant::StaleSourceRetained
         | Mutant::HangingSourceRetained
         | Mutant::SealedMemberServesEvents
         | Mutant::EventDigestsIgnored
         | Mutant::EventDigestsNotExchanged
-        | Mutant::EventDigestLostInSnapshot
         | Mutant::SourceDigestIgnored
         | Mutant::ReadErrorIsDamage
         | Mutant::StaleRetryAccepted
@@ -189,7 +188,6 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::SharedNameNotLogged
         | Mutant::SuccessorOfReachableMember
         | Mutant::DurableSuccessorByName
-        | Mutant::BackupNotAwaited
         // An append must be delayed until its sender leads a later term.
         | Mutant::StaleRoundEchoed
         // The fuzz target `catalog_merge` detects these.
