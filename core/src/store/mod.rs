@@ -9,6 +9,10 @@
 //! acknowledged. Every group is notified and stops until the node restarts.
 
 pub(crate) mod events;
+#[cfg_attr(
+    not(feature = "testing"),
+    expect(unreachable_pub, reason = "only the fuzz targets import these items")
+)]
 pub(crate) mod records;
 mod round;
 #[cfg(test)]
