@@ -54,6 +54,8 @@ struct Server {
     has_joined: bool,
     is_ready: bool,
     is_running: bool,
+    /// Whether the process has begun to shut down.
+    is_stopping: bool,
     is_paused: bool,
     has_slow_cpu: bool,
     has_slow_disk: bool,
@@ -202,6 +204,10 @@ impl Contract {
         self.servers.entry(host).or_default().is_running = true;
     }
 
+    pub(super) fn record_shutdown(&mut self, host: NodeIndex) {
+        self.servers.entry(host).or_default().is_stopping = true;
+    }
+
     pub(super) fn record_exit(&mut self, host: NodeIndex, has_shut_down: bool) {
         // A shutdown takes at most 15 s, and a fault in that time can prevent a transfer.
         let is_disturbed = self
@@ -209,6 +215,7 @@ impl Contract {
             .is_some_and(|at| self.now < at + 15 * SECOND);
         let server = self.servers.entry(host).or_default();
         server.is_running = false;
+        server.is_stopping = false;
         server.is_ready = false;
         server.is_paused = false;
         server.is_survivor = false;
@@ -281,6 +288,12 @@ impl Contract {
             if server.is_running && (server.is_impaired() || partitioned.contains(host)) {
                 server.failed_until = Some(now + PROBE_LAG);
                 self.disturbed_at = Some(now);
+            }
+        }
+        // A fault can delay the exit of a process long after its groups have stopped.
+        if self.disturbed_at == Some(now) {
+            for server in self.servers.values_mut().filter(|it| it.is_stopping) {
+                server.failed_until = server.failed_until.max(Some(now));
             }
         }
     }

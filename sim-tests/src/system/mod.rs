@@ -135,6 +135,7 @@ async fn main(run: SystemRun, network: Network, replica: Replica) -> AppResult {
         () = replica.terminated() => {},
         never = operations::run_operator(&run, &network) => match never {},
     }
+    process.begin_shutdown();
     network.shutdown().await;
     process.has_shut_down = true;
     Ok(())

@@ -78,6 +78,14 @@ pub(super) struct ProcessGuard {
     pub(super) has_shut_down: bool,
 }
 
+impl ProcessGuard {
+    pub(super) fn begin_shutdown(&self) {
+        if let Some(host) = self.server {
+            self.run.contract().record_shutdown(host);
+        }
+    }
+}
+
 impl Drop for ProcessGuard {
     fn drop(&mut self) {
         if let Some(host) = self.server {
