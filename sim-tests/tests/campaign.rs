@@ -114,11 +114,9 @@ fn parallel_runs_are_deterministic() {
         "3",
     ]);
     assert!(output.status.success(), "{}", text(&output));
-    assert!(
-        text(&output).ends_with("6 seeds, 0 failures\n"),
-        "{}",
-        text(&output)
-    );
+    // A slow machine also prints progress, which goes to standard error.
+    let summary = b"6 seeds, 0 failures\n";
+    assert!(output.stdout.ends_with(summary), "{}", text(&output));
 }
 
 #[test]
