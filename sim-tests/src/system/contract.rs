@@ -532,6 +532,21 @@ mod tests {
     }
 
     #[test]
+    fn a_shutdown_counts_as_a_failure_only_while_a_fault_delays_it() {
+        for is_partitioned in [false, true] {
+            let mut servers = Servers::new(3, true);
+            servers.contract.require_progress("map");
+            servers.contract.record_shutdown(NodeIndex(0));
+            servers.probes[0].is_ready = false;
+            if is_partitioned {
+                let sides = Fault::Partition(vec![NodeIndex(1)], vec![NodeIndex(0), NodeIndex(2)]);
+                servers.contract.record_fault(&sides);
+            }
+            assert_eq!(servers.wait(11).is_ok(), is_partitioned);
+        }
+    }
+
+    #[test]
     fn only_writes_of_ready_servers_are_progress() {
         for (writer, is_progress) in [(0, false), (1, true)] {
             let mut servers = Servers::new(3, true);
