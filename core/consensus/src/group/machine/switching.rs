@@ -126,9 +126,10 @@ impl GroupMachine {
                 },
                 message => message,
             };
-            // The source drops a request that overtakes this member's first hello.
+            // The source drops a request that overtakes this member's first hello. A hello waits
+            // for the pending writes, so the request must wait for them too.
             self.group.send_due_hellos(now);
-            self.group.send(peer, message);
+            self.group.send_durably(peer, message);
         }
         if let Some(CatchUpOutput::Snapshot(snapshot)) = switch.catch_up.poll_output() {
             let target = switch.target;
