@@ -153,6 +153,27 @@ fn modules_of_core_import_only_from_lower_layers() {
     assert_eq!(upward, [""; 0]);
 }
 
+#[test]
+fn folders_of_groups_import_only_from_lower_folders() {
+    const FOLDERS: [&str; 8] = [
+        "outputs", "api", "worker", "status", "state", "admin", "bonds", "creation",
+    ];
+    let mut upward = Vec::new();
+    for (layer, folder) in FOLDERS.iter().enumerate() {
+        // The root of `groups` re-exports the types of `api`.
+        let mut paths = Vec::from_iter((layer > 1).then(|| "use crate::groups::{".to_owned()));
+        for higher in &FOLDERS[..layer] {
+            paths.push(format!("use crate::groups::{higher}::"));
+            paths.push(format!("use super::{higher}::"));
+        }
+        let paths: Vec<&str> = paths.iter().map(String::as_str).collect();
+        let mut sources = files(&format!("core/src/groups/{folder}"), &[".rs"]);
+        sources.retain(|file| !file.path.contains("tests"));
+        upward.extend(lines_with(&sources, &paths));
+    }
+    assert_eq!(upward, [""; 0]);
+}
+
 /// Returns the module that defines `name`, which the crate root may re-export.
 fn root_module(name: &str) -> &str {
     match name {

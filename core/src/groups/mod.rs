@@ -38,15 +38,19 @@
 //! - A recovery or a split brain can [change the generation](GenerationChange), which may lose
 //!   acknowledged commands.
 
+// A module imports only from the modules that follow it in this table.
+//
 // | Module | Contents |
 // | --- | --- |
-// | `api` | the builder, the handle, the status, errors, and the node's registry of groups |
-// | `state` | the traits that applications implement, and their adapter |
+// | `outputs` | subscriptions to emitted events |
+// | `api` | the builder, the handles, and the node's registry of groups |
 // | `worker` | the task that executes the outputs and jobs of one group's state machine |
+// | `status` | the status and the events that the worker publishes |
+// | `state` | the traits that applications implement, and their adapter |
+// | `admin` | admin commands, their credentials, and the format of backups |
 // | `bonds` | bonds with the members of all groups |
 // | `creation` | group creation |
-// | `outputs` | the readers of emitted events, and subscriptions |
-// | `admin` | admin commands, their credentials, and backups |
+// | `error` | error types |
 //
 // An application compiles `machine`, `adapter`, `pending` and a few lines of `builder`, `handle`,
 // `query` and `guarded` once per state machine type. Everything else, including consensus, is
@@ -56,8 +60,10 @@ mod admin;
 mod api;
 mod bonds;
 mod creation;
+mod error;
 pub(crate) mod outputs;
 mod state;
+mod status;
 #[cfg(test)]
 mod tests;
 mod worker;
@@ -65,24 +71,20 @@ mod worker;
 pub use admin::authorization::GroupCredentials;
 pub(crate) use admin::authorization::Keyring;
 pub use admin::backup::{Backup, BackupError, InvalidBackup};
-pub use admin::handle::GroupAdmin;
-pub(crate) use admin::metrics;
 pub use admin::operation::{Operation, OperationRefused};
 pub(crate) use admin::skipped::SkippedEntries;
+pub use api::admin::GroupAdmin;
 pub(crate) use api::builder::COMMAND_TIMEOUT;
 pub use api::builder::GroupBuilder;
-pub use api::error::{CommandError, DeleteError, JoinError, LeaveError, QueryError, Stopped};
-pub use api::event::{Discarded, GroupEvent, Recovery};
-pub use api::generation_changes::GenerationChange;
+pub use api::conditions::{Committed, GroupConditions};
 pub use api::handle::Group;
-pub use api::health::Unavailable;
 pub use api::join::Storage;
 pub use api::pending::{Executed, Pending, PendingMany};
 pub use api::registry::Groups;
 pub(crate) use api::registry::{GroupsSetup, start};
-pub use api::status::{Bond, Bonds, Committed, GroupConditions, GroupStatus, IndexRange};
 pub(crate) use bonds::links::BondProtocol as BondLinks;
 pub(crate) use creation::{Registrations, Setup as CreationSetup, read_registrations};
+pub use error::{CommandError, DeleteError, JoinError, LeaveError, QueryError, Stopped};
 pub use smalti_consensus::bonds::{
     BondInfo, BondRefusal, BondState, BondsConfigError, Config as BondsConfig,
 };
@@ -97,6 +99,11 @@ pub use smalti_consensus::{
 pub(crate) use state::codec::{CommandCodec, push_output, push_refusal};
 pub use state::harness::StateMachineHarness;
 pub use state::machine::{NoOp, Serialized, Snapshot, StateMachine};
+pub use status::event::{Discarded, GroupEvent, Recovery};
+pub use status::generation_changes::GenerationChange;
+pub use status::health::Unavailable;
+pub(crate) use status::metrics;
+pub use status::{Bond, Bonds, GroupStatus, IndexRange};
 pub use worker::query::{Consistency, Queried};
 
 pub use crate::admin::inspection::GroupReport;

@@ -12,8 +12,9 @@ use smalti_consensus::Generation;
 use smalti_consensus::events::EventBatch;
 
 use super::error::LogError;
-use crate::groups::outputs::{EventClient, EventRead, EventReader, EventStore};
+use crate::groups::outputs::EventClient;
 use crate::groups::{Group, Groups, Stopped};
+use crate::store::events::reader::{EventRead, EventReader, EventStore};
 
 /// A reader that is efficient for ascending offsets.
 pub(super) struct MessageFetcher {

@@ -14,10 +14,11 @@ use smalti_messaging::streams::segment::{Header, Segment};
 use smalti_messaging::streams::{ProducerInstance, ProducerPosition};
 
 use super::error::LogError;
-use crate::groups::outputs::{EventClient, EventStore, Followed};
+use crate::groups::outputs::{EventClient, Followed};
 use crate::groups::{
     Group, GroupBuilder, GroupCredentials, Groups, JoinError, StateMachine, Stopped,
 };
+use crate::store::events::reader::EventStore;
 use crate::streams::{Consumer, ConsumerEvent, ConsumerFeed, Position, Start, SubscriptionRefusal};
 use crate::task::warn_limited;
 

@@ -1,8 +1,6 @@
-//! The operations of administrators: their handle, credentials and commands, backups and metrics.
+//! The credentials, commands and files of administrators.
 
 pub(super) mod authorization;
 pub(super) mod backup;
-pub(super) mod handle;
-pub(crate) mod metrics;
 pub(super) mod operation;
 pub(super) mod skipped;

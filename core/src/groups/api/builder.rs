@@ -7,12 +7,12 @@ use smalti_base::time::Duration;
 use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteAccess, WriteKey, WriteVerifier};
 use smalti_consensus::{Config, LeadershipPreference, Position, ReplicatedState};
 
-use super::error::JoinError;
 use super::handle::Group;
 use super::join::{JoinOptions, LocalReplica, Storage};
 use super::registry::Groups;
 use crate::groups::GroupCredentials;
 use crate::groups::Retention;
+use crate::groups::error::JoinError;
 use crate::groups::state::adapter::Adapter;
 use crate::groups::state::machine::{NoOp, StateMachine};
 use crate::tickets::{TicketValidator, Validators};

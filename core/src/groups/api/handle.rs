@@ -10,15 +10,15 @@ use smalti_consensus::{Config, Index, Position, ReplicatedState, Term};
 use tokio_util::sync::DropGuard;
 use tracing::Instrument;
 
-use super::error::{CommandError, QueryError};
-use super::generation_changes::GenerationChange;
+use super::admin::GroupAdmin;
 use super::membership::{Membership, SendMode};
 use super::pending::{ExecuteResult, Executed, Pending, PendingMany, Submitted, SubmittedMany};
-use super::status::{Bonds, GroupStatus};
-use crate::groups::admin::handle::GroupAdmin;
+use crate::groups::error::{CommandError, QueryError};
 use crate::groups::state::adapter::Adapter;
 use crate::groups::state::codec::CommandCodec;
 use crate::groups::state::machine::{NoOp, StateMachine};
+use crate::groups::status::generation_changes::GenerationChange;
+use crate::groups::status::{Bonds, GroupStatus};
 use crate::groups::worker::inbox::Event;
 use crate::groups::worker::query::{self, Consistency, Queried};
 use crate::observer::{Activity, Outcome, Span};
@@ -93,7 +93,7 @@ impl<M: StateMachine> Group<M> {
     }
 
     /// Returns the events that this member retains.
-    pub(crate) fn event_store(&self) -> &Arc<crate::groups::outputs::EventStore> {
+    pub(crate) fn event_store(&self) -> &Arc<crate::store::events::reader::EventStore> {
         &self.membership.outputs
     }
 

@@ -17,20 +17,20 @@ use tokio::sync::{Semaphore, broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::backlog::CommandBacklog;
-use super::error::JoinError;
 use super::membership::{BUDGET, Departure, Membership};
 use super::registry::{Groups, JoinedGroup};
-use super::status::GroupStatus;
 use crate::groups::Retention;
 use crate::groups::admin::authorization::Keyring;
-use crate::groups::outputs::EventStore;
+use crate::groups::error::JoinError;
 use crate::groups::state::guarded::GuardedState;
+use crate::groups::status::GroupStatus;
 use crate::groups::worker::announcement::Announcement;
 use crate::groups::worker::inbox::{Event, Mailbox, MessageBytes};
 use crate::groups::worker::{GroupWorker, GroupWorkerParts, WorkerExit};
 use crate::meters::GroupMeter;
 use crate::runtime::{BoxFuture, run_blocking};
 use crate::store::GroupStore;
+use crate::store::events::reader::EventStore;
 use crate::task::Tasks;
 use crate::task::events::BACKLOG;
 use crate::tickets::{Gate, Validators};
@@ -252,7 +252,9 @@ impl JoinOptions {
             needs_ticket: registration.gate.is_some(),
         };
         let (gate, worker) = (registration.gate.clone(), registration.events.clone());
-        node.creation.join(group, settings, gate, worker);
+        // Sending fails only if the group has stopped.
+        let sink = Arc::new(move |output| drop(worker.send(Event::Creation(output))));
+        node.creation.join(group, settings, gate, sink);
         if let Some(gate) = &registration.gate {
             self.await_own_ticket(group, gate);
         }

@@ -7,21 +7,19 @@
 //! | `handle` | The public handle |
 //! | `membership` | The state that the handles of a group share with its worker |
 //! | `pending`, `backlog` | Commands, from submission to result |
-//! | `status`, `health`, `event` | Status, conditions and events |
-//! | `generation_changes` | The history of generation changes |
+//! | `conditions` | Futures that wait for the status |
+//! | `admin`, `backups`, `credentials` | The operations of administrators |
 //! | `placement` | The measurements for leader placement |
-//! | `error` | Error types |
 
+pub(super) mod admin;
 pub(super) mod backlog;
+mod backups;
 pub(super) mod builder;
-pub(super) mod error;
-pub(super) mod event;
-pub(super) mod generation_changes;
+pub(super) mod conditions;
+mod credentials;
 pub(super) mod handle;
-pub(super) mod health;
 pub(super) mod join;
 pub(super) mod membership;
 pub(super) mod pending;
 pub(super) mod placement;
 pub(super) mod registry;
-pub(super) mod status;

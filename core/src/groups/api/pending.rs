@@ -11,8 +11,8 @@ use smalti_consensus::{
     COMMAND_LEN_MAX, Commands, CommandsBuilder, Index, Outcome, Rejection, Term, Version,
 };
 
-use super::error::CommandError;
 use super::membership::{BUDGET, Membership, SendMode};
+use crate::groups::error::CommandError;
 use crate::groups::state::adapter::Adapter;
 use crate::groups::state::codec::{CommandCodec, decode_reply};
 use crate::groups::state::machine::StateMachine;

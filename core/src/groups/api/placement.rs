@@ -12,8 +12,8 @@ use smalti_base::time::Duration;
 use smalti_consensus::Survey;
 
 use super::registry::Groups;
-use super::status::GroupStatus;
 use crate::connections::Connections;
+use crate::groups::status::GroupStatus;
 use crate::groups::worker::inbox::Event;
 
 /// The interval between two surveys.

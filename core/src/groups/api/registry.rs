@@ -16,25 +16,26 @@ use smalti_discovery::{Catalog, PeerEntry, Selection};
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
-use super::health::Unavailable;
+use super::builder::COMMAND_TIMEOUT;
 use super::membership::Departure;
 use super::placement;
-use super::status::GroupStatus;
 use crate::connections::{Connections, Listener};
 use crate::discovery::Discovery;
 use crate::groups::Stopped;
 use crate::groups::admin::authorization::Keyring;
-use crate::groups::admin::metrics::GroupMetrics;
+use crate::groups::admin::operation::{Operation, OperationRefused};
 use crate::groups::admin::skipped::SkippedEntries;
 use crate::groups::bonds::links;
 use crate::groups::bonds::multiplexer::BondMultiplexer;
 use crate::groups::creation::{self, AfterDelete, Creation};
-use crate::groups::outputs::{self, EventProtocol, EventStore};
+use crate::groups::status::GroupStatus;
+use crate::groups::status::health::Unavailable;
+use crate::groups::status::metrics::GroupMetrics;
 use crate::groups::worker::inbox::Event;
-use crate::groups::{COMMAND_TIMEOUT, Operation, OperationRefused};
 use crate::meters::GroupMeter;
 use crate::runtime::oneshot;
 use crate::store::Store;
+use crate::store::events::reader::EventStore;
 use crate::streams::Streams;
 use crate::task::Tasks;
 use crate::tickets::Gates;
@@ -116,7 +117,6 @@ pub(crate) struct GroupsSetup<'a> {
     pub(crate) discovery: &'a Discovery,
     pub(crate) gates: &'a Gates,
     pub(crate) listener: Listener<links::BondProtocol>,
-    pub(crate) event_listener: Listener<EventProtocol>,
     pub(crate) streams: Streams,
     pub(crate) creation: creation::Setup,
     pub(crate) store: Option<Store>,
@@ -162,8 +162,6 @@ pub(crate) fn start(setup: GroupsSetup<'_>) -> Groups {
     tasks.spawn("surroundings of groups", groups.clone().watch_catalog());
     let surveys = placement::run(groups.clone(), connections.clone());
     tasks.spawn("leader placement", surveys);
-    let serve = outputs::serve(groups.clone(), setup.event_listener);
-    tasks.spawn("accept readers of events", serve);
     groups
 }
 

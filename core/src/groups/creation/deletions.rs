@@ -3,9 +3,8 @@
 use smalti_base::id::PeerId;
 use smalti_consensus::Generation;
 use smalti_consensus::creation::GroupOutput;
-use tokio::sync::mpsc;
 
-use crate::groups::worker::inbox::Event;
+use super::OutputSink;
 use crate::task::{Tasks, warn_limited};
 use crate::tickets::Gate;
 
@@ -19,7 +18,7 @@ pub(super) async fn authorize(
     mut pending: Vec<(PeerId, Generation)>,
     gate: Gate,
     tasks: Tasks,
-    worker: mpsc::UnboundedSender<Event>,
+    worker: OutputSink,
 ) {
     let mut decisions = gate.decisions();
     let mut authorized = Vec::new();
@@ -39,8 +38,7 @@ pub(super) async fn authorize(
             false
         });
         if authorized.len() > before {
-            // Sending fails only if the group has stopped.
-            let _ = worker.send(Event::Creation(GroupOutput::Deleted(authorized.clone())));
+            worker(GroupOutput::Deleted(authorized.clone()));
         }
         if decisions.changed().await.is_err() {
             return;

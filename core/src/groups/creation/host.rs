@@ -17,23 +17,17 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::links::{
     self, LinkRole, RegistrationLink, RegistrationLinkId, RegistrationMessage, Registrations,
 };
-use super::{AfterDelete, Creation, deletions, file, ranking};
+use super::{AfterDelete, Creation, OutputSink, deletions, file, ranking};
 use crate::connections::Connections;
 use crate::connections::link::{Link, Protocol};
 use crate::discovery::Discovery;
-use crate::groups::worker::inbox;
 use crate::runtime::{Disk, oneshot};
 use crate::task::{Tasks, driver};
 use crate::tickets::Gate;
 
 pub(super) enum Event {
     Input(Input),
-    Join(
-        GroupId,
-        Box<GroupSettings>,
-        Option<Gate>,
-        mpsc::UnboundedSender<inbox::Event>,
-    ),
+    Join(GroupId, Box<GroupSettings>, Option<Gate>, OutputSink),
     Delete(GroupId, AfterDelete, oneshot::Sender<()>),
     Opened(Box<Link<Registrations>>, LinkRole),
     Message(
@@ -47,7 +41,7 @@ pub(super) enum Event {
 }
 
 struct CreationGroup {
-    worker: mpsc::UnboundedSender<inbox::Event>,
+    worker: OutputSink,
     deletions: Vec<oneshot::Sender<()>>,
     /// Whether a pending deletion requires the worker to stop.
     stops: bool,
@@ -209,7 +203,7 @@ impl CreationHost {
                 return;
             }
         }
-        let _ = group.worker.send(inbox::Event::Creation(output));
+        (group.worker)(output);
     }
 
     fn shut_down(&mut self, guard: mpsc::Sender<()>) {

@@ -30,13 +30,15 @@ use tokio::sync::mpsc;
 pub(crate) use self::file::read as read_registrations;
 use self::host::{CreationHost, Event};
 pub(crate) use self::links::Registrations;
-use super::worker::inbox;
 use crate::connections::{Connections, Listener};
 use crate::discovery::Discovery;
 use crate::runtime::{Disk, LocalDiscovery, oneshot};
 use crate::task::Tasks;
 use crate::task::driver::drive;
 use crate::tickets::Gate;
+
+/// Passes the decisions about one group to its worker.
+type OutputSink = Arc<dyn Fn(smalti_consensus::creation::GroupOutput) + Send + Sync>;
 
 /// The default time for which a bootstrap peer waits after it starts without stored state. The wait
 /// lets the members of existing groups reconnect to it. A member detects a dead connection within
@@ -151,7 +153,7 @@ impl Creation {
         group: GroupId,
         settings: GroupSettings,
         gate: Option<Gate>,
-        worker: mpsc::UnboundedSender<inbox::Event>,
+        worker: OutputSink,
     ) {
         self.push(Event::Join(group, Box::new(settings), gate, worker));
     }

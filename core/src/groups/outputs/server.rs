@@ -13,11 +13,11 @@ use smalti_consensus::events::{
 };
 use smalti_consensus::keys::{AdminSession, MemberProof};
 
-use super::store::{EventRead, EventReader, EventStore, StoreView};
 use crate::connections::link::{Access, Link, LinkSender, Protocol};
 use crate::connections::{LinkError, Listener, Permit};
 use crate::groups::{Groups, Keyring};
 use crate::runtime::Connection;
+use crate::store::events::reader::{EventRead, EventReader, EventStore, StoreView};
 use crate::tickets::while_admitted;
 
 /// The maximum size of a reply in bytes, which is a full batch plus an event of the maximum size.
@@ -53,15 +53,16 @@ pub(super) fn session(
     Ok(AdminSession { group, exporter })
 }
 
-/// Serves requests until the node shuts down.
-pub(in crate::groups) async fn serve(groups: Groups, listener: Listener<EventProtocol>) {
+/// Starts a task that serves requests until the node shuts down.
+pub(crate) fn serve(groups: Groups, listener: Listener<EventProtocol>) {
     let tasks = groups.0.tasks.clone();
     let respond = |link, request, permit| async move {
         if let Err(error) = respond(&groups, link, &request, permit).await {
             tracing::debug!(%error, "failed to send events");
         }
     };
-    listener.serve(tasks, "send events", respond).await;
+    let accept = listener.serve(tasks.clone(), "send events", respond);
+    tasks.spawn("accept readers of events", accept);
 }
 
 async fn respond(

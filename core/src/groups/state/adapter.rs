@@ -20,7 +20,7 @@ use smalti_consensus::{
 use super::codec::{CommandCodec, push_output, push_refusal};
 use super::guarded::entry_of;
 use super::machine::{Snapshot, StateMachine};
-use crate::groups::api::error::Stopped;
+use crate::groups::error::Stopped;
 
 /// The application versions of a command or a snapshot.
 #[derive(Clone, Copy, Serialize, Deserialize)]

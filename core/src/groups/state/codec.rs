@@ -5,7 +5,7 @@ use smalti_base::text;
 use smalti_base::value::{DecodeError, EncodeError};
 use smalti_consensus::OutputsBuilder;
 
-use crate::groups::api::error::CommandError;
+use crate::groups::error::CommandError;
 
 /// The caller's side of a [`ReplicatedState`](smalti_consensus::ReplicatedState).
 pub(crate) trait CommandCodec {

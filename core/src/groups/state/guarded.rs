@@ -18,7 +18,7 @@ use super::adapter::state_of;
 use super::codec::push_refusal;
 use super::frozen::{FrozenSnapshot, PendingDigests, digest};
 use crate::buggify::BuggifyPoint;
-use crate::groups::api::error::Stopped;
+use crate::groups::error::Stopped;
 use crate::observer::{self, Event};
 use crate::runtime::Variation;
 

@@ -7,8 +7,8 @@ use smalti_base::time::{Duration, Instant};
 use smalti_consensus::{Computation, Input, Job, JobId, JobResult, Replaced, StorageError};
 
 use super::GroupWorker;
-use crate::groups::Backup;
-use crate::groups::api::error::Stopped;
+use crate::groups::admin::backup::Backup;
+use crate::groups::error::Stopped;
 use crate::groups::state::guarded::GuardedState;
 use crate::runtime::{BoxFuture, run_blocking};
 use crate::store::text_file;

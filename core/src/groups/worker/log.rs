@@ -7,8 +7,8 @@ use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
 use smalti_consensus::{Event, LeadershipPreference, Status, Term, TransferError};
 
-use crate::groups::api::error::Stopped;
-use crate::groups::api::status::GroupStatus;
+use crate::groups::error::Stopped;
+use crate::groups::status::GroupStatus;
 use crate::task::log_limit::LogLimit;
 use crate::task::{Tasks, warn_limited};
 

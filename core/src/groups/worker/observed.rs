@@ -3,7 +3,7 @@
 use smalti_consensus::{Index, ReplicatedState as _};
 
 use super::GroupWorker;
-use crate::groups::api::status::GroupStatus;
+use crate::groups::status::GroupStatus;
 use crate::observer::{self, Activity, Event, Outcome, ReplicaState, Span};
 
 /// The minimum number of log entries between two reports of the state.

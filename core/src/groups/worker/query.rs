@@ -5,7 +5,7 @@ use std::ops::Deref;
 use smalti_consensus::group::GroupMachine;
 use smalti_consensus::{ReplicatedState, Version};
 
-use crate::groups::api::error::QueryError;
+use crate::groups::error::QueryError;
 use crate::groups::state::guarded::GuardedState;
 use crate::runtime::oneshot;
 

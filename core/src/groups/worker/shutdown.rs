@@ -4,8 +4,8 @@ use smalti_consensus as consensus;
 use smalti_consensus::{Outcome, Rejection, WriteId};
 
 use super::{GroupWorker, WorkerExit};
-use crate::groups::api::error::{QueryError, Stopped};
-use crate::groups::api::event::GroupEvent;
+use crate::groups::error::{QueryError, Stopped};
+use crate::groups::status::event::GroupEvent;
 use crate::groups::worker::inbox::Event;
 use crate::observer;
 

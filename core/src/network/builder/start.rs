@@ -170,7 +170,6 @@ impl NetworkBuilder {
             discovery: &discovery,
             gates: &gates,
             listener: listeners.bonds,
-            event_listener: listeners.events,
             streams: streams.clone(),
             creation,
             store: state.store.clone(),
@@ -179,6 +178,7 @@ impl NetworkBuilder {
             bonds: self.bonds.unwrap_or(self.config.bonds),
             consensus: self.config.consensus,
         });
+        groups::outputs::serve(groups.clone(), listeners.events);
         let inspected = InspectionSources {
             discovery: discovery.clone(),
             groups: groups.clone(),

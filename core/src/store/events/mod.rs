@@ -1,6 +1,8 @@
-//! The files in which a group stores its events.
+//! The files in which a group stores its events, with their writer and their readers.
 
 pub(crate) mod file;
 pub(crate) mod files;
 pub(crate) mod memory_disk;
+pub(crate) mod reader;
 pub(crate) mod retention;
+pub(crate) mod writer;

@@ -14,7 +14,7 @@ use smalti_consensus::{
 use super::adapter::{Adapter, state_of};
 use super::codec::{CommandCodec, output_of, push_output};
 use super::machine::{Snapshot, StateMachine};
-use crate::groups::api::error::Stopped;
+use crate::groups::error::Stopped;
 
 /// The size of snapshot chunks in bytes. It is small, so that small states have several chunks.
 const CHUNK_LEN: usize = 64;

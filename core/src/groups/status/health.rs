@@ -10,7 +10,7 @@ use smalti_base::time::Duration;
 use smalti_consensus::Conflict;
 use smalti_consensus::creation::Waiting;
 
-use super::status::GroupStatus;
+use super::GroupStatus;
 
 /// The reason why a group cannot serve on a node.
 ///

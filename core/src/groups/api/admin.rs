@@ -7,11 +7,12 @@ use std::sync::Arc;
 use smalti_base::id::{GroupId, PeerId};
 use smalti_consensus::{Generation, LeadershipPreference, TransferError};
 
-use super::operation::OperationRefused;
-use crate::groups::api::error::{DeleteError, LeaveError};
-use crate::groups::api::event::GroupEvent;
-use crate::groups::api::membership::Membership;
-use crate::groups::api::status::{GroupConditions, GroupStatus};
+use super::conditions::GroupConditions;
+use super::membership::Membership;
+use crate::groups::admin::operation::OperationRefused;
+use crate::groups::error::{DeleteError, LeaveError};
+use crate::groups::status::GroupStatus;
+use crate::groups::status::event::GroupEvent;
 use crate::groups::worker::inbox::Event;
 use crate::runtime::oneshot;
 use crate::task::events::Events;

@@ -8,7 +8,7 @@ use smalti_consensus as consensus;
 use smalti_consensus::bonds::BondRefusal;
 use smalti_consensus::{Difference, Generation, Index, Position, RestoreError, Version};
 
-use super::error::Stopped;
+use crate::groups::error::Stopped;
 use crate::groups::state::adapter::state_of;
 use crate::groups::state::machine::Snapshot;
 

@@ -8,7 +8,7 @@ use smalti_base::sync::IgnorePoison;
 use smalti_consensus::events::{EventBatch, EventRange, EventStatus, EventWrite};
 use smalti_consensus::{JobResult, StorageError};
 
-use super::store::{DamageReporter, EventStore, StoreView};
+use super::reader::{DamageReporter, EventStore, StoreView};
 use crate::runtime::{BoxFuture, Disk, run_blocking};
 use crate::store::events::file::{FileCursor, FileRead};
 use crate::store::events::files::{EventFiles, remove_all};
@@ -21,7 +21,7 @@ use crate::watch;
 const CURSORS_MAX: usize = 8;
 
 /// The side of an [`EventStore`] that the group's worker owns.
-pub(in crate::groups) struct EventWriter {
+pub(crate) struct EventWriter {
     store: Arc<EventStore>,
     group: GroupId,
     disk: Arc<dyn Disk>,
@@ -33,7 +33,7 @@ pub(in crate::groups) struct EventWriter {
 
 impl EventStore {
     /// Creates an empty store and its writer. `disk` is `None` for an in-memory group.
-    pub(in crate::groups) fn new(
+    pub(crate) fn new(
         tasks: &Tasks,
         (group, name): (GroupId, Arc<str>),
         disk: Option<Arc<dyn Disk>>,
@@ -64,13 +64,13 @@ impl EventStore {
 
 impl EventWriter {
     /// Publishes the state machine's `status` and its new events.
-    pub(in crate::groups) fn publish(&self, status: EventStatus, batches: Vec<EventBatch>) {
+    pub(crate) fn publish(&self, status: EventStatus, batches: Vec<EventBatch>) {
         let view = &self.store.view;
         view.send_modify(|view| view.update(status, batches));
     }
 
     /// Sets whether readers that have caught up can expect further events from this member.
-    pub(in crate::groups) fn set_current(&self, is_current: bool) {
+    pub(crate) fn set_current(&self, is_current: bool) {
         self.store.view.send_if_modified(|view| {
             view.has_caught_up |= is_current;
             std::mem::replace(&mut view.is_current, is_current) != is_current
@@ -78,7 +78,7 @@ impl EventWriter {
     }
 
     /// Returns the job that performs `write`. Jobs run in the order in which they are first polled.
-    pub(in crate::groups) fn write(&self, write: Box<EventWrite>) -> BoxFuture<'static, JobResult> {
+    pub(crate) fn write(&self, write: Box<EventWrite>) -> BoxFuture<'static, JobResult> {
         let (store, slot) = (self.store.clone(), self.files.clone());
         Box::pin(async move {
             let mut slot = slot.lock().await;
@@ -101,7 +101,7 @@ impl EventWriter {
     }
 
     /// Returns the job that reads the first events of `range` for another member.
-    pub(in crate::groups) fn read(&self, range: EventRange) -> BoxFuture<'static, JobResult> {
+    pub(crate) fn read(&self, range: EventRange) -> BoxFuture<'static, JobResult> {
         let (store, cursors) = (self.store.clone(), self.cursors.clone());
         Box::pin(async move {
             let mut cursor = {
@@ -124,12 +124,12 @@ impl EventWriter {
     }
 
     /// Ends all reads, because the group has stopped.
-    pub(in crate::groups) fn stop(&self) {
+    pub(crate) fn stop(&self) {
         self.store.view.send_modify(StoreView::stop);
     }
 
     /// Returns a future that removes the files. It must run after the Raft state is deleted.
-    pub(in crate::groups) fn removal(&self) -> BoxFuture<'static, Result<(), StorageError>> {
+    pub(crate) fn removal(&self) -> BoxFuture<'static, Result<(), StorageError>> {
         let (disk, group) = (self.disk.clone(), self.group);
         let runtime = self.store.tasks.runtime().clone();
         Box::pin(async move {

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use smalti_base::id::GroupId;
 
-use crate::groups::api::health::Unavailable;
-use crate::groups::api::status::GroupStatus;
+use crate::groups::status::GroupStatus;
+use crate::groups::status::health::Unavailable;
 use crate::meters::HistogramSnapshot;
 
 /// A node's status and latency histograms for one of its groups.

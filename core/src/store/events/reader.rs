@@ -17,18 +17,18 @@ use crate::watch;
 const TAIL_LEN: usize = 4 << 20;
 
 /// Notifies the group of events that a reader has found to be damaged, so that it repairs them.
-pub(in crate::groups) type DamageReporter = Box<dyn Fn(EventRange) + Send + Sync>;
+pub(crate) type DamageReporter = Box<dyn Fn(EventRange) + Send + Sync>;
 
 /// The contents of a store, as its writer has published them.
 #[derive(Default)]
-pub(super) struct StoreView {
-    pub(super) status: EventStatus,
+pub(crate) struct StoreView {
+    pub(crate) status: EventStatus,
     pub(super) files: im::Vector<EventFile>,
     /// Whether the member has a leader and applies its entries.
-    pub(super) is_current: bool,
+    pub(crate) is_current: bool,
     /// Whether the member has been current at any time.
-    pub(super) has_caught_up: bool,
-    pub(super) is_stopped: bool,
+    pub(crate) has_caught_up: bool,
+    pub(crate) is_stopped: bool,
     tail: VecDeque<EventBatch>,
     tail_len: usize,
 }
@@ -115,12 +115,12 @@ impl StoreView {
 
 /// The retained events of a group on this node.
 pub(crate) struct EventStore {
-    pub(super) tasks: Tasks,
+    pub(crate) tasks: Tasks,
     /// The group's name in logs.
     pub(super) name: Arc<str>,
     /// The directory, which readers must not keep open after the group has stopped.
     pub(super) disk: Weak<dyn Disk>,
-    pub(super) view: watch::Sender<StoreView>,
+    pub(crate) view: watch::Sender<StoreView>,
     /// Runs all reads of the files for consumers and for other members.
     pub(crate) reads: ReadWatchdog,
     pub(super) report_damage: DamageReporter,

@@ -1,0 +1,50 @@
+//! Completes and checks the credentials for a group.
+
+use smalti_base::id::PeerId;
+use smalti_base::time::Duration;
+use smalti_consensus::keys::{OperatorKeys, WriteAccess};
+
+use super::registry::Groups;
+use crate::groups::admin::authorization::GroupCredentials;
+use crate::tickets::Gate;
+
+/// How long a peer has to present valid tickets. A rejection is not final before this timeout,
+/// because a ticket that the peer has just added may not have been announced yet.
+const TICKET_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Groups {
+    /// Returns the keys that this node must prove, and the gate that validates the peer's tickets.
+    /// If `credentials` lack keys or validators and this node has joined the group, the keys or the
+    /// gate of that membership are used.
+    pub(crate) fn complete(&self, credentials: GroupCredentials) -> (OperatorKeys, Option<Gate>) {
+        let GroupCredentials {
+            group,
+            mut keys,
+            validators,
+        } = credentials;
+        let gate = self.0.gates.open(group.short(), validators);
+        let Some(own) = self.keyring(group) else {
+            return (keys, gate);
+        };
+        if keys.candidates.is_empty() {
+            keys.candidates.push(own.key);
+        }
+        if let WriteAccess::Writer(key) = own.access {
+            keys.write_key.get_or_insert(key);
+        }
+        (keys, gate.or(own.gate))
+    }
+
+    /// Returns whether `gate` admits `peer` within [`TICKET_TIMEOUT`], or `true` without a gate.
+    pub(crate) async fn has_tickets(&self, gate: Option<&Gate>, peer: PeerId) -> bool {
+        let Some(gate) = gate else { return true };
+        gate.request_decision(&peer);
+        let mut decisions = gate.decisions();
+        let admitted = async {
+            let admitted = decisions.wait_for(|it| it.get(&peer) == Some(&true));
+            admitted.await.is_ok()
+        };
+        let admitted = (self.0.tasks).timeout(TICKET_TIMEOUT, "admin tickets", admitted);
+        admitted.await == Some(true)
+    }
+}

@@ -1,0 +1,318 @@
+//! The status and the events of a group, which its worker publishes and its handles read.
+
+pub(super) mod event;
+pub(super) mod generation_changes;
+pub(super) mod health;
+pub(crate) mod metrics;
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use smalti_base::id::PeerId;
+use smalti_consensus::bonds::{BondInfo, BondState};
+use smalti_consensus::creation::Waiting;
+use smalti_consensus::events::EventRange;
+use smalti_consensus::{Conflict, Generation, Index, Position, Role, Status, Term, Version};
+
+use super::admin::operation::OperationRefused;
+use super::error::Stopped;
+
+/// An inclusive range of log indexes.
+pub type IndexRange = RangeInclusive<Index>;
+
+/// A snapshot of a node's status in a group, returned by
+/// [`status`](crate::groups::GroupAdmin::status).
+///
+/// # Examples
+/// ```no_run
+/// # fn example(group: smalti::Group) {
+/// let status = group.status();
+/// println!("{:?} in term {}, applied index {}", status.role, status.term, status.applied);
+/// # }
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupStatus {
+    /// The generation that the node belongs to, or `None` while the node is looking for one.
+    pub generation: Option<Generation>,
+    /// The node's Raft role.
+    pub role: Role,
+    /// The latest term that the node has seen.
+    pub term: Term,
+    /// The leader that the node knows, which may be the node itself.
+    pub leader: Option<PeerId>,
+    /// The voters according to this node's log, in ascending order. While the voters are changing,
+    /// these are the previous voters.
+    pub voters: Arc<[PeerId]>,
+    /// The position of the last entry in the node's log.
+    pub last: Position,
+    /// The index of the first entry in the node's log. Earlier entries are compacted into the
+    /// snapshot.
+    pub first_retained: Index,
+    /// The highest log index that the node knows to be committed.
+    pub committed: Index,
+    /// The index of the last entry that the node has applied.
+    pub applied: Index,
+    /// The number of client commands applied in this generation. The count is equal on all members
+    /// that have applied the same entries.
+    pub commands: u64,
+    /// Whether the node knows the leader and has caught up. To catch up, it must apply all writes
+    /// that were acknowledged before it learned of that leader. A node that has just joined also
+    /// stays offline while it [waits to become a voter](Self::awaits_vote).
+    pub is_online: bool,
+    /// Whether the node would be online if it could decode all values.
+    pub(crate) is_ready: bool,
+    /// The number of values in a collection that this node
+    /// [cannot decode](crate::collections::UndecodableValue). While there are any, the node is
+    /// offline and `applied` does not advance, although the node still replicates and votes.
+    pub undecodable_values: u64,
+    /// The offsets of the retained events that this node lacks, in ascending order. While there are
+    /// any, the node is offline and fetches them from other members. It still votes, and serves its
+    /// other events. See [`declare_events_lost`](crate::groups::GroupAdmin::declare_events_lost).
+    pub missing_events: Vec<std::ops::Range<u64>>,
+    /// Whether the node is caught up, but not online yet because the group may need it as a voter.
+    /// Commands and queries already work. This usually lasts a few round trips, or up to 5 s if a
+    /// voter is unreachable.
+    pub awaits_vote: bool,
+    /// The number of [generation changes](crate::groups::Group::take_generation_changes) since the
+    /// node joined, which is also the sequence number of the latest change.
+    pub generation_changes: u64,
+    /// The version of the rules with which the group applies its log. A new release takes effect
+    /// once all members run a version of Smalti that supports it.
+    pub release: u16,
+    /// The unreachable peers, if the group [has lost its
+    /// quorum](crate::groups::GroupEvent::QuorumLost).
+    pub quorum_lost: Option<Arc<[PeerId]>>,
+    /// The conflict between two generations of a durable group, until an operator calls
+    /// [`resolve`](crate::groups::GroupAdmin::resolve). One generation stays active, and the other
+    /// is sealed. Members of the active generation report the conflict only while they are
+    /// connected to a member of the sealed generation.
+    pub conflict: Option<Conflict>,
+    /// Whether the leader has permitted this node to stop. See [`GroupConditions::safe_to_stop`].
+    pub may_stop: bool,
+    /// The reason why the node can neither join nor create the group, or why its generation is not
+    /// confirmed.
+    pub waiting: Option<Waiting>,
+    /// The reason why the group has stopped on this node, or `None` while it is running.
+    pub stopped: Option<Stopped>,
+}
+
+impl GroupStatus {
+    pub(in crate::groups) fn new() -> Self {
+        Self {
+            generation: None,
+            role: Role::Forming,
+            term: Term::ZERO,
+            leader: None,
+            voters: Arc::new([]),
+            last: Position::ZERO,
+            first_retained: Index::ZERO.next(),
+            committed: Index::ZERO,
+            applied: Index::ZERO,
+            commands: 0,
+            undecodable_values: 0,
+            missing_events: Vec::new(),
+            is_online: false,
+            is_ready: false,
+            awaits_vote: false,
+            generation_changes: 0,
+            release: 0,
+            quorum_lost: None,
+            conflict: None,
+            may_stop: false,
+            waiting: None,
+            stopped: None,
+        }
+    }
+
+    /// Returns the status that follows this one.
+    pub(in crate::groups) fn updated(&self, status: &Status<'_>, waiting: Option<Waiting>) -> Self {
+        let leader = status.leader.map(|leader| leader.peer);
+        let voters = || status.configuration.old_voters().map(|voter| voter.peer);
+        let voters = if voters().eq(self.voters.iter().copied()) {
+            self.voters.clone()
+        } else {
+            voters().collect()
+        };
+        Self {
+            generation: status.generation,
+            role: status.role,
+            term: status.term,
+            leader,
+            voters,
+            last: status.last,
+            first_retained: status.first_retained,
+            committed: status.commit,
+            applied: status.applied,
+            commands: status.commands,
+            is_online: status.is_ready,
+            is_ready: status.is_ready,
+            undecodable_values: 0,
+            missing_events: status
+                .missing_events
+                .iter()
+                .map(EventRange::offsets)
+                .collect(),
+            awaits_vote: status.awaits_vote,
+            generation_changes: self.generation_changes,
+            release: status.release,
+            quorum_lost: (status.quorum_loss)
+                .map(|stalled| stalled.missing.iter().map(|it| it.peer).collect()),
+            conflict: status.conflict,
+            may_stop: status.may_stop,
+            waiting,
+            stopped: None,
+        }
+    }
+
+    /// Returns the final status of a group that has stopped.
+    pub(in crate::groups) fn after_stop(&self, reason: Stopped) -> Self {
+        Self {
+            role: Role::Stopped,
+            leader: None,
+            is_online: false,
+            is_ready: false,
+            awaits_vote: false,
+            quorum_lost: None,
+            conflict: None,
+            missing_events: Vec::new(),
+            may_stop: false,
+            waiting: None,
+            stopped: Some(reason),
+            ..self.clone()
+        }
+    }
+
+    /// Returns the indexes of the entries in the node's log. The range is empty if the log is
+    /// empty.
+    #[must_use]
+    pub const fn log(&self) -> IndexRange {
+        self.first_retained..=self.last.index
+    }
+
+    /// Returns whether the node knows a leader and has not detected a loss of quorum. The result
+    /// is `false` during an election, and if the group is forming or has stopped on this node.
+    #[must_use]
+    pub const fn has_quorum(&self) -> bool {
+        self.leader.is_some() && self.quorum_lost.is_none()
+    }
+
+    /// Returns whether this node belongs to the sealed generation of a
+    /// [conflict](Self::conflict), and therefore rejects commands and strong queries.
+    #[must_use]
+    pub fn is_sealed(&self) -> bool {
+        self.conflict
+            .is_some_and(|it| Some(it.sealed) == self.generation)
+    }
+
+    /// Checks that this node can force a recovery.
+    pub(in crate::groups) const fn check_recover(
+        &self,
+        may_write: bool,
+    ) -> Result<(), OperationRefused> {
+        if !may_write {
+            Err(OperationRefused::ReadOnly)
+        } else if self.generation.is_none() || self.stopped.is_some() {
+            Err(OperationRefused::NotAMember)
+        } else if self.has_quorum() && self.waiting.is_none() {
+            // The existence of a leader is not sufficient to refuse the request. A group also has a
+            // leader while an automatic recovery is waiting for confirmation, and an operator may
+            // force that recovery.
+            Err(OperationRefused::HasQuorum)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Checks that this node can declare the events at `offsets` lost.
+    pub(in crate::groups) fn check_lost(
+        &self,
+        offsets: &std::ops::Range<u64>,
+        may_write: bool,
+    ) -> Result<(), OperationRefused> {
+        if !may_write {
+            return Err(OperationRefused::ReadOnly);
+        }
+        let mut missing = self.missing_events.iter();
+        let is_missing = !offsets.is_empty()
+            && missing.any(|missing| missing.start <= offsets.start && offsets.end <= missing.end);
+        is_missing.then_some(()).ok_or(OperationRefused::NotMissing)
+    }
+
+    /// Checks that this node can resolve its conflict in favor of `keep`.
+    pub(in crate::groups) fn check_resolve(
+        &self,
+        keep: Generation,
+        may_write: bool,
+    ) -> Result<(), OperationRefused> {
+        if !may_write {
+            return Err(OperationRefused::ReadOnly);
+        }
+        let conflict = self.conflict.ok_or(OperationRefused::NoConflict)?;
+        let discard = conflict.other_than(keep);
+        discard.map(drop).ok_or(OperationRefused::NotInConflict)
+    }
+
+    /// Returns whether the node is the leader.
+    #[must_use]
+    pub fn is_leader(&self) -> bool {
+        self.role == Role::Leader
+    }
+
+    /// Returns the version of the node's state, or `None` if the node has not joined a generation
+    /// yet.
+    #[must_use]
+    pub fn version(&self) -> Option<Version> {
+        self.generation.map(|generation| Version {
+            generation,
+            index: self.applied,
+        })
+    }
+}
+
+/// A snapshot of this node's bonds in a group, ordered by peer.
+///
+/// A bond is an authenticated connection between two members of a group.
+///
+/// # Examples
+/// ```no_run
+/// # fn example(group: smalti::Group) {
+/// for peer in group.bonds().bonded() {
+///     println!("connected to {}", peer.short());
+/// }
+/// # }
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Bonds(pub(in crate::groups) Vec<Bond>);
+
+/// The state of this node's bond with one peer in one group.
+pub type Bond = BondInfo;
+
+impl Bonds {
+    /// Returns all bonds, including those that are not established.
+    pub fn iter(&self) -> impl Iterator<Item = &Bond> {
+        self.0.iter()
+    }
+
+    /// Returns the peers with an established bond.
+    pub fn bonded(&self) -> impl Iterator<Item = PeerId> + '_ {
+        let up = self.iter().filter(|bond| is_established(bond));
+        up.map(|bond| bond.peer)
+    }
+
+    /// Returns the number of established bonds.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.bonded().count()
+    }
+
+    /// Returns whether no bond is established.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+}
+
+const fn is_established(bond: &Bond) -> bool {
+    matches!(bond.state, BondState::Bonded { .. })
+}
