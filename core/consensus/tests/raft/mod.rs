@@ -42,6 +42,7 @@ scripts! {
         a_sole_voter_does_not_wait_for_a_reader
         a_reader_that_poses_as_a_writer_is_rejected
         a_reader_that_was_a_voter_no_longer_leads
+        a_request_for_the_state_follows_the_first_hello
         readers_follow_a_recovery
         readers_follow_a_writer_that_restarts_empty
     }
