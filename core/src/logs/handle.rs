@@ -81,7 +81,10 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> LogBuilder<'_, T> {
         self
     }
 
-    /// Joins the log's group, and waits until this node has all retained messages.
+    /// Joins the log's group, and waits until this node has caught up.
+    ///
+    /// The node then has all retained messages, unless some are damaged or no member could send
+    /// them. [`GroupStatus::missing_events`](crate::groups::GroupStatus::missing_events) lists them.
     ///
     /// # Errors
     /// - [`LogError::Join`] if this node already has the log open, if the configuration is invalid,

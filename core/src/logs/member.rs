@@ -46,7 +46,10 @@ impl LogMember {
         let group = builder
             .join_with(machine, preference, config.version)
             .await?;
-        group.when().online().await?;
+        // Missing messages must not block the handle, with which they can be declared lost.
+        let is_current =
+            |status: &GroupStatus| status.is_online || !status.missing_events.is_empty();
+        group.when().condition(is_current).await?;
         // Otherwise, the first appends would wait for this, and could overtake each other.
         group.wait_for_voters().await?;
         Ok(Self {

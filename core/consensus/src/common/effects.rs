@@ -39,6 +39,15 @@ pub struct EventCheckpoint {
     pub digest: EventDigest,
 }
 
+impl EventCheckpoint {
+    fn of(state: &EffectsState) -> Self {
+        Self {
+            end: state.lineage.end(),
+            digest: state.digest,
+        }
+    }
+}
+
 /// The replicated part of the effects. Cloning is cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct EffectsState {
@@ -337,11 +346,15 @@ impl Effects {
         if inner.checkpoints.len() == CHECKPOINTS_MAX {
             inner.checkpoints.pop_front();
         }
-        let checkpoint = EventCheckpoint {
-            end: inner.state.lineage.end(),
-            digest: inner.state.digest,
-        };
+        let checkpoint = EventCheckpoint::of(&inner.state);
         inner.checkpoints.push_back((index, checkpoint));
+    }
+
+    /// Returns the checkpoint of the last entry that could emit events, unless a snapshot includes
+    /// that entry.
+    pub(crate) fn last_checkpoint(&self) -> Option<(Index, EventCheckpoint)> {
+        let inner = self.0.borrow();
+        (inner.index > Index::ZERO).then(|| (inner.index, EventCheckpoint::of(&inner.state)))
     }
 
     /// Returns the newest checkpoints since the last call.

@@ -156,7 +156,7 @@ impl EventTracker {
     ///
     /// # Errors
     ///
-    /// Returns the offset of a stored event that the member has not emitted.
+    /// Returns the first replayed offset if the member has emitted fewer events than it stores.
     pub(crate) fn check_replay(
         &mut self,
         applied: Position,
@@ -184,7 +184,7 @@ impl EventTracker {
         let is_missing = is_applied && history.lineage.check(position).is_err();
         self.replay = Some(Replay::Ending);
         if is_missing {
-            Err(newest.end - 1)
+            Err(self.replayed_from)
         } else {
             Ok(())
         }

@@ -113,6 +113,12 @@ impl<D: Copy + Eq> DigestTable<D> {
         self.others.contains_key(peer)
     }
 
+    /// Returns whether a peer has sent a digest for `index`, and this member has recorded none.
+    pub(super) fn is_awaited(&self, index: Index) -> bool {
+        let mut others = self.others.values();
+        others.any(|digests| digests.contains_key(&index)) && !self.own.contains_key(&index)
+    }
+
     /// Returns whether any peer has sent a digest.
     pub(super) fn knows_any_peer(&self) -> bool {
         !self.others.is_empty()

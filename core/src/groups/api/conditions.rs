@@ -49,7 +49,7 @@ impl GroupConditions {
         Self { status, events }
     }
 
-    fn condition(
+    pub(crate) fn condition(
         &self,
         is_met: impl Fn(&GroupStatus) -> bool + Send + Sync + 'static,
     ) -> Condition {

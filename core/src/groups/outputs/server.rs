@@ -6,6 +6,7 @@ use smalti_base::id::GroupId;
 use smalti_base::mutant;
 use smalti_base::time::Duration;
 use smalti_base::wire::{self, Alpn};
+use smalti_consensus::Index;
 use smalti_consensus::events::EventStatus;
 use smalti_consensus::events::{
     EVENT_LEN_MAX, EVENTS_ALPN, EventPosition, EventRefusal, EventReply, EventRequest, EventStart,
@@ -184,6 +185,8 @@ async fn send_events(
     queue(sender, &EventReply::Started(start))?;
     let (mut reader, mut next, mut is_live) = (EventReader::new(store.clone()), start.next, false);
     let mut view = store.view.subscribe();
+    // The commit index at the time of the last heartbeat.
+    let mut committed = Index::ZERO;
     loop {
         sender.flush().await?;
         let read = reader.read(next).await;
@@ -222,9 +225,17 @@ async fn send_events(
                 // members commit further events.
                 if was_current || mutant!(groups.default_config(), StaleSourceRetained) {
                     let changed = store.tasks.timeout(IDLE_INTERVAL, "new events", changed);
-                    if changed.await.is_none() {
-                        queue(sender, &EventReply::Idle)?;
+                    if changed.await.is_some() {
+                        continue;
                     }
+                    // A member that is slow to apply must not claim that there are no events.
+                    let Some((status, _)) = groups.status_and_access(request.group) else {
+                        return Ok(EventRefusal::Unavailable);
+                    };
+                    if status.applied < std::mem::replace(&mut committed, status.committed) {
+                        return Ok(EventRefusal::Unavailable);
+                    }
+                    queue(sender, &EventReply::Idle)?;
                 } else {
                     let changed = store.tasks.timeout(OFFLINE_TIMEOUT, "leader", changed);
                     if changed.await.is_none() {

@@ -71,6 +71,7 @@ pub(crate) struct EventFiles {
     appending: [Option<OpenFile>; 2],
     /// The cursor with which emitted events are compared with stored ones.
     cursor: Option<FileCursor>,
+    is_sync_scheduled: bool,
 }
 
 impl EventFiles {
@@ -91,6 +92,7 @@ impl EventFiles {
             end: 0,
             appending: [None, None],
             cursor: None,
+            is_sync_scheduled: false,
         }
     }
 
@@ -117,6 +119,18 @@ impl EventFiles {
         self.remove_foreign(write)?;
         written.excess = self.excess(write);
         Ok(written)
+    }
+
+    /// Returns whether the caller must call [`run_scheduled_sync`](Self::run_scheduled_sync) later.
+    pub(crate) fn schedule_sync(&mut self) -> bool {
+        let mut open = self.appending.iter().flatten();
+        let is_needed = self.is_durable && open.any(|open| open.unsynced > 0);
+        is_needed && !std::mem::replace(&mut self.is_sync_scheduled, true)
+    }
+
+    pub(crate) fn run_scheduled_sync(&mut self) -> io::Result<()> {
+        self.is_sync_scheduled = false;
+        self.flush(true)
     }
 
     // ---- Opening ----

@@ -1,10 +1,11 @@
 //! Runs the jobs that read and write a group's event files.
 
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 
 use smalti_base::id::GroupId;
 use smalti_base::sync::IgnorePoison;
+use smalti_base::time::Duration;
 use smalti_consensus::events::{EventBatch, EventRange, EventStatus, EventWrite};
 use smalti_consensus::{JobResult, StorageError};
 
@@ -19,6 +20,10 @@ use crate::watch;
 
 /// The number of members that can copy events at the same time without a search in each request.
 const CURSORS_MAX: usize = 8;
+
+/// The time after which written events are synced. If a power loss removed delivered events, a
+/// restart would have nothing with which to compare the events that it emits again.
+const SYNC_DELAY: Duration = Duration::from_secs(1);
 
 /// The side of an [`EventStore`] that the group's worker owns.
 pub(crate) struct EventWriter {
@@ -81,6 +86,7 @@ impl EventWriter {
     pub(crate) fn write(&self, write: Box<EventWrite>) -> BoxFuture<'static, JobResult> {
         let (store, slot) = (self.store.clone(), self.files.clone());
         Box::pin(async move {
+            let unlocked = Arc::downgrade(&slot);
             let mut slot = slot.lock().await;
             let Some(mut files) = slot.take() else {
                 return JobResult::Failed(StorageError::Closed);
@@ -88,10 +94,14 @@ impl EventWriter {
             let work = move || files.write(&write).map(|written| (files, written));
             let result = run_blocking(&**store.tasks.runtime(), "write events", work).await;
             match result.unwrap_or_else(|| Err(io::ErrorKind::Interrupted.into())) {
-                Ok((files, written)) => {
+                Ok((mut files, written)) => {
                     store
                         .view
                         .send_modify(|view| view.files.clone_from(&files.files));
+                    if files.schedule_sync() {
+                        let sync = sync_later(store.tasks.clone(), unlocked);
+                        store.tasks.spawn("sync events", sync);
+                    }
                     *slot = Some(files);
                     JobResult::EventsWritten(Box::new(written))
                 }
@@ -138,6 +148,22 @@ impl EventWriter {
             let removed = removed.unwrap_or_else(|| Err(io::ErrorKind::Interrupted.into()));
             removed.map_err(|error| storage_error("removing events", &error))
         })
+    }
+}
+
+/// Syncs the files after [`SYNC_DELAY`].
+async fn sync_later(tasks: Tasks, slot: Weak<tokio::sync::Mutex<Option<EventFiles>>>) {
+    let runtime = tasks.runtime();
+    let due = runtime.now() + SYNC_DELAY;
+    runtime.sleep_until(due, "sync events").await;
+    let Some(slot) = slot.upgrade() else { return };
+    let mut slot = slot.lock().await;
+    let Some(mut files) = slot.take() else { return };
+    let sync = move || files.run_scheduled_sync().map(|()| files);
+    match run_blocking(&**runtime, "sync events", sync).await {
+        Some(Ok(files)) => *slot = Some(files),
+        Some(Err(error)) => tracing::error!(%error, "failed to sync events"),
+        None => {}
     }
 }
 

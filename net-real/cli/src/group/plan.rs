@@ -190,7 +190,12 @@ impl Plan {
         };
         let (name, voters) = (&group.name, list(&group.voters));
         let leader = leader.short();
-        is_done.then(|| format!("done: {leader} leads group {name}; its voters are {voters}"))
+        is_done.then(|| match self.operation {
+            Operation::DeclareEventsLost { first, end } => {
+                format!("done: group {name} skips the events at the offsets {first}..{end}")
+            }
+            _ => format!("done: {leader} leads group {name}; its voters are {voters}"),
+        })
     }
 }
 

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use smalti_core::groups::{
-    ApplyContext, ConsensusConfig, Group, Serialized, StateMachine, Stopped,
+    ApplyContext, ConsensusConfig, Group, Serialized, StateMachine, Stopped, Storage,
 };
 use smalti_core::{Network, UniqueId};
 use smalti_sim::sleep;
@@ -155,6 +155,42 @@ pub(super) fn assert_difference_is_found_while_idle(config: ConsensusConfig) {
 #[test]
 fn an_upgraded_member_stops_even_if_the_group_is_idle() {
     assert_difference_is_found_while_idle(ConsensusConfig::default());
+}
+
+#[test]
+fn an_upgraded_member_stops_if_only_the_last_command_differs() {
+    run(4, async |cluster| {
+        let [a, _b, _c] = start(cluster, [Till::Original; 3]).await;
+        for order in 0..8 {
+            a.execute(order).await?;
+        }
+        sleep(30 * SECOND).await;
+        let upgraded = join(&cluster.node("d"), Till::Changed(7)).await;
+        until(|| differs_at(&upgraded).is_some()).await;
+        Ok(())
+    });
+}
+
+#[test]
+fn an_upgrade_after_a_power_loss_is_compared_with_the_delivered_events() {
+    run(1, async |cluster| {
+        let join = async |till| {
+            let builder = cluster.node("a").groups().with_key(KEY);
+            let builder = builder.with_storage(Storage::Durable);
+            builder.with_state_machine(till).join().await
+        };
+        // Unsynced data may survive a power loss, so one round could pass by chance.
+        for order in 0..6 {
+            let original = join(Till::Original).await?;
+            original.execute(order).await?;
+            sleep(2 * SECOND).await;
+            cluster.reboot(&["a"]).await;
+            let upgraded = join(Till::Changed(order)).await?;
+            until(|| differs_at(&upgraded).is_some()).await;
+            cluster.reboot(&["a"]).await;
+        }
+        Ok(())
+    });
 }
 
 pub(super) fn assert_equivalent_events_are_accepted(config: ConsensusConfig) {

@@ -214,6 +214,21 @@ fn messages_without_an_intact_copy_are_skipped_only_after_an_operator_declares_t
 }
 
 #[test]
+fn a_log_opens_although_no_member_has_some_of_its_messages() {
+    run_with(1, compacting(ConsensusConfig::default()), async |cluster| {
+        let [log] = cluster.open(["a"], &durable()).await;
+        append(&log, 0..40).await;
+        let damage: FileDamage = |disk, files| disk.remove(&files[0]);
+        cluster.reboot_with_damage("a", damage).await;
+        let [log] = cluster.open(["a"], &durable()).await;
+        log.declare_events_lost(log.status().missing_events[0].clone())?;
+        until(|| log.status().is_online).await;
+        append(&log, 40..41).await;
+        Ok(())
+    });
+}
+
+#[test]
 fn leaving_and_deleting_remove_the_files() {
     run(3, async |cluster| {
         let [a, b, c] = cluster.open(MEMBERS, &durable()).await;

@@ -12,7 +12,8 @@ use crate::group::divergence::Divergence;
 use crate::group::versions::VersionLimit;
 use crate::raft::RoleState;
 use crate::{
-    Envelope, Event, Index, Message, Output, ReplicaDigest, StopReason, VersionAnnouncement,
+    Envelope, Event, EventCheckpoint, Index, Message, Output, ReplicaDigest, StopReason,
+    VersionAnnouncement,
 };
 
 impl GroupMachine {
@@ -50,6 +51,7 @@ impl GroupMachine {
             self.announce_state_digests();
         }
         self.announce_event_digests();
+        self.compare_last_events();
     }
 
     /// Handles a message about the replica of `peer`. Returns `false` for all other messages.
@@ -160,6 +162,35 @@ impl GroupMachine {
         let is_current = |other: &PeerId| *other != peer && connected.contains_key(other);
         self.digests.events.retain_peers(is_current);
         self.send_event_digest(peer);
+        // No periodic checkpoint covers the last commands before the group became idle.
+        let generation = self.group.raft.generation();
+        let latest = self.digests.events.latest(generation);
+        if let Some((index, checkpoint)) = self.last_event_checkpoint()
+            && latest.is_some_and(|(latest, _)| latest < index)
+        {
+            let events = &mut self.digests.events;
+            events.record_own(generation, index, checkpoint);
+            self.send_event_digest(peer);
+        }
+    }
+
+    fn last_event_checkpoint(&self) -> Option<(Index, EventCheckpoint)> {
+        let is_current = self.replica.generation() == self.group.raft.generation();
+        let checkpoint = self.replica.effects().last_checkpoint();
+        checkpoint.filter(|_| is_current)
+    }
+
+    /// Compares the events up to the last applied command, if a peer has sent that digest.
+    fn compare_last_events(&mut self) {
+        if let Some((index, checkpoint)) = self.last_event_checkpoint()
+            && self.digests.events.is_awaited(index)
+            && !self.group.is_stopped()
+        {
+            let generation = self.group.raft.generation();
+            let events = &mut self.digests.events;
+            events.record_own(generation, index, checkpoint);
+            self.compare_digests();
+        }
     }
 
     /// Sends `peer` the latest digest of the events, unless no member is known to have events.
