@@ -1,6 +1,7 @@
 //! The surviving state of a generation that has lost its quorum.
 
 use serde::{Deserialize, Serialize};
+use smalti_base::id::PeerId;
 
 use super::configuration::VoterChange;
 use super::conflict::Seal;
@@ -39,6 +40,9 @@ pub struct SurvivingState {
     /// The voters whose store the peer knows to be rolled back. The peer neither votes for them nor
     /// counts their votes.
     pub rolled_back: Vec<Member>,
+    /// The members that the peer has met, each with the process that has replaced it under the same
+    /// name.
+    pub successors: Vec<(PeerId, PeerId)>,
 }
 
 /// A summary of a surviving member's log.
@@ -71,6 +75,6 @@ impl SurvivingState {
         });
         let listed = [&self.bonded, &self.rolled_back, &self.departed];
         let listed = listed.map(Vec::len).into_iter().max().unwrap_or(0);
-        listed <= NAMED_MAX && named <= NAMED_MAX
+        listed.max(self.successors.len()) <= NAMED_MAX && named <= NAMED_MAX
     }
 }

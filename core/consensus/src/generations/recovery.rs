@@ -435,6 +435,7 @@ impl Group {
             bonded: knows.collect(),
             departed: self.ctx.departed.iter().copied().collect(),
             rolled_back: self.raft.all_rolled_back().into_iter().collect(),
+            successors: self.known_successors(now).collect(),
         }
     }
 

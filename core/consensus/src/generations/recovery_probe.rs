@@ -154,10 +154,10 @@ impl RecoveryProbe<'_> {
     /// This is safe because no member creates another generation once a recovered one exists. A
     /// proof of quorum loss then only allows this member to switch to the recovered generation too.
     fn has_forgotten(&self, incarnation: &Member) -> bool {
-        let surviving_state = if incarnation.peer == self.me.peer {
+        let peer = self.successor(incarnation).unwrap_or(incarnation.peer);
+        let surviving_state = if incarnation.peer == self.me.peer || peer == self.me.peer {
             self.ours
         } else {
-            let peer = self.successor(incarnation).unwrap_or(incarnation.peer);
             let answer = self.answers.get(&peer);
             let another = answer.filter(|it| it.member != *incarnation);
             let Some(answer) = another.filter(|it| !it.is_from_departed_member()) else {
@@ -318,6 +318,7 @@ mod tests {
             bonded: Vec::new(),
             departed: Vec::new(),
             rolled_back: Vec::new(),
+            successors: Vec::new(),
         }
     }
 

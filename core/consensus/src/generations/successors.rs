@@ -35,26 +35,45 @@ impl Group {
         }
     }
 
-    /// Maps each known member to its successor, which is the process that has replaced it under the
-    /// same name. Only successors that are among `answers` are included.
+    /// Returns each known member that this node has met and that has a successor, which is a
+    /// connected process that has replaced it under the same name.
+    pub(super) fn known_successors(&self, now: Instant) -> impl Iterator<Item = (PeerId, PeerId)> {
+        self.recovering.known.iter().filter_map(move |member| {
+            let successor = self.ctx.successor_of(now, &member.peer)?;
+            self.has_unique_name(&successor)
+                .then_some((member.peer, successor))
+        })
+    }
+
+    /// Maps each known member to its successor, if that is this node or is among `answers`.
     pub(crate) fn successors(
         &self,
         now: Instant,
         answers: &BTreeMap<PeerId, ProbeAnswer>,
     ) -> BTreeMap<PeerId, PeerId> {
+        // The member with the best log may have started after a voter failed, so it relies on the
+        // members that have met that voter. Its own log may mark a name as shared that theirs does
+        // not.
+        let reported = answers.values();
+        let reported = reported.flat_map(|answer| &answer.surviving_state.successors);
+        let reported = reported.copied().filter(|(member, successor)| {
+            self.ctx.names.of(member).is_none() && self.has_unique_name(successor)
+        });
+        let takes_part = |peer: &PeerId| answers.contains_key(peer) || *peer == self.raft.me().peer;
+        let pairs = reported.chain(self.known_successors(now));
+        pairs
+            .filter(|(_, successor)| takes_part(successor))
+            .collect()
+    }
+
+    /// Returns whether `peer` has a name that the log does not mark as shared.
+    fn has_unique_name(&self, peer: &PeerId) -> bool {
         // Check unapplied `SharedName` entries too. Such an entry may be committed although this
         // member does not know that yet.
-        let is_shared = |name| {
+        self.ctx.names.of(peer).is_some_and(|name| {
             let mut entries = self.unapplied_entries();
-            entries.any(|entry| entry.payload == Payload::SharedName(name))
-        };
-        let known = self.recovering.known.iter();
-        let pairs = known.filter_map(|member| {
-            let successor = self.ctx.successor_of(now, &member.peer)?;
-            let name = self.ctx.names.of(&successor)?;
-            (answers.contains_key(&successor) && !is_shared(name))
-                .then_some((member.peer, successor))
-        });
-        pairs.collect()
+            !self.ctx.names.shared.contains(&name)
+                && !entries.any(|entry| entry.payload == Payload::SharedName(name))
+        })
     }
 }

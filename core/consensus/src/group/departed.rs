@@ -84,6 +84,7 @@ impl Group {
                 bonded: voters.into_iter().collect(),
                 departed: departed.into_iter().collect(),
                 rolled_back: Vec::new(),
+                successors: Vec::new(),
             },
         })
     }

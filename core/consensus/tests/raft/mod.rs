@@ -199,6 +199,7 @@ scripts! {
         a_name_proves_nothing_about_a_reachable_member
         a_shared_name_proves_nothing
         a_successor_must_start_after_its_predecessor
+        a_successor_with_the_best_log_learns_whom_it_replaces
         successors_by_name_prove_a_failure
         a_backup_includes_unapplied_entries
         a_live_generation_outranks_its_automatic_recovery

@@ -74,6 +74,9 @@ impl Forger<'_, '_, '_> {
             bonded: self.members(),
             departed: self.members(),
             rolled_back: self.members(),
+            successors: std::iter::zip(self.members(), self.members())
+                .map(|(member, successor)| (member.peer, successor.peer))
+                .collect(),
         }
     }
 

@@ -85,6 +85,7 @@ fn writer_only_messages(victim: &Status<'_>) -> Vec<Message> {
         bonded: Vec::new(),
         departed: Vec::new(),
         rolled_back: vec![victim.me],
+        successors: Vec::new(),
     };
     vec![
         Message::PreVote(request),
