@@ -52,8 +52,8 @@ pub(super) struct Evidence {
     round: u64,
     round_before: u64,
     /// The reads that arrived while the member was the leader. Each value is the latest round of
-    /// appends that had been sent when the read arrived.
-    pending_reads: BTreeMap<(Member, u64), u64>,
+    /// appends that had been sent when the read arrived, or `None` once a quorum has confirmed it.
+    pending_reads: BTreeMap<(Member, u64), Option<u64>>,
     /// The reads that were answered in this step.
     answered_reads: Vec<(Member, u64)>,
     /// The number of responses that were sent in this step.
@@ -127,7 +127,7 @@ impl Evidence {
             }
             InputSummary::Read(read) if watch.led => {
                 let since = self.since(status);
-                self.pending_reads.insert((status.me, read.0), since);
+                self.pending_reads.insert((status.me, read.0), Some(since));
             }
             InputSummary::Read(_) | InputSummary::Other => {}
         }
@@ -184,7 +184,9 @@ impl Evidence {
             }
             MessageSummary::ReadIndex(id) if leads => {
                 let since = self.since(status);
-                self.pending_reads.entry((letter.from, id)).or_insert(since);
+                self.pending_reads
+                    .entry((letter.from, id))
+                    .or_insert(Some(since));
             }
             _ => {}
         }
@@ -371,7 +373,7 @@ impl StepChecker<'_> {
         &self,
         status: &Status<'_>,
         seen: &StatusBefore<'_>,
-        evidence: &Evidence,
+        evidence: &mut Evidence,
     ) {
         let configurations = [status.configuration, seen.configuration];
         let quorum_satisfies = |is: &dyn Fn(Index, u64) -> bool| {
@@ -393,17 +395,18 @@ impl StepChecker<'_> {
                 evidence.progress
             );
         }
+        // A confirmed read waits until its index is applied, and the voters may change meanwhile.
+        for since in evidence.pending_reads.values_mut() {
+            since.take_if(|since| quorum_satisfies(&|_, round| round > *since));
+        }
         for read in &evidence.answered_reads {
-            let Some(since) = evidence.pending_reads.get(read) else {
-                continue;
-            };
-            assert!(
-                quorum_satisfies(&|_, round| round > *since),
-                "{} answers the read {read:?}, which arrived after round {since}, but no quorum \
-                 has acknowledged a later round: {:?}",
-                self.node,
-                evidence.progress
-            );
+            if let Some(Some(since)) = evidence.pending_reads.get(read) {
+                panic!(
+                    "{} answers the read {read:?}, which arrived after round {since}, but no \
+                     quorum has acknowledged a later round: {:?}",
+                    self.node, evidence.progress
+                );
+            }
         }
     }
 }

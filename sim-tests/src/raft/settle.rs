@@ -591,6 +591,34 @@ fn write(sim: &mut RaftSim, survivor: &LiveGeneration, rng: &mut ChaCha8Rng) -> 
         .write(node, 0, &mut environment.harness, ctx)
 }
 
+/// A time limit that restarts whenever the members have fewer events to copy than ever before. A
+/// copy takes a round trip for every few events, so its duration has no fixed limit.
+struct Deadline {
+    limit: Duration,
+    at: SimTime,
+    least_to_copy: u64,
+}
+
+impl Deadline {
+    fn after(sim: &RaftSim, limit: Duration) -> Self {
+        Self {
+            limit,
+            at: sim.now() + limit,
+            least_to_copy: u64::MAX,
+        }
+    }
+
+    fn has_passed(&mut self, sim: &RaftSim) -> bool {
+        let nodes = sim.environment().live(sim.context()).into_iter();
+        let to_copy = nodes.filter_map(|node| Some(sim.machine(node)?.status().events_to_copy));
+        let to_copy = to_copy.sum();
+        if (1..self.least_to_copy).contains(&to_copy) {
+            (self.least_to_copy, self.at) = (to_copy, sim.now() + self.limit);
+        }
+        sim.now() >= self.at
+    }
+}
+
 /// Checks that a write is acknowledged within the limit, and returns its latency.
 fn wait_for_write(
     sim: &mut RaftSim,
@@ -606,18 +634,19 @@ fn wait_for_write(
     } else {
         limit * 2 + bootstrap * 4
     };
-    let deadline = begun + limit;
+    let mut deadline = Deadline::after(sim, limit);
     let mut call = write(sim, survivor, rng);
     loop {
+        let is_in_time = !deadline.has_passed(sim);
         match sim.environment().clients.calls[call.0 as usize].end {
             CallOutcome::Applied { .. } | CallOutcome::OutputLost(_) => {
                 return Ok(sim.now().since(begun));
             }
-            CallOutcome::Pending if sim.now() < deadline => {}
+            CallOutcome::Pending if is_in_time => {}
             // The write can fail without a bug. Its session may have expired with all pending
             // calls, or the group may have temporarily refused writes while it was sealed for a
             // merge.
-            CallOutcome::Unknown | CallOutcome::NotApplied if sim.now() < deadline => {
+            CallOutcome::Unknown | CallOutcome::NotApplied if is_in_time => {
                 call = write(sim, survivor, rng);
             }
             end => {
@@ -660,12 +689,12 @@ fn wait_for_convergence(
     alone: bool,
     limit: Duration,
 ) -> Result<(), String> {
-    let deadline = sim.now() + limit;
+    let mut deadline = Deadline::after(sim, limit);
     loop {
         let Some(cause) = divergence(sim, survivor, broken, alone) else {
             return Ok(());
         };
-        if sim.now() >= deadline {
+        if deadline.has_passed(sim) {
             let states = describe(sim);
             return Err(format!(
                 "{limit:?} after a write was acknowledged: {cause}; {states}"
