@@ -66,6 +66,8 @@ pub use self::collections::declare::{
 pub use self::error::{Error, ErrorKind};
 pub use self::groups::{Consistency, Group};
 pub use self::network::{Network, NetworkBuilder};
+#[doc(hidden)]
+pub use self::store::{files::disk_error, wal::Wal, wal::WalOptions};
 pub use self::streams::{Consumer, Producer};
 #[doc(hidden)]
 pub use self::task::select as __select;

@@ -14,7 +14,7 @@ use smalti_base::wire::{decode, encode};
 use crate::admin::{inspection, protocol, reads};
 use crate::groups::{ApplyContext, Serialized, StateMachine, Version};
 use crate::relays;
-pub use crate::store::records::{RecordReader, encode_record};
+pub use crate::store::records::{Extent, FileId, FileKind, RecordReader};
 
 /// Decodes a message and encodes it again. Returns `None` if the bytes are not a message.
 pub type Transcoder = fn(&[u8]) -> Option<Vec<u8>>;

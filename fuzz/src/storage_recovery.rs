@@ -1,175 +1,145 @@
-//! Opens and reads the durable store with arbitrary file contents.
+//! Damages the files of a store, and then opens and reads it.
 //!
-//! The store must not panic. If it opens an altered file, it must return exactly the data that was
-//! written. The last commit may be missing if the commit marker was also altered.
-//!
-//! The first bytes of the input select how the file is built: from the input alone, from a valid
-//! prefix followed by the input, or from a valid file that the rest of the input alters.
+//! The store must not panic. For each group, it must report damage or return exactly the data that
+//! was written. The last commit may be missing if its commit marker was also altered.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
-use smalti::backend::RedbStorage;
-use smalti_base::id::{Digest, GroupId, Incarnation, SecretKey};
+use smalti_base::id::{Digest, GroupId, Incarnation, NetworkId, SecretKey};
 use smalti_consensus::{
     Batch, CommandsBuilder, Configuration, Entry, Generation, HardState, Index, Manifest, Payload,
     Position, Recovered, Runs, Sequence, SessionId, StagedChunk, Storage, StorageError, Term,
     Write,
 };
+use smalti_core::runtime::Disk;
+use smalti_core::{Wal, WalOptions};
 use smalti_sim::disk::SimDisk;
 use smalti_sim::rng::Streams;
 
 use crate::Seed;
 use crate::script::Script;
 
-const FILE: &str = "node.store";
+const GROUPS: [&str; 2] = ["a", "b"];
 
-/// The offset of the journal, which follows the store's own pages.
-const JOURNAL_AT: usize = 12_288;
-/// The offset of the database, which follows the journal.
-const DATABASE_AT: usize = JOURNAL_AT + 262_144;
-/// The length of the database header, in which every byte is significant.
-const DATABASE_HEADER_LEN: usize = 320;
+/// The length of the start of a segment, which holds its header and its commit markers.
+const FIRST_PAGE_LEN: usize = 4_096;
+
 /// The maximum growth of a file per alteration, so that the input size bounds the file size.
-const GROWTH_MAX: usize = 1 << 16;
+const GROWTH_MAX: usize = 1 << 12;
 
-type Contents = BTreeMap<GroupId, Recovered>;
+type Files = BTreeMap<String, Vec<u8>>;
 
-/// An intact file, and the contents after its last two commits.
-struct IntactFile {
-    file: Vec<u8>,
+/// The state of each of the [`GROUPS`].
+type Contents = [Result<Option<Recovered>, StorageError>; 2];
+
+/// The files of an intact store, and its contents after the last two commits.
+struct IntactStore {
+    files: Files,
     last: Contents,
     before: Contents,
 }
 
-/// An intact file that was closed cleanly, and one that was not.
-static SOUND: LazyLock<[IntactFile; 2]> = LazyLock::new(|| [true, false].map(intact));
+static INTACT: LazyLock<IntactStore> = LazyLock::new(intact);
 
 /// Runs the target on one input.
 ///
 /// # Panics
-/// Panics if the store panics, or returns data that was never written.
+/// Panics if the store panics, returns data that was never written, or silently loses data.
 pub fn run(input: &[u8]) {
-    #[cfg(fuzzing)]
-    panic_filter::once();
     let mut script = Script::new(input);
-    let intact = &SOUND[script.below(SOUND.len())];
-    let retained_len = match script.below(5) {
-        0 => 0,
-        1 => DATABASE_AT,
-        2 => DATABASE_AT + DATABASE_HEADER_LEN,
-        4 => JOURNAL_AT,
-        _ => intact.file.len(),
+    let mut files = INTACT.files.clone();
+    // A directory without any data is indistinguishable from a new one.
+    while !script.is_empty() && files.len() > 3 {
+        alter(&mut files, &mut script);
+    }
+    let (newest, intact) = INTACT.files.last_key_value().expect("there are segments");
+    let first_page = files.get(newest).and_then(|it| it.get(..FIRST_PAGE_LEN));
+    let has_markers = first_page == intact.get(..FIRST_PAGE_LEN);
+    let disk = SimDisk::new(&Streams::new(1));
+    for (name, contents) in files {
+        disk.put(&name, contents);
+    }
+    let found = match open(&disk) {
+        Ok(mut store) => contents(&mut store),
+        Err(error) => [Err(error.clone()), Err(error)],
     };
-    let mut file = intact.file[..retained_len].to_vec();
-    if retained_len == intact.file.len() {
-        alter(&mut file, &mut script);
-    } else {
-        file.extend_from_slice(script.rest());
-    }
-    match read(file) {
-        Ok(found) => assert!(
-            found == intact.last || found == intact.before,
-            "the store returns data that was never written"
-        ),
-        Err(StorageError::Corrupt { .. } | StorageError::Foreign { .. }) => {}
-        Err(error) => panic!("unexpected error without disk faults: {error}"),
-    }
-}
-
-/// Flips bits, overwrites or copies ranges, and truncates or extends the file, as the script
-/// specifies.
-fn alter(file: &mut Vec<u8>, script: &mut Script<'_>) {
-    while !script.is_empty() && !file.is_empty() {
-        let act = script.below(8);
-        let at = offset(file, script);
-        match act {
-            0 => file.truncate(at),
-            1 => {
-                let len = file.len() + (at % GROWTH_MAX);
-                file.resize(len, script.byte());
-            }
-            2 => {
-                let to = (at + usize::from(script.byte()) * 64).min(file.len());
-                file[at..to].fill(script.byte());
-            }
-            3 => {
-                let from = offset(file, script);
-                let len = (usize::from(script.byte()) * 64)
-                    .min(file.len() - at)
-                    .min(file.len() - from);
-                file.copy_within(from..from + len, at);
-            }
-            _ => file[at] ^= script.byte(),
+    for (group, found) in found.into_iter().enumerate() {
+        match &found {
+            Ok(_) => assert!(
+                found == INTACT.last[group] || (!has_markers && found == INTACT.before[group]),
+                "the store returns other data than was written"
+            ),
+            Err(
+                StorageError::Corrupt { .. }
+                | StorageError::Missing { .. }
+                | StorageError::Foreign { .. },
+            ) => {}
+            Err(error) => panic!("unexpected error without disk faults: {error}"),
         }
     }
 }
 
-/// Returns an offset in the file. Half of the offsets are in the headers, the journal or the start
-/// of the database.
-fn offset(file: &[u8], script: &mut Script<'_>) -> usize {
-    let page = usize::from(script.byte());
-    let rest = usize::from(script.byte()) << 8 | usize::from(script.byte());
-    let at = match page {
-        0..32 => (page / 8 * 4_096) + rest % DATABASE_HEADER_LEN,
-        32..48 => DATABASE_AT + rest % DATABASE_HEADER_LEN,
-        48..80 => JOURNAL_AT + rest,
-        80..128 => DATABASE_AT + rest,
-        _ => (page & 127) << 16 | rest,
-    };
-    at % file.len()
-}
-
-fn open(disk: &SimDisk) -> Result<RedbStorage, StorageError> {
-    RedbStorage::open(disk.mount(), None, || SecretKey::from("the node"))
-}
-
-fn contents(store: &mut RedbStorage) -> Result<Contents, StorageError> {
-    let groups: Vec<GroupId> = store.groups().copied().collect();
-    let mut contents = Contents::new();
-    for group in groups {
-        if let Some(found) = store.load(&group)? {
-            contents.insert(group, found);
+/// Removes, truncates or extends a file, or changes some of its bytes, as the script specifies.
+fn alter(files: &mut Files, script: &mut Script<'_>) {
+    let name = files.keys().nth_back(script.below(files.len())).cloned();
+    let (name, mut file) = name
+        .and_then(|name| files.remove_entry(&name))
+        .expect("the index is in range");
+    let action = script.below(8);
+    let at = script.short() % (file.len() + 1);
+    let rest = file[at..].iter_mut();
+    match action {
+        0 => return,
+        1 => file.truncate(at),
+        2 => file.resize(file.len() + at % GROWTH_MAX, script.byte()),
+        3 => rest.take(64 * script.below(256)).for_each(|byte| *byte = 0),
+        4 => rest.zip(script.bytes()).for_each(|(old, new)| *old = *new),
+        5 => {
+            let from = script.short() % (file.len() + 1);
+            let len = (64 * script.below(256)).min(file.len() - at.max(from));
+            file.copy_within(from..from + len, at);
         }
+        _ => rest.take(1).for_each(|byte| *byte ^= script.byte()),
     }
-    Ok(contents)
+    files.insert(name, file);
 }
 
-fn read(file: Vec<u8>) -> Result<Contents, StorageError> {
-    let disk = SimDisk::new(&Streams::new(1));
-    disk.put(FILE, file);
-    contents(&mut open(&disk)?)
+fn open(disk: &SimDisk) -> Result<Wal, StorageError> {
+    let options = WalOptions {
+        segment_len: 24 << 10,
+        ..WalOptions::new(NetworkId::from("fuzz"), None)
+    };
+    Wal::open(disk.mount(), &options, || SecretKey::from("the node"))
 }
 
-/// Builds a store of two groups with logs and a snapshot, in eight rounds of writes. The store is
-/// reopened after round 4, so at least the first four rounds are in the database and not only in
-/// the journal.
-fn intact(is_closed: bool) -> IntactFile {
-    const SOUND: &str = "the disk has no faults";
+fn contents(store: &mut Wal) -> Contents {
+    GROUPS.map(|group| store.load(&GroupId::from(group)))
+}
+
+/// Builds a store of two groups with logs and snapshot files, in eight commits and three segments.
+fn intact() -> IntactStore {
+    const HEALTHY: &str = "the disk has no faults";
     let disk = SimDisk::new(&Streams::new(1));
-    let mut store = open(&disk).expect(SOUND);
-    let mut before = Contents::new();
+    let mut store = open(&disk).expect(HEALTHY);
+    let mut before = contents(&mut store);
     for round in 1..=8 {
-        before = contents(&mut store).expect(SOUND);
-        for group in ["a", "b"] {
+        before = contents(&mut store);
+        for group in GROUPS {
             let written = store.write(&GroupId::from(group), write(round));
-            written.expect(SOUND);
+            written.expect(HEALTHY);
         }
-        store.sync().expect(SOUND);
-        if round == 4 {
-            store.close().expect(SOUND);
-            store = open(&disk).expect(SOUND);
-        }
+        store.sync().expect(HEALTHY);
     }
-    let last = contents(&mut store).expect(SOUND);
-    if is_closed {
-        store.close().expect(SOUND);
-    } else {
-        disk.kill();
+    let last = contents(&mut store);
+    let names = disk.mount().list().expect(HEALTHY).into_iter();
+    let files = names.filter_map(|name| Some((name.clone(), disk.contents(&name)?)));
+    IntactStore {
+        files: files.collect(),
+        last,
+        before,
     }
-    let file = disk.contents(FILE).expect("the file exists");
-    IntactFile { file, last, before }
 }
 
 /// Returns the write of a round: three entries, the last of which is long, and a snapshot in round
@@ -182,7 +152,7 @@ fn write(round: u64) -> Write {
     let chunk = StagedChunk {
         position,
         number: 0,
-        bytes: Bytes::from(vec![5; 5_000]).into(),
+        bytes: Bytes::from(vec![5; 70_000]).into(),
     };
     let manifest = Manifest {
         generation: Generation(Digest::of("fuzz", &[])),
@@ -229,46 +199,21 @@ fn entry(index: u64, nth: u64) -> Entry {
     }
 }
 
-/// Returns inputs that cover each way of building a file.
+/// Returns inputs that cover each kind of damage. The first byte selects a file, starting with the
+/// newest segment.
 #[must_use]
 pub fn seeds() -> Vec<Seed> {
-    let inputs: [(&str, &[u8]); 14] = [
-        ("text", b"\0\0no store at all"),
-        ("begins-like-a-store", b"\0\0\x89smalti store\r\n\x1a"),
-        ("no-database", b"\0\x01no database"),
-        ("no-pages", b"\x01\x02no pages"),
-        ("sound-closed", b"\0\x03"),
-        ("sound-not-closed", b"\x01\x03"),
-        ("cut", &[1, 3, 0, 130, 0, 0]),
-        ("lengthened", &[0, 3, 1, 40, 16, 0, 0]),
-        ("zeros", &[1, 3, 2, 40, 0, 0, 255, 0]),
-        ("moved", &[1, 3, 3, 130, 0, 0, 129, 0, 0, 64]),
-        ("no-journal", b"\x01\x04no journal"),
-        ("journal", &[1, 3, 7, 48, 2, 0, 1]),
-        ("mark", &[1, 3, 7, 8, 0, 0, 1]),
-        ("page-and-mark", &[0, 3, 7, 131, 9, 9, 255, 7, 16, 0, 1, 8]),
+    let inputs: [(&str, &[u8]); 9] = [
+        ("intact", &[]),
+        ("removed", &[0, 0, 0, 0]),
+        ("cut", &[0, 1, 0, 60]),
+        ("lengthened", &[0, 2, 40, 16, 7]),
+        ("zeros", &[1, 3, 0, 20, 64]),
+        ("overwritten", &[3, 4, 0, 1, 2, 7, 7]),
+        ("moved", &[1, 5, 0, 16, 0, 52, 64]),
+        ("identity", &[6, 7, 40, 0, 1, 5, 7, 40, 0, 1]),
+        ("record-and-marker", &[0, 7, 0, 60, 255, 0, 7, 0, 4, 1]),
     ];
     let seed = |(name, input): &(&str, &[u8])| ((*name).to_owned(), input.to_vec());
     inputs.iter().map(seed).collect()
-}
-
-/// Filters the panics of redb, which the store catches. libFuzzer otherwise aborts at the first
-/// panic, even if it is caught.
-#[cfg(fuzzing)]
-mod panic_filter {
-    use std::panic;
-    use std::sync::Once;
-
-    pub(super) fn once() {
-        static ONCE: Once = Once::new();
-        ONCE.call_once(|| {
-            let hook = panic::take_hook();
-            panic::set_hook(Box::new(move |info| {
-                let file = info.location().map(panic::Location::file);
-                if !file.is_some_and(|file| file.contains("/redb-")) {
-                    hook(info);
-                }
-            }));
-        });
-    }
 }

@@ -6,7 +6,7 @@ use smalti_base::id::Digest;
 use smalti_base::text::escape;
 use smalti_core::groups::Backup;
 use smalti_core::runtime::Disk;
-use smalti_core::testing::{RecordReader, encode_record};
+use smalti_core::testing::{FileId, FileKind, RecordReader};
 use smalti_sim::disk::SimDisk;
 use smalti_sim::rng::Streams;
 
@@ -17,6 +17,11 @@ const BODIES: [Body; 2] = [damaged_records, backup];
 
 /// The number of records in the intact file.
 const RECORDS: u8 = 12;
+
+const FILE_ID: FileId = FileId {
+    kind: FileKind::Events,
+    number: 1,
+};
 
 /// Runs the target on one input.
 ///
@@ -35,8 +40,10 @@ fn read_records(contents: Vec<u8>) -> Vec<Bytes> {
     let len = contents.len() as u64;
     let disk = SimDisk::new(&Streams::new(1));
     disk.put("records", contents);
-    let mut reader = RecordReader::new(disk.mount().open("records").expect("the file exists"));
-    std::iter::from_fn(|| reader.next_record(len).expect("the disk has no faults")).collect()
+    let file = disk.mount().open("records").expect("the file exists");
+    let mut reader = RecordReader::new(file, FILE_ID, 0);
+    let records = std::iter::from_fn(|| reader.next_record(len).expect("the disk has no faults"));
+    records.map(|(_, payload)| payload).collect()
 }
 
 /// Damages a file of records, and reads it.
@@ -46,7 +53,7 @@ fn damaged_records(input: &[u8]) {
     for number in 0..RECORDS {
         let start = intact.len();
         let payload = vec![number; 9 * usize::from(number)];
-        encode_record(0, &mut intact, |out| out.extend_from_slice(&payload));
+        FILE_ID.encode_record(0, &mut intact, |out| out.extend_from_slice(&payload));
         records.push((start..intact.len(), payload));
     }
     let mut script = Script::new(input);

@@ -29,9 +29,9 @@
 pub use smalti_core::network::Backend;
 pub use smalti_core::runtime;
 
-pub use crate::quic_runtime::QuicRuntime;
 #[doc(hidden)]
-pub use crate::storage::{OsDisk, RedbStorage, open_directory};
+pub use crate::os_disk::OsDisk;
+pub use crate::quic_runtime::QuicRuntime;
 #[doc(no_inline)]
 pub use crate::transport::{AsyncUdpSocket, UdpPoller, udp};
 pub use crate::transport::{CongestionControl, EndpointParts, QuicEndpoint, Tuning};

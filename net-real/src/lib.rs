@@ -133,10 +133,10 @@ pub mod http;
 mod mdns;
 #[cfg(feature = "prometheus")]
 mod metrics_server;
+mod os_disk;
 mod quic_runtime;
 mod random;
 pub mod standalone;
-mod storage;
 pub mod tickets;
 mod transport;
 

@@ -27,6 +27,7 @@ use smalti_core::runtime::{
     BindError, BlockingWork, BoxFuture, DhtKeys, Disk, Endpoint, EndpointConfig, Entropy,
     LocalDiscovery, OpenStore, Presence, Spawner, Stores, TimeSource, Transport, run_blocking,
 };
+use smalti_core::{Wal, WalOptions};
 use smalti_discovery::PeerEntry;
 use tokio::runtime::Handle;
 
@@ -36,7 +37,7 @@ use crate::dht::DhtDiscovery;
 use crate::mdns::Mdns;
 #[cfg(feature = "prometheus")]
 use crate::metrics_server;
-use crate::storage::{OsDisk, open_directory};
+use crate::os_disk::OsDisk;
 use crate::transport::interfaces::interface_addresses;
 use crate::transport::{EndpointParts, QuicEndpoint, Tuning, socket};
 
@@ -435,8 +436,9 @@ fn open_store(
     provided: Option<&SecretKey>,
 ) -> Result<OpenStore, StorageError> {
     let disk: Arc<dyn Disk> = Arc::new(OsDisk::open(directory)?);
-    let fresh = || SecretKey::from_bytes(random_bytes());
-    open_directory(&disk, network, provided, fresh)
+    let options = WalOptions::new(*network, provided.cloned());
+    let new_key = || SecretKey::from_bytes(random_bytes());
+    Wal::open(disk, &options, new_key).map(OpenStore::from)
 }
 
 /// Returns 32 bytes from the operating system's random number generator.

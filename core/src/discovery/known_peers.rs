@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Discovery;
 use crate::runtime::{Disk, Runtime};
-use crate::store::text_file;
+use crate::store::files;
 use crate::task::Tasks;
 
 /// The name of the file, which contains one peer per line.
@@ -26,7 +26,7 @@ const WRITE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Reads the stored peers. Returns an empty list if the file is missing or unreadable.
 pub(crate) async fn read(runtime: &dyn Runtime, disk: Arc<dyn Disk>) -> Vec<PeerAddr> {
-    let text = text_file::read(runtime, disk, NAME).await;
+    let text = files::read(runtime, disk, NAME).await;
     let peers = text.lines().filter_map(|line| line.parse().ok());
     peers.take(PEERS_MAX).collect()
 }
@@ -111,7 +111,7 @@ impl KnownPeersWriter {
             return;
         }
         let text: String = known.iter().map(|peer| format!("{peer}\n")).collect();
-        if text_file::write(&*self.runtime, self.disk.clone(), NAME, text).await {
+        if files::write(&*self.runtime, self.disk.clone(), NAME, text).await {
             self.known = known;
         }
     }

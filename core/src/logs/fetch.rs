@@ -14,14 +14,15 @@ use smalti_consensus::events::EventBatch;
 use super::error::LogError;
 use crate::groups::outputs::EventClient;
 use crate::groups::{Group, Groups, Stopped};
-use crate::store::events::reader::{EventRead, EventReader, EventStore};
+use crate::store::events::reader::{EventRead, EventStore};
 
 /// A reader that is efficient for ascending offsets.
 pub(super) struct MessageFetcher {
     groups: Groups,
     group: GroupId,
     store: Arc<EventStore>,
-    reader: EventReader,
+    /// The maximum number of messages that one read returns.
+    read_ahead: u64,
     /// The generation to which the buffered messages belong.
     generation: Option<Generation>,
     /// The consecutive messages that the last read has returned.
@@ -30,12 +31,11 @@ pub(super) struct MessageFetcher {
 
 impl MessageFetcher {
     pub(super) fn new(group: &Group) -> Self {
-        let store = group.event_store().clone();
         Self {
             groups: group.groups().clone(),
             group: group.id(),
-            reader: EventReader::new(store.clone()),
-            store,
+            store: group.event_store().clone(),
+            read_ahead: 1,
             generation: None,
             buffered: VecDeque::new(),
         }
@@ -72,7 +72,10 @@ impl MessageFetcher {
                 return Ok((bytes.clone(), *timestamp));
             }
             let end = status.lineage.end();
-            match self.reader.read(offset).await {
+            // A single lookup reads one batch, and a reader that continues reads more each time.
+            let offsets = offset..offset.saturating_add(self.read_ahead);
+            self.read_ahead = self.read_ahead.saturating_mul(4);
+            match self.store.read(offsets).await {
                 EventRead::Events(batches) => self.buffer(batches),
                 EventRead::Trimmed(first) => return Err(LogError::NotRetained { offset, first }),
                 EventRead::Damaged | EventRead::Failed => {

@@ -51,7 +51,9 @@ impl LogMember {
             |status: &GroupStatus| status.is_online || !status.missing_events.is_empty();
         group.when().condition(is_current).await?;
         // Otherwise, the first appends would wait for this, and could overtake each other.
-        group.wait_for_voters().await?;
+        if group.status().missing_events.is_empty() {
+            group.wait_for_voters().await?;
+        }
         Ok(Self {
             group,
             claims: Arc::default(),

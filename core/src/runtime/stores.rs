@@ -22,7 +22,7 @@ pub trait Stores: Send + Sync + 'static {
     /// - [`StorageError::InUse`] if the directory is already open.
     /// - [`StorageError::Foreign`] if the directory belongs to another network or to a key other
     ///   than `configured_key`, or if its contents are not a store.
-    /// - [`StorageError::Corrupt`] if the store is corrupt.
+    /// - [`StorageError::Corrupt`] or [`StorageError::Missing`] if the node's identity is lost.
     /// - Another variant if the disk returns an error.
     ///
     /// # Cancel safety

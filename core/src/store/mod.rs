@@ -4,20 +4,21 @@
 //! takes the queued writes, executes them on a blocking thread and makes them durable with one
 //! sync. The queue refills in the meantime, so each sync covers more writes as the load increases.
 //!
-//! The first failure closes the store permanently. The contents of the disk are then unknown, and a
-//! successful retry would not prove that the earlier writes are durable, so no further write may be
-//! acknowledged. Every group is notified and stops until the node restarts.
+//! A round that fails with a disk error is repeated until it succeeds, so the groups experience a
+//! full or failing disk as a slow one. Data that cannot be read affects only its own group.
 
 pub(crate) mod events;
+pub(crate) mod files;
 #[cfg_attr(
     not(feature = "testing"),
     expect(unreachable_pub, reason = "only the fuzz targets import these items")
 )]
 pub(crate) mod records;
 mod round;
+mod snapshots;
 #[cfg(test)]
 mod tests;
-pub(crate) mod text_file;
+pub(crate) mod wal;
 mod watchdog;
 mod write_queue;
 
@@ -25,7 +26,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use smalti_base::backoff::Backoff;
 use smalti_base::id::GroupId;
+use smalti_base::time::Duration;
 use smalti_consensus::{DownloadPart, Position, Recovered, Storage, StorageError, Write, WriteId};
 
 use self::round::StoreJob;
@@ -35,9 +38,13 @@ use super::meters::HistogramSnapshot;
 use crate::runtime::oneshot;
 use crate::task::Tasks;
 
+/// The delays before a write is repeated after a disk error.
+const RETRY_DELAYS: Backoff =
+    Backoff::exponential(Duration::from_millis(50), Duration::from_secs(1));
+
 /// A callback that receives the id of a group's last durable write after each sync. All earlier
-/// writes of the group are then durable too. If the store fails, the callback is called once with
-/// the error. It must not block or call the store.
+/// writes of the group are then durable too. If a write fails permanently, the callback is called
+/// once with the error. It must not block or call the store.
 pub(crate) type DurabilityCallback = Box<dyn Fn(Result<WriteId, StorageError>) + Send + Sync>;
 
 /// A cloneable handle to the node's store.
@@ -73,9 +80,8 @@ impl Store {
     /// more for writes that are in flight at that time.
     ///
     /// # Errors
-    /// Fails if the state cannot be read, which also closes the store. Fails if the group is
-    /// already open, in which case the store stays open. Returns [`StorageError::Closed`] if the
-    /// store is closed.
+    /// Fails if the state cannot be read, or if the group is already open. Returns
+    /// [`StorageError::Closed`] if the store is closed.
     ///
     /// # Cancel safety
     /// This method is cancel safe. If the future is dropped, the group is closed again.
@@ -105,8 +111,13 @@ impl Store {
         self.write_queue.0.writes()
     }
 
+    /// Stops repeating writes that fail, so that a failing disk cannot block a shutdown.
+    pub(crate) fn stop_retrying(&self) {
+        self.write_queue.0.stop_retrying();
+    }
+
     /// Makes all queued writes durable, and waits until the store is closed. Groups that are still
-    /// open are notified.
+    /// open are notified. Writes that fail are no longer repeated.
     ///
     /// # Cancel safety
     /// This method is cancel safe. The store continues to close if the future is dropped.
@@ -147,21 +158,21 @@ impl GroupStore {
     }
 
     /// Queues a read of one chunk of the snapshot at `position`. The read runs after all earlier
-    /// writes. The result is `None` if the store lacks the chunk or has failed.
+    /// writes. The result is `None` if the store lacks the chunk or is closed.
     pub(crate) fn read_chunk(
         &self,
         position: Position,
         number: u32,
-    ) -> impl Future<Output = Option<Bytes>> + use<> {
+    ) -> impl Future<Output = Result<Option<Bytes>, StorageError>> + use<> {
         let (reply, found) = oneshot::channel();
         self.request(StoreRequest::Run(StoreJob::ReadChunk {
             group: self.group,
             position,
             number,
-            found: None,
+            found: Ok(None),
             reply,
         }));
-        async { found.await.ok()?.ok()? }
+        async { found.await.unwrap_or(Ok(None)) }
     }
 
     /// Queues a call of [`Storage::write_download`]. The result is `None` if the store has failed.
@@ -170,16 +181,19 @@ impl GroupStore {
         part: DownloadPart,
     ) -> impl Future<Output = Option<DownloadPart>> + use<> {
         let (reply, written) = oneshot::channel();
-        let group = self.group;
-        self.request(StoreRequest::Run(StoreJob::Download { group, part, reply }));
+        self.request(StoreRequest::Run(StoreJob::Download {
+            group: self.group,
+            number: self.number,
+            part,
+            reply,
+        }));
         async { written.await.ok()?.ok() }
     }
 
     /// Permanently deletes the group's data, and waits until the deletion is durable.
     ///
     /// # Errors
-    /// Fails if the deletion cannot be made durable, which closes the store. Returns
-    /// [`StorageError::Closed`] if the store is closed.
+    /// Fails if the store is closed before the deletion is durable.
     ///
     /// # Cancel safety
     /// This method is cancel safe. The deletion continues if the future is dropped.

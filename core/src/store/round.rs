@@ -1,5 +1,6 @@
 //! Executes one round, which is a batch of jobs followed by one sync.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,7 +18,7 @@ pub(super) enum StoreJob {
     /// Reads the stored state of a group.
     Load {
         group: GroupId,
-        found: Box<Option<Recovered>>,
+        found: Box<Result<Option<Recovered>, StorageError>>,
         reply: JobReply<Option<Recovered>>,
     },
     /// Reads a chunk of a group's snapshot.
@@ -25,12 +26,13 @@ pub(super) enum StoreJob {
         group: GroupId,
         position: Position,
         number: u32,
-        found: Option<Bytes>,
+        found: Result<Option<Bytes>, StorageError>,
         reply: JobReply<Option<Bytes>>,
     },
     /// Writes downloaded chunks, and replaces them with handles.
     Download {
         group: GroupId,
+        number: u64,
         part: DownloadPart,
         reply: JobReply<DownloadPart>,
     },
@@ -45,28 +47,106 @@ pub(super) enum StoreJob {
     Forget { group: GroupId, reply: JobReply<()> },
 }
 
-/// Returns blocking work that runs one round and then reports the result to `write_queue`.
-pub(super) fn round(
-    write_queue: Arc<WriteQueue>,
-    mut storage: Box<dyn Storage>,
-    mut jobs: Vec<StoreJob>,
-) -> BlockingWork {
-    let guard = CompletionGuard(Some(write_queue));
-    Box::new(move || {
-        let result = execute(&mut *storage, &mut jobs);
-        Box::new(move || {
-            guard.complete(|write_queue| write_queue.round_completed(storage, jobs, &result));
-        })
-    })
+impl StoreJob {
+    /// Returns the number of the handle whose later writes depend on this job.
+    pub(super) const fn writer(&self) -> Option<u64> {
+        match self {
+            Self::Download { number, .. } | Self::Write { number, .. } => Some(*number),
+            Self::Load { .. } | Self::ReadChunk { .. } | Self::Forget { .. } => None,
+        }
+    }
 }
 
-/// Returns blocking work that closes the storage and then notifies `write_queue`. If an incomplete
-/// round has already dropped the storage, the work only notifies the queue.
-pub(super) fn close(
-    write_queue: Arc<WriteQueue>,
-    storage: Option<Box<dyn Storage>>,
-) -> BlockingWork {
-    let guard = CompletionGuard(Some(write_queue));
+/// The storage and the jobs of a round. After a disk error, the round continues where it has
+/// failed.
+pub(super) struct Round {
+    pub(super) storage: Box<dyn Storage>,
+    pub(super) jobs: Vec<StoreJob>,
+    /// The handles whose writes have failed permanently.
+    pub(super) failed: BTreeMap<u64, StorageError>,
+    /// The number of disk errors so far.
+    pub(super) retries: u32,
+    /// The number of jobs that have run.
+    executed: usize,
+    has_changed: bool,
+}
+
+impl Round {
+    pub(super) fn new(storage: Box<dyn Storage>, jobs: Vec<StoreJob>) -> Self {
+        Self {
+            storage,
+            jobs,
+            failed: BTreeMap::new(),
+            retries: 0,
+            executed: 0,
+            has_changed: false,
+        }
+    }
+
+    /// Returns blocking work that runs the round and then reports the result to the write queue.
+    pub(super) fn into_work(mut self, guard: CompletionGuard) -> BlockingWork {
+        Box::new(move || {
+            let result = self.execute();
+            Box::new(move || guard.complete(|queue| queue.round_ended(self, &result)))
+        })
+    }
+
+    /// Runs the remaining jobs in order, and syncs the storage if it has changed. Blocks.
+    fn execute(&mut self) -> Result<(), StorageError> {
+        let storage = &mut *self.storage;
+        while let Some(job) = self.jobs.get_mut(self.executed) {
+            let writer = job.writer();
+            self.has_changed |= writer.is_some() || matches!(job, StoreJob::Forget { .. });
+            match job {
+                // A member's stored state must remain a prefix of its writes.
+                _ if writer.is_some_and(|number| self.failed.contains_key(&number)) => {}
+                StoreJob::Load { group, found, .. } => **found = storage.load(group),
+                StoreJob::ReadChunk {
+                    group,
+                    position,
+                    number,
+                    found,
+                    ..
+                } => *found = storage.read_chunk(group, *position, *number),
+                StoreJob::Download {
+                    group,
+                    number,
+                    part,
+                    ..
+                } => match storage.write_download(group, part) {
+                    Err(error) if is_transient(&error) => return Err(error),
+                    Err(error) => drop(self.failed.insert(*number, error)),
+                    Ok(()) => {}
+                },
+                StoreJob::Write {
+                    group,
+                    number,
+                    write,
+                    ..
+                } => {
+                    if let Err(error) = storage.write(group, std::mem::take(&mut **write)) {
+                        self.failed.insert(*number, error);
+                    }
+                }
+                StoreJob::Forget { group, .. } => storage.forget(group)?,
+            }
+            self.executed += 1;
+        }
+        if self.has_changed || storage.needs_sync() {
+            storage.sync()?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether the operation that has failed with `error` may succeed if it is repeated.
+pub(super) const fn is_transient(error: &StorageError) -> bool {
+    matches!(error, StorageError::Disk { .. } | StorageError::Full { .. })
+}
+
+/// Returns blocking work that closes the storage and then notifies the write queue. If an
+/// incomplete round has already dropped the storage, the work only notifies the queue.
+pub(super) fn close(guard: CompletionGuard, storage: Option<Box<dyn Storage>>) -> BlockingWork {
     Box::new(move || {
         drop(storage);
         Box::new(move || guard.complete(WriteQueue::closed))
@@ -75,9 +155,13 @@ pub(super) fn close(
 
 /// Notifies the write queue if blocking work is dropped before it completes, which happens if the
 /// storage panics or the runtime shuts down.
-struct CompletionGuard(Option<Arc<WriteQueue>>);
+pub(super) struct CompletionGuard(Option<Arc<WriteQueue>>);
 
 impl CompletionGuard {
+    pub(super) fn new(write_queue: &Arc<WriteQueue>) -> Self {
+        Self(Some(write_queue.clone()))
+    }
+
     fn complete(mut self, notify: impl FnOnce(&Arc<WriteQueue>)) {
         if let Some(write_queue) = self.0.take() {
             notify(&write_queue);
@@ -91,38 +175,4 @@ impl Drop for CompletionGuard {
             write_queue.lost();
         }
     }
-}
-
-/// Runs the jobs in order, and stops at the first failure. If all jobs succeed and at least one has
-/// changed the storage, syncs the storage. This function blocks.
-fn execute(storage: &mut dyn Storage, jobs: &mut [StoreJob]) -> Result<(), StorageError> {
-    let mut has_changed = false;
-    for job in jobs {
-        match job {
-            StoreJob::Load { group, found, .. } => **found = storage.load(group)?,
-            StoreJob::ReadChunk {
-                group,
-                position,
-                number,
-                found,
-                ..
-            } => *found = storage.read_chunk(group, *position, *number)?,
-            StoreJob::Download { group, part, .. } => {
-                storage.write_download(group, part)?;
-                has_changed = true;
-            }
-            StoreJob::Write { group, write, .. } => {
-                storage.write(group, std::mem::take(&mut **write))?;
-                has_changed = true;
-            }
-            StoreJob::Forget { group, .. } => {
-                storage.forget(group)?;
-                has_changed = true;
-            }
-        }
-    }
-    if has_changed {
-        storage.sync()?;
-    }
-    Ok(())
 }

@@ -18,7 +18,7 @@ use crate::runtime::{
     Stores, TimeSource, Transport,
 };
 
-/// A runtime without a network or disk latency, whose tasks run only when the test polls them.
+/// A runtime without a network or any delays, whose tasks run only when the test polls them.
 #[derive(Default)]
 struct ManualRuntime(Mutex<Vec<BoxFuture<'static, ()>>>);
 
@@ -56,7 +56,7 @@ impl TimeSource for ManualRuntime {
     }
 
     fn sleep_until(&self, _deadline: Instant, _reason: &'static str) -> BoxFuture<'static, ()> {
-        Box::pin(std::future::pending())
+        Box::pin(std::future::ready(()))
     }
 }
 
@@ -84,7 +84,7 @@ impl Stores for ManualRuntime {
     }
 }
 
-/// A storage that records its calls, and fails or panics at the configured call.
+/// A storage that records its calls, and fails once or panics at the configured call.
 struct MockStorage {
     log: Arc<Mutex<Vec<String>>>,
     fails_at: Option<&'static str>,
@@ -92,12 +92,15 @@ struct MockStorage {
 }
 
 impl MockStorage {
-    fn record(&self, call: String) -> Result<(), StorageError> {
+    fn record(&mut self, call: String) -> Result<(), StorageError> {
         let is = |at: Option<&str>| at == Some(call.as_str());
         let (fails, panics) = (is(self.fails_at), is(self.panics_at));
         self.log.lock().unwrap().push(call);
         assert!(!panics, "as scripted");
-        if fails { Err(broken()) } else { Ok(()) }
+        match self.fails_at.take_if(|_| fails) {
+            Some(_) => Err(broken()),
+            None => Ok(()),
+        }
     }
 }
 
@@ -364,62 +367,67 @@ fn deletion_is_durable_and_follows_earlier_writes() {
 }
 
 #[test]
-fn failure_notifies_every_group_and_closes_the_store_permanently() {
-    let table: [(&str, &[&str]); 3] = [
-        ("sync", &["write 11 of a", "sync"]),
-        ("write 11 of a", &["write 11 of a"]),
-        (
-            "write 12 of a",
-            &["write 11 of a", "sync", "a: 1 durable", "write 12 of a"],
-        ),
-    ];
-    for (fails_at, tried) in table {
-        let fixture = Fixture::with(Some(fails_at), None);
-        let (a, b) = (fixture.opened("a"), fixture.opened("b"));
-        fixture.log();
-        a.write(WriteId(1), write(11));
-        a.write(WriteId(2), write(12));
-        let errors = [format!("a: {}", broken()), format!("b: {}", broken())];
-        let expected: Vec<_> = tried
-            .iter()
-            .map(ToString::to_string)
-            .chain(errors)
-            .collect();
-        assert_eq!(
-            [fixture.round(), fixture.round()].concat(),
-            expected,
-            "{fails_at}"
-        );
-
-        a.write(WriteId(3), write(13));
-        b.write(WriteId(1), write(21));
-        assert_eq!(
-            fixture.round(),
-            [""; 0],
-            "{fails_at}: writes must not be retried"
-        );
-        assert_eq!(fixture.open("c").map(drop), Err(StorageError::Closed));
-        assert_eq!(fixture.wait(b.forget()), Err(StorageError::Closed));
-        assert_eq!(
-            fixture.log(),
-            [""; 0],
-            "{fails_at}: the storage must not be called"
-        );
-        fixture.wait(fixture.store.close());
-        assert_eq!(fixture.log(), ["closed"], "{fails_at}");
-    }
+fn a_failed_sync_is_repeated_before_its_writes_are_acknowledged() {
+    let fixture = Fixture::with(Some("sync"), None);
+    let (a, b) = (fixture.opened("a"), fixture.opened("b"));
+    fixture.log();
+    a.write(WriteId(1), write(11));
+    b.write(WriteId(1), write(21));
+    assert_eq!(fixture.round(), ["write 11 of a", "sync"]);
+    assert_eq!(fixture.round(), [""; 0], "the round waits for its retry");
+    assert_eq!(fixture.round(), ["sync", "a: 1 durable"]);
+    assert_eq!(fixture.round(), ["write 21 of b", "sync", "b: 1 durable"]);
 }
 
 #[test]
-fn pending_requests_receive_the_failure() {
+fn a_failure_during_a_shutdown_is_reported_to_every_group() {
+    let fixture = Fixture::with(Some("sync"), None);
+    let (a, b) = (fixture.opened("a"), fixture.opened("b"));
+    fixture.log();
+    fixture.store.stop_retrying();
+    a.write(WriteId(1), write(11));
+    let log = fixture.round();
+    assert_eq!(log[..2], ["write 11 of a", "sync"]);
+    assert_eq!(log[2..], ["a", "b"].map(|it| format!("{it}: {}", broken())));
+
+    a.write(WriteId(2), write(12));
+    assert_eq!(fixture.open("c").map(drop), Err(StorageError::Closed));
+    assert_eq!(fixture.wait(b.forget()), Err(StorageError::Closed));
+    fixture.wait(fixture.store.close());
+    assert_eq!(fixture.log(), ["closed"]);
+}
+
+#[test]
+fn a_rejected_write_discards_only_the_later_writes_of_its_group() {
+    let fixture = Fixture::with(Some("write 12 of a"), None);
+    let (a, b) = (fixture.opened("a"), fixture.opened("b"));
+    for number in 1..=3 {
+        a.write(WriteId(number), write(10 + number));
+    }
+    b.write(WriteId(1), write(21));
+    fixture.round();
+    let error = format!("a: {}", broken());
+    let expected = [
+        "write 12 of a",
+        "write 21 of b",
+        "sync",
+        &error,
+        "b: 1 durable",
+    ];
+    assert_eq!(fixture.round(), expected);
+    a.write(WriteId(4), write(14));
+    assert_eq!(fixture.round(), [""; 0]);
+}
+
+#[test]
+fn a_failed_load_affects_only_its_group() {
     let fixture = Fixture::with(Some("load b"), None);
     let a = fixture.opened("a");
-    a.write(WriteId(1), write(11));
     assert_eq!(fixture.open("b").map(drop), Err(broken()));
-
-    let fixture = Fixture::with(Some("forget a"), None);
-    let a = fixture.opened("a");
-    assert_eq!(fixture.wait(a.forget()), Err(broken()));
+    fixture.log();
+    a.write(WriteId(1), write(11));
+    assert_eq!(fixture.round(), ["write 11 of a", "sync", "a: 1 durable"]);
+    assert!(fixture.open("b").is_ok());
 }
 
 #[test]

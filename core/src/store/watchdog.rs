@@ -73,7 +73,8 @@ impl ReadWatchdog {
         result.await.map(|(output, _)| output)
     }
 
-    fn begin(&self) -> Arc<Instant> {
+    /// Starts an operation, which is pending until the result is dropped.
+    pub(super) fn begin(&self) -> Arc<Instant> {
         let mut started = self.started.lock().ignore_poison();
         let start = Arc::new(self.runtime.now());
         started.retain(|start| start.strong_count() > 0);

@@ -13,12 +13,12 @@ use smalti_base::time::{Duration, Instant};
 use smalti_consensus::{Recovered, Storage, StorageError};
 use tokio::sync::Notify;
 
-use super::DurabilityCallback;
-use super::round::{JobReply, StoreJob, close, round};
+use super::round::{CompletionGuard, JobReply, Round, StoreJob, close, is_transient};
+use super::{DurabilityCallback, RETRY_DELAYS};
 use crate::meters::{Histogram, HistogramSnapshot};
 use crate::runtime::{Runtime, oneshot};
-use crate::task::Tasks;
 use crate::task::tasks::TaskGuard;
+use crate::task::{Tasks, warn_limited};
 
 /// The maximum number of jobs per sync, so that a long queue cannot delay acknowledgements
 /// indefinitely.
@@ -68,6 +68,7 @@ type DeferredReply = Box<dyn FnOnce() + Send>;
 
 /// Batches the requests of all groups into rounds. See the [module](self) documentation.
 pub(super) struct WriteQueue {
+    tasks: Tasks,
     runtime: Arc<dyn Runtime>,
     state: Mutex<WriteQueueState>,
     writes: Histogram,
@@ -78,6 +79,8 @@ struct WriteQueueState {
     queue: VecDeque<StoreRequest>,
     storage: StorageState,
     has_failed: bool,
+    /// Whether a round is repeated after a disk error.
+    retries: bool,
     /// The open groups, by handle number.
     open: BTreeMap<u64, Open>,
     replies: Vec<DeferredReply>,
@@ -106,22 +109,34 @@ enum StorageState {
 struct Open {
     group: GroupId,
     on_durable: DurabilityCallback,
+    /// Whether a write has failed permanently.
+    has_failed: bool,
+}
+
+impl Open {
+    fn fail(&mut self, error: &StorageError) {
+        if !std::mem::replace(&mut self.has_failed, true) {
+            (self.on_durable)(Err(error.clone()));
+        }
+    }
 }
 
 /// The next blocking operation.
 enum NextOperation {
-    Round(Box<dyn Storage>, Vec<StoreJob>),
+    Round(Round),
     Close(Option<Box<dyn Storage>>),
 }
 
 impl WriteQueue {
     pub(super) fn new(tasks: &Tasks, storage: Box<dyn Storage>) -> Arc<Self> {
         Arc::new(Self {
+            tasks: tasks.clone(),
             runtime: tasks.runtime().clone(),
             state: Mutex::new(WriteQueueState {
                 queue: VecDeque::new(),
                 storage: StorageState::Idle(storage),
                 has_failed: false,
+                retries: true,
                 open: BTreeMap::new(),
                 replies: Vec::new(),
                 closer: None,
@@ -136,29 +151,56 @@ impl WriteQueue {
     /// Queues a request. If the store is closed, the request is dropped, which closes its reply
     /// channel.
     pub(super) fn request(self: &Arc<Self>, request: StoreRequest) {
+        if matches!(request, StoreRequest::Close(_)) {
+            self.stop_retrying();
+        }
         self.update(|state| match state.storage {
             StorageState::Closed => state.replies.push(Box::new(|| drop(request))),
             _ => state.queue.push_back(request),
         });
     }
 
-    /// Handles the completion of a round.
-    pub(super) fn round_completed(
-        self: &Arc<Self>,
-        storage: Box<dyn Storage>,
-        jobs: Vec<StoreJob>,
-        result: &Result<(), StorageError>,
-    ) {
+    /// See [`Store::stop_retrying`](super::Store::stop_retrying).
+    pub(super) fn stop_retrying(&self) {
+        self.lock().retries = false;
+    }
+
+    /// Completes a round, or repeats it after a disk error.
+    pub(super) fn round_ended(self: &Arc<Self>, round: Round, result: &Result<(), StorageError>) {
+        match result {
+            Err(error) if is_transient(error) && self.lock().retries => {
+                warn_limited!(self.tasks, %error, "failed to write to the disk; retrying");
+                return self.retry(round);
+            }
+            Ok(()) if round.retries > 0 => tracing::info!("the disk accepts writes again"),
+            _ => {}
+        }
         let now = self.runtime.now();
         self.update(|state| {
-            if jobs.iter().any(|job| matches!(job, StoreJob::Write { .. })) {
+            let mut jobs = round.jobs.iter();
+            if jobs.any(|job| matches!(job, StoreJob::Write { .. })) {
                 self.writes.record(now.since(state.round_started_at), 1);
             }
-            state.storage = StorageState::Idle(storage);
-            state.complete_jobs(jobs, result);
+            state.storage = StorageState::Idle(round.storage);
+            for (number, error) in &round.failed {
+                if let Some(open) = state.open.get_mut(number) {
+                    open.fail(error);
+                }
+            }
+            state.complete_jobs(round.jobs, &round.failed, result);
             if let Err(error) = result {
                 state.fail(error);
             }
+        });
+    }
+
+    fn retry(self: &Arc<Self>, mut round: Round) {
+        let (runtime, guard) = (self.runtime.clone(), CompletionGuard::new(self));
+        let due = runtime.now() + RETRY_DELAYS.nth(round.retries);
+        round.retries = round.retries.saturating_add(1);
+        self.tasks.spawn_until_done("repeat a write", async move {
+            runtime.sleep_until(due, "repeat a write").await;
+            runtime.blocking("store", round.into_work(guard));
         });
     }
 
@@ -212,13 +254,13 @@ impl WriteQueue {
         // The lock must be released here. If the runtime rejects the work, it drops the work
         // immediately, which re-enters this method.
         match next {
-            Some(NextOperation::Round(storage, jobs)) => {
+            Some(NextOperation::Round(round)) => {
                 self.round_started.notify_one();
-                let round = round(self.clone(), storage, jobs);
-                self.runtime.blocking("store", round);
+                let work = round.into_work(CompletionGuard::new(self));
+                self.runtime.blocking("store", work);
             }
             Some(NextOperation::Close(storage)) => {
-                let close = close(self.clone(), storage);
+                let close = close(CompletionGuard::new(self), storage);
                 self.runtime.blocking("close the store", close);
             }
             None => {}
@@ -237,10 +279,11 @@ impl WriteQueue {
 impl WriteQueueState {
     /// Returns the next operation that can start.
     fn next(&mut self) -> Option<NextOperation> {
-        match self.storage {
-            StorageState::Idle(_) | StorageState::Lost => {}
+        let needs_sync = match &self.storage {
+            StorageState::Idle(storage) => !self.has_failed && storage.needs_sync(),
+            StorageState::Lost => false,
             StorageState::Busy | StorageState::Closing | StorageState::Closed => return None,
-        }
+        };
         let (mut jobs, mut skipped) = (Vec::new(), Vec::new());
         let mut staged = BTreeMap::<GroupId, usize>::new();
         while jobs.len() < ROUND_MAX {
@@ -273,11 +316,11 @@ impl WriteQueueState {
         for request in skipped.into_iter().rev() {
             self.queue.push_front(request);
         }
-        if jobs.is_empty() {
+        if jobs.is_empty() && !needs_sync {
             return None;
         }
         match std::mem::replace(&mut self.storage, StorageState::Busy) {
-            StorageState::Idle(storage) => Some(NextOperation::Round(storage, jobs)),
+            StorageState::Idle(storage) => Some(NextOperation::Round(Round::new(storage, jobs))),
             StorageState::Busy
             | StorageState::Lost
             | StorageState::Closing
@@ -289,8 +332,13 @@ impl WriteQueueState {
 
     /// Processes a request, and returns a job if the request requires the storage.
     fn job(&mut self, request: StoreRequest) -> Option<StoreJob> {
+        let writer = match &request {
+            StoreRequest::Run(job) => job.writer().and_then(|number| self.open.get(&number)),
+            _ => None,
+        };
+        let has_failed = self.has_failed || writer.is_some_and(|open| open.has_failed);
         match request {
-            StoreRequest::Open { .. } | StoreRequest::Run(_) if self.has_failed => {
+            StoreRequest::Open { .. } | StoreRequest::Run(_) if has_failed => {
                 // Dropping the reply channel tells the caller that the store is closed.
                 self.replies.push(Box::new(|| drop(request)));
                 None
@@ -306,10 +354,15 @@ impl WriteQueueState {
                     self.reply_with(reply, Err(StorageError::Inconsistent { detail: how }));
                     return None;
                 }
-                self.open.insert(number, Open { group, on_durable });
+                let open = Open {
+                    group,
+                    on_durable,
+                    has_failed: false,
+                };
+                self.open.insert(number, open);
                 Some(StoreJob::Load {
                     group,
-                    found: Box::default(),
+                    found: Box::new(Ok(None)),
                     reply,
                 })
             }
@@ -323,18 +376,29 @@ impl WriteQueueState {
     }
 
     /// Replies to the completed jobs, and notifies each group of its last durable write.
-    fn complete_jobs(&mut self, jobs: Vec<StoreJob>, result: &Result<(), StorageError>) {
+    fn complete_jobs(
+        &mut self,
+        jobs: Vec<StoreJob>,
+        failed: &BTreeMap<u64, StorageError>,
+        result: &Result<(), StorageError>,
+    ) {
         let mut durable = BTreeMap::new();
         for job in jobs {
             match job {
                 StoreJob::Load { found, reply, .. } => {
-                    self.reply_with(reply, result.clone().map(|()| *found));
+                    self.reply_with(reply, result.clone().and(*found));
                 }
                 StoreJob::ReadChunk { found, reply, .. } => {
-                    self.reply_with(reply, result.clone().map(|()| found));
+                    self.reply_with(reply, result.clone().and(found));
                 }
-                StoreJob::Download { part, reply, .. } => {
-                    self.reply_with(reply, result.clone().map(|()| part));
+                StoreJob::Download {
+                    number,
+                    part,
+                    reply,
+                    ..
+                } => {
+                    let written = failed.get(&number).cloned().map_or(Ok(part), Err);
+                    self.reply_with(reply, result.clone().and(written));
                 }
                 StoreJob::Write { number, id, .. } => drop(durable.insert(number, id)),
                 StoreJob::Forget { reply, .. } => self.reply_with(reply, result.clone()),
@@ -342,7 +406,7 @@ impl WriteQueueState {
         }
         if result.is_ok() {
             for (number, id) in durable {
-                if let Some(open) = self.open.get(&number) {
+                if let Some(open) = self.open.get(&number).filter(|open| !open.has_failed) {
                     (open.on_durable)(Ok(id));
                 }
             }
@@ -351,11 +415,9 @@ impl WriteQueueState {
 
     /// Marks the store as failed, and reports the error to every open group.
     fn fail(&mut self, error: &StorageError) {
-        if std::mem::replace(&mut self.has_failed, true) {
-            return;
-        }
-        for open in self.open.values() {
-            (open.on_durable)(Err(error.clone()));
+        self.has_failed = true;
+        for open in self.open.values_mut() {
+            open.fail(error);
         }
     }
 

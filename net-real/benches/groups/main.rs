@@ -1,4 +1,4 @@
-//! Benchmarks a Raft group that replicates a counter, in memory and on redb.
+//! Benchmarks a Raft group that replicates a counter, in memory and on disk.
 //!
 //! Three nodes run in one process and use QUIC on loopback. The baseline is the RTT of raw quinn on
 //! the same runtime in the same run. The cost of a commit includes all three nodes and the caller.

@@ -95,36 +95,32 @@ async fn a_data_directory_belongs_to_one_network() {
     let again = bounded(scratch.node().build()).await.unwrap();
     assert_eq!(again.local().id(), id, "the directory was modified");
     bounded(again.shutdown()).await;
-
-    for contents in ["no network", &"z".repeat(65), &"ab".repeat(32)] {
-        std::fs::write(scratch.0.join("network"), contents).unwrap();
-        let refused = bounded(scratch.node().build()).await.map(drop).unwrap_err();
-        let is_damaged = matches!(refused, Error::Storage(StorageError::Corrupt { .. }));
-        assert!(is_damaged, "{refused}");
-    }
 }
 
 #[tokio::test]
-async fn a_directory_that_has_lost_its_store_is_refused() {
+async fn a_node_repairs_one_identity_file_and_refuses_to_start_without_both() {
     let scratch = NodeScratchDir::new("missing");
     let first = bounded(scratch.node().build()).await.unwrap();
     let id = first.local().id();
     bounded(first.shutdown()).await;
-    let (store, aside) = (scratch.0.join("node.store"), scratch.0.join("aside"));
-    std::fs::rename(&store, &aside).unwrap();
+    let files = ["identity-1", "identity-2"].map(|name| scratch.0.join(name));
+    for file in &files {
+        std::fs::remove_file(file).unwrap();
+        let again = bounded(scratch.node().build()).await.unwrap();
+        assert_eq!(again.local().id(), id);
+        bounded(again.shutdown()).await;
+    }
+    for file in &files {
+        std::fs::remove_file(file).unwrap();
+    }
     let refused = bounded(scratch.node().build()).await.map(drop).unwrap_err();
     let is_missing = matches!(refused, Error::Storage(StorageError::Missing { .. }));
     assert!(is_missing, "{refused}");
-    assert!(refused.to_string().contains("node.store"), "{refused}");
-    assert!(!store.exists(), "a new store was created");
-    std::fs::rename(&aside, &store).unwrap();
-    let again = bounded(scratch.node().build()).await.unwrap();
-    assert_eq!(again.local().id(), id);
-    bounded(again.shutdown()).await;
+    assert!(refused.to_string().contains("identity-1"), "{refused}");
+    assert!(!files[0].exists(), "a new identity was created");
 
-    // Follow the error's advice for a store that is permanently lost.
-    std::fs::remove_file(&store).unwrap();
-    std::fs::remove_file(scratch.0.join("network")).unwrap();
+    // Follow the error's advice for an identity that is permanently lost.
+    std::fs::remove_dir_all(&scratch.0).unwrap();
     let recreated = bounded(scratch.node().build()).await.unwrap();
     assert_ne!(recreated.local().id(), id);
     bounded(recreated.shutdown()).await;

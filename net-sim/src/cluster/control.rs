@@ -466,8 +466,8 @@ impl Control {
 
     /// Flips `bits` random bits in each file on the disks of the hosts, which simulates bit rot.
     ///
-    /// If the bits belong to data that a node has written, the node detects the corruption on its
-    /// next start.
+    /// If the bits belong to data that a node has written, the node detects the corruption when it
+    /// reads that data, and fails to join the affected group.
     ///
     /// # Examples
     /// ```no_run
@@ -659,31 +659,7 @@ impl Control {
     #[must_use]
     pub fn disk_failures(&self, host: &str) -> u64 {
         let node = self.node(host);
-        self.0.lock().host(node).disk.disk().failures()
-    }
-
-    /// Returns the number of [disk failures](Self::disk_failures) that occurred while the groups of
-    /// the host were storing data.
-    ///
-    /// This excludes failures in files that do not belong to a group, because losing those files is
-    /// harmless.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(control: smalti_sim::Control) {
-    /// // A node requires a restart after its store has failed.
-    /// if control.store_failures("a") > 0 {
-    ///     control.crash("a");
-    ///     control.restart("a");
-    /// }
-    /// # }
-    /// ```
-    #[must_use]
-    pub fn store_failures(&self, host: &str) -> u64 {
-        let node = self.node(host);
-        let state = self.0.lock();
-        let failed = state.host(node).disk_failures_by_job.get("store");
-        failed.copied().unwrap_or_default()
+        self.0.lock().host(node).disk.failures()
     }
 
     /// Returns the number of writes that the host has lost in all of its crashes. A write that was
@@ -701,7 +677,7 @@ impl Control {
     #[must_use]
     pub fn lost_writes(&self, host: &str) -> u64 {
         let node = self.node(host);
-        self.0.lock().host(node).disk.lost_writes()
+        self.0.lock().host(node).disk.lost_changes()
     }
 
     /// Returns the number of bytes that the host has sent in all of its boots.

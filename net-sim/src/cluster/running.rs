@@ -108,7 +108,6 @@ impl<'a> ActiveRun<'a> {
             addresses: AddressTable::default(),
             faults: FaultLayer::new(&streams, LinkFaults::default()).with_ordered_paths(),
             tuning: simulation.tuning.clone(),
-            real_stores: simulation.real_stores,
             secrets: super::quic::CryptoStreams::new(&streams),
             streams,
             trace,
@@ -438,7 +437,7 @@ impl<'a> ActiveRun<'a> {
             Fault::FailSync(node) => self.disk(node).fail_next_sync(),
             Fault::FailWrite(node) => self.disk(node).fail_next_write(),
             Fault::FailRead(node) => self.disk(node).fail_next_read(),
-            Fault::Corrupt(node, bits) => self.run.lock().host(node).disk.corrupt(bits),
+            Fault::Corrupt(node, bits) => self.run.lock().host(node).disk.corrupt_all(bits),
             Fault::SlowDisk(node, times) => self.disk(node).slow_down(times),
             Fault::HangEventReads(node, hangs) => self.disk(node).hang_event_reads(hangs),
             Fault::FillDisk(node) => self.disk(node).set_full(true),
@@ -473,7 +472,7 @@ impl<'a> ActiveRun<'a> {
     }
 
     fn disk(&self, node: NodeIndex) -> SimDisk {
-        self.run.lock().host(node).disk.disk().clone()
+        self.run.lock().host(node).disk.clone()
     }
 
     /// Crashes a host. The host is marked as crashed (fenced) before its tasks are dropped, so

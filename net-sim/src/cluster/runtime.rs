@@ -141,7 +141,7 @@ impl Spawner for SimRuntime {
             if !state.is_live(boot) {
                 return;
             }
-            state.host(boot.node).disk.disk().clone()
+            state.host(boot.node).disk.clone()
         };
         let failures = disk.failures();
         let end = work();
@@ -161,8 +161,6 @@ impl Spawner for SimRuntime {
             }
             if failures > 0 {
                 state.effects.disk_failed(boot.node, failures);
-                let failed = &mut state.host_mut(boot.node).disk_failures_by_job;
-                *failed.entry(name).or_default() += failures;
             }
             let now = state.sim_time(boot);
             let text = format!("{name}: {counts:?}, {cost:?}");

@@ -118,7 +118,6 @@ pub struct Simulation {
     pub(crate) stop_at: Duration,
     pub(super) recorded: Range<u64>,
     pub(super) tuning: smalti::backend::Tuning,
-    pub(super) real_stores: bool,
 }
 
 impl std::fmt::Debug for Simulation {
@@ -165,7 +164,6 @@ impl Simulation {
             stop_at: Duration::MAX,
             recorded: 0..0,
             tuning: smalti::backend::Tuning::default(),
-            real_stores: false,
         }
     }
 
@@ -192,7 +190,6 @@ impl Simulation {
         Self {
             network: warm_start.network(),
             warm_start: Some(warm_start.clone()),
-            real_stores: warm_start.has_real_stores(),
             ..Self::new(seed)
         }
     }
@@ -207,16 +204,6 @@ impl Simulation {
     #[must_use]
     pub const fn without_tokio_timers(mut self) -> Self {
         self.has_tokio_timers = false;
-        self
-    }
-
-    /// Runs the production store on the simulated disk, for nodes that have a data directory.
-    ///
-    /// A crash can tear or lose the sectors that were not synced. By default, hosts use a faster
-    /// model of the store, which loses each unsynced write as a whole.
-    #[must_use]
-    pub const fn with_real_stores(mut self) -> Self {
-        self.real_stores = true;
         self
     }
 
@@ -864,14 +851,6 @@ impl Simulation {
 
     /// Returns the reason why the setup is invalid, if any.
     pub(super) fn setup_error(&self) -> Option<String> {
-        if let Some(warm_start) = &self.warm_start
-            && self.real_stores
-            && !warm_start.has_real_stores()
-        {
-            let reason =
-                "real stores cannot read this warm start; create it with `with_real_stores`";
-            return Some(reason.to_owned());
-        }
         let mut names = BTreeSet::new();
         let name = &self
             .hosts

@@ -23,7 +23,6 @@ use super::net::Fabric;
 use super::observations::Observations;
 use super::operations::Operations;
 use super::phases::Phase;
-use super::stores::HostDisk;
 use super::wire::Wire;
 use crate::disk::SimDisk;
 use crate::faults::{Fault, FaultEvent, FaultLayer};
@@ -80,8 +79,6 @@ pub(crate) struct RunState {
     pub(super) is_over: bool,
     /// The settings of the production QUIC stack.
     pub(super) tuning: smalti::backend::Tuning,
-    /// Whether nodes use the production store on the simulated disk.
-    pub(super) real_stores: bool,
     /// The random streams for cryptography.
     pub(super) secrets: super::quic::CryptoStreams,
 }
@@ -104,11 +101,9 @@ pub(super) struct HostState {
     pub(super) paused: bool,
     pub(super) cpu: SimCpu,
     pub(super) clock: NodeClock,
-    pub(super) disk: HostDisk,
+    pub(super) disk: SimDisk,
     /// The number of bytes sent in all boots.
     pub(super) bytes_sent: u64,
-    /// The number of disk failures in the current boot, by the name of the blocking job.
-    pub(super) disk_failures_by_job: BTreeMap<&'static str, u64>,
     pub(super) executor: Option<tokio::runtime::Id>,
     /// Whether the run waits for the application to return.
     pub(super) awaited: bool,
@@ -144,8 +139,7 @@ impl HostState {
     pub(super) fn new(name: Arc<str>, awaited: bool, streams: &Streams) -> Self {
         let host_streams = streams.branch(&format!("host {name}"));
         Self {
-            disk: HostDisk::new(SimDisk::with_pending_syncs(&host_streams)),
-            disk_failures_by_job: BTreeMap::new(),
+            disk: SimDisk::with_pending_syncs(&host_streams),
             bytes_sent: 0,
             name,
             boot: 0,
@@ -265,7 +259,7 @@ impl RunState {
     pub(super) fn wipe_disk(&mut self, node: NodeIndex) {
         let HostState { name, boot, .. } = self.host(node);
         let streams = self.streams.branch(&format!("disk {boot} of {name}"));
-        self.host_mut(node).disk = HostDisk::new(SimDisk::with_pending_syncs(&streams));
+        self.host_mut(node).disk = SimDisk::with_pending_syncs(&streams);
     }
 
     pub(super) fn begin_boot(&mut self, node: NodeIndex) -> BootId {
@@ -273,7 +267,6 @@ impl RunState {
         let host = self.host_mut(node);
         host.clock.restart(now);
         host.seeds.clear();
-        host.disk_failures_by_job.clear();
         let boot = BootId {
             node,
             boot: host.boot,

@@ -7,7 +7,7 @@ use smalti_base::id::{NetworkId, SecretKey};
 
 use super::simulation::Simulation;
 use super::state::{HostState, RunState};
-use super::stores::DiskImage;
+use crate::disk::DiskImage;
 use crate::time::{EPOCH, NodeClock, SimTime};
 
 /// The final state of a run's hosts: their disks, the keys on those disks, and their wall clocks.
@@ -58,7 +58,6 @@ pub struct WarmStart(Arc<ClusterImage>);
 
 struct ClusterImage {
     network: NetworkId,
-    has_real_stores: bool,
     /// A clock without drift or jumps, for hosts that are added later.
     clock: NodeClock,
     hosts: BTreeMap<Arc<str>, HostImage>,
@@ -86,7 +85,6 @@ impl WarmStart {
         let clock = before.map_or_else(NodeClock::new, |before| before.0.clock.clone());
         Self(Arc::new(ClusterImage {
             network: simulation.network,
-            has_real_stores: state.real_stores,
             clock: resumed_clock(&clock, state.now),
             hosts: hosts.collect(),
         }))
@@ -110,10 +108,6 @@ impl WarmStart {
 
     pub(super) fn network(&self) -> NetworkId {
         self.0.network
-    }
-
-    pub(super) fn has_real_stores(&self) -> bool {
-        self.0.has_real_stores
     }
 }
 

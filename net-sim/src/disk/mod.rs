@@ -170,6 +170,9 @@ impl DiskCounts {
 #[derive(Clone, Debug)]
 pub struct SimDisk(Arc<Mutex<DiskState>>);
 
+/// The name and the contents of each file of a disk.
+pub(crate) struct DiskImage(Vec<(String, Vec<u8>)>);
+
 #[derive(Debug)]
 struct DiskState {
     files: BTreeMap<String, Arc<Mutex<FileState>>>,
@@ -330,16 +333,10 @@ impl SimDisk {
 
     /// Simulates a power loss. All mounts become invalid, and a random part of the unsynced data
     /// survives.
-    pub fn crash(&self) {
-        self.crash_at_random_point();
-    }
-
-    /// Performs a [`crash`](Self::crash), and returns the sequence number of the last change that
-    /// was issued before the power failed.
     ///
     /// The point of the power failure is selected at random among the pending changes, whose
     /// callers have not yet seen them complete.
-    pub(crate) fn crash_at_random_point(&self) -> DiskSequence {
+    pub fn crash(&self) {
         let mut state = self.lock();
         let DiskState {
             files,
@@ -363,7 +360,6 @@ impl SimDisk {
         }
         *ended = last;
         state.end_boot();
-        at
     }
 
     /// Completes all syncs up to the sequence number `through`.
@@ -423,13 +419,19 @@ impl SimDisk {
             .map(|file| lock(file).visible().to_vec())
     }
 
-    /// Returns the name and contents of each file, including unsynced changes.
-    pub(crate) fn all_contents(&self) -> Vec<(String, Vec<u8>)> {
+    /// Returns a copy of all files, including unsynced changes.
+    pub(crate) fn image(&self) -> DiskImage {
         let state = self.lock();
         let files = state.files.iter();
-        files
-            .map(|(name, file)| (name.clone(), lock(file).visible().to_vec()))
-            .collect()
+        let files = files.map(|(name, file)| (name.clone(), lock(file).visible().to_vec()));
+        DiskImage(files.collect())
+    }
+
+    /// Copies the files of `image` to the disk.
+    pub(crate) fn restore(&self, image: &DiskImage) {
+        for (name, contents) in &image.0 {
+            self.put(name, contents.clone());
+        }
     }
 
     /// Creates or replaces the file `name` with durable `contents`.
@@ -451,11 +453,6 @@ impl SimDisk {
         std::mem::take(&mut self.lock().cost)
     }
 
-    /// Returns a random number below `bound` from the fault stream of the disk.
-    pub(crate) fn random_below(&self, bound: u64) -> u64 {
-        rng::below(&mut self.lock().rng, bound)
-    }
-
     fn lock(&self) -> MutexGuard<'_, DiskState> {
         lock(&self.0)
     }
@@ -463,7 +460,7 @@ impl SimDisk {
 
 /// The kind of a disk operation, which determines its faults and latency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum DiskOperation {
+enum DiskOperation {
     Read,
     Write { bytes: u64 },
     Directory,

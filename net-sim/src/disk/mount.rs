@@ -7,7 +7,7 @@ use std::{fmt, io};
 use smalti_core::runtime::{Disk, DiskFile};
 
 use super::file::FileState;
-use super::{DiskOperation, DiskSequence, SimDisk, injected_error, lock};
+use super::{DiskOperation, SimDisk, injected_error, lock};
 use crate::rng::below;
 
 /// A view of a [`SimDisk`], or of one of its directories, during one boot. All calls fail once the
@@ -37,29 +37,6 @@ impl Mount {
             boot,
             directory,
         }
-    }
-
-    /// Simulates `operation` for a store that has no files, and returns its sequence number.
-    /// Returns an error if the disk fails.
-    pub(crate) fn begin(&self, operation: DiskOperation) -> io::Result<DiskSequence> {
-        let mut state = self.disk.lock();
-        let fails = state.begin(self.boot, operation)?;
-        if let DiskOperation::Write { bytes } = operation {
-            state.check_space(bytes)?;
-        }
-        if fails {
-            return Err(injected_error());
-        }
-        Ok(state.sequence())
-    }
-
-    /// Returns whether the boot of this mount is still running.
-    pub(crate) fn is_live(&self) -> bool {
-        self.disk.lock().boot == self.boot
-    }
-
-    pub(crate) const fn disk(&self) -> &SimDisk {
-        &self.disk
     }
 
     /// Returns the path of the file `name` on the disk.

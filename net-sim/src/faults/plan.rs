@@ -83,16 +83,14 @@ pub struct FaultPlan {
     /// Failures of one disk sync on one node. A failure has no duration, so `lasts` only adds to
     /// the interval between failures.
     ///
-    /// The store of the affected node remains closed until the node restarts, and the plan does not
-    /// schedule that restart.
+    /// The affected node repeats the write, unless it is opening its store.
     pub failed_syncs: Option<Churn>,
     /// Failures of one disk write on one node, which behave like
     /// [`failed_syncs`](Self::failed_syncs).
     pub failed_writes: Option<Churn>,
     /// Periods in which the disk of one node is slow.
     pub slow_disks: Option<Churn>,
-    /// Periods in which the disk of one node is full. As with other disk failures, an affected node
-    /// requires a restart.
+    /// Periods in which the disk of one node is full. Its writes wait in the meantime.
     pub full_disks: Option<Churn>,
     /// The maximum clock drift of a node in either direction, in parts per million.
     pub drift_ppm_max: u32,

@@ -104,18 +104,3 @@ fn a_run_that_fails_leaves_no_warm_start() {
     let error = fails.run_to_warm_start().unwrap_err();
     assert!(error.to_string().ends_with("no data"), "{error}");
 }
-
-#[test]
-fn real_stores_require_warm_start_with_real_stores() {
-    let real = filling(Simulation::new(7).with_real_stores());
-    let real = real.run_to_warm_start().unwrap();
-    adding(&real, 1, FILLED).run().unwrap();
-    adding(&real, 2, FILLED).with_real_stores().run().unwrap();
-
-    let images = filling(Simulation::new(7)).run_to_warm_start().unwrap();
-    let error = adding(&images, 1, FILLED)
-        .with_real_stores()
-        .run()
-        .unwrap_err();
-    assert!(error.to_string().contains("`with_real_stores`"), "{error}");
-}

@@ -87,7 +87,6 @@ fn simulation(run: &SystemRun) -> Simulation {
     let setup = &run.setup;
     let mut simulation = Simulation::new(setup.seed)
         .without_tokio_timers()
-        .with_real_stores()
         .faults(setup.fault_plan())
         .faults_for(FAULTS_FOR)
         .duration(1_200 * SECOND)

@@ -18,6 +18,8 @@ use crate::lifecycle::{durable, hosts, memory, millis, page, run, seconds, with_
 const PLANNED: Duration = millis(500);
 /// The outage after the leader has crashed.
 const FAILOVER: Duration = seconds(1);
+/// The maximum delay before a failed election is repeated for the first time.
+const ELECTION_RETRY: Duration = millis(500);
 /// The maximum delay of a process start, which the outage of a start includes.
 const START: Duration = millis(500);
 
@@ -248,7 +250,7 @@ fn one_empty_disk() {
     row(
         "The leader loses its disk",
         &durable(),
-        within(FAILOVER),
+        within(FAILOVER + ELECTION_RETRY),
         async |cluster| {
             start(cluster).await?;
             cluster
@@ -650,7 +652,6 @@ fn one_disk_is_full() {
             cluster.sleep(seconds(10)).await;
             assert!(!cluster.shop.is_ready(&leader[0]));
             cluster.control.free_disk(&leader[..]);
-            cluster.shop.evict(leader, Duration::ZERO).await;
             cluster.check(limit).await
         },
     );

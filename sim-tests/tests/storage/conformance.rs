@@ -5,12 +5,14 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::id::GroupId;
 use smalti_consensus::raft::InMemoryStorage;
 use smalti_consensus::{Storage, StorageError, Write};
+use smalti_core::{Wal, WalOptions};
 use smalti_sim::disk::SimDisk;
 use smalti_sim::rng::Streams;
 
-use crate::storage::crashes::WRITES_PER_COMMIT;
-use crate::storage::open;
+use crate::storage::crashes::StoreRun;
 use crate::storage::script::{Change, ChangeGenerator, Model};
+use crate::storage::writes::append;
+use crate::storage::{key, open, options};
 
 /// Runs `check` on an empty store of each kind.
 fn on_each(check: fn(&mut dyn Storage)) {
@@ -109,7 +111,6 @@ fn durable_store_retains_its_contents_when_reopened() {
         // Unsynced writes are lost.
         let lost = script.change(&model);
         assert_eq!(apply(&mut store, &lost), Ok(()));
-        assert_eq!(store.close(), Ok(()));
         script.reopen();
         model.reopen();
     }
@@ -117,24 +118,19 @@ fn durable_store_retains_its_contents_when_reopened() {
 
 #[test]
 fn commit_costs_one_sync_and_usually_two_writes() {
-    let disk = SimDisk::new(&Streams::new(1));
-    let mut store = open(&disk).unwrap();
-    let mut checkpoints = 0;
-    let mut script = ChangeGenerator::new(ChaCha8Rng::seed_from_u64(3));
-    let mut model = Model::default();
-    for _ in 0..20 {
-        for _ in 0..5 {
-            let change = script.change(&model);
-            assert_eq!(apply(&mut store, &change), Ok(()));
-            model.apply(change);
-        }
-        let before = disk.counts();
-        assert_eq!(store.sync(), Ok(()));
-        let after = disk.counts();
-        assert_eq!(after.syncs - before.syncs, 1);
-        checkpoints += u32::from(after.writes - before.writes > WRITES_PER_COMMIT);
-        assert_eq!(store.sync(), Ok(()));
-        assert_eq!(disk.counts(), after, "there is nothing to sync");
+    let mut run = StoreRun::new(1);
+    let options = WalOptions::new(options().network, None);
+    let mut store = Wal::open(run.disk.mount(), &options, key).unwrap();
+    append(&mut run, &mut store, "a", (1, 1_000)).unwrap();
+    let before = run.disk.counts();
+    for index in 2..502 {
+        append(&mut run, &mut store, "a", (index, 1_000)).unwrap();
     }
-    assert!((1..10).contains(&checkpoints), "{checkpoints}");
+    let after = run.disk.counts();
+    assert_eq!(after.syncs - before.syncs, 500);
+    // Each commit writes its records and a marker, and a few commits also extend the file.
+    let writes = after.writes - before.writes;
+    assert!((1_000..1_010).contains(&writes), "{writes}");
+    assert_eq!(store.sync(), Ok(()));
+    assert_eq!(run.disk.counts(), after, "there is nothing to sync");
 }

@@ -4,8 +4,8 @@ use std::ops::RangeInclusive;
 
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use smalti::backend::RedbStorage;
 use smalti_consensus::{Storage, StorageError};
+use smalti_core::Wal;
 use smalti_sim::disk::{DiskFaults, SimDisk};
 use smalti_sim::rng::Streams;
 
@@ -24,8 +24,6 @@ pub(crate) struct StoreRun {
     pending: Vec<Change>,
     /// The durable state with the pending changes applied.
     written: Model,
-    /// The number of syncs that checkpointed the journal into the database.
-    checkpoints: u32,
 }
 
 impl StoreRun {
@@ -45,16 +43,11 @@ impl StoreRun {
             durable: Model::default(),
             pending: Vec::new(),
             written: Model::default(),
-            checkpoints: 0,
         }
     }
 
     /// Applies up to `changes` random changes with occasional syncs, and stops at the first error.
-    pub(crate) fn work(
-        &mut self,
-        store: &mut RedbStorage,
-        changes: usize,
-    ) -> Result<(), StorageError> {
+    pub(crate) fn work(&mut self, store: &mut Wal, changes: usize) -> Result<(), StorageError> {
         for _ in 0..changes {
             let change = self.script.change(&self.written);
             self.apply(store, change)?;
@@ -66,11 +59,7 @@ impl StoreRun {
     }
 
     /// Applies one change.
-    pub(crate) fn apply(
-        &mut self,
-        store: &mut RedbStorage,
-        change: Change,
-    ) -> Result<(), StorageError> {
+    pub(crate) fn apply(&mut self, store: &mut Wal, change: Change) -> Result<(), StorageError> {
         // Record the change first, because it may take effect even if the call fails.
         let mut recorded = change.clone();
         if let Change::Write(_, write) = &mut recorded
@@ -87,10 +76,8 @@ impl StoreRun {
         }
     }
 
-    pub(crate) fn sync(&mut self, store: &mut RedbStorage) -> Result<(), StorageError> {
-        let before = self.disk.counts().writes;
+    pub(crate) fn sync(&mut self, store: &mut Wal) -> Result<(), StorageError> {
         store.sync()?;
-        self.checkpoints += u32::from(self.disk.counts().writes > before + WRITES_PER_COMMIT);
         self.pending.clear();
         self.durable = self.written.clone();
         Ok(())
@@ -103,7 +90,7 @@ impl StoreRun {
 
     /// Opens the store, and asserts that its contents match a prefix of the changes. The prefix
     /// must include all durable changes. The recovered contents become the new durable state.
-    pub(crate) fn recover(&mut self) -> Result<RedbStorage, StorageError> {
+    pub(crate) fn recover(&mut self) -> Result<Wal, StorageError> {
         let mut store = open(&self.disk)?;
         let found = contents(&mut store)?;
         let mut changes = std::mem::take(&mut self.pending).into_iter();
@@ -120,13 +107,9 @@ impl StoreRun {
     }
 }
 
-/// The number of disk writes of a commit while the journal has room: the record and the commit
-/// marker.
-pub(crate) const WRITES_PER_COMMIT: u64 = 2;
-
-/// Runs several boots, each of which writes and then ends in a random way. Returns the number of
-/// checkpoints.
-fn run_boots(seed: u64) -> u32 {
+/// Runs several boots, each of which writes and then ends in a random way. Returns whether cleaning
+/// has removed the first segment.
+fn run_boots(seed: u64) -> bool {
     let mut run = StoreRun::new(seed);
     for _ in 0..5 {
         let fuse: RangeInclusive<u64> = if run.rng.random_ratio(1, 3) {
@@ -141,17 +124,7 @@ fn run_boots(seed: u64) -> u32 {
         }
         let result = run.recover().and_then(|mut store| {
             let changes = run.rng.random_range(1..60);
-            run.work(&mut store, changes)?;
-            if run.rng.random() {
-                return store.close();
-            }
-            // The host stops before the store's destructor runs.
-            if run.rng.random() {
-                run.disk.kill();
-            } else {
-                run.disk.crash();
-            }
-            Ok(())
+            run.work(&mut store, changes)
         });
         match result {
             // The process exits, with or without a loss of power.
@@ -162,13 +135,13 @@ fn run_boots(seed: u64) -> u32 {
         }
     }
     run.recover().expect("the disk is healthy");
-    run.checkpoints
+    run.disk.contents("wal-0000000001").is_none()
 }
 
 #[test]
 fn synced_writes_survive_a_crash_between_any_two_operations() {
-    let checkpoints: u32 = (0..120).map(run_boots).sum();
-    assert!(checkpoints > 100, "{checkpoints}");
+    let cleaned = (0..400).filter(|seed| run_boots(*seed)).count();
+    assert!(cleaned > 100, "{cleaned}");
 }
 
 /// Cuts the power after each possible number of disk operations during the creation of a store.
@@ -176,14 +149,13 @@ fn synced_writes_survive_a_crash_between_any_two_operations() {
 fn incompletely_created_store_is_recreated() {
     let operations = {
         let disk = SimDisk::new(&Streams::new(1));
-        open(&disk).unwrap().close().unwrap();
+        open(&disk).unwrap();
         disk.counts().changes()
     };
     for operation in 0..operations {
         let disk = SimDisk::new(&Streams::new(operation));
         disk.lose_power_after(operation);
-        let created = open(&disk).and_then(RedbStorage::close);
-        let failed = created.unwrap_err();
+        let failed = open(&disk).unwrap_err();
         assert!(matches!(failed, StorageError::Disk { .. }), "{failed}");
         disk.crash();
         let mut store = open(&disk).expect("an incomplete store is recreated");

@@ -1,49 +1,44 @@
 //! Disks that fail and fill up.
 
-use bytes::Bytes;
+use std::sync::Arc;
+
 use rand::RngExt;
-use smalti_base::id::GroupId;
-use smalti_consensus::{Index, Position, StagedChunk, Storage, StorageError, Term, Write};
-use smalti_sim::disk::DiskFaults;
+use smalti_consensus::StorageError;
+use smalti_core::runtime::Disk;
+use smalti_sim::disk::{DiskFaults, SimDisk};
 
+use crate::storage::buggy_disk::StoreBug;
 use crate::storage::crashes::StoreRun;
-use crate::storage::open;
-use crate::storage::script::Change;
+use crate::storage::writes::{append, with_log};
+use crate::storage::{contents, open, open_on, read};
 
-const GROUP: &str = "a";
-
-/// Asserts that a failed store rejects all operations.
-fn assert_closed(store: &mut dyn Storage) {
-    let group = GroupId::from(GROUP);
-    assert_eq!(store.sync(), Err(StorageError::Closed));
-    assert_eq!(store.load(&group), Err(StorageError::Closed));
-    assert_eq!(store.forget(&group), Err(StorageError::Closed));
-    let write = store.write(&group, Write::default());
-    assert_eq!(write, Err(StorageError::Closed));
-}
-
-/// Writes to a disk with `faults` until an operation fails, and returns the last error. Asserts
-/// that the failure closes the store. The reopened store must contain all durable writes, whether
-/// or not power was lost in between.
-fn fail(seed: u64, faults: &DiskFaults) -> Option<StorageError> {
+/// Writes to a disk with `faults`, and returns the number of errors. After an error, the store
+/// repeats the sync, continues with further writes, or is restarted. It must retain all synced
+/// writes, whether or not power is lost.
+fn count_errors(seed: u64, faults: &DiskFaults) -> u32 {
     let mut run = StoreRun::new(seed);
-    let mut failure = None;
+    let mut errors = 0;
     for _ in 0..4 {
-        run.disk.set_faults(DiskFaults::default());
         if run.rng.random_ratio(1, 3) {
-            // Cut the power at a random point during recovery.
-            let changes = run.rng.random_range(0..60);
+            // Recovery is also subject to the faults, and loses power at a random point.
+            let changes = run.rng.random_range(0..20);
             run.disk.lose_power_after(changes);
             let _interrupted = open(&run.disk);
             run.disk.crash();
         }
+        run.disk.set_faults(DiskFaults::default());
         let mut store = run.recover().expect("the disk is healthy now");
-        run.work(&mut store, 5).expect("the disk is still healthy");
         run.disk.set_faults(faults.clone());
-        let changes = run.rng.random_range(1..100);
-        if let Err(error) = run.work(&mut store, changes) {
-            assert_closed(&mut store);
-            failure = Some(error);
+        for _ in 0..run.rng.random_range(1..10) {
+            let mut result = run.work(&mut store, 10);
+            while let Err(error) = &result {
+                assert!(matches!(error, StorageError::Disk { .. }), "{error}");
+                errors += 1;
+                if run.rng.random_ratio(1, 4) {
+                    break;
+                }
+                result = run.sync(&mut store);
+            }
         }
         if run.rng.random() {
             run.disk.kill();
@@ -53,74 +48,76 @@ fn fail(seed: u64, faults: &DiskFaults) -> Option<StorageError> {
     }
     run.disk.set_faults(DiskFaults::default());
     run.recover().expect("the disk is healthy again");
-    failure
-}
-
-/// Asserts that more than half of about sixty stores have failed, each with a disk error.
-fn assert_most_are_disk_errors(failures: impl Iterator<Item = StorageError>) {
-    let mut count = 0;
-    for failure in failures {
-        assert!(matches!(failure, StorageError::Disk { .. }), "{failure}");
-        count += 1;
-    }
-    assert!(count > 30, "{count}");
+    errors
 }
 
 #[test]
-fn sync_failure_closes_the_store_without_losing_durable_writes() {
+fn failed_syncs_lose_no_synced_writes() {
     let faults = DiskFaults::default().with_sync_error_ppm(200_000);
-    let failures = (0..60).filter_map(|seed| fail(seed, &faults));
-    assert_most_are_disk_errors(failures);
+    let errors: u32 = (0..150).map(|seed| count_errors(seed, &faults)).sum();
+    assert!(errors > 500, "{errors}");
 }
 
 #[test]
-fn intermittent_disk_errors_close_the_store_without_losing_durable_writes() {
+fn intermittent_disk_errors_lose_no_synced_writes() {
     let faults = DiskFaults::default()
-        .with_read_error_ppm(20_000)
-        .with_write_error_ppm(20_000)
-        .with_sync_error_ppm(20_000);
-    let failures = (100..160).filter_map(|seed| fail(seed, &faults));
-    assert_most_are_disk_errors(failures);
+        .with_read_error_ppm(50_000)
+        .with_write_error_ppm(50_000)
+        .with_sync_error_ppm(50_000);
+    let errors: u32 = (200..350).map(|seed| count_errors(seed, &faults)).sum();
+    assert!(errors > 500, "{errors}");
 }
 
 #[test]
-fn full_disk_is_reported_without_losing_durable_writes() {
-    let mut run = StoreRun::new(1);
-    let mut store = run.recover().expect("the store is created");
-    run.work(&mut store, 20).expect("there is room");
-    let used = run
-        .disk
-        .contents(crate::storage::FILE)
-        .map_or(0, |file| file.len());
-    run.disk
-        .set_faults(DiskFaults::default().with_capacity_bytes(Some(used as u64 + 100_000)));
-    // Many writes are needed to fill the disk, because the file reuses its free space before it
-    // grows.
-    let filled = (0..1_000).try_for_each(|number| {
-        let position = Position {
-            term: Term(1),
-            index: Index(1_000),
-        };
-        let staged = StagedChunk {
-            position,
-            number,
-            bytes: Bytes::from(vec![1; 50_000]).into(),
-        };
-        let write = Write {
-            hard_state: Some(run.script.hard_state()),
-            staged: Some(staged),
-            ..Write::default()
-        };
-        run.apply(
-            &mut store,
-            Change::Write(GroupId::from(GROUP), Box::new(write)),
-        )?;
-        run.sync(&mut store)
-    });
-    let full = filled.unwrap_err();
-    assert!(matches!(full, StorageError::Full { .. }), "{full}");
-    assert_closed(&mut store);
-    run.disk.crash();
+fn a_store_continues_once_its_full_disk_has_space() {
+    let (mut run, mut store) = with_log(1, 1, 100);
+    let limited = DiskFaults::default().with_capacity_bytes(300_000);
+    run.disk.set_faults(limited);
+    let filled = (2..20).try_for_each(|index| append(&mut run, &mut store, "a", (index, 50_000)));
+    for full in [filled, run.sync(&mut store)] {
+        assert!(matches!(full, Err(StorageError::Full { .. })), "{full:?}");
+    }
     run.disk.set_faults(DiskFaults::default());
-    run.recover().expect("there is room again");
+    run.sync(&mut store).unwrap();
+    run.disk.crash();
+    run.recover().unwrap();
+}
+
+type Mounting = fn(&SimDisk) -> Arc<dyn Disk>;
+
+/// Fails a sync, repeats it or restarts the process, and then cuts the power. The last restart must
+/// find everything that the store has returned before.
+fn continue_after_a_failed_sync(mount: Mounting, restarts: bool) {
+    for seed in 0..24 {
+        let (mut run, _) = with_log(seed, 3, 100);
+        let mut store = open_on(mount(&run.disk)).expect("the disk is healthy");
+        run.disk.fail_next_sync();
+        append(&mut run, &mut store, "a", (4, 20_000)).expect_err("the sync fails");
+        if restarts {
+            run.disk.kill();
+            store = open_on(mount(&run.disk)).expect("the disk is healthy");
+        }
+        let found = contents(&mut store).expect("the disk is healthy");
+        run.disk.crash();
+        assert!(read(&run.disk) == Ok(found), "returned data was lost");
+    }
+}
+
+#[test]
+fn data_that_is_returned_after_a_failed_sync_survives_a_power_loss() {
+    for restarts in [false, true] {
+        continue_after_a_failed_sync(|disk| disk.mount(), restarts);
+    }
+}
+
+#[test]
+#[should_panic(expected = "returned data was lost")]
+fn power_loss_detects_a_sync_that_is_repeated_without_its_write() {
+    continue_after_a_failed_sync(|disk| StoreBug::SkipsRewrites.mount(disk), false);
+}
+
+#[test]
+#[should_panic(expected = "returned data was lost")]
+fn power_loss_detects_a_recovery_that_does_not_rewrite_the_last_commit() {
+    continue_after_a_failed_sync(|disk| StoreBug::SkipsRewrites.mount(disk), true);
 }

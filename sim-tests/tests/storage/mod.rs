@@ -1,51 +1,71 @@
 //! Tests of the Raft stores: their common guarantees, and the behaviour of the durable store on a
 //! disk that loses or tears writes, fails, fills up or corrupts data.
 
+mod buggy_disk;
+mod cleaning;
 mod conformance;
 mod corruption;
 mod crashes;
 mod errors;
+mod identity;
 mod script;
 mod snapshot_files;
+mod writes;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use smalti::backend::RedbStorage;
-use smalti_base::id::{GroupId, SecretKey};
+use smalti_base::id::{GroupId, NetworkId, SecretKey};
 use smalti_consensus::{Recovered, Storage, StorageError};
+use smalti_core::runtime::Disk;
+use smalti_core::{Wal, WalOptions};
 use smalti_sim::disk::SimDisk;
 
-/// The file of the store.
-const FILE: &str = "node.store";
-/// The file offset of the journal, which follows the store's header pages.
-const JOURNAL_AT: usize = 12_288;
-/// The file offset of the database, which follows the journal.
-const DATABASE_AT: usize = JOURNAL_AT + 262_144;
+/// A segment size at which a few writes complete a segment.
+const SEGMENT_LEN: u64 = 64 << 10;
 
 /// The stored state of each group.
 type Contents = BTreeMap<GroupId, Recovered>;
+
+/// The contents of each file.
+type Files = BTreeMap<String, Vec<u8>>;
 
 fn key() -> SecretKey {
     SecretKey::from("the node")
 }
 
+fn options() -> WalOptions {
+    WalOptions {
+        segment_len: SEGMENT_LEN,
+        ..WalOptions::new(NetworkId::from("storage"), None)
+    }
+}
+
 /// Opens the store for the current boot of the host.
-fn open(disk: &SimDisk) -> Result<RedbStorage, StorageError> {
-    RedbStorage::open(disk.mount(), None, key)
+fn open(disk: &SimDisk) -> Result<Wal, StorageError> {
+    open_on(disk.mount())
+}
+
+fn open_on(disk: Arc<dyn Disk>) -> Result<Wal, StorageError> {
+    Wal::open(disk, &options(), key)
+}
+
+/// Returns the complete state of a group.
+fn load(store: &mut Wal, group: &GroupId) -> Result<Option<Recovered>, StorageError> {
+    let mut found = store.load(group)?;
+    let snapshot = found.as_mut().and_then(|found| found.snapshot.as_mut());
+    for chunk in snapshot.into_iter().flat_map(|it| &mut it.chunks) {
+        *chunk = chunk.read()?.into();
+    }
+    Ok(found)
 }
 
 /// Returns the complete contents of a store.
-fn contents(store: &mut RedbStorage) -> Result<Contents, StorageError> {
+fn contents(store: &mut Wal) -> Result<Contents, StorageError> {
     let groups: Vec<GroupId> = store.groups().copied().collect();
     let mut contents = Contents::new();
     for group in groups {
-        if let Some(mut found) = store.load(&group)? {
-            for chunk in found.snapshot.iter_mut().flat_map(|it| &mut it.chunks) {
-                *chunk = chunk.read()?.into();
-            }
-            contents.insert(group, found);
-        }
+        contents.extend(load(store, &group)?.map(|found| (group, found)));
     }
     Ok(contents)
 }
@@ -55,44 +75,23 @@ fn read(disk: &SimDisk) -> Result<Contents, StorageError> {
     contents(&mut open(disk)?)
 }
 
-#[test]
-fn store_is_bound_to_the_key_it_was_created_with() {
-    let disk = SimDisk::new(&smalti_sim::rng::Streams::new(1));
-    let open = |configured_key: Option<&SecretKey>| {
-        let mount = Arc::clone(&disk.mount());
-        let store = RedbStorage::open(mount, configured_key, || SecretKey::from("fresh"));
-        store.map(|store| store.secret_key().peer_id())
-    };
-    let created = open(Some(&key()));
-    assert_eq!(created, Ok(key().peer_id()));
-    assert_eq!(open(None), created);
-    assert_eq!(open(Some(&key())), created);
-    let refused = open(Some(&SecretKey::from("another")));
-    assert!(matches!(refused, Err(StorageError::Foreign { .. })));
-
-    let other = SimDisk::new(&smalti_sim::rng::Streams::new(2));
-    let fresh = RedbStorage::open(other.mount(), None, || SecretKey::from("fresh"));
-    let fresh = fresh.unwrap().secret_key().peer_id();
-    assert_eq!(fresh, SecretKey::from("fresh").peer_id());
+/// Returns the names of the files that start with `prefix`, in ascending order.
+fn names(disk: &SimDisk, prefix: &str) -> Vec<String> {
+    let mut names = disk.mount().list().expect("the disk is healthy");
+    names.retain(|name| name.starts_with(prefix));
+    names
 }
 
-#[test]
-fn foreign_file_is_not_modified() {
-    let no_stores: [(&str, &[u8]); 3] = [
-        ("a text", b"groceries: bread, milk"),
-        ("nothing", b""),
-        ("zeros", &[0; 100_000]),
-    ];
-    for (name, bytes) in no_stores {
-        let disk = SimDisk::new(&smalti_sim::rng::Streams::new(1));
-        disk.put(FILE, bytes.to_vec());
-        let refused = open(&disk).map(drop);
-        let is_refused = match name {
-            // An empty file is rejected as corrupt, because it could be a truncated store.
-            "nothing" => matches!(refused, Err(StorageError::Corrupt { .. })),
-            _ => matches!(refused, Err(StorageError::Foreign { .. })),
-        };
-        assert!(is_refused, "{name}: {refused:?}");
-        assert_eq!(disk.contents(FILE).as_deref(), Some(bytes), "{name}");
+fn files(disk: &SimDisk) -> Files {
+    let read = |name: String| Some((name.clone(), disk.contents(&name)?));
+    names(disk, "").into_iter().filter_map(read).collect()
+}
+
+/// Returns a new disk that holds `files`.
+fn disk_with(files: &Files) -> SimDisk {
+    let disk = SimDisk::new(&smalti_sim::rng::Streams::new(1));
+    for (name, contents) in files {
+        disk.put(name, contents.clone());
     }
+    disk
 }

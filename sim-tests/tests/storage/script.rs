@@ -199,7 +199,7 @@ impl ChangeGenerator {
             _ => {
                 let mut commands = CommandsBuilder::default();
                 for _ in 0..self.rng.random_range(1..5) {
-                    // Some commands are large, so that the journal occasionally fills up.
+                    // Some commands are large, so that segments fill up.
                     if self.rng.random_ratio(1, 12) {
                         let len = self.rng.random_range(0..60_000);
                         commands.push(&vec![self.rng.random(); len]);

@@ -1,96 +1,18 @@
-//! Snapshots in their own files, the cost of a restart, and the disk space of the store.
+//! Snapshots in their own files, and the cost of a restart.
 
-use std::io;
-use std::sync::Arc;
+use smalti_base::id::Digest;
+use smalti_consensus::{Chunk, DownloadPart, Storage, StorageError, Write};
+use smalti_core::Wal;
+use smalti_core::runtime::Disk;
 
-use bytes::Bytes;
-use smalti::backend::RedbStorage;
-use smalti_base::id::{Digest, GroupId};
-use smalti_consensus::{
-    Batch, Chunk, CommandsBuilder, Configuration, DownloadPart, Entry, Generation, Index, Manifest,
-    Payload, Position, Sequence, SessionId, StagedChunk, Storage, StorageError, Term, Write,
-};
-use smalti_core::runtime::{Disk, DiskFile};
-
+use crate::storage::buggy_disk::StoreBug;
 use crate::storage::crashes::StoreRun;
 use crate::storage::script::Change;
-use crate::storage::{DATABASE_AT, FILE, contents, key, open, read};
-
-const CHUNK_LEN: usize = 50_000;
-/// The file offset of the record of unsynced ranges.
-const UNSYNCED_AT: u64 = 4_608;
-
-fn group() -> GroupId {
-    GroupId::from("a")
-}
-
-const fn position(index: u64) -> Position {
-    Position {
-        term: Term(1),
-        index: Index(index),
-    }
-}
-
-fn write(run: &mut StoreRun, store: &mut RedbStorage, write: Write) -> Result<(), StorageError> {
-    run.apply(store, Change::Write(group(), Box::new(write)))?;
-    run.sync(store)
-}
-
-fn entry(index: u64, len: usize) -> Entry {
-    let mut commands = CommandsBuilder::default();
-    commands.push(&vec![7; len]);
-    Entry {
-        term: Term(1),
-        index: Index(index),
-        payload: Payload::Commands(Batch {
-            session: SessionId(Index(1)),
-            first: Sequence(index),
-            acked_through: Sequence::ZERO,
-            time: smalti_consensus::LogTime::default(),
-            commands: commands.take(),
-        }),
-    }
-}
-
-/// Returns a store whose log has `count` entries of `len` bytes.
-fn with_log(seed: u64, count: u64, len: usize) -> (StoreRun, RedbStorage) {
-    let mut run = StoreRun::new(seed);
-    let mut store = run.recover().expect("the disk is healthy");
-    let first = Write {
-        hard_state: Some(run.script.hard_state()),
-        entries: (1..=count).map(|index| entry(index, len)).collect(),
-        ..Write::default()
-    };
-    write(&mut run, &mut store, first).expect("the disk is healthy");
-    (run, store)
-}
-
-/// Returns the writes that save a snapshot at `index` and compact the log up to it.
-fn snapshot(index: u64, chunks: u32) -> Vec<Write> {
-    let stage = |number| Write {
-        staged: Some(StagedChunk {
-            position: position(index),
-            number,
-            bytes: chunk(index, number).into(),
-        }),
-        ..Write::default()
-    };
-    let complete = Write {
-        snapshot: Some(Manifest {
-            generation: Generation(Digest::of("generation", &[])),
-            position: position(index),
-            configuration: Configuration::default(),
-            configured_at: Index(1),
-            chunks: vec![Digest::of("chunk", &[]); chunks as usize],
-        }),
-        compact_through: Some(Index(index)),
-        ..Write::default()
-    };
-    (0..chunks).map(stage).chain([complete]).collect()
-}
+use crate::storage::writes::{CHUNK_LEN, chunk, group, position, save, snapshot, with_log, write};
+use crate::storage::{names, open, open_on, read};
 
 /// Writes `chunk` to the download of the snapshot at `index`, and returns its handle.
-fn download(store: &mut RedbStorage, index: u64, chunk: Chunk) -> Result<Chunk, StorageError> {
+fn download(store: &mut Wal, index: u64, chunk: Chunk) -> Result<Chunk, StorageError> {
     let digest = Digest::of("any", &[]);
     let mut part = DownloadPart {
         snapshot: (position(index), digest),
@@ -103,7 +25,7 @@ fn download(store: &mut RedbStorage, index: u64, chunk: Chunk) -> Result<Chunk, 
 
 /// Returns the writes that save a snapshot within the log, or that install one beyond its end. For
 /// an installation, three chunks are first downloaded in reverse order.
-fn replacement(store: &mut RedbStorage, is_install: bool) -> Result<Vec<Write>, StorageError> {
+fn replacement(store: &mut Wal, is_install: bool) -> Result<Vec<Write>, StorageError> {
     if !is_install {
         return Ok(snapshot(7, 5));
     }
@@ -115,20 +37,8 @@ fn replacement(store: &mut RedbStorage, is_install: bool) -> Result<Vec<Write>, 
     Ok(steps)
 }
 
-fn chunk(index: u64, number: u32) -> Bytes {
-    vec![(index * 16 + u64::from(number)) as u8; CHUNK_LEN].into()
-}
-
-fn save(run: &mut StoreRun, store: &mut RedbStorage, index: u64, chunks: u32) {
-    for step in snapshot(index, chunks) {
-        write(run, store, step).expect("the disk is healthy");
-    }
-}
-
 fn snapshot_files(run: &StoreRun) -> Vec<String> {
-    let mut names = run.disk.mount().list().expect("the disk is healthy");
-    names.retain(|name| name.contains("snapshot"));
-    names
+    names(&run.disk, "snapshot-")
 }
 
 /// `recover` asserts that the contents are a prefix of the writes that includes all synced ones.
@@ -158,96 +68,17 @@ fn power_loss_at_any_point_of_replacing_a_snapshot_loses_nothing() {
 
 /// A deliberate bug: the store commits a snapshot whose file has not been synced.
 #[test]
-#[should_panic(expected = "node.snapshot")]
+#[should_panic(expected = "snapshot-0")]
 fn power_loss_detects_a_snapshot_file_that_was_not_synced() {
     for seed in 0..4 {
         let (mut run, store) = with_log(seed, 9, 100);
-        store.close().unwrap();
-        let disk = Arc::new(BuggyDisk(run.disk.mount(), StoreBug::SkipsSnapshotSyncs));
-        let mut store = RedbStorage::open(disk, None, key).unwrap();
+        drop(store);
+        let disk = StoreBug::SkipsSnapshotSyncs.mount(&run.disk);
+        let mut store = open_on(disk).unwrap();
         save(&mut run, &mut store, 3, 4);
         run.disk.crash();
         drop(store);
         run.recover().unwrap();
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum StoreBug {
-    /// New snapshot files are not synced.
-    SkipsSnapshotSyncs,
-    /// Recovery does not rewrite the pages of the database.
-    SkipsRewrites,
-}
-
-/// A disk that emulates a deliberate bug of the store by ignoring some operations.
-#[derive(Debug)]
-struct BuggyDisk(Arc<dyn Disk>, StoreBug);
-
-impl Disk for BuggyDisk {
-    fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        let file = self.0.create(name)?;
-        if name.contains("snapshot") {
-            return Ok(Arc::new(BuggyFile(file, self.1)));
-        }
-        Ok(file)
-    }
-
-    fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        let file = self.0.open(name)?;
-        if self.1 == StoreBug::SkipsRewrites {
-            return Ok(Arc::new(BuggyFile(file, self.1)));
-        }
-        Ok(file)
-    }
-
-    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.0.rename(from, to)
-    }
-
-    fn remove(&self, name: &str) -> io::Result<()> {
-        self.0.remove(name)
-    }
-
-    fn list(&self) -> io::Result<Vec<String>> {
-        self.0.list()
-    }
-
-    fn describe(&self) -> String {
-        self.0.describe()
-    }
-}
-
-#[derive(Debug)]
-struct BuggyFile(Arc<dyn DiskFile>, StoreBug);
-
-impl DiskFile for BuggyFile {
-    fn sync(&self) -> io::Result<()> {
-        match self.1 {
-            StoreBug::SkipsSnapshotSyncs => Ok(()),
-            StoreBug::SkipsRewrites => self.0.sync(),
-        }
-    }
-
-    fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
-        self.0.read_at(offset, into)
-    }
-
-    fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let mut visible = vec![0; bytes.len()];
-        let is_rewrite = self.0.read_at(offset, &mut visible).is_ok() && visible == bytes;
-        if self.1 == StoreBug::SkipsRewrites && is_rewrite && offset >= DATABASE_AT as u64 {
-            return Ok(());
-        }
-        self.0.write_at(offset, bytes)
-    }
-
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.set_len(len)
-    }
-
-    fn len(&self) -> io::Result<u64> {
-        self.0.len()
     }
 }
 
@@ -291,7 +122,7 @@ fn chunks_are_read_only_from_the_current_snapshot() {
 fn a_damaged_or_missing_snapshot_file_is_detected() {
     let (mut run, mut store) = with_log(0, 9, 100);
     save(&mut run, &mut store, 3, 4);
-    store.close().unwrap();
+    drop(store);
     let name = &snapshot_files(&run)[0];
     let intact = run.disk.contents(name).unwrap();
     let is_detected = || {
@@ -305,20 +136,6 @@ fn a_damaged_or_missing_snapshot_file_is_detected() {
     assert!(is_detected());
     run.disk.mount().remove(name).unwrap();
     assert!(is_detected());
-}
-
-#[test]
-fn disk_space_is_returned_after_the_state_shrinks() {
-    let (mut run, mut store) = with_log(0, 40, 500_000);
-    let len = |run: &StoreRun| run.disk.contents(FILE).unwrap().len();
-    save(&mut run, &mut store, 1, 10);
-    assert!(len(&run) > 20_000_000);
-    save(&mut run, &mut store, 39, 1);
-    assert!(len(&run) < 4_000_000, "{}", len(&run));
-    assert_eq!(snapshot_files(&run), [""; 0]);
-    run.disk.crash();
-    drop(store);
-    run.recover().unwrap();
 }
 
 #[test]
@@ -359,7 +176,6 @@ fn a_download_survives_a_local_snapshot_and_is_removed_with_its_last_handle() {
 #[test]
 fn a_restart_after_a_kill_neither_loads_the_snapshot_nor_rewrites_the_log() {
     let (mut run, mut store) = with_log(0, 70, 500_000);
-    // The compaction leaves most of the database free, as it does in a busy group.
     save(&mut run, &mut store, 60, 400);
     run.disk.kill();
     drop(store);
@@ -376,60 +192,4 @@ fn a_restart_after_a_kill_neither_loads_the_snapshot_nor_rewrites_the_log() {
         .chunks;
     assert_eq!(chunks.iter().filter_map(Chunk::in_memory).count(), 1);
     assert_eq!(chunks[99].read(), Ok(chunk(60, 99)));
-}
-
-/// Fails the sync of a checkpoint, restarts the process, and then cuts the power. The second
-/// restart must find everything that the first one has found.
-fn restart_after_a_failed_checkpoint(mount: fn(Arc<dyn Disk>) -> Arc<dyn Disk>) {
-    for seed in 0..24 {
-        let (mut run, mut store) = with_log(seed, 9, 100_000);
-        let entries = (10..13).map(|index| entry(index, 100_000)).collect();
-        run.disk.fail_next_sync();
-        let append = Write {
-            entries,
-            ..Write::default()
-        };
-        write(&mut run, &mut store, append).expect_err("the sync fails");
-        run.disk.kill();
-        drop(store);
-        if seed % 2 == 1 {
-            // Without a valid record of the unsynced ranges, the whole file must be rewritten.
-            let file = run.disk.mount().open(FILE).expect("the store exists");
-            file.write_at(UNSYNCED_AT, &[0; 32])
-                .expect("the disk is healthy");
-        }
-        let mut store =
-            RedbStorage::open(mount(run.disk.mount()), None, key).expect("the disk is healthy");
-        let found = contents(&mut store);
-        run.disk.crash();
-        drop(store);
-        assert!(
-            found.is_ok() && read(&run.disk) == found,
-            "recovered data was lost"
-        );
-    }
-}
-
-#[test]
-fn data_that_is_recovered_after_a_failed_sync_survives_a_power_loss() {
-    restart_after_a_failed_checkpoint(|disk| disk);
-}
-
-#[test]
-#[should_panic(expected = "recovered data was lost")]
-fn power_loss_detects_database_pages_that_were_not_rewritten() {
-    restart_after_a_failed_checkpoint(|disk| Arc::new(BuggyDisk(disk, StoreBug::SkipsRewrites)));
-}
-
-#[test]
-fn disk_space_is_returned_if_the_state_shrinks_after_the_log_was_compacted() {
-    let (mut run, mut store) = with_log(0, 40, 500_000);
-    let len = |run: &StoreRun| run.disk.contents(FILE).unwrap().len();
-    save(&mut run, &mut store, 38, 10);
-    assert!(len(&run) > 16_000_000, "{}", len(&run));
-    for mut step in snapshot(39, 1) {
-        step.compact_through = None;
-        write(&mut run, &mut store, step).unwrap();
-    }
-    assert!(len(&run) < 8_000_000, "{}", len(&run));
 }

@@ -222,9 +222,10 @@ impl Recovered {
 /// One store serves all groups of a node, so that a single [`sync`](Self::sync) covers the writes
 /// of all of them.
 ///
-/// After an error, the store must not be used until it has been reopened. The state of the disk is
-/// then unknown, and a successful retry proves nothing about the failed attempt (Rebello et al.,
-/// Can Applications Recover from fsync Failures?, ATC 2020).
+/// The store remains usable after any error other than [`StorageError::Inconsistent`]. In
+/// particular, a failed sync can be repeated. The store must then write the data again, because a
+/// second fsync proves nothing about the first (Rebello et al., Can Applications Recover from fsync
+/// Failures?, ATC 2020).
 pub trait Storage: Send {
     /// Loads the state of `group`, including writes that are not durable yet. Returns `None` if
     /// nothing was ever written. The chunks of a large snapshot may be left on disk.
@@ -270,7 +271,8 @@ pub trait Storage: Send {
     ///
     /// # Errors
     ///
-    /// Fails if the write cannot be stored or is inconsistent with the stored state.
+    /// Fails without any effect if a staged chunk cannot be read. Also fails if the write is
+    /// inconsistent with the stored state, which closes the store.
     fn write(&mut self, group: &GroupId, write: Write) -> Result<(), StorageError>;
 
     /// Makes all previous writes durable.
@@ -279,6 +281,12 @@ pub trait Storage: Send {
     ///
     /// Fails if the data cannot be synced. Some of the writes may be durable nevertheless.
     fn sync(&mut self) -> Result<(), StorageError>;
+
+    /// Returns whether a [`sync`](Self::sync) has work to do even without further writes, such as
+    /// reclaiming space. This method does not block.
+    fn needs_sync(&self) -> bool {
+        false
+    }
 
     /// Deletes all state of `group`, which the node has left permanently. The deletion is durable
     /// after the next sync.
@@ -294,9 +302,7 @@ pub trait Storage: Send {
 #[non_exhaustive]
 pub enum StorageError {
     /// A disk operation has failed.
-    #[error(
-        "the disk failed while {operation}: {cause}; the node's groups are stopped until it restarts"
-    )]
+    #[error("the disk failed while {operation}: {cause}")]
     Disk {
         /// The operation that failed.
         operation: &'static str,
@@ -304,15 +310,15 @@ pub enum StorageError {
         cause: String,
     },
     /// The disk is full.
-    #[error("no space is left on the disk while {operation}; free up space and restart the node")]
+    #[error("no space is left on the disk while {operation}; free up space")]
     Full {
         /// The operation that failed.
         operation: &'static str,
     },
-    /// Stored data is corrupt. The store has not modified it.
+    /// Stored data is corrupt.
     #[error(
-        "{subject} is damaged and was not modified: {detail}; move the whole data directory away and \
-         restart the node, which then catches up from the other members"
+        "{subject} is damaged: {detail}; if this stops the node or a group, move the whole data \
+         directory away and restart the node, which then catches up from the other members"
     )]
     Corrupt {
         /// The corrupt file, or the affected part of it.

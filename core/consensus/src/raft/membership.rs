@@ -46,6 +46,7 @@ impl Raft {
         } else if self.is_disk_stuck(ctx, now) {
             // Let another member lead. This one cannot be elected again while its disk is stuck,
             // because its own vote must be durable.
+            self.resign(ctx);
             self.become_follower(ctx, now, term, None);
         } else if let Some(leading) = self.leader_state_mut() {
             leading.is_review_due = true;

@@ -273,6 +273,7 @@ scripts! {
     storage {
         a_command_of_a_rolled_back_run_is_not_mistaken_for_a_duplicate
         a_failed_write_stops_the_member
+        a_leader_with_a_stuck_disk_resigns
         a_late_message_of_an_earlier_run_on_a_later_connection
         a_late_message_of_an_earlier_run_proves_nothing
         a_late_acknowledgement_of_an_earlier_run_proves_nothing

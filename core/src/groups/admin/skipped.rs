@@ -9,7 +9,7 @@ use smalti_consensus::{Generation, Position};
 use tokio::sync::Mutex;
 
 use crate::runtime::{Disk, Runtime};
-use crate::store::text_file;
+use crate::store::files;
 
 /// The scope of a skipped entry. Another generation has different entries at the same positions.
 type SkipScope = (GroupId, Generation);
@@ -34,7 +34,7 @@ impl SkippedEntries {
     /// Loads the entries from the file.
     pub(crate) async fn read(runtime: Arc<dyn Runtime>, disk: Option<Arc<dyn Disk>>) -> Self {
         let text = match &disk {
-            Some(disk) => text_file::read(&*runtime, disk.clone(), NAME).await,
+            Some(disk) => files::read(&*runtime, disk.clone(), NAME).await,
             None => String::new(),
         };
         let mut all: BTreeMap<SkipScope, BTreeSet<Position>> = BTreeMap::new();
@@ -87,7 +87,7 @@ impl SkippedEntries {
             entries.iter().map(line)
         });
         let text = lines.collect();
-        let is_written = text_file::write(&*self.runtime, disk, NAME, text).await;
+        let is_written = files::write(&*self.runtime, disk, NAME, text).await;
         if is_written {
             state.all = changed;
         }

@@ -488,6 +488,9 @@ impl Groups {
     /// Stops all groups and then closes all bonds. Waits for the slowest departure.
     pub(crate) async fn shut_down(&self) {
         self.0.shutdown.cancel();
+        if let Some(store) = &self.0.store {
+            store.stop_retrying();
+        }
         let ended: Vec<_> = self.members().values().map(|it| it.ended.clone()).collect();
         for mut ended in ended {
             // An error means that the worker has ended.

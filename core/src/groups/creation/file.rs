@@ -4,7 +4,6 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use smalti_base::id::Digest;
 use smalti_base::time::Duration;
 use smalti_base::wire;
 use smalti_consensus::creation::{Input, StoredTable};
@@ -12,10 +11,15 @@ use tokio_util::sync::CancellationToken;
 
 use super::Creation;
 use crate::runtime::{Disk, Runtime, run_blocking};
-use crate::store::text_file;
+use crate::store::files;
+use crate::store::records::{FileId, FileKind};
 use crate::task::{Tasks, warn_limited};
 
 const NAME: &str = "registrations";
+const FILE_ID: FileId = FileId {
+    kind: FileKind::Registrations,
+    number: 0,
+};
 const LEN_MAX: u64 = 256 << 20;
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -25,7 +29,7 @@ pub(crate) async fn read(runtime: &dyn Runtime, disk: Option<Arc<dyn Disk>>) -> 
     let Some(disk) = disk else {
         return StoredTable::default();
     };
-    let read = move || decode(&text_file::read_bytes(&*disk, NAME, LEN_MAX)?);
+    let read = move || decode(files::read_bytes(&*disk, NAME, LEN_MAX)?);
     match run_blocking(runtime, "read registrations", read).await {
         Some(Ok(stored)) => stored,
         Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => {
@@ -54,7 +58,7 @@ pub(super) fn save(
     tasks.spawn_until_done("save registrations", async move {
         let (_guard, runtime) = (guard, spawner.runtime());
         let (directory, contents) = (disk.clone(), bytes.clone());
-        let write = move || text_file::replace(&*directory, NAME, &contents);
+        let write = move || files::replace(&*directory, NAME, &contents);
         match run_blocking(&**runtime, "write registrations", write).await {
             Some(Ok(())) => creation.input(Input::Saved),
             Some(Err(error)) => {
@@ -78,35 +82,30 @@ pub(super) fn save(
     ended
 }
 
-fn checksum(bytes: &[u8]) -> Digest {
-    Digest::of("smalti registrations 1", &[bytes])
-}
-
 pub(super) fn encode(stored: &StoredTable) -> Bytes {
-    let mut bytes = wire::encode(stored).expect("ids and numbers can be encoded");
-    bytes.extend_from_slice(checksum(&bytes).as_bytes());
-    bytes.into()
+    let payload = wire::encode(stored).expect("ids and numbers can be encoded");
+    FILE_ID.encode_file(&payload).freeze()
 }
 
-fn decode(bytes: &[u8]) -> io::Result<StoredTable> {
-    let body = bytes.split_last_chunk();
-    let body = body.filter(|(body, sum)| checksum(body).as_bytes() == *sum);
-    let stored = body.and_then(|(body, _)| wire::decode(body).ok());
+fn decode(contents: Vec<u8>) -> io::Result<StoredTable> {
+    let payload = FILE_ID.decode_file(&contents.into());
+    let stored = payload.and_then(|payload| wire::decode(&payload).ok());
     stored.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the file is corrupt"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::store::records::HEADER_LEN;
 
     #[test]
     fn a_flipped_bit_or_a_truncation_is_detected() {
         let bytes = encode(&StoredTable::default());
-        assert_eq!(decode(&bytes).unwrap(), StoredTable::default());
-        for index in 0..bytes.len() {
+        assert_eq!(decode(bytes.to_vec()).unwrap(), StoredTable::default());
+        for index in HEADER_LEN as usize..bytes.len() {
             let mut corrupt = bytes.to_vec();
             corrupt[index] ^= 1;
-            assert!(decode(&corrupt).is_err() && decode(&bytes[..index]).is_err());
+            assert!(decode(corrupt).is_err() && decode(bytes[..index].to_vec()).is_err());
         }
     }
 }

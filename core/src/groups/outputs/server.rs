@@ -18,7 +18,7 @@ use crate::connections::link::{Access, Link, LinkSender, Protocol};
 use crate::connections::{LinkError, Listener, Permit};
 use crate::groups::{Groups, Keyring};
 use crate::runtime::Connection;
-use crate::store::events::reader::{EventRead, EventReader, EventStore, StoreView};
+use crate::store::events::reader::{EventRead, EventStore, StoreView};
 use crate::tickets::while_admitted;
 
 /// The maximum size of a reply in bytes, which is a full batch plus an event of the maximum size.
@@ -183,13 +183,13 @@ async fn send_events(
         Err(refusal) => return Ok(refusal),
     };
     queue(sender, &EventReply::Started(start))?;
-    let (mut reader, mut next, mut is_live) = (EventReader::new(store.clone()), start.next, false);
+    let (mut next, mut is_live) = (start.next, false);
     let mut view = store.view.subscribe();
     // The commit index at the time of the last heartbeat.
     let mut committed = Index::ZERO;
     loop {
         sender.flush().await?;
-        let read = reader.read(next).await;
+        let read = store.read(next..u64::MAX).await;
         // The position may be invalid in another generation, so the reader must subscribe again.
         let status = store.status();
         if status.generation != started.generation || is_sealed(groups, &store, request) {

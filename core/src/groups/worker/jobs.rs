@@ -4,14 +4,14 @@ use std::io;
 
 use smalti_base::Machine;
 use smalti_base::time::{Duration, Instant};
-use smalti_consensus::{Computation, Input, Job, JobId, JobResult, Replaced, StorageError};
+use smalti_consensus::{Computation, Input, Job, JobId, JobResult, Replaced};
 
 use super::GroupWorker;
 use crate::groups::admin::backup::Backup;
 use crate::groups::error::Stopped;
 use crate::groups::state::guarded::GuardedState;
 use crate::runtime::{BoxFuture, run_blocking};
-use crate::store::text_file;
+use crate::store::files;
 use crate::task::future_set::FutureSet;
 use crate::task::warn_limited;
 
@@ -80,7 +80,15 @@ impl GroupWorker {
             Job::Compute(job) => (false, self.compute("group: encode", job)),
             Job::ReadChunk(position, number) => {
                 let read = store().read_chunk(position, number);
-                let read = async { Some(JobResult::Chunk(read.await)) };
+                let (tasks, group) = (self.parts.tasks.clone(), self.parts.name.clone());
+                let read = async move {
+                    // The peer fetches a chunk that is unavailable from another member.
+                    let chunk = read.await.unwrap_or_else(|error| {
+                        warn_limited!(tasks, %group, %error, "failed to read a snapshot for a peer");
+                        None
+                    });
+                    Some(JobResult::Chunk(chunk))
+                };
                 (false, Box::pin(read))
             }
             Job::WriteDownload(part) => {
@@ -145,7 +153,7 @@ impl GroupWorker {
         let write = move || {
             let disk = disk.ok_or(io::ErrorKind::NotFound)?;
             let file = backup.file_name();
-            text_file::replace(&*disk, &file, &backup.to_bytes())?;
+            files::replace(&*disk, &file, &backup.to_bytes())?;
             let (group, directory) = (backup.name(), disk.describe());
             tracing::warn!(
                 %group,
@@ -157,10 +165,7 @@ impl GroupWorker {
         };
         run_blocking(&**runtime, "write a backup", move || match write() {
             Ok(()) => JobResult::BackupWritten,
-            Err(error) => JobResult::Failed(StorageError::Disk {
-                operation: "writing a backup",
-                cause: error.to_string(),
-            }),
+            Err(error) => JobResult::Failed(files::disk_error(&error, "writing a backup")),
         })
     }
 

@@ -5,18 +5,46 @@
 //! so that the name ends with `-END-NEWEST`: the offset after its last event, and that event's
 //! time. A list of the directory therefore shows which events a member stores.
 
+use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use smalti_base::id::Digest;
+use smalti_base::sync::IgnorePoison;
 use smalti_base::wire;
 use smalti_consensus::events::{EventBatch, EventEpoch, EventRange};
 
 use crate::runtime::{Disk, DiskFile};
-use crate::store::records::RecordReader;
+use crate::store::records::{FileId, FileKind, HEADER_LEN, RecordReader};
 
 /// The size in bytes at which a read takes no further batch.
 pub(crate) const READ_LEN: usize = 1 << 20;
+
+/// The number of bytes between two positions in the index of a file.
+const INDEX_INTERVAL: u64 = 64 << 10;
+
+/// The positions of some batches in a file, by their first offset. The index is built while the
+/// file is written or read, and is not stored.
+#[derive(Clone, Debug, Default)]
+pub(super) struct SparseIndex(Arc<Mutex<BTreeMap<u64, u64>>>);
+
+impl SparseIndex {
+    /// Records that the batch that starts with the offset `first` is at `position`.
+    pub(super) fn insert(&self, first: u64, position: u64) {
+        let mut positions = self.0.lock().ignore_poison();
+        let last = positions.last_key_value().map_or(0, |(_, last)| *last);
+        if position >= last + INDEX_INTERVAL {
+            positions.insert(first, position);
+        }
+    }
+
+    /// Returns a position at or before the batch that contains `offset`.
+    fn position_before(&self, offset: u64) -> u64 {
+        let positions = self.0.lock().ignore_poison();
+        let earlier = positions.range(..=offset).next_back();
+        earlier.map_or(HEADER_LEN, |(_, position)| *position)
+    }
+}
 
 /// The metadata of a file.
 #[derive(Clone, Debug)]
@@ -32,6 +60,7 @@ pub(crate) struct EventFile {
     pub(crate) newest: u64,
     /// The open file, while it may still be renamed.
     pub(crate) handle: Option<Arc<dyn DiskFile>>,
+    pub(super) index: SparseIndex,
 }
 
 impl EventFile {
@@ -48,6 +77,7 @@ impl EventFile {
             len: 0,
             newest: 0,
             handle: None,
+            index: SparseIndex::default(),
         }
     }
 
@@ -77,12 +107,21 @@ impl EventFile {
         format!("{}-{}", self.stem, self.suffix)
     }
 
+    /// Returns an id that does not change if the file is renamed.
+    pub(super) fn id(&self) -> FileId {
+        let digest = Digest::of("smalti event file", &[self.stem.as_bytes()]);
+        FileId {
+            kind: FileKind::Events,
+            number: u64::from_le_bytes(std::array::from_fn(|index| digest.as_bytes()[index])),
+        }
+    }
+
     pub(super) fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.stem, &other.stem)
     }
 }
 
-/// Reads the batches of one file in order. A file has no index, so a cursor is worth retaining.
+/// Reads the batches of one file in order. The cursor keeps the file open.
 pub(crate) struct FileCursor {
     stem: Arc<str>,
     records: RecordReader,
@@ -91,20 +130,14 @@ pub(crate) struct FileCursor {
 }
 
 impl FileCursor {
-    pub(crate) fn open(disk: &dyn Disk, file: &EventFile) -> io::Result<Self> {
+    /// Opens a cursor at or before `offset`.
+    pub(super) fn open(disk: &dyn Disk, file: &EventFile, offset: u64) -> io::Result<Self> {
         let handle = file.handle.clone();
         let handle = handle.map_or_else(|| disk.open(&file.name()), Ok)?;
         Ok(Self {
             stem: file.stem.clone(),
-            records: RecordReader::new(handle),
+            records: RecordReader::new(handle, file.id(), file.index.position_before(offset)),
             last: None,
-        })
-    }
-
-    /// Returns whether the cursor has stopped at or directly before the first event of `range`.
-    pub(crate) fn is_near(&self, range: &EventRange) -> bool {
-        self.last.as_ref().is_some_and(|last| {
-            last.epoch == range.epoch && (last.first..=last.end()).contains(&range.first)
         })
     }
 
@@ -116,12 +149,14 @@ impl FileCursor {
     /// Returns the first intact batch that ends after `offset`.
     pub(super) fn seek(&mut self, file: &EventFile, offset: u64) -> io::Result<Option<EventBatch>> {
         while self.last.as_ref().is_none_or(|last| last.end() <= offset) {
-            let Some(payload) = self.records.next_record(file.len)? else {
+            let Some((extent, payload)) = self.records.next_record(file.len)? else {
                 return Ok(None);
             };
             let batch = wire::decode::<EventBatch>(&payload).ok();
-            let is_valid = |batch: &EventBatch| batch.epoch == file.range.epoch;
-            self.last = batch.filter(is_valid).or(self.last.take());
+            if let Some(batch) = batch.filter(|batch| batch.epoch == file.range.epoch) {
+                file.index.insert(batch.first, extent.position);
+                self.last = Some(batch);
+            }
         }
         Ok(self.last.clone())
     }
@@ -202,7 +237,8 @@ fn read_file(
     let reusable = cursor
         .take()
         .filter(|cursor| cursor.can_read(file, range.first));
-    let cursor = cursor.insert(reusable.map_or_else(|| FileCursor::open(disk, file), Ok)?);
+    let open = || FileCursor::open(disk, file, range.first);
+    let cursor = cursor.insert(reusable.map_or_else(open, Ok)?);
     let end = range.end.min(file.range.end);
     let mut batches = Vec::new();
     let mut next = range.first;

@@ -1,27 +1,30 @@
 //! The event files of one group. All calls block.
 //!
-//! Files are never truncated or reopened for writing. Damage is repaired by another file that holds
-//! the same events. The files of several generations can coexist, because each has one epoch.
+//! Written bytes never change. Damage is repaired by another file that holds the same events. The
+//! files of several generations can coexist, because each has one epoch.
 
 use std::io;
 use std::sync::Arc;
 
-use bytes::BytesMut;
 use smalti_base::id::GroupId;
 use smalti_base::{value, wire};
 use smalti_consensus::Generation;
 use smalti_consensus::events::{
-    EventBatch, EventRange, EventWrite, EventsWritten, ExcessEvents, ForeignEvents,
+    EVENT_LEN_MAX, EventBatch, EventRange, EventWrite, EventsWritten, ExcessEvents, ForeignEvents,
 };
 
 use super::file::{EventFile, FileCursor, FileRead, position_after, read_range};
 use super::retention::Retention;
 use crate::runtime::{Disk, DiskFile};
-use crate::store::records::encode_record;
+use crate::store::files::{create_empty, remove_if_present, unless_missing};
+use crate::store::records::RecordWriter;
 
 /// The number of unsynced bytes at which a file is synced. This bounds the time for which the sync
 /// before a snapshot delays that snapshot.
 const UNSYNCED_MAX: u64 = 4 << 20;
+
+/// An upper bound on the size of a batch in bytes.
+const BATCH_LEN_MAX: u64 = EVENT_LEN_MAX as u64 + (1 << 20);
 
 /// Returns the prefix of the names of a group's files.
 fn prefix(group: GroupId) -> String {
@@ -51,9 +54,7 @@ struct OpenFile {
     file: Arc<dyn DiskFile>,
     /// The group's monotonic time at the first event.
     oldest: u64,
-    /// The records that have not been written yet.
-    buffer: BytesMut,
-    unsynced: u64,
+    writer: RecordWriter,
 }
 
 /// The files of one group.
@@ -72,6 +73,8 @@ pub(crate) struct EventFiles {
     /// The cursor with which emitted events are compared with stored ones.
     cursor: Option<FileCursor>,
     is_sync_scheduled: bool,
+    /// The result of the current step, and the number of its batches that have been appended.
+    progress: (EventsWritten, usize),
 }
 
 impl EventFiles {
@@ -93,38 +96,51 @@ impl EventFiles {
             appending: [None, None],
             cursor: None,
             is_sync_scheduled: false,
+            progress: Default::default(),
         }
     }
 
-    /// Performs one step. The files must not be used after an error.
+    /// Performs one step. After an error, the same step must be repeated before any other.
     pub(crate) fn write(&mut self, write: &EventWrite) -> io::Result<EventsWritten> {
-        let mut written = EventsWritten::default();
-        if !std::mem::replace(&mut self.is_open, true) {
-            written = self.open(write.generation)?;
+        if !self.is_open {
+            self.progress.0 = self.open(write.generation)?;
+            self.is_open = true;
         }
-        for batch in &write.emitted {
-            written.difference = self.compare_or_append(batch)?;
-            if written.difference.is_some() {
-                return Ok(written);
+        let difference = self.append_batches(write)?;
+        if difference.is_none() {
+            if write.sync && write.copied.is_empty() {
+                self.close(EventOrigin::Copied)?;
             }
+            self.flush(write.sync)?;
+            self.trim(write)?;
+            self.remove_foreign(write)?;
         }
-        for batch in &write.copied {
-            self.append(EventOrigin::Copied, batch)?;
+        Ok(EventsWritten {
+            difference,
+            excess: self.excess(write),
+            ..std::mem::take(&mut self.progress).0
+        })
+    }
+
+    /// Appends the remaining batches of `write`. Returns the offset of the first emitted event that
+    /// differs from its stored copy.
+    fn append_batches(&mut self, write: &EventWrite) -> io::Result<Option<u64>> {
+        let batches = write.emitted.iter().chain(&write.copied).enumerate();
+        for (number, batch) in batches.skip(self.progress.1) {
+            if number >= write.emitted.len() {
+                self.append(EventOrigin::Copied, batch)?;
+            } else if let Some(offset) = self.compare_or_append(batch)? {
+                return Ok(Some(offset));
+            }
+            self.progress.1 = number + 1;
         }
-        if write.sync && write.copied.is_empty() {
-            self.close(EventOrigin::Copied)?;
-        }
-        self.flush(write.sync)?;
-        self.trim(write)?;
-        self.remove_foreign(write)?;
-        written.excess = self.excess(write);
-        Ok(written)
+        Ok(None)
     }
 
     /// Returns whether the caller must call [`run_scheduled_sync`](Self::run_scheduled_sync) later.
     pub(crate) fn schedule_sync(&mut self) -> bool {
         let mut open = self.appending.iter().flatten();
-        let is_needed = self.is_durable && open.any(|open| open.unsynced > 0);
+        let is_needed = open.any(|open| open.writer.unsynced_len() > 0);
         is_needed && !std::mem::replace(&mut self.is_sync_scheduled, true)
     }
 
@@ -137,6 +153,7 @@ impl EventFiles {
 
     fn open(&mut self, generation: Option<Generation>) -> io::Result<EventsWritten> {
         let mut opened = EventsWritten::default();
+        self.files.clear();
         for name in self.disk.list()? {
             let Some(mut file) = EventFile::parse(&self.prefix, &name) else {
                 continue;
@@ -152,7 +169,8 @@ impl EventFiles {
         let is_own = |file: &&EventFile| generation.is_some_and(|own| file.range.epoch.is_of(own));
         let own = self.files.iter().filter(is_own);
         if let Some(file) = own.max_by_key(|file| file.range.end) {
-            let last = FileCursor::open(&*self.disk, file)?.seek(file, file.range.end - 1)?;
+            let offset = file.range.end - 1;
+            let last = FileCursor::open(&*self.disk, file, offset)?.seek(file, offset)?;
             opened.newest =
                 Some(last.map_or((file.range, None), |last| (last.range(), Some(last.index))));
         }
@@ -161,7 +179,7 @@ impl EventFiles {
 
     /// Completes a file that an earlier run was writing, and returns its intact ranges.
     fn recover(&mut self, mut file: EventFile) -> io::Result<Vec<EventRange>> {
-        let mut cursor = FileCursor::open(&*self.disk, &file)?;
+        let mut cursor = FileCursor::open(&*self.disk, &file, 0)?;
         let mut intact: Vec<EventRange> = Vec::new();
         while let Some(batch) = cursor.seek(&file, file.range.end)? {
             match intact.last_mut().filter(|last| last.end == batch.first) {
@@ -175,8 +193,13 @@ impl EventFiles {
             self.disk.remove(&file.name())?;
             return Ok(intact);
         }
-        // The earlier run may have been killed before it synced the file.
-        self.disk.open(&file.name())?.sync()?;
+        // The earlier run may have been killed before it synced the file, or after a failed sync.
+        let handle = self.disk.open(&file.name())?;
+        let unsynced_from = file.len.saturating_sub(UNSYNCED_MAX + BATCH_LEN_MAX);
+        let mut unsynced = vec![0; (file.len - unsynced_from) as usize];
+        handle.read_at(unsynced_from, &mut unsynced)?;
+        handle.write_at(unsynced_from, &unsynced)?;
+        handle.sync()?;
         if intact == [file.range] {
             self.complete(file)?;
         } else {
@@ -230,7 +253,7 @@ impl EventFiles {
             .as_ref()
             .is_some_and(|open| {
                 let range = open.info.range;
-                let len = open.info.len + open.buffer.len() as u64;
+                let len = open.writer.len();
                 let age = elapsed.saturating_sub(open.oldest);
                 (range.epoch, range.end) == (batch.epoch, batch.first)
                     && !self.retention.is_full(len, range.end - range.first, age)
@@ -243,23 +266,26 @@ impl EventFiles {
             empty => {
                 let suffix = ["emitted", "copied"][origin as usize];
                 let mut info = EventFile::new(&self.prefix, batch.range(), suffix);
-                let file = self.disk.create(&info.name())?;
+                let file = create_empty(&*self.disk, &info.name())?;
                 info.handle = Some(file.clone());
                 empty.insert(OpenFile {
+                    writer: RecordWriter::new(info.id()),
                     info,
                     file,
                     oldest: elapsed,
-                    buffer: BytesMut::new(),
-                    unsynced: 0,
                 })
             }
         };
+        if open.writer.unsynced_len() >= UNSYNCED_MAX {
+            open.flush(true)?;
+        }
         open.info.range.end = batch.end();
         open.info.newest = elapsed;
         self.end = self.end.max(batch.end());
-        encode_record(open.info.len, &mut open.buffer, |out| {
+        let extent = open.writer.append(|out| {
             wire::encode_into(batch, out).expect("numbers and bytes can always be encoded");
         });
+        open.info.index.insert(batch.first, extent.position);
         Ok(())
     }
 
@@ -267,7 +293,8 @@ impl EventFiles {
     fn flush(&mut self, sync: bool) -> io::Result<()> {
         for origin in [EventOrigin::Emitted, EventOrigin::Copied] {
             if let Some(open) = &mut self.appending[origin as usize] {
-                open.flush(sync)?;
+                // Syncing a file in memory only releases the writer's copy of the bytes.
+                open.flush(sync || !self.is_durable)?;
                 let info = open.info.clone();
                 self.insert(info);
             }
@@ -276,11 +303,14 @@ impl EventFiles {
     }
 
     fn close(&mut self, origin: EventOrigin) -> io::Result<()> {
-        let Some(mut open) = self.appending[origin as usize].take() else {
+        let Some(open) = &mut self.appending[origin as usize] else {
             return Ok(());
         };
         open.flush(true)?;
-        self.complete(open.info)
+        let info = open.info.clone();
+        self.complete(info)?;
+        self.appending[origin as usize] = None;
+        Ok(())
     }
 
     /// Records the end of a durable file in its name.
@@ -294,7 +324,8 @@ impl EventFiles {
         file.suffix = suffix.into();
         file.handle = None;
         if file.name() != before {
-            self.disk.rename(&before, &file.name())?;
+            // Readers report a file that was deleted as damage.
+            unless_missing(self.disk.rename(&before, &file.name()))?;
         }
         // The repair of a whole file has the same name, and replaces it.
         let is_replaced =
@@ -382,43 +413,39 @@ impl EventFiles {
     }
 
     fn remove(&mut self, file: &EventFile, sets_aside: bool) -> io::Result<()> {
-        for slot in &mut self.appending {
-            if let Some(mut open) = slot.take_if(|open| open.info.is_same(file)) {
-                open.flush(sets_aside)?;
+        let is_file = |open: &OpenFile| open.info.is_same(file);
+        if sets_aside {
+            let mut open = self.appending.iter_mut().flatten();
+            if let Some(open) = open.find(|open| is_file(open)) {
+                open.flush(true)?;
             }
-        }
-        if let Some(index) = self.find(file, |other| other.is_same(file)) {
-            self.files.remove(index);
-        }
-        let removed = if sets_aside {
             let name = format!("{}.discarded", file.name());
+            unless_missing(self.disk.rename(&file.name(), &name))?;
             tracing::warn!(
                 file = name,
                 "set aside the events of a discarded generation"
             );
-            self.disk.rename(&file.name(), &name)
         } else {
-            self.disk.remove(&file.name())
-        };
-        match removed {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            result => result,
+            remove_if_present(&*self.disk, &file.name())?;
         }
+        for slot in &mut self.appending {
+            slot.take_if(|open| is_file(open));
+        }
+        if let Some(index) = self.find(file, |other| other.is_same(file)) {
+            self.files.remove(index);
+        }
+        Ok(())
     }
 }
 
 impl OpenFile {
     fn flush(&mut self, sync: bool) -> io::Result<()> {
-        if !self.buffer.is_empty() {
-            self.file.write_at(self.info.len, &self.buffer)?;
-            self.info.len += self.buffer.len() as u64;
-            self.unsynced += self.buffer.len() as u64;
-            self.buffer.clear();
+        if sync {
+            self.writer.sync(&*self.file)?;
+        } else {
+            self.writer.flush(&*self.file)?;
         }
-        if self.unsynced >= UNSYNCED_MAX || (sync && self.unsynced > 0) {
-            self.file.sync()?;
-            self.unsynced = 0;
-        }
+        self.info.len = self.writer.len();
         Ok(())
     }
 }

@@ -1,20 +1,26 @@
 //! The events that a member can provide to readers.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::{Arc, Weak};
 
 use smalti_consensus::events::{
     EventBatch, EventEpoch, EventPosition, EventRange, EventStart, EventStatus,
 };
+use tokio::sync::Semaphore;
 
 use crate::runtime::Disk;
 use crate::store::ReadWatchdog;
-use crate::store::events::file::{EventFile, FileCursor, FileRead, READ_LEN, covering, read_range};
+use crate::store::events::file::{EventFile, FileRead, READ_LEN, covering, read_range};
 use crate::task::{Tasks, warn_limited};
 use crate::watch;
 
 /// The size in bytes of the newest events that are read from memory.
 const TAIL_LEN: usize = 4 << 20;
+
+/// The maximum number of concurrent reads of a group's files. Each read occupies a thread and a
+/// file descriptor, and an idle reader occupies neither.
+pub(super) const READS_MAX: usize = 8;
 
 /// Notifies the group of events that a reader has found to be damaged, so that it repairs them.
 pub(crate) type DamageReporter = Box<dyn Fn(EventRange) + Send + Sync>;
@@ -76,8 +82,9 @@ impl StoreView {
         batches.collect()
     }
 
-    /// Returns the next step of a read at `offset`, or `None` if the read must wait for a write.
-    fn plan(&self, offset: u64) -> Option<ReadPlan> {
+    /// Returns the next step of a read, or `None` if the read must wait for a write.
+    fn plan(&self, offsets: &Range<u64>) -> Option<ReadPlan> {
+        let offset = offsets.start;
         let done = |read| Some(ReadPlan::Done(read));
         let status = &self.status;
         if self.is_stopped {
@@ -98,7 +105,10 @@ impl StoreView {
         let range = EventRange {
             epoch,
             first: offset,
-            end: end.min(status.unverified_from.unwrap_or(end)),
+            end: offsets
+                .end
+                .min(end)
+                .min(status.unverified_from.unwrap_or(end)),
         };
         let batches = self.read_tail(range);
         if !batches.is_empty() {
@@ -123,6 +133,7 @@ pub(crate) struct EventStore {
     pub(crate) view: watch::Sender<StoreView>,
     /// Runs all reads of the files for consumers and for other members.
     pub(crate) reads: ReadWatchdog,
+    pub(super) read_permits: Arc<Semaphore>,
     pub(super) report_damage: DamageReporter,
 }
 
@@ -142,6 +153,12 @@ pub(crate) enum EventRead {
     Stopped,
 }
 
+/// The next step of a read.
+enum ReadPlan {
+    Done(EventRead),
+    Files(EventRange),
+}
+
 impl EventStore {
     /// Returns the status of the applied events.
     pub(crate) fn status(&self) -> EventStatus {
@@ -158,19 +175,14 @@ impl EventStore {
 
     /// Reads the first events of `range` from the files. Logs the error and returns `None` if the
     /// read has failed for a reason that may be transient. Cancel safe.
-    pub(super) async fn read_files(
-        &self,
-        cursor: &mut Option<FileCursor>,
-        range: EventRange,
-    ) -> Option<FileRead> {
+    pub(super) async fn read_files(&self, range: EventRange) -> Option<FileRead> {
+        let permit = self.read_permits.clone().acquire_owned().await.ok()?;
         let (files, disk) = (self.view.borrow().files.clone(), self.disk.clone());
-        let mut taken = cursor.take();
         let read = self.reads.run("read events", move || {
-            let read = read_range(&*disk.upgrade()?, &files, &mut taken, range);
-            Some((taken, read))
+            let _permit = permit;
+            Some(read_range(&*disk.upgrade()?, &files, &mut None, range))
         });
-        let (taken, read) = read.await??;
-        *cursor = taken;
+        let read = read.await??;
         let read = read.inspect_err(|error| {
             warn_limited!(
                 self.tasks,
@@ -182,53 +194,34 @@ impl EventStore {
         });
         read.ok()
     }
-}
 
-/// Reads a store. Reading ascending offsets is fastest, because a file has no index.
-pub(crate) struct EventReader {
-    store: Arc<EventStore>,
-    cursor: Option<FileCursor>,
-}
-
-/// The next step of a read.
-enum ReadPlan {
-    Done(EventRead),
-    Files(EventRange),
-}
-
-impl EventReader {
-    pub(crate) const fn new(store: Arc<EventStore>) -> Self {
-        let cursor = None;
-        Self { store, cursor }
-    }
-
-    /// Reads the events from `offset` on. Cancel safe.
-    pub(crate) async fn read(&mut self, offset: u64) -> EventRead {
-        let range = match self.plan(offset).await {
+    /// Reads about one mebibyte from the start of `offsets`. Cancel safe.
+    pub(crate) async fn read(&self, offsets: Range<u64>) -> EventRead {
+        let range = match self.plan(&offsets).await {
             ReadPlan::Done(read) => return read,
             ReadPlan::Files(range) => range,
         };
-        let missing_until = match self.store.read_files(&mut self.cursor, range).await {
+        let missing_until = match self.read_files(range).await {
             Some(FileRead::Events(batches)) => return EventRead::Events(batches),
             Some(FileRead::Missing(end)) => Some(end),
             None => None,
         };
         // Retention or a generation change may have removed the file during the read.
-        match (self.plan(offset).await, missing_until) {
+        match (self.plan(&offsets).await, missing_until) {
             (ReadPlan::Done(read), _) => read,
             (ReadPlan::Files(now), Some(end)) if now.epoch == range.epoch => {
-                (self.store.report_damage)(EventRange { end, ..range });
+                (self.report_damage)(EventRange { end, ..range });
                 EventRead::Damaged
             }
             (ReadPlan::Files(_), _) => EventRead::Failed,
         }
     }
 
-    /// Waits until the store knows whether it has the event at `offset`.
-    async fn plan(&self, offset: u64) -> ReadPlan {
-        let mut view = self.store.view.subscribe();
+    /// Waits until the store knows whether it has the first event of `offsets`.
+    async fn plan(&self, offsets: &Range<u64>) -> ReadPlan {
+        let mut view = self.view.subscribe();
         loop {
-            if let Some(plan) = view.borrow_and_update().plan(offset) {
+            if let Some(plan) = view.borrow_and_update().plan(offsets) {
                 return plan;
             }
             if view.changed().await.is_err() {

@@ -1,39 +1,39 @@
 //! Runs the jobs that read and write a group's event files.
 
 use std::io;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
 use smalti_base::id::GroupId;
-use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
 use smalti_consensus::events::{EventBatch, EventRange, EventStatus, EventWrite};
 use smalti_consensus::{JobResult, StorageError};
+use tokio::sync::Semaphore;
 
-use super::reader::{DamageReporter, EventStore, StoreView};
+use super::reader::{DamageReporter, EventStore, READS_MAX, StoreView};
 use crate::runtime::{BoxFuture, Disk, run_blocking};
-use crate::store::events::file::{FileCursor, FileRead};
+use crate::store::RETRY_DELAYS;
+use crate::store::events::file::FileRead;
 use crate::store::events::files::{EventFiles, remove_all};
 use crate::store::events::memory_disk::MemoryDisk;
 use crate::store::events::retention::Retention;
-use crate::task::Tasks;
+use crate::store::files::disk_error;
+use crate::task::{Tasks, warn_limited};
 use crate::watch;
-
-/// The number of members that can copy events at the same time without a search in each request.
-const CURSORS_MAX: usize = 8;
 
 /// The time after which written events are synced. If a power loss removed delivered events, a
 /// restart would have nothing with which to compare the events that it emits again.
 const SYNC_DELAY: Duration = Duration::from_secs(1);
+
+/// The files of a group, or `None` after an operation on them was abandoned.
+type FilesSlot = tokio::sync::Mutex<Option<EventFiles>>;
 
 /// The side of an [`EventStore`] that the group's worker owns.
 pub(crate) struct EventWriter {
     store: Arc<EventStore>,
     group: GroupId,
     disk: Arc<dyn Disk>,
-    /// The files, which a write locks. They are `None` after a failure.
-    files: Arc<tokio::sync::Mutex<Option<EventFiles>>>,
-    /// The cursors of the latest reads for other members.
-    cursors: Arc<Mutex<Vec<FileCursor>>>,
+    /// The files, which a write locks.
+    files: Arc<FilesSlot>,
 }
 
 impl EventStore {
@@ -53,6 +53,7 @@ impl EventStore {
             disk: Arc::downgrade(&disk),
             view: watch::Sender::new(StoreView::default()),
             reads: crate::store::ReadWatchdog::new(tasks),
+            read_permits: Arc::new(Semaphore::new(READS_MAX)),
             report_damage,
         });
         let files = EventFiles::new(disk.clone(), is_durable, group, retention);
@@ -61,7 +62,6 @@ impl EventStore {
             group,
             disk,
             files: Arc::new(tokio::sync::Mutex::new(Some(files))),
-            cursors: Arc::default(),
         };
         (store, writer)
     }
@@ -86,47 +86,30 @@ impl EventWriter {
     pub(crate) fn write(&self, write: Box<EventWrite>) -> BoxFuture<'static, JobResult> {
         let (store, slot) = (self.store.clone(), self.files.clone());
         Box::pin(async move {
-            let unlocked = Arc::downgrade(&slot);
-            let mut slot = slot.lock().await;
-            let Some(mut files) = slot.take() else {
-                return JobResult::Failed(StorageError::Closed);
+            let step = move |files: &mut EventFiles| {
+                let written = files.write(&write)?;
+                Ok((written, files.files.clone(), files.schedule_sync()))
             };
-            let work = move || files.write(&write).map(|written| (files, written));
-            let result = run_blocking(&**store.tasks.runtime(), "write events", work).await;
-            match result.unwrap_or_else(|| Err(io::ErrorKind::Interrupted.into())) {
-                Ok((mut files, written)) => {
-                    store
-                        .view
-                        .send_modify(|view| view.files.clone_from(&files.files));
-                    if files.schedule_sync() {
-                        let sync = sync_later(store.tasks.clone(), unlocked);
-                        store.tasks.spawn("sync events", sync);
-                    }
-                    *slot = Some(files);
-                    JobResult::EventsWritten(Box::new(written))
-                }
-                Err(error) => JobResult::Failed(storage_error("writing events", &error)),
+            let (written, files, needs_sync) = match store.change(&slot, "write events", step).await
+            {
+                Ok(result) => result,
+                Err(error) => return JobResult::Failed(error),
+            };
+            store.view.send_modify(|view| view.files = files);
+            if needs_sync {
+                let sync = sync_later(store.clone(), Arc::downgrade(&slot));
+                store.tasks.spawn("sync events", sync);
             }
+            JobResult::EventsWritten(Box::new(written))
         })
     }
 
     /// Returns the job that reads the first events of `range` for another member.
     pub(crate) fn read(&self, range: EventRange) -> BoxFuture<'static, JobResult> {
-        let (store, cursors) = (self.store.clone(), self.cursors.clone());
+        let store = self.store.clone();
         Box::pin(async move {
-            let mut cursor = {
-                let mut cursors = cursors.lock().ignore_poison();
-                let near = cursors.iter().position(|cursor| cursor.is_near(&range));
-                near.map(|index| cursors.remove(index))
-            };
-            match store.read_files(&mut cursor, range).await {
-                Some(FileRead::Events(batches)) => {
-                    let is_last = batches.last().is_some_and(|last| last.end() == range.end);
-                    let mut cursors = cursors.lock().ignore_poison();
-                    cursors.splice(..0, cursor.filter(|_| !is_last));
-                    cursors.truncate(CURSORS_MAX);
-                    JobResult::Events(batches)
-                }
+            match store.read_files(range).await {
+                Some(FileRead::Events(batches)) => JobResult::Events(batches),
                 Some(FileRead::Missing(end)) => JobResult::EventsDamaged(end),
                 None => JobResult::Events(Vec::new()),
             }
@@ -146,34 +129,58 @@ impl EventWriter {
             let remove = move || remove_all(&*disk, group);
             let removed = run_blocking(&*runtime, "remove events", remove).await;
             let removed = removed.unwrap_or_else(|| Err(io::ErrorKind::Interrupted.into()));
-            removed.map_err(|error| storage_error("removing events", &error))
+            removed.map_err(|error| disk_error(&error, "removing events"))
         })
     }
 }
 
-/// Syncs the files after [`SYNC_DELAY`].
-async fn sync_later(tasks: Tasks, slot: Weak<tokio::sync::Mutex<Option<EventFiles>>>) {
-    let runtime = tasks.runtime();
-    let due = runtime.now() + SYNC_DELAY;
-    runtime.sleep_until(due, "sync events").await;
-    let Some(slot) = slot.upgrade() else { return };
-    let mut slot = slot.lock().await;
-    let Some(mut files) = slot.take() else { return };
-    let sync = move || files.run_scheduled_sync().map(|()| files);
-    match run_blocking(&**runtime, "sync events", sync).await {
-        Some(Ok(files)) => *slot = Some(files),
-        Some(Err(error)) => tracing::error!(%error, "failed to sync events"),
-        None => {}
+impl EventStore {
+    /// Runs `change` on a blocking thread, and repeats it after each error until the group stops.
+    /// The disk counts as stalled in the meantime.
+    async fn change<T: Send + 'static>(
+        &self,
+        slot: &FilesSlot,
+        name: &'static str,
+        change: impl Fn(&mut EventFiles) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, StorageError> {
+        let runtime = self.tasks.runtime();
+        let mut slot = slot.lock().await;
+        let mut work = (slot.take().ok_or(StorageError::Closed)?, change);
+        let mut stall = None;
+        let mut retries = 0_u32;
+        loop {
+            let attempt = run_blocking(&**runtime, name, move || (work.1(&mut work.0), work));
+            let (result, returned) = attempt.await.ok_or(StorageError::Closed)?;
+            work = returned;
+            let error = match result {
+                Ok(output) => {
+                    *slot = Some(work.0);
+                    return Ok(output);
+                }
+                Err(error) => disk_error(&error, "writing events"),
+            };
+            if self.view.borrow().is_stopped {
+                return Err(error);
+            }
+            warn_limited!(self.tasks, group = %self.name, %error, "failed to write to the disk; retrying");
+            stall.get_or_insert_with(|| self.reads.begin());
+            let due = runtime.now() + RETRY_DELAYS.nth(retries);
+            runtime.sleep_until(due, "repeat a write").await;
+            retries = retries.saturating_add(1);
+        }
     }
 }
 
-fn storage_error(operation: &'static str, error: &io::Error) -> StorageError {
-    match error.kind() {
-        io::ErrorKind::StorageFull => StorageError::Full { operation },
-        _ => StorageError::Disk {
-            operation,
-            cause: error.to_string(),
-        },
+/// Syncs the files after [`SYNC_DELAY`].
+async fn sync_later(store: Arc<EventStore>, slot: Weak<FilesSlot>) {
+    let runtime = store.tasks.runtime();
+    let due = runtime.now() + SYNC_DELAY;
+    runtime.sleep_until(due, "sync events").await;
+    if let Some(slot) = slot.upgrade() {
+        // The sync fails only if the group has stopped.
+        let _ = store
+            .change(&slot, "sync events", EventFiles::run_scheduled_sync)
+            .await;
     }
 }
 

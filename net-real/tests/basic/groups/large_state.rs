@@ -178,7 +178,7 @@ async fn a_downloaded_snapshot_is_restored_after_a_restart_unless_it_is_corrupt(
         let Err(JoinError::Storage { error, .. }) = group else {
             panic!("the corruption was not reported");
         };
-        assert!(error.to_string().contains("node.snapshot"), "{error}");
+        assert!(error.to_string().contains("snapshot-"), "{error}");
         assert!(!HAS_RESTORED_INCOMPLETE.load(Ordering::Relaxed));
         second.shutdown().await;
         first.shutdown().await;

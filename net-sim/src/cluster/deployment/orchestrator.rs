@@ -7,8 +7,8 @@ use std::time::Duration;
 use super::Settings;
 use super::state::{Fleet, HostAction};
 use crate::NodeIndex;
-use crate::cluster::stores::DiskImage;
 use crate::cluster::{Control, HostNames};
+use crate::disk::DiskImage;
 
 /// Starts, stops and replaces the replicas of a [`Deployment`](super::Deployment).
 ///

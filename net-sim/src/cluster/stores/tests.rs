@@ -1,4 +1,4 @@
-//! Tests of the simulated stores under crashes and disk faults.
+//! Tests of the store of a host under crashes and disk faults.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -79,12 +79,6 @@ impl Store {
     }
 }
 
-/// Runs the simulation with each kind of store.
-fn run_over_each(build: impl Fn() -> Simulation) {
-    build().run_twice().unwrap();
-    build().with_real_stores().run_twice().unwrap();
-}
-
 /// Returns a simulation in which a host writes 1, 2, 3 and so on, and crashes twice.
 ///
 /// For each crash, the number of unacknowledged writes that survived is added to `unexpected`.
@@ -143,39 +137,27 @@ fn acknowledged_writes_survive_a_crash_and_others_may_be_lost() {
 }
 
 #[test]
-fn real_store_retains_acknowledged_writes_across_crashes() {
-    let unexpected = Arc::default();
-    for seed in 0..10 {
-        crashes_while_it_writes(seed, Arc::clone(&unexpected))
-            .with_real_stores()
-            .run_twice()
-            .unwrap();
-    }
-    assert_eq!(*unexpected.lock().unwrap(), BTreeSet::from([0, 1]));
-}
-
-#[test]
 fn a_slow_disk_delays_the_reply() {
-    run_over_each(|| {
-        Simulation::new(1)
-            .host_on_runtime("a", |runtime| async move {
-                let mut store = Store::open(&runtime).await?;
-                let mut latencies = Vec::new();
-                for boot in 1..3 {
-                    let begun = runtime.now();
-                    store.write(boot).await?;
-                    latencies.push(runtime.now().since(begun));
-                    until(&*runtime, 2).await;
-                }
-                assert!(latencies[0] < Duration::from_millis(50), "{latencies:?}");
-                assert!(latencies[1] > Duration::from_millis(100), "{latencies:?}");
-                Ok(())
-            })
-            .script(|control| async move {
-                control.sleep(Duration::from_secs(1)).await;
-                control.slow_disk("a", 1_000);
-            })
-    });
+    Simulation::new(1)
+        .host_on_runtime("a", |runtime| async move {
+            let mut store = Store::open(&runtime).await?;
+            let mut latencies = Vec::new();
+            for boot in 1..3 {
+                let begun = runtime.now();
+                store.write(boot).await?;
+                latencies.push(runtime.now().since(begun));
+                until(&*runtime, 2).await;
+            }
+            assert!(latencies[0] < Duration::from_millis(50), "{latencies:?}");
+            assert!(latencies[1] > Duration::from_millis(100), "{latencies:?}");
+            Ok(())
+        })
+        .script(|control| async move {
+            control.sleep(Duration::from_secs(1)).await;
+            control.slow_disk("a", 1_000);
+        })
+        .run_twice()
+        .unwrap();
 }
 
 /// Waits until the host has been up for `secs` seconds.
@@ -185,46 +167,51 @@ async fn until(runtime: &dyn TimeSource, secs: u64) {
 }
 
 #[test]
-fn a_store_whose_sync_or_write_has_failed_is_closed_until_it_is_opened_again() {
+fn a_store_continues_after_a_failed_sync_or_write() {
     let faults: [fn(&Control); 2] = [|it| it.fail_sync("a"), |it| it.fail_write("a")];
     for fault in faults {
-        run_over_each(|| {
-            Simulation::new(1)
-                .host_on_runtime("a", |runtime| async move {
-                    let mut store = Store::open(&runtime).await?;
-                    store.write(1).await?;
-                    until(&*runtime, 2).await;
-                    let failed = store.write(2).await;
-                    assert!(matches!(failed, Err(StorageError::Disk { .. })));
-                    assert_eq!(store.write(3).await, Err(StorageError::Closed));
-                    drop(store);
-                    let mut again = Store::open(&runtime).await?;
-                    let found = again.last().await;
-                    assert!([1, 2].contains(&found), "{found}");
-                    Ok(again.write(3).await?)
-                })
-                .script(move |control| async move {
-                    control.sleep(Duration::from_secs(1)).await;
-                    fault(&control);
-                })
-        });
+        Simulation::new(1)
+            .host_on_runtime("a", |runtime| async move {
+                let mut store = Store::open(&runtime).await?;
+                store.write(1).await?;
+                until(&*runtime, 2).await;
+                let failed = store.write(2).await;
+                assert!(matches!(failed, Err(StorageError::Disk { .. })));
+                store.write(3).await?;
+                drop(store);
+                assert_eq!(Store::open(&runtime).await?.last().await, 3);
+                Ok(())
+            })
+            .script(move |control| async move {
+                control.sleep(Duration::from_secs(1)).await;
+                fault(&control);
+            })
+            .run_twice()
+            .unwrap();
     }
 }
 
 #[test]
-fn store_on_a_full_disk_rejects_writes() {
+fn store_on_a_full_disk_rejects_writes_until_it_has_space() {
     let simulation = Simulation::new(1)
         .host_on_runtime("a", |runtime| async move {
             let mut store = Store::open(&runtime).await?;
             store.write(1).await?;
             until(&*runtime, 2).await;
-            let refused = store.write(2).await;
-            assert!(matches!(refused, Err(StorageError::Full { .. })));
+            // The first writes fit into the allocated part of the segment.
+            let mut boot = 1;
+            let refused = loop {
+                boot += 1;
+                if let Err(error) = store.write(boot).await {
+                    break error;
+                }
+            };
+            assert!(matches!(refused, StorageError::Full { .. }));
             until(&*runtime, 4).await;
+            store.blocking(|storage| storage.sync()).await?;
             drop(store);
-            let mut again = Store::open(&runtime).await?;
-            assert_eq!(again.last().await, 1);
-            Ok(again.write(2).await?)
+            assert_eq!(Store::open(&runtime).await?.last().await, boot);
+            Ok(())
         })
         .script(|control| async move {
             control.sleep(Duration::from_secs(1)).await;
@@ -288,8 +275,8 @@ async fn node(
 
 #[test]
 fn node_uses_the_key_in_its_data_directory() {
-    run_over_each(|| {
-        Simulation::new(1).host_on_runtime("a", |runtime| async move {
+    Simulation::new(1)
+        .host_on_runtime("a", |runtime| async move {
             let first = node(&runtime, None).await?;
             let id = first.local().id();
             let twice = node(&runtime, None).await.map(drop);
@@ -308,7 +295,8 @@ fn node_uses_the_key_in_its_data_directory() {
             again.shutdown().await;
             Ok(())
         })
-    });
+        .run_twice()
+        .unwrap();
 }
 
 #[test]
@@ -371,48 +359,48 @@ fn restarted_host_finds_its_data_directory() {
 
 #[test]
 fn corruption_and_read_errors_are_reported() {
-    run_over_each(|| {
-        let boots = Arc::new(AtomicU64::new(0));
-        Simulation::new(9)
-            .host_on_runtime("a", move |runtime| {
-                let boot_number = boots.fetch_add(1, Ordering::Relaxed) % 3;
-                async move {
-                    let opened = Store::open(&runtime).await;
-                    match boot_number {
-                        0 => {
-                            opened?.write(1).await?;
-                            std::future::pending().await
-                        }
-                        1 => {
-                            let reason = opened.map(drop).unwrap_err();
-                            assert!(matches!(reason, StorageError::Disk { .. }), "{reason}");
-                            std::future::pending().await
-                        }
-                        _ => {
-                            let reason = opened.map(drop).unwrap_err();
-                            assert!(matches!(reason, StorageError::Corrupt { .. }), "{reason}");
-                            Ok(())
-                        }
+    let boots = Arc::new(AtomicU64::new(0));
+    Simulation::new(9)
+        .host_on_runtime("a", move |runtime| {
+            let boot_number = boots.fetch_add(1, Ordering::Relaxed) % 3;
+            async move {
+                let opened = Store::open(&runtime).await;
+                match boot_number {
+                    0 => {
+                        opened?.write(1).await?;
+                        std::future::pending().await
+                    }
+                    1 => {
+                        let reason = opened.map(drop).unwrap_err();
+                        assert!(matches!(reason, StorageError::Disk { .. }), "{reason}");
+                        std::future::pending().await
+                    }
+                    _ => {
+                        let reason = opened.map(drop).unwrap_err();
+                        assert!(matches!(reason, StorageError::Corrupt { .. }), "{reason}");
+                        Ok(())
                     }
                 }
-            })
-            .script(|control| async move {
-                control.sleep(Duration::from_secs(1)).await;
-                control.crash("a");
-                control.restart("a");
-                control.fail_read("a");
-                control.sleep(Duration::from_secs(1)).await;
-                control.crash("a");
-                control.corrupt("a", 1_000);
-                control.restart("a");
-            })
-    });
+            }
+        })
+        .script(|control| async move {
+            control.sleep(Duration::from_secs(1)).await;
+            control.crash("a");
+            control.restart("a");
+            control.fail_read("a");
+            control.sleep(Duration::from_secs(1)).await;
+            control.crash("a");
+            control.corrupt("a", 1_000);
+            control.restart("a");
+        })
+        .run_twice()
+        .unwrap();
 }
 
 #[test]
 fn a_directory_of_one_network_is_refused_in_another() {
-    run_over_each(|| {
-        Simulation::new(8).host_on_runtime("a", |runtime| async move {
+    Simulation::new(8)
+        .host_on_runtime("a", |runtime| async move {
             for _ in 0..2 {
                 drop(Store::open(&runtime).await?);
                 let elsewhere = runtime.open_store("data".into(), "elsewhere".into(), None);
@@ -421,5 +409,6 @@ fn a_directory_of_one_network_is_refused_in_another() {
             }
             Ok(())
         })
-    });
+        .run_twice()
+        .unwrap();
 }

@@ -18,6 +18,8 @@ enum Till {
     Equivalent,
     /// Adds a note to the payments from this order on.
     Changed(u64),
+    /// Adds this note to every payment.
+    Noted(&'static str),
     /// Emits no events.
     Mute,
 }
@@ -51,6 +53,7 @@ impl StateMachine for Till {
         };
         let emitted = match *self {
             Self::Mute => return,
+            Self::Noted(note) => context.emit(&with_note(Some(note.into()))),
             Self::Equivalent => context.emit(&with_note(None)),
             Self::Changed(first) if order >= first => context.emit(&with_note(Some("new".into()))),
             Self::Original | Self::Changed(_) => context.emit(&Paid {
@@ -215,7 +218,7 @@ fn a_member_that_starts_from_a_snapshot_has_the_digest_of_the_others() {
 fn a_consumer_stops_if_its_new_source_has_other_events() {
     run(3, async |cluster| {
         // No two members agree, so none of them stops.
-        let groups = start(cluster, [0, 1, 2].map(Till::Changed)).await;
+        let groups = start(cluster, ["x", "y", "z"].map(Till::Noted)).await;
         pay(&groups[0], 0..3).await;
         let outputs = cluster
             .node(OUTSIDER)

@@ -126,8 +126,13 @@ impl GroupMachine {
 
     /// Sends new digests of the local events to the peers, and compares them with theirs.
     fn announce_event_digests(&mut self) {
-        let checkpoints = self.replica.effects().take_checkpoints();
+        let mut checkpoints = self.replica.effects().take_checkpoints();
         let generation = self.group.raft.generation();
+        // A group that has been active for less than a second may have no periodic checkpoint.
+        if checkpoints.is_empty() && self.digests.events.latest(generation).is_none() {
+            let last = self.last_event_checkpoint();
+            checkpoints.extend(last.filter(|(_, checkpoint)| checkpoint.end > 0));
+        }
         if checkpoints.is_empty() || self.replica.generation() != generation {
             return;
         }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use bytes::BufMut;
+use bytes::{BufMut, BytesMut};
 use serde::Serialize;
 use smalti_base::id::Digest;
 use smalti_consensus::events::{EventEpoch, EventLineage};

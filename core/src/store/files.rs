@@ -1,14 +1,16 @@
-//! Small human-readable files in a node's data directory.
+//! Operations on whole files in a node's data directory.
 
 use std::io;
 use std::sync::Arc;
 
-use crate::runtime::{Disk, Runtime, run_blocking};
+use smalti_consensus::StorageError;
+
+use crate::runtime::{Disk, DiskFile, Runtime, run_blocking};
 
 /// The maximum length of a text file. Smalti never writes a longer one.
 const LEN_MAX: u64 = 128 * 1_024;
 
-/// Reads the file `name`. Returns an empty string if the file is missing or unreadable.
+/// Reads the text file `name`. Returns an empty string if the file is missing or unreadable.
 pub(crate) async fn read(runtime: &dyn Runtime, disk: Arc<dyn Disk>, name: &'static str) -> String {
     let reading = run_blocking(runtime, "read file", move || read_text(&*disk, name));
     match reading.await {
@@ -63,13 +65,46 @@ pub(crate) fn read_bytes(disk: &dyn Disk, name: &str, len_max: u64) -> io::Resul
 /// Replaces the contents of a file atomically and durably. Blocks.
 pub(crate) fn replace(disk: &dyn Disk, name: &str, bytes: &[u8]) -> io::Result<()> {
     let unfinished = format!("{name}.new");
-    match disk.remove(&unfinished) {
-        // An earlier attempt may have left the temporary file behind.
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let file = disk.create(&unfinished)?;
+    let file = create_empty(disk, &unfinished)?;
     file.write_at(0, bytes)?;
     file.sync()?;
     disk.rename(&unfinished, name)
+}
+
+/// Creates a file, and replaces any file that an earlier attempt has left behind. Blocks.
+pub(super) fn create_empty(disk: &dyn Disk, name: &str) -> io::Result<Arc<dyn DiskFile>> {
+    match disk.create(name) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+            disk.remove(name)?;
+            disk.create(name)
+        }
+        created => created,
+    }
+}
+
+/// Removes a file unless it is missing. Blocks.
+pub(super) fn remove_if_present(disk: &dyn Disk, name: &str) -> io::Result<()> {
+    unless_missing(disk.remove(name))
+}
+
+/// Ignores the error of an operation on a file that does not exist.
+pub(super) fn unless_missing(result: io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
+/// Converts the error of a disk into the error of a store. `operation` describes what has failed.
+#[must_use]
+pub fn disk_error(error: &io::Error, operation: &'static str) -> StorageError {
+    match error.kind() {
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+            StorageError::Full { operation }
+        }
+        _ => StorageError::Disk {
+            operation,
+            cause: error.to_string(),
+        },
+    }
 }

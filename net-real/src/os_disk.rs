@@ -7,9 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use smalti_consensus::StorageError;
+use smalti_core::disk_error;
 use smalti_core::runtime::{Disk, DiskFile};
-
-use super::guard::disk_error;
 
 /// The name of the lock file. The node that holds the lock owns the directory.
 const LOCK: &str = "lock";
@@ -22,6 +21,9 @@ const LARGE_FILE_LEN: u64 = 16 << 20;
 #[derive(Debug)]
 pub struct OsDisk {
     directory: PathBuf,
+    /// The open directory, so that a lack of descriptors cannot interrupt a change before it is
+    /// durable. Other platforms than Unix cannot open a directory, and need no explicit sync.
+    handle: Option<File>,
     /// Holds the lock.
     _lock: File,
 }
@@ -58,8 +60,11 @@ impl OsDisk {
         let lock = owner_only(&mut options)
             .open(directory.join(LOCK))
             .map_err(failed)?;
+        let handle = cfg!(unix).then(|| File::open(&directory));
+        let handle = handle.transpose().map_err(failed)?;
         match lock_with_retry(&lock) {
             Ok(()) => Ok(Self {
+                handle,
                 directory,
                 _lock: lock,
             }),
@@ -82,11 +87,7 @@ impl OsDisk {
 
     /// Makes the directory's entries durable.
     fn sync_directory(&self) -> io::Result<()> {
-        // On other platforms, a directory cannot be opened and its changes need no explicit sync.
-        if cfg!(unix) {
-            File::open(&self.directory)?.sync_all()?;
-        }
-        Ok(())
+        self.handle.as_ref().map_or(Ok(()), File::sync_all)
     }
 }
 
@@ -180,7 +181,7 @@ impl DiskFile for OsFile {
     #[cfg(not(unix))]
     fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
         use std::io::{Read, Seek, SeekFrom};
-        let _position = super::guard::lock(&self.position);
+        let _position = self.position.lock();
         (&self.file).seek(SeekFrom::Start(offset))?;
         (&self.file).read_exact(into)
     }
@@ -188,7 +189,7 @@ impl DiskFile for OsFile {
     #[cfg(not(unix))]
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         use std::io::{Seek, SeekFrom, Write};
-        let _position = super::guard::lock(&self.position);
+        let _position = self.position.lock();
         (&self.file).seek(SeekFrom::Start(offset))?;
         (&self.file).write_all(bytes)
     }

@@ -1,0 +1,197 @@
+//! The two files that identify a node and list the data that it must have.
+//!
+//! The files are overwritten in place, one after the other, so a crash or a damaged block leaves
+//! one of them intact.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use smalti_base::id::{GroupId, NetworkId, SecretKey};
+use smalti_base::wire;
+use smalti_consensus::StorageError;
+
+use super::OPENING;
+use crate::runtime::Disk;
+use crate::store::files::{disk_error, read_bytes};
+use crate::store::records::{FORMAT_VERSION, FileId, FileKind, format_version};
+
+const NAMES: [&str; 2] = ["identity-1", "identity-2"];
+
+/// The prefixes of the files that exist only after an identity was stored.
+const DATA_PREFIXES: [&str; 3] = ["wal-", "snapshot-", "events-"];
+
+/// The main file of the formats that had no identity files.
+const EARLIER_STORE: &str = "node.store";
+
+const LEN_MAX: u64 = 64 << 20;
+
+const FILE_ID: FileId = FileId {
+    kind: FileKind::Identity,
+    number: 0,
+};
+
+#[derive(Clone, Serialize, Deserialize)]
+struct IdentityRecord {
+    /// The number of earlier changes, which identifies the newer of two copies.
+    revision: u64,
+    network: NetworkId,
+    secret_key: [u8; 32],
+    newest_segment: u64,
+    groups: BTreeSet<GroupId>,
+}
+
+/// The identity of a data directory.
+pub(super) struct StoredIdentity {
+    record: IdentityRecord,
+    /// Whether the record may not be durable in both files.
+    is_dirty: bool,
+    /// The file to write first. It holds the record already, or else the other file is intact.
+    first: usize,
+}
+
+impl StoredIdentity {
+    /// Reads the identity of a directory that contains the files `names`. Returns `None` if the
+    /// directory has never been used.
+    pub(super) fn read(disk: &dyn Disk, names: &[String]) -> Result<Option<Self>, StorageError> {
+        let other_format = |format: String| StorageError::Foreign {
+            subject: disk.describe(),
+            detail: format!("it has {format}, but this node requires format {FORMAT_VERSION}"),
+        };
+        let mut intact = Vec::new();
+        let mut versions = Vec::new();
+        for (first, name) in NAMES.into_iter().enumerate() {
+            let contents = match read_bytes(disk, name, LEN_MAX) {
+                Ok(contents) => Bytes::from(contents),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                Err(error) if error.kind() == io::ErrorKind::FileTooLarge => Bytes::new(),
+                Err(error) => return Err(disk_error(&error, OPENING)),
+            };
+            versions.push(format_version(&contents));
+            let payload = FILE_ID.decode_file(&contents);
+            let record = payload.and_then(|payload| wire::decode(&payload).ok());
+            intact.extend(record.map(|record| Self {
+                record,
+                is_dirty: true,
+                first,
+            }));
+        }
+        if let Some(newest) = intact.into_iter().max_by_key(|copy| copy.record.revision) {
+            return Ok(Some(newest));
+        }
+        if let [Some(version), Some(other)] = versions[..]
+            && version == other
+            && version != FORMAT_VERSION
+        {
+            return Err(other_format(format!("format {version}")));
+        }
+        if names.iter().any(|name| name == EARLIER_STORE) {
+            return Err(other_format("an earlier format".to_owned()));
+        }
+        // A new identity would make the node forget its votes.
+        let is_data = |name: &&String| DATA_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
+        let subject = format!("{} in {}", NAMES[0], disk.describe());
+        match names.iter().find(is_data) {
+            None => Ok(None),
+            Some(name) if versions.is_empty() => Err(StorageError::Missing {
+                subject,
+                existing: format!("the file {name}"),
+            }),
+            Some(_) => Err(StorageError::Corrupt {
+                subject,
+                detail: format!("{} is not intact either", NAMES[1]),
+            }),
+        }
+    }
+
+    /// Creates an identity, which is stored by the first [`save`](Self::save).
+    pub(super) fn new(network: NetworkId, secret_key: &SecretKey) -> Self {
+        let record = IdentityRecord {
+            revision: 0,
+            network,
+            secret_key: *secret_key.as_bytes(),
+            newest_segment: 0,
+            groups: BTreeSet::new(),
+        };
+        Self {
+            record,
+            is_dirty: true,
+            first: 0,
+        }
+    }
+
+    /// Checks that the directory belongs to `network`, and to `key` if that is set. Two networks
+    /// may use the same group keys, so neither may load the data of the other.
+    pub(super) fn check_owner(
+        &self,
+        disk: &dyn Disk,
+        network: &NetworkId,
+        key: Option<&SecretKey>,
+    ) -> Result<(), StorageError> {
+        let (stored, owner) = (self.record.network, self.secret_key().peer_id());
+        let detail = match key.map(SecretKey::peer_id) {
+            _ if stored != *network => {
+                format!("it belongs to network {stored}, but this node is in network {network}")
+            }
+            Some(peer) if peer != owner => {
+                format!("it belongs to peer {owner}, but the configured key is that of peer {peer}")
+            }
+            _ => return Ok(()),
+        };
+        let subject = disk.describe();
+        Err(StorageError::Foreign { subject, detail })
+    }
+
+    pub(super) fn secret_key(&self) -> SecretKey {
+        SecretKey::from_bytes(self.record.secret_key)
+    }
+
+    /// Returns the newest segment that may hold acknowledged writes, or 0 if there is none.
+    pub(super) const fn newest_segment(&self) -> u64 {
+        self.record.newest_segment
+    }
+
+    /// Returns the groups that may have acknowledged writes.
+    pub(super) const fn groups(&self) -> &BTreeSet<GroupId> {
+        &self.record.groups
+    }
+
+    /// Durably replaces the newest segment and the groups. The call can be repeated after an error.
+    pub(super) fn update(
+        &mut self,
+        disk: &dyn Disk,
+        newest_segment: u64,
+        groups: BTreeSet<GroupId>,
+    ) -> io::Result<()> {
+        // An interrupted update may have torn one file, so the other one must not change yet.
+        self.save(disk)?;
+        let record = &mut self.record;
+        if (record.newest_segment, &record.groups) != (newest_segment, &groups) {
+            record.revision += 1;
+            record.newest_segment = newest_segment;
+            record.groups = groups;
+            self.is_dirty = true;
+        }
+        self.save(disk)
+    }
+
+    /// Makes the identity durable in both files, which also repairs a damaged one.
+    pub(super) fn save(&mut self, disk: &dyn Disk) -> io::Result<()> {
+        if !self.is_dirty {
+            return Ok(());
+        }
+        let payload = wire::encode(&self.record).expect("ids and numbers can always be encoded");
+        let contents = FILE_ID.encode_file(&payload);
+        for name in [NAMES[self.first], NAMES[1 - self.first]] {
+            let file = match disk.open(name) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => disk.create(name)?,
+                opened => opened?,
+            };
+            file.write_at(0, &contents)?;
+            file.sync()?;
+        }
+        self.is_dirty = false;
+        Ok(())
+    }
+}

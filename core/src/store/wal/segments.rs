@@ -1,0 +1,269 @@
+//! The files of the log, and the number of live bytes in each.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+
+use super::format::{GroupTag, Marker, START, WalPosition, WalRecord, encode, file_id, name_of};
+use super::scan::ScannedSegment;
+use crate::runtime::{Disk, DiskFile};
+use crate::store::files::{create_empty, remove_if_present};
+use crate::store::records::{Extent, RecordWriter};
+
+/// The location of a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Location {
+    pub(super) segment: u64,
+    pub(super) extent: Extent,
+}
+
+impl Location {
+    pub(super) const fn position(self) -> WalPosition {
+        WalPosition {
+            segment: self.segment,
+            offset: self.extent.position,
+        }
+    }
+}
+
+/// The sizes of a segment in bytes.
+#[derive(Clone, Copy, Default)]
+struct SegmentUsage {
+    written: u64,
+    /// The size of the entries and manifests that a head refers to.
+    live: u64,
+}
+
+/// The segment to which records are appended.
+struct ActiveSegment {
+    number: u64,
+    file: Arc<dyn DiskFile>,
+    file_len: u64,
+    writer: RecordWriter,
+    /// The end of the last commit record, which may not be durable yet.
+    committed: u64,
+    marker: Marker,
+}
+
+impl ActiveSegment {
+    fn create(disk: &dyn Disk, number: u64) -> io::Result<Self> {
+        let file = create_empty(disk, &name_of(number))?;
+        file.write_at(0, &file_id(number).header())?;
+        Ok(Self {
+            number,
+            file,
+            file_len: START,
+            writer: RecordWriter::at(file_id(number), START),
+            committed: START,
+            marker: Marker::NONE,
+        })
+    }
+
+    /// Makes the commits of the newest segment durable, and erases the torn write after them.
+    fn recover(segment: ScannedSegment) -> io::Result<Self> {
+        let (marker, file_len) = (segment.marker, segment.file_len);
+        let end = segment.end.max(marker.end);
+        // Nothing is appended to a damaged segment, and its remains may hold acknowledged writes.
+        let tail_end = if segment.is_damaged { end } else { file_len };
+        if tail_end > marker.end {
+            // Safety: the last sync may have failed, in which case the commits after the marker are
+            // only in the cache. Also, the remains of a torn write could complete a later one.
+            let mut tail = vec![0; (tail_end - marker.end) as usize];
+            let commits = &mut tail[..(end - marker.end) as usize];
+            segment.file.read_at(marker.end, commits)?;
+            segment.file.write_at(marker.end, &tail)?;
+        }
+        segment.file.sync()?;
+        Ok(Self {
+            number: segment.number,
+            file: segment.file,
+            file_len,
+            writer: RecordWriter::at(file_id(segment.number), end),
+            committed: end,
+            marker,
+        })
+    }
+}
+
+/// The segments of the log.
+pub(super) struct Segments {
+    disk: Arc<dyn Disk>,
+    /// The size in bytes at which a segment is complete.
+    segment_len: u64,
+    usage: BTreeMap<u64, SegmentUsage>,
+    active: ActiveSegment,
+    /// The older segment that was read last. No other one is open.
+    reading: Option<(u64, Arc<dyn DiskFile>)>,
+}
+
+impl Segments {
+    /// Continues the log. `ends` holds the end of each segment that exists, and `newest` is the
+    /// last of them. `recorded` is the newest segment according to the identity.
+    pub(super) fn open(
+        disk: Arc<dyn Disk>,
+        segment_len: u64,
+        ends: BTreeMap<u64, u64>,
+        newest: Option<ScannedSegment>,
+        recorded: u64,
+    ) -> io::Result<Self> {
+        let is_intact = newest.as_ref().is_some_and(|newest| !newest.is_damaged);
+        let active = match newest.map(ActiveSegment::recover).transpose()? {
+            Some(active) if is_intact && active.number >= recorded => active,
+            other => {
+                let last = other.map_or(recorded, |other| other.number.max(recorded));
+                ActiveSegment::create(&*disk, last + 1)?
+            }
+        };
+        let usage = |(number, written)| (number, SegmentUsage { written, live: 0 });
+        Ok(Self {
+            disk,
+            segment_len,
+            usage: ends.into_iter().map(usage).collect(),
+            active,
+            reading: None,
+        })
+    }
+
+    /// Returns the position of the next record.
+    pub(super) fn position(&self) -> WalPosition {
+        WalPosition {
+            segment: self.active.number,
+            offset: self.active.writer.len(),
+        }
+    }
+
+    /// Returns the size in bytes of the records that no commit includes yet.
+    pub(super) fn uncommitted_len(&self) -> u64 {
+        self.active.writer.len() - self.active.committed
+    }
+
+    /// Returns the size in bytes of the steps in which a segment grows and is cleaned.
+    pub(super) const fn step_len(&self) -> u64 {
+        self.segment_len / 64
+    }
+
+    // ---- Writing ----
+
+    /// Adds a record to the next commit. `write_rest` appends the rest of its payload.
+    pub(super) fn append(
+        &mut self,
+        record: &WalRecord,
+        write_rest: impl FnOnce(&mut BytesMut),
+    ) -> Location {
+        let extent = self.active.writer.append(|out| {
+            encode(record, out);
+            write_rest(out);
+        });
+        let segment = self.active.number;
+        self.usage.entry(segment).or_default().written = extent.end();
+        Location { segment, extent }
+    }
+
+    /// Ends the commit that contains `heads`, unless it is empty.
+    pub(super) fn commit(&mut self, heads: Vec<GroupTag>) {
+        if self.uncommitted_len() > 0 {
+            let start = self.active.committed;
+            let commit = self.append(&WalRecord::Commit { start, heads }, |_| {});
+            self.active.committed = commit.extent.end();
+        }
+    }
+
+    /// Makes the commits durable, and then writes the marker. Can be repeated after an error.
+    pub(super) fn sync(&mut self) -> io::Result<()> {
+        let step_len = self.step_len();
+        let active = &mut self.active;
+        let (file, end) = (&*active.file, active.committed);
+        if end > active.file_len {
+            active.file_len = end;
+            // Zeros after a small commit spare the following syncs an update of the file's length.
+            // They are optional, so they do not have to fit on the disk.
+            let is_small = active.writer.unsynced_len() < step_len / 8;
+            if is_small && file.write_at(end, &vec![0; step_len as usize]).is_ok() {
+                active.file_len += step_len;
+            }
+        }
+        active.writer.sync(file)?;
+        if active.marker.end < end {
+            active.marker.advance(file, active.number, end)?;
+        }
+        Ok(())
+    }
+
+    /// Makes the latest marker durable. A failure loses only the marker, so the next call writes it
+    /// again.
+    pub(super) fn sync_marker(&mut self) -> io::Result<()> {
+        let active = &mut self.active;
+        let end = active.marker.end;
+        active.marker.advance(&*active.file, active.number, end)?;
+        active.file.sync()
+    }
+
+    /// Returns whether the active segment is complete. `heads_len` is the size of all heads, which
+    /// the next segment repeats.
+    pub(super) fn is_complete(&self, heads_len: u64) -> bool {
+        self.active.committed >= self.segment_len.max(4 * heads_len)
+    }
+
+    /// Starts the next segment. All records must be durable.
+    pub(super) fn roll(&mut self) -> io::Result<()> {
+        // Without its last marker, one damaged record would hide the rest of the last commit.
+        self.sync_marker()?;
+        self.active = ActiveSegment::create(&*self.disk, self.active.number + 1)?;
+        Ok(())
+    }
+
+    // ---- Reading ----
+
+    /// Reads the payload of a record that has been synced. Returns `None` if it is damaged.
+    pub(super) fn read(&mut self, location: Location) -> io::Result<Option<Bytes>> {
+        let Location { segment, extent } = location;
+        let file = match &self.reading {
+            _ if segment == self.active.number => &self.active.file,
+            Some((number, file)) if *number == segment => file,
+            _ => match self.disk.open(&name_of(segment)) {
+                Ok(file) => &self.reading.insert((segment, file)).1,
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+                Err(error) => return Err(error),
+            },
+        };
+        file_id(segment).read_record(&**file, extent)
+    }
+
+    // ---- Space ----
+
+    /// Counts a record as live.
+    pub(super) fn retain(&mut self, location: Location) {
+        self.usage.entry(location.segment).or_default().live += u64::from(location.extent.len);
+    }
+
+    /// Counts a live record as dead.
+    pub(super) fn release(&mut self, location: Location) {
+        self.usage.entry(location.segment).or_default().live -= u64::from(location.extent.len);
+    }
+
+    /// Returns the oldest segment if more than half of the log is dead.
+    pub(super) fn to_clean(&self) -> Option<u64> {
+        let sum = |of: fn(&SegmentUsage) -> u64| self.usage.values().map(of).sum::<u64>();
+        let limit = 2 * sum(|usage| usage.live) + 2 * self.segment_len;
+        let (oldest, _) = self.usage.first_key_value()?;
+        (sum(|usage| usage.written) > limit && *oldest < self.active.number).then_some(*oldest)
+    }
+
+    /// Removes the oldest segments that have no live record. The active segment must hold all heads
+    /// in a durable commit.
+    ///
+    /// Removing any other segment could remove the deletion of a group, but not its earlier heads.
+    pub(super) fn remove_dead(&mut self) -> io::Result<()> {
+        while let Some(oldest) = self.usage.first_entry()
+            && oldest.get().live == 0
+            && *oldest.key() < self.active.number
+        {
+            remove_if_present(&*self.disk, &name_of(*oldest.key()))?;
+            self.reading.take_if(|(number, _)| number == oldest.key());
+            oldest.remove();
+        }
+        Ok(())
+    }
+}
