@@ -84,7 +84,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> LogBuilder<'_, T> {
     /// Joins the log's group, and waits until this node has caught up.
     ///
     /// The node then has all retained messages, unless some are damaged or no member could send
-    /// them. [`GroupStatus::missing_events`](crate::groups::GroupStatus::missing_events) lists them.
+    /// them. The status lists those in
+    /// [`missing_events`](crate::groups::GroupStatus::missing_events).
     ///
     /// # Errors
     /// - [`LogError::Join`] if this node already has the log open, if the configuration is invalid,

@@ -17,7 +17,8 @@ const MAGIC: &[u8] = b"smalti backup 3\n";
 /// The length of a digest, in bytes.
 const DIGEST_LEN: usize = 32;
 
-/// A point-in-time copy of a group's state, taken with [`Groups::backup`].
+/// A point-in-time copy of a group's state, taken with
+/// [`Groups::backup`](crate::groups::Groups::backup).
 ///
 /// # Examples
 /// ```no_run

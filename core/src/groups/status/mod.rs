@@ -88,7 +88,8 @@ pub struct GroupStatus {
     /// is sealed. Members of the active generation report the conflict only while they are
     /// connected to a member of the sealed generation.
     pub conflict: Option<Conflict>,
-    /// Whether the leader has permitted this node to stop. See [`GroupConditions::safe_to_stop`].
+    /// Whether the leader has permitted this node to stop. See
+    /// [`safe_to_stop`](crate::groups::GroupConditions::safe_to_stop).
     pub may_stop: bool,
     /// The reason why the node can neither join nor create the group, or why its generation is not
     /// confirmed.

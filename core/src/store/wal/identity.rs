@@ -1,7 +1,7 @@
 //! The two files that identify a node and list the data that it must have.
 //!
-//! The files are overwritten in place, one after the other, so a crash or a damaged block leaves
-//! one of them intact.
+//! The files are overwritten in place and sequentially, so a crash or a damaged block leaves one of
+//! them intact.
 
 use std::collections::BTreeSet;
 use std::io;
