@@ -91,6 +91,7 @@ scripts! {
         a_replay_must_not_change_stored_events
         a_replaying_leader_does_not_block_a_copy
         a_shutdown_stores_the_remaining_events
+        a_snapshot_whose_events_are_unreachable_is_abandoned
         damage_is_repaired_from_another_member
         events_are_copied_before_a_snapshot_is_installed
         events_are_durable_before_a_snapshot_is_saved

@@ -38,6 +38,7 @@ impl GroupMachine {
         let Some(generation) = self.group.raft.generation() else {
             return;
         };
+        self.abandon_stalled_install(commit);
         // The member resumes its catch-up after the snapshot whose events it is copying.
         if self.transition.is_some() {
             return;

@@ -29,6 +29,7 @@ use crate::events::{EventHistory, SyncPoint};
 use crate::generations::merging::SwitchTarget;
 use crate::group::jobs::{Capture, StateOutcome, StateWork};
 use crate::replica::{RecoveryStart, Replica, SnapshotHeader};
+use crate::snapshots::EventFetch;
 use crate::{
     Ancestor, Computation, Entry, Event, Index, InstallError, Job, Position, RestoreError,
     Snapshot, StopReason,
@@ -216,6 +217,22 @@ impl GroupMachine {
             }
             Some(Goal::Switch(switch)) => group.is_valid_switch_target(now, &switch.0),
             _ => true,
+        }
+    }
+
+    /// Abandons a snapshot beyond the leader's `commit` index if no source has its events.
+    ///
+    /// The member that sent the snapshot is then disconnected. The leader emits those events only
+    /// after it has committed their entries, for which it may need this member to catch up.
+    pub(super) fn abandon_stalled_install(&mut self, commit: Index) {
+        let is_ahead = |transition: &mut Transition| match &transition.goal {
+            Goal::Install(downloaded) => downloaded.position().index > commit,
+            _ => false,
+        };
+        let fetch = self.event_fetch.as_ref();
+        if fetch.is_some_and(EventFetch::is_stalled) && self.transition.take_if(is_ahead).is_some()
+        {
+            self.update_event_target();
         }
     }
 

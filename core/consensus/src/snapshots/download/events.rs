@@ -63,6 +63,11 @@ impl EventFetch {
         self.is_exhausted
     }
 
+    /// Returns whether the fetch can only wait for a source to apply the wanted events.
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.retry_at.is_some() && !self.is_exhausted && !self.sources.is_pending(|_| true)
+    }
+
     /// Returns whether every source has stated that it lacks the wanted events.
     pub(crate) const fn has_no_copy(&self) -> bool {
         self.is_exhausted && !self.is_undecided
