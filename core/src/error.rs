@@ -9,7 +9,7 @@ use smalti_base::wire::ParsePeerAddrError;
 use crate::collections::{Collection, Lagged, OpenError, WriteError};
 use crate::functions::{CallError, CallRefusal, DispatchError, HandlerError};
 use crate::groups::{
-    BackupError, CommandError, DeleteError, InvalidBackup, JoinError, LeaveError, OperationError,
+    BackupError, CommandError, DeleteError, JoinError, LeaveError, OperationError,
     OperationRefused, QueryError, RestoreError, Stopped, TransferError,
 };
 use crate::leases::LeaseError;
@@ -70,7 +70,7 @@ pub enum ErrorKind {
     FailedPrecondition,
     /// Two nodes use incompatible schemas or versions.
     Incompatible,
-    /// A fixed limit is reached, such as the number of streams of a node.
+    /// A limit is reached, such as the number of streams of a node or the size of its disk.
     LimitExceeded,
     /// A queue is full. The caller should apply backpressure.
     Busy,
@@ -241,7 +241,6 @@ macro_rules! classify {
 classify! {
     type ParseIdError { _ => InvalidInput, }
     type ParsePeerAddrError { _ => InvalidInput, }
-    type InvalidBackup { _ => InvalidInput, }
     type InvalidTicket { _ => PermissionDenied, }
     type RestoreError { _ => Incompatible, }
     type DecodeError { _ => Incompatible, }
@@ -391,6 +390,7 @@ classify! {
         Self::Unencodable { .. } | Self::TooLong { .. } => InvalidInput,
         Self::IncompatibleVersion { .. } | Self::Refused(_) | Self::Undecodable(_) => Incompatible,
         Self::Busy(_) => Busy,
+        Self::DiskFull(_) => LimitExceeded,
         Self::ReadOnly(_) => PermissionDenied,
         Self::Conflict { .. } | Self::NotLeader(_) => FailedPrecondition,
         Self::TimedOut(_) => TimedOut,
@@ -431,7 +431,9 @@ classify! {
     } applied if |error| matches!(error, Self::Stopped(_) | Self::TimedOut);
 
     type BackupError {
-        Self::NotAMember => FailedPrecondition,
+        Self::NotAMember | Self::HasMessages => FailedPrecondition,
+        Self::NotABackup | Self::Corrupt => InvalidInput,
+        Self::Io(_) => Io,
         Self::ReadOnly => PermissionDenied,
         Self::Unavailable(_) | Self::Interrupted | Self::Unknown => Unavailable,
         Self::StateMachineMismatch | Self::Undecodable(_) => Incompatible,
@@ -461,12 +463,11 @@ classify! {
         Self::Backup(error) => error.kind(),
         Self::Link(error) => error.kind(),
         Self::Unauthenticated => PermissionDenied,
-        Self::InvalidBackup(_) => Incompatible,
     } applied if |error| match error {
         Self::Refused(error) => error.may_have_applied(),
         Self::Backup(error) => error.may_have_applied(),
         Self::Link(_) => true,
-        Self::Unauthenticated | Self::InvalidBackup(_) => false,
+        Self::Unauthenticated => false,
     };
 
     type OpenError {

@@ -2,6 +2,8 @@
 //!
 //! This module requires the `testing` feature. Applications do not need it.
 
+mod audit;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -11,6 +13,7 @@ use smalti_base::id::UniqueId;
 use smalti_base::unique_id;
 use smalti_base::wire::{decode, encode};
 
+pub use self::audit::audit_store;
 use crate::admin::{inspection, protocol, reads};
 use crate::groups::{ApplyContext, Serialized, StateMachine, Version};
 use crate::relays;

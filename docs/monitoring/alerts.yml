@@ -68,3 +68,32 @@ groups:
           severity: warn
         annotations:
           summary: "The p99 disk write latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
+      - alert: SmaltiDiskIsFillingUp
+        expr: smalti_disk_free_bytes / smalti_disk_capacity_bytes < 0.25
+        for: 5m
+        labels:
+          severity: warn
+        annotations:
+          summary: "Only {{ $value | humanizePercentage }} of the volume of {{ $labels.instance }} is free"
+      - alert: SmaltiDiskIsFull
+        expr: smalti_disk_full == 1
+        for: 1m
+        labels:
+          severity: page
+        annotations:
+          summary: "{{ $labels.instance }} rejects new data because its disk is full"
+          description: "See \"A full disk\" in the user guide."
+      - alert: SmaltiDiskWasDamaged
+        expr: smalti_disk_damage_total > 0 unless smalti_disk_damage_total == smalti_disk_damage_total offset 1h
+        labels:
+          severity: warn
+        annotations:
+          summary: "{{ $labels.instance }} has found damaged files; check its disk"
+      - alert: SmaltiDamageIsNotRepaired
+        expr: smalti_group_damaged == 1
+        for: 10m
+        labels:
+          severity: page
+        annotations:
+          summary: "The data of group {{ $labels.group }} on {{ $labels.instance }} is damaged and was not repaired"
+          description: "See \"Corruption\" in the user guide."

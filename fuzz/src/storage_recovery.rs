@@ -67,10 +67,17 @@ pub fn run(input: &[u8]) {
     };
     for (group, found) in found.into_iter().enumerate() {
         match &found {
-            Ok(_) => assert!(
-                found == INTACT.last[group] || (!has_markers && found == INTACT.before[group]),
-                "the store returns other data than was written"
-            ),
+            Ok(Some(salvaged)) if salvaged.damage.is_some() => {}
+            Ok(found) => {
+                let is = |written: &Contents| match (found, &written[group]) {
+                    (Some(found), Ok(Some(written))) => found.is_equivalent_to(written),
+                    _ => false,
+                };
+                assert!(
+                    is(&INTACT.last) || (!has_markers && is(&INTACT.before)),
+                    "the store returns other data than was written"
+                );
+            }
             Err(
                 StorageError::Corrupt { .. }
                 | StorageError::Missing { .. }
@@ -174,6 +181,7 @@ fn write(round: u64) -> Write {
             term: Term(round),
             vote: None,
             seals: [None; 4],
+            is_suspended: false,
         }),
         staged: has_snapshot.then_some(chunk),
         snapshot: has_snapshot.then_some(manifest),

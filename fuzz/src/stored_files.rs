@@ -1,8 +1,10 @@
 //! Reads files of records and backups on a small stack. The first byte of the input selects how the
 //! file is built.
 
+use std::pin::pin;
+use std::task::{Context, Poll, Waker};
+
 use bytes::{Bytes, BytesMut};
-use smalti_base::id::Digest;
 use smalti_base::text::escape;
 use smalti_core::groups::Backup;
 use smalti_core::runtime::Disk;
@@ -27,7 +29,7 @@ const FILE_ID: FileId = FileId {
 ///
 /// # Panics
 /// Panics if the reader does not return exactly the undamaged records of a file. Also panics if a
-/// backup changes when it is encoded and decoded again.
+/// backup has an unescaped name, or is accepted without its end record.
 pub fn run(input: &[u8]) {
     let select: Body = |input| {
         let mut script = Script::new(input);
@@ -74,17 +76,30 @@ fn damaged_records(input: &[u8]) {
     assert_eq!(read_records(file), undamaged);
 }
 
-/// Returns a backup file with the given contents and a valid digest.
-fn sealed(contents: &[u8]) -> Vec<u8> {
-    let digest = Digest::of("smalti backup", &[contents]);
-    [&b"smalti backup 3\n"[..], contents, digest.as_bytes()].concat()
+/// Returns a backup file whose first record has the given contents and valid checksums.
+fn sealed(contents: &[u8]) -> BytesMut {
+    let file = FileId {
+        kind: FileKind::Backup,
+        number: 1,
+    };
+    let mut bytes = file.header();
+    file.encode_record(0, &mut bytes, |out| out.extend_from_slice(contents));
+    bytes
+}
+
+/// Polls a future that only reads memory.
+fn complete<T>(future: impl Future<Output = T>) -> T {
+    match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(output) => output,
+        Poll::Pending => panic!("reading a backup in memory does not wait"),
+    }
 }
 
 fn backup(input: &[u8]) {
-    for file in [input.to_vec(), sealed(input)] {
-        if let Ok(backup) = Backup::from_bytes(&file) {
-            assert_eq!(backup.name(), escape(backup.name()));
-            assert_eq!(Backup::from_bytes(&backup.to_bytes()), Ok(backup));
+    for file in [input, &sealed(input)] {
+        if let Ok(backup) = complete(Backup::open(file)) {
+            assert_eq!(backup.info().name(), escape(backup.info().name()));
+            assert!(complete(backup.verify()).is_err() || file == input);
         }
     }
 }
@@ -95,8 +110,8 @@ fn backup(input: &[u8]) {
 /// Panics if the format of backups has changed.
 #[must_use]
 pub fn seeds() -> Vec<Seed> {
-    let padded = |len| [&[0; 32][..], b"\x03a\nb", &vec![1; len]].concat();
-    let is_backup = |contents: &Vec<u8>| Backup::from_bytes(&sealed(contents)).is_ok();
+    let padded = |len| [&[0; 33][..], b"\x03a\nb", &vec![1; len]].concat();
+    let is_backup = |contents: &Vec<u8>| complete(Backup::open(&sealed(contents)[..])).is_ok();
     let contents = (0..256).map(padded).find(is_backup);
     let contents = contents.expect("a backup starts with a group id and a name");
     let seeds = [

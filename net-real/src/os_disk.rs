@@ -144,6 +144,26 @@ impl Disk for OsDisk {
         Ok(names)
     }
 
+    #[cfg(unix)]
+    fn space(&self) -> io::Result<Option<smalti_core::runtime::DiskSpace>> {
+        let Some(directory) = &self.handle else {
+            return Ok(None);
+        };
+        let volume = rustix::fs::fstatvfs(directory)?;
+        let space = smalti_core::runtime::DiskSpace {
+            capacity: volume.f_blocks.saturating_mul(volume.f_frsize),
+            free: volume.f_bavail.saturating_mul(volume.f_frsize),
+        };
+        // Some file systems, such as ramfs, report no size.
+        Ok((space.capacity > 0).then_some(space))
+    }
+
+    fn usage(&self) -> io::Result<u64> {
+        // A file may be removed between the two calls.
+        let files = fs::read_dir(&self.directory)?.filter_map(|it| it.ok()?.metadata().ok());
+        Ok(files.map(|file| file.len()).sum())
+    }
+
     fn describe(&self) -> String {
         self.directory.display().to_string()
     }

@@ -106,6 +106,13 @@ impl Encoder {
         Ok(())
     }
 
+    /// Records whether the operation that is being encoded adds no data.
+    pub(super) const fn count_removal(&mut self, is_removal: bool) {
+        if let Some(batch) = &mut self.batch {
+            batch.removals = batch.removals.saturating_add(is_removal as u32);
+        }
+    }
+
     /// Encodes an operation that removes a value in order to return it.
     pub(super) fn pop(&mut self, variant: u32) -> Result<(), ElementEncodeError> {
         if let Some(batch) = &mut self.batch {

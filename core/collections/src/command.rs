@@ -24,6 +24,8 @@ pub struct Command<'a> {
     pub unverified_keys: Option<Digest>,
     /// The expected values, in the order of their operations.
     pub conditions: Vec<Condition>,
+    /// Whether the operations only remove elements or maintain leases, which a full disk permits.
+    pub adds_no_data: bool,
     /// The number of operations.
     pub count: u32,
     /// The concatenated encodings of the operations, which follow the other fields.

@@ -77,6 +77,8 @@ pub struct History<T> {
     after: Option<Index>,
     changes: usize,
     bytes: usize,
+    /// The limit on `bytes`.
+    bytes_max: usize,
 }
 
 impl<T> Clone for History<T> {
@@ -103,6 +105,7 @@ impl<T> History<T> {
             after: Some(Index::ZERO),
             changes: 0,
             bytes: 0,
+            bytes_max: BYTES_MAX,
         }
     }
 
@@ -131,7 +134,17 @@ impl<T> History<T> {
             changes: changes.into(),
             bytes,
         }));
-        while self.changes > CHANGES_MAX || self.bytes > BYTES_MAX {
+        self.evict();
+    }
+
+    /// Sets the limit on the size in bytes, which never exceeds 16 MiB.
+    pub(crate) fn set_limit(&mut self, bytes: usize) {
+        self.bytes_max = bytes.min(BYTES_MAX);
+        self.evict();
+    }
+
+    fn evict(&mut self) {
+        while self.changes > CHANGES_MAX || self.bytes > self.bytes_max {
             let Some(dropped) = self.entries.pop_front() else {
                 break;
             };

@@ -106,6 +106,11 @@ impl CollectionMachine {
         &self.history
     }
 
+    /// Limits the size of the [history](Self::history) in bytes.
+    pub fn limit_history(&mut self, bytes: usize) {
+        self.history.set_limit(bytes);
+    }
+
     /// Sets the log index of the current state. If the state was replaced, the history resumes
     /// after this index.
     pub fn begin_history(&mut self, index: Index) {

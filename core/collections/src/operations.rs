@@ -29,6 +29,8 @@ pub(crate) struct BatchSummary {
     /// Whether the batch has an element that an older version may be unable to decode.
     pub(crate) requires_version: bool,
     pub(crate) has_pops: bool,
+    /// The number of operations that add no data.
+    pub(crate) removals: u32,
     pub(crate) expectations: Vec<Expectation>,
 }
 
@@ -138,6 +140,7 @@ impl Operations {
                 .iter()
                 .map(Expectation::condition)
                 .collect(),
+            adds_no_data: summary.removals == self.count,
             count: self.count,
             operations: &self.encoded,
         }

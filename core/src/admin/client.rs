@@ -1,16 +1,18 @@
 //! The client's side of the admin protocol.
 
+use futures_util::future::try_join;
 use smalti_base::id::{GroupId, PeerId};
 use smalti_consensus::keys::{OperatorKeys, OperatorProof};
+use tokio::io::{AsyncWrite, AsyncWriteExt};
 
 use super::protocol::{
     AdminAccepted, AdminMessage, AdminProtocol, Command, OperationError, Request, VerifiedMember,
-    recv_parts, send_parts, session,
+    pipe, recv_part, send_parts, session,
 };
 use super::reads::{JsonReader, RECEIVE_TIMEOUT};
 use crate::connections::link::Link;
 use crate::connections::{Connections, LinkError};
-use crate::groups::{Backup, GroupCredentials, Groups, Operation};
+use crate::groups::{Backup, BackupInfo, GroupCredentials, Groups, Operation};
 use crate::tickets::Gate;
 
 /// The client's side of one request for a group.
@@ -54,21 +56,49 @@ impl<'a> AdminClient<'a> {
 
     pub(crate) async fn backup(
         self,
-        progress: &mut (dyn FnMut(usize) + Send),
-    ) -> Result<Backup, OperationError> {
+        out: &mut (dyn AsyncWrite + Send + Unpin),
+        progress: &mut (dyn FnMut(u64) + Send),
+    ) -> Result<BackupInfo, OperationError> {
         let (mut link, _) = self.request(Command::Backup).await?;
-        recv_parts(self.groups.tasks(), &mut link, progress).await
+        let (mut writer, reader) = pipe();
+        let receive = async move {
+            let mut total = 0;
+            while let Some(part) = recv_part(self.groups.tasks(), &mut link).await?
+                && writer.write_all(&part).await.is_ok()
+            {
+                total += part.len() as u64;
+                progress(total);
+            }
+            Ok::<_, OperationError>(())
+        };
+        let copy = async { Ok(Backup::open(reader).await?.copy_to(out).await?) };
+        Ok(try_join(receive, copy).await?.1)
     }
 
     pub(crate) async fn restore(
         self,
-        backup: &Backup,
-        progress: &mut (dyn FnMut(usize) + Send),
+        backup: Backup<'_>,
+        progress: &mut (dyn FnMut(u64) + Send),
     ) -> Result<(), OperationError> {
-        let (mut link, _) = self.request(Command::Restore).await?;
-        send_parts(self.groups.tasks(), &mut link, backup, progress).await?;
-        link.send(&AdminMessage::End(Ok(()))).await?;
-        match link.recv().await? {
+        let (link, _) = self.request(Command::Restore).await?;
+        let (mut sender, mut receiver) = link.split();
+        let (mut writer, reader) = pipe();
+        let upload = async {
+            let copy = async move { Ok(backup.copy_to(&mut writer).await?) };
+            let send = async {
+                let sent = send_parts(self.groups.tasks(), &mut sender, reader, progress);
+                Ok::<_, OperationError>(sent.await?)
+            };
+            try_join(copy, send).await?;
+            sender.send(&AdminMessage::End(Ok(()))).await?;
+            std::future::pending().await
+        };
+        // The node may refuse the backup before it has received all of it.
+        let response = crate::select! {
+            response = receiver.recv() => response?,
+            failed = upload => return failed,
+        };
+        match response {
             Some(AdminMessage::End(done)) => Ok(done?),
             Some(AdminMessage::Answer(Err(reason))) => Err(reason.into()),
             _ => Err(LinkError::NoResponse { peer: self.peer }.into()),

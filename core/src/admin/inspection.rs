@@ -15,7 +15,7 @@ use crate::collections::export::{CollectionKind, ExportedCollection};
 use crate::connections::{Connections, LinkError};
 use crate::discovery::Discovery;
 use crate::functions::Functions;
-use crate::groups::metrics::GroupMetrics;
+use crate::groups::metrics::{DiskMetrics, GroupMetrics};
 use crate::groups::{Conflict, Groups, Unavailable};
 use crate::meters::{Direction, FunctionMetrics, FunctionRole, StreamMetrics};
 use crate::streams::Streams;
@@ -42,6 +42,8 @@ pub(crate) enum Report {
     Function(Box<FunctionReport>),
     /// Sent once per stream for which the node retains a history.
     History(HistoryReport),
+    /// Sent if the node has a data directory.
+    Disk(DiskMetrics),
     /// The name of a voter that has left the catalog.
     Voter(
         PeerId,
@@ -70,6 +72,8 @@ pub(crate) enum Report {
 pub struct Inspection {
     /// The names of the node's tags. Tags whose names the node does not know are omitted.
     pub tags: BTreeMap<Tag, Box<str>>,
+    /// The size and the health of the node's data directory, if it has one.
+    pub disk: Option<DiskMetrics>,
     /// The node's groups, including those of collections.
     pub groups: Vec<GroupReport>,
     /// The streams that the node has produced or consumed.
@@ -176,6 +180,8 @@ pub struct GroupReport {
     pub unavailable: Option<Unavailable>,
     /// The kind of the collection, or `None` for a group with a custom state machine.
     pub collection: Option<CollectionKind>,
+    /// The offset of the next message of a log, or of the next event of a state machine.
+    pub next_offset: u64,
 }
 
 impl GroupReport {
@@ -194,6 +200,7 @@ impl GroupReport {
             is_online: status.is_online,
             missing: status.quorum_lost,
             conflict: status.conflict,
+            next_offset: groups.next_offset(metrics.group),
             collection: ExportedCollection::find(groups, metrics.group).map(|it| it.kind),
             // Truncate the cause. It can contain a panic message, which could make the report too
             // large to send.
@@ -248,7 +255,7 @@ pub(crate) struct InspectionSources {
 impl InspectionSources {
     /// Returns the reports that answer an inspection.
     pub(super) fn reports(&self) -> Vec<Report> {
-        let mut reports = Vec::new();
+        let mut reports = Vec::from_iter(self.groups.disk_metrics().map(Report::Disk));
         for tag in self.discovery.me().tags() {
             reports.extend(
                 tag.name()
@@ -301,6 +308,7 @@ pub(crate) async fn inspect(
         };
         match report {
             Report::Tag(tag, name) => drop(inspection.tags.insert(tag, name)),
+            Report::Disk(disk) => inspection.disk = Some(disk),
             Report::Group(report) => inspection.groups.push(*report),
             Report::Stream(report) => inspection.streams.push(*report),
             Report::Function(report) => inspection.functions.push(*report),

@@ -31,10 +31,11 @@ pub use crate::connections::RefusalReason;
 use crate::discovery::Discovery;
 use crate::functions::Functions;
 use crate::groups::Groups;
-pub use crate::groups::metrics::GroupMetrics;
+pub use crate::groups::metrics::{DiskMetrics, GroupMetrics};
 pub use crate::meters::{
     Direction, FunctionMetrics, FunctionRole, HistogramSnapshot, Retained, StreamMetrics,
 };
+pub use crate::runtime::DiskSpace;
 use crate::store::Store;
 use crate::streams::Streams;
 
@@ -101,6 +102,8 @@ pub struct MetricsSnapshot {
     pub refusals: BTreeMap<RefusalReason, u64>,
     /// The latency of disk writes, including the sync, or `None` without a data directory.
     pub disk_writes: Option<HistogramSnapshot>,
+    /// The size and the health of the data directory, if the node has one.
+    pub disk: Option<DiskMetrics>,
     /// The streams that are open on this node, or were closed in the last five minutes.
     pub streams: Vec<StreamMetrics>,
     /// The groups that the node has joined, including those of collections.
@@ -147,6 +150,7 @@ impl Metrics {
             violations: self.violations(),
             refusals: self.connections.refusals(),
             disk_writes: self.store.as_ref().map(Store::writes),
+            disk: self.groups.disk_metrics(),
             streams: self.streams.metrics(),
             groups: self.groups.metrics(),
             functions: self.functions.metrics(),

@@ -10,8 +10,8 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::{Registry, Unit};
 
 use super::metrics::{
-    Direction, FunctionMetrics, FunctionRole, GroupMetrics, HistogramSnapshot, Metrics,
-    MetricsSnapshot, StreamMetrics,
+    Direction, DiskMetrics, FunctionMetrics, FunctionRole, GroupMetrics, HistogramSnapshot,
+    Metrics, MetricsSnapshot, StreamMetrics,
 };
 
 impl Metrics {
@@ -89,6 +89,7 @@ impl Collector for SnapshotCollector {
             violations,
             refusals,
             disk_writes,
+            disk,
             streams,
             groups,
             functions,
@@ -131,10 +132,34 @@ impl Collector for SnapshotCollector {
             let help = "Latency of durable writes.";
             metrics.histogram("disk_write", help, [(no_labels(), writes)])?;
         }
+        if let Some(disk) = disk {
+            encode_disk(&mut metrics, disk)?;
+        }
         encode_streams(&mut metrics, streams)?;
         encode_functions(&mut metrics, functions)?;
         encode_groups(&mut metrics, groups)
     }
+}
+
+fn encode_disk(metrics: &mut MetricsWriter<'_, '_>, disk: &DiskMetrics) -> fmt::Result {
+    let one = |value| [(no_labels(), value)];
+    let help = "Size of the files in the data directory.";
+    metrics.gauge("disk_used_bytes", help, one(disk.used))?;
+    if let Some(space) = disk.space {
+        let help = "Size of the volume that holds the data directory.";
+        metrics.gauge("disk_capacity_bytes", help, one(space.capacity))?;
+        metrics.gauge(
+            "disk_free_bytes",
+            "Free space on that volume.",
+            one(space.free),
+        )?;
+    }
+    let help = "1 if this node rejects new data for lack of space.";
+    metrics.gauge("disk_full", help, one(disk.is_full.into()))?;
+    let help = "Times that damage was found in a group or in a shared file.";
+    metrics.counter("disk_damage", help, None, one(disk.damage_found))?;
+    let help = "Completed repairs of such damage.";
+    metrics.counter("disk_repairs", help, None, one(disk.repairs))
 }
 
 fn encode_streams(metrics: &mut MetricsWriter<'_, '_>, streams: &[StreamMetrics]) -> fmt::Result {
@@ -196,7 +221,7 @@ fn encode_functions(
 type GroupMetric<'a, T> = (&'static str, &'static str, fn(&'a GroupMetrics) -> T);
 
 fn encode_groups(metrics: &mut MetricsWriter<'_, '_>, groups: &[GroupMetrics]) -> fmt::Result {
-    let gauges: [GroupMetric<u64>; 10] = [
+    let gauges: [GroupMetric<u64>; 11] = [
         (
             "group_leads",
             "1 if this node is the leader of the group.",
@@ -216,6 +241,11 @@ fn encode_groups(metrics: &mut MetricsWriter<'_, '_>, groups: &[GroupMetrics]) -
             "group_conflict",
             "1 if this node knows of a conflict between generations that waits for an operator.",
             |it| it.status.conflict.is_some().into(),
+        ),
+        (
+            "group_damaged",
+            "1 if this node's stored data of the group is damaged and not repaired yet.",
+            |it| it.status.is_damaged().into(),
         ),
         (
             "group_ready",

@@ -5,17 +5,18 @@
 //! the request and answers with its own proof. The parts of a backup or the contents of a
 //! collection follow the answer.
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::GroupId;
 use smalti_base::time::Duration;
 use smalti_base::wire::Alpn;
 use smalti_consensus::keys::{AdminSession, MemberProof, OperatorProof};
+use tokio::io::{AsyncReadExt, DuplexStream};
 
 use super::inspection::Report;
 use crate::connections::LinkError;
-use crate::connections::link::{Access, Link, Protocol};
-use crate::groups::{Backup, BackupError, InvalidBackup, Operation, OperationRefused};
+use crate::connections::link::{Access, Link, LinkSender, Protocol};
+use crate::groups::{BackupError, Operation, OperationRefused};
 use crate::task::Tasks;
 
 /// The label of the TLS exporter that binds the proofs to their connection.
@@ -23,9 +24,6 @@ const EXPORTER_LABEL: &[u8] = b"EXPORTER-smalti-admin";
 
 /// The maximum number of backup bytes in one message.
 const PART_LEN: usize = 64 << 10;
-
-/// The maximum size of a received backup, in bytes.
-const BACKUP_LEN_MAX: usize = 4 << 30;
 
 /// The time after which a transfer without progress fails. It includes the wait for the first part,
 /// during which the node may be taking a large backup.
@@ -127,12 +125,9 @@ pub enum OperationError {
     /// backup data was sent or accepted.
     #[error("the node has not proved that it is a writer of the group with the given credentials")]
     Unauthenticated,
-    /// The node failed to take or restore the backup.
+    /// The backup could not be taken, transferred or restored.
     #[error(transparent)]
     Backup(#[from] BackupError),
-    /// The node sent data that is not a valid backup.
-    #[error("the node sent an invalid backup: {0}")]
-    InvalidBackup(#[from] InvalidBackup),
     /// The node is unreachable or did not respond. The operation may have taken effect.
     #[error(transparent)]
     Link(#[from] LinkError),
@@ -148,54 +143,40 @@ pub(super) fn session(
     Ok(AdminSession { group, exporter })
 }
 
-/// Sends a backup, and reports the number of bytes sent so far to `progress`.
+/// Returns the two ends of a buffer between a link and the reader or writer of a backup.
+pub(super) fn pipe() -> (DuplexStream, DuplexStream) {
+    tokio::io::duplex(4 * PART_LEN)
+}
+
+/// Sends the bytes of `pipe` until its writer is dropped, and reports their number to `progress`.
 pub(super) async fn send_parts(
     tasks: &Tasks,
-    link: &mut Link<AdminProtocol>,
-    backup: &Backup,
-    progress: &mut (dyn FnMut(usize) + Send),
+    sender: &mut LinkSender<AdminProtocol>,
+    mut pipe: DuplexStream,
+    progress: &mut (dyn FnMut(u64) + Send),
 ) -> Result<(), LinkError> {
-    let (bytes, peer) = (backup.to_bytes(), link.peer());
-    for start in (0..bytes.len()).step_by(PART_LEN) {
-        let end = bytes.len().min(start + PART_LEN);
-        let part = AdminMessage::Part(bytes.slice(start..end));
-        let sent = tasks
-            .timeout(PART_TIMEOUT, "backup part", link.send(&part))
-            .await;
-        sent.ok_or(LinkError::NoResponse { peer })??;
-        progress(end);
+    let (peer, mut total) = (sender.connection().peer(), 0);
+    let mut buffer = vec![0; PART_LEN];
+    while let Ok(len @ 1..) = pipe.read(&mut buffer).await {
+        let part = AdminMessage::Part(Bytes::copy_from_slice(&buffer[..len]));
+        let sent = tasks.timeout(PART_TIMEOUT, "backup part", sender.send(&part));
+        sent.await.ok_or(LinkError::NoResponse { peer })??;
+        total += len as u64;
+        progress(total);
     }
     Ok(())
 }
 
-/// Receives a backup, and reports the number of bytes received so far to `progress`.
-pub(super) async fn recv_parts(
+/// Receives the next part of a backup, or `None` at its end.
+pub(super) async fn recv_part(
     tasks: &Tasks,
     link: &mut Link<AdminProtocol>,
-    progress: &mut (dyn FnMut(usize) + Send),
-) -> Result<Backup, OperationError> {
-    let mut bytes = BytesMut::new();
-    loop {
-        let next = tasks
-            .timeout(PART_TIMEOUT, "backup part", link.recv())
-            .await;
-        match next.transpose()?.flatten() {
-            Some(AdminMessage::Part(part)) if bytes.len() + part.len() > BACKUP_LEN_MAX => {
-                return Err(InvalidBackup::TooLong.into());
-            }
-            Some(AdminMessage::Part(part)) => {
-                bytes.extend_from_slice(&part);
-                progress(bytes.len());
-            }
-            Some(AdminMessage::End(end)) => {
-                end?;
-                return Ok(Backup::from_bytes(&bytes)?);
-            }
-            Some(_) => return Err(InvalidBackup::NotABackup.into()),
-            None => {
-                let peer = link.peer();
-                return Err(LinkError::NoResponse { peer }.into());
-            }
-        }
+) -> Result<Option<Bytes>, OperationError> {
+    let next = tasks.timeout(PART_TIMEOUT, "backup part", link.recv());
+    match next.await.transpose()?.flatten() {
+        Some(AdminMessage::Part(part)) => Ok(Some(part)),
+        Some(AdminMessage::End(end)) => Ok(end.map(|()| None)?),
+        Some(_) => Err(BackupError::NotABackup.into()),
+        None => Err(LinkError::NoResponse { peer: link.peer() }.into()),
     }
 }

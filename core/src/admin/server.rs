@@ -3,18 +3,20 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use futures_util::future::join;
 use smalti_base::id::{GroupId, PeerId};
 use smalti_consensus::keys::{AdminSession, MemberProof};
+use tokio::io::AsyncWriteExt;
 
 use super::inspection::InspectionSources;
 use super::protocol::{
     AdminAccepted, AdminMessage, AdminProtocol, Command, OperationError, PART_TIMEOUT, Request,
-    recv_parts, send_parts, session,
+    pipe, recv_part, send_parts, session,
 };
 use super::reads;
 use crate::connections::link::Link;
 use crate::connections::{LinkError, Listener, Permit};
-use crate::groups::{Backup, BackupError, Groups, Keyring, OperationRefused};
+use crate::groups::{Backup, Groups, Keyring, OperationRefused};
 use crate::runtime::Reservation;
 use crate::task::{Tasks, warn_limited};
 
@@ -113,15 +115,7 @@ impl AdminResponder {
         match command {
             Command::Verify | Command::Operate(_) => Ok(()),
             Command::Backup => self.send_backup(group).await,
-            Command::Restore => {
-                let received = recv_parts(groups.tasks(), &mut self.link, &mut |_| {}).await;
-                // Authorize the operator again. It controls how long the upload takes, and its
-                // ticket may have expired in the meantime.
-                match authorized().await {
-                    Ok(_) => self.restore(group, received).await,
-                    Err(reason) => self.send_answer(request, Err(reason)).await,
-                }
-            }
+            Command::Restore => self.restore(request, authorized).await,
             Command::Read { watch } => {
                 let reservation = self.reservation.as_ref();
                 reads::respond(&groups, &mut self.link, reservation, group, watch).await
@@ -154,32 +148,56 @@ impl AdminResponder {
     }
 
     async fn send_backup(&mut self, group: GroupId) -> Result<(), LinkError> {
-        let groups = &self.node.groups;
-        let backup = groups.backup(group).await;
-        if let Ok(backup) = &backup {
-            send_parts(groups.tasks(), &mut self.link, backup, &mut |_| {}).await?;
-        }
-        self.link.send(&AdminMessage::End(backup.map(drop))).await
+        let (groups, (mut writer, reader)) = (&self.node.groups, pipe());
+        let take = async move { groups.backup(group, &mut writer).await.map(drop) };
+        let (sender, _) = self.link.halves();
+        let (taken, sent) = join(
+            take,
+            send_parts(groups.tasks(), sender, reader, &mut |_| {}),
+        )
+        .await;
+        sent?;
+        self.link.send(&AdminMessage::End(taken)).await
     }
 
-    async fn restore(
+    async fn restore<F: Future<Output = Result<AdminAccepted, OperationRefused>>>(
         &mut self,
-        group: GroupId,
-        received: Result<Backup, OperationError>,
+        request: &Request,
+        authorized: impl Fn() -> F,
     ) -> Result<(), LinkError> {
-        let groups = &self.node.groups;
-        let end = match received {
+        let (groups, (mut writer, reader)) = (&self.node.groups, pipe());
+        let link = &mut self.link;
+        let receive = async move {
+            while let Some(part) = recv_part(groups.tasks(), link).await? {
+                // The operator controls how long the upload takes, and its ticket may expire.
+                authorized().await?;
+                // The restore reports why it has stopped to read.
+                let _ = writer.write_all(&part).await;
+            }
+            drop(writer);
             // Abort the restore if the link closes. The operator can no longer learn the result,
             // and may retry the restore on another node.
-            Ok(backup) => crate::select! {
-                restored = groups.restore(group, &backup) => restored.map(drop),
-                _ = self.link.recv() => return Ok(()),
+            link.recv().await?;
+            Ok::<_, OperationError>(())
+        };
+        let restore = async {
+            groups
+                .restore(request.group, Backup::open(reader).await?)
+                .await
+        };
+        let end = crate::select! {
+            restored = restore => restored.map(drop),
+            received = receive => match received {
+                Err(OperationError::Link(error)) => return Err(error),
+                Err(OperationError::Refused(reason)) => {
+                    return self.send_answer(request, Err(reason)).await;
+                }
+                Err(OperationError::Backup(error)) => Err(error),
+                Ok(()) | Err(OperationError::Unauthenticated) => return Ok(()),
             },
-            Err(OperationError::Link(error)) => return Err(error),
-            Err(error) => Err(BackupError::Undecodable(error.to_string())),
         };
         if let Err(error) = &end {
-            let group = groups.name_of(group);
+            let group = self.node.groups.name_of(request.group);
             tracing::warn!(%group, %error, "failed to restore a backup");
         }
         self.link.send(&AdminMessage::End(end)).await

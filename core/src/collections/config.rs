@@ -268,12 +268,13 @@ impl CollectionConfig {
     /// # Examples
     /// ```
     /// use smalti::collections::CollectionConfig;
-    /// use smalti::groups::{Backup, OperationError};
-    /// use smalti::{GroupId, Network, PeerId};
+    /// use smalti::{Error, GroupId, Network, PeerId};
     ///
-    /// async fn save(node: &Network, peer: PeerId, id: GroupId) -> Result<Backup, OperationError> {
+    /// async fn save(node: &Network, peer: PeerId, id: GroupId) -> Result<Vec<u8>, Error> {
     ///     let credentials = CollectionConfig::default().credentials("prices", id);
-    ///     node.backup(peer, credentials, |_| {}).await
+    ///     let mut bytes = Vec::new();
+    ///     node.backup(peer, credentials, &mut bytes, |_| {}).await?;
+    ///     Ok(bytes)
     /// }
     /// ```
     #[must_use]

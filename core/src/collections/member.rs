@@ -158,6 +158,15 @@ impl ReplicatedState for CollectionMember {
         self.change(false, |machine| machine.expire(context));
     }
 
+    fn adds_data(&self) -> fn(&[u8]) -> bool {
+        |bytes| Command::decode(bytes).is_none_or(|command| !command.adds_no_data)
+    }
+
+    fn set_cache_limit(&mut self, bytes: u64) {
+        let bytes = bytes.try_into().unwrap_or(usize::MAX);
+        self.change(false, |machine| machine.limit_history(bytes));
+    }
+
     fn size_hint(&self) -> usize {
         self.read(CollectionMachine::item_count)
     }

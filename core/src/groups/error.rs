@@ -141,6 +141,7 @@ impl From<StopReason> for Stopped {
             StopReason::Snapshot(reason) => Self::Snapshot(reason),
             StopReason::Differs(difference) => Self::Incompatible(difference),
             StopReason::Diverged(index) => Self::Diverged(index),
+            StopReason::HistoryConflict(index) => Self::HistoryConflict(index),
             StopReason::EventsDiffer { offset } => Self::EventsDiffer { offset },
         }
     }
@@ -208,8 +209,16 @@ pub enum CommandError<C> {
         /// The encoded length in bytes.
         len: usize,
     },
-    /// This node's queue of undecided commands is full. The command was not applied.
+    /// This node's queue of undecided commands is full, or the messages of a backup are being
+    /// restored. The command was not applied.
     Busy(C),
+    /// The command [adds data](crate::groups::StateMachine::adds_data), and the disk of this node,
+    /// of the leader or of too many voters is full. The command was not applied.
+    ///
+    /// A disk counts as full once less than an eighth of it, and at most 256 MiB, is free. Reads,
+    /// removals, acknowledgements, leases, backups and deletions continue to work, and the group
+    /// accepts data again within seconds after space has been freed.
+    DiskFull(C),
     /// This node is read-only, because it has the write verifier but not the write key. The command
     /// was not sent.
     ReadOnly(C),
@@ -295,6 +304,7 @@ impl<C> CommandError<C> {
             | Self::IncompatibleVersion { command, .. }
             | Self::TooLong { command, .. }
             | Self::Busy(command)
+            | Self::DiskFull(command)
             | Self::ReadOnly(command)
             | Self::NotLeader(command)
             | Self::Conflict { command, .. }
@@ -364,6 +374,7 @@ impl<C> CommandError<C> {
                 len,
             },
             Self::Busy(command) => CommandError::Busy(change(command)),
+            Self::DiskFull(command) => CommandError::DiskFull(change(command)),
             Self::NotLeader(command) => CommandError::NotLeader(change(command)),
             Self::ReadOnly(command) => CommandError::ReadOnly(change(command)),
             Self::Conflict { command, conflict } => CommandError::Conflict {
@@ -421,6 +432,10 @@ impl<C> fmt::Display for CommandError<C> {
             Self::Busy(_) => {
                 f.write_str("too many commands are pending; wait for some of them to complete")
             }
+            Self::DiskFull(_) => f.write_str(
+                "the command was not applied: the disk of this node or of a voter is full; remove \
+                 data or enlarge the volume",
+            ),
             Self::NotLeader(_) => {
                 f.write_str("the command was not applied: this node is not the leader of its term")
             }
@@ -469,6 +484,7 @@ impl<C> fmt::Debug for CommandError<C> {
             Self::IncompatibleVersion { .. } => "IncompatibleVersion",
             Self::TooLong { .. } => "TooLong",
             Self::Busy(_) => "Busy",
+            Self::DiskFull(_) => "DiskFull",
             Self::NotLeader(_) => "NotLeader",
             Self::ReadOnly(_) => "ReadOnly",
             Self::Discarded { .. } => "Discarded",

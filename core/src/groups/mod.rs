@@ -70,7 +70,7 @@ mod worker;
 
 pub use admin::authorization::GroupCredentials;
 pub(crate) use admin::authorization::Keyring;
-pub use admin::backup::{Backup, BackupError, InvalidBackup};
+pub use admin::backup::{Backup, BackupError, BackupInfo};
 pub use admin::operation::{Operation, OperationRefused};
 pub(crate) use admin::skipped::SkippedEntries;
 pub use api::admin::GroupAdmin;

@@ -14,6 +14,7 @@ use smalti_consensus::events::EventBatch;
 use super::error::LogError;
 use crate::groups::outputs::EventClient;
 use crate::groups::{Group, Groups, Stopped};
+use crate::store::events::file::READ_LEN;
 use crate::store::events::reader::{EventRead, EventStore};
 
 /// A reader that is efficient for ascending offsets.
@@ -75,10 +76,10 @@ impl MessageFetcher {
             // A single lookup reads one batch, and a reader that continues reads more each time.
             let offsets = offset..offset.saturating_add(self.read_ahead);
             self.read_ahead = self.read_ahead.saturating_mul(4);
-            match self.store.read(offsets).await {
+            match self.store.read(offsets, READ_LEN).await {
                 EventRead::Events(batches) => self.buffer(batches),
                 EventRead::Trimmed(first) => return Err(LogError::NotRetained { offset, first }),
-                EventRead::Damaged | EventRead::Failed => {
+                EventRead::Damaged(_) | EventRead::Failed => {
                     let copy =
                         EventClient::fetch(&self.groups, self.group, &status.lineage, offset);
                     let batch = Box::pin(copy).await.ok_or(LogError::Damaged { offset })?;

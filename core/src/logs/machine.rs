@@ -142,6 +142,14 @@ impl LogMachine {
     }
 }
 
+impl crate::groups::BackupInfo {
+    /// Returns whether this is the backup of a [`Log`](super::Log).
+    #[must_use]
+    pub fn is_log(&self) -> bool {
+        self.machine == UniqueId::from(LOG_KIND)
+    }
+}
+
 impl ReplicatedState for LogMachine {
     fn signature(&self) -> UniqueId {
         UniqueId::from(LOG_KIND)
@@ -167,6 +175,14 @@ impl ReplicatedState for LogMachine {
         self.state.on_timer(id, context);
     }
 
+    fn refers_to_events(&self) -> bool {
+        true
+    }
+
+    fn adds_data(&self) -> fn(&[u8]) -> bool {
+        |mut command| matches!(wire::take(&mut command), Ok(LogOperation::Append { .. }))
+    }
+
     fn is_canonical(&self) -> bool {
         true
     }
@@ -186,14 +202,6 @@ impl ReplicatedState for LogMachine {
         let snapshot = LogSnapshot::decode(&chunks.read_to_end()?)?;
         self.state = snapshot.state;
         self.highest_required_version = snapshot.highest_required_version;
-        Ok(())
-    }
-
-    fn restore_backup(&mut self, _: ApplyContext, chunks: &[Bytes]) -> Result<(), RestoreError> {
-        let backup = LogSnapshot::decode(chunks)?;
-        self.state.restore_backup(backup.state);
-        // A restore removes no messages, so it does not lower the version.
-        self.require(backup.highest_required_version);
         Ok(())
     }
 
@@ -267,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_replaces_the_required_version_but_a_backup_never_lowers_it() {
+    fn a_snapshot_replaces_the_required_version() {
         let mut log = LogMachine::new(ConsensusConfig::default());
         append(&mut log, 0, 1);
         append(&mut log, 1, 0);
@@ -276,8 +284,6 @@ mod tests {
         assert!(log.check_backup(&chunks[..1]).is_err());
 
         append(&mut log, 2, 2);
-        log.restore_backup(ApplyContext::default(), &chunks)
-            .unwrap();
         assert_eq!(log.highest_required_version(), 2);
         log.restore(ChunkReader::new(&chunks)).unwrap();
         assert_eq!(log.highest_required_version(), 1);

@@ -53,6 +53,7 @@ pub struct NetworkBuilder {
     addresses: Vec<SocketAddr>,
     bootstrap_wait: Option<Duration>,
     bootstrap_expect: Option<u32>,
+    cache_bytes: Option<u64>,
     discovery: ConfigBuilder,
     data_dir: Option<PathBuf>,
     bonds: Option<bonds::Config>,
@@ -93,6 +94,7 @@ impl NetworkBuilder {
             addresses: Vec::new(),
             bootstrap_wait: None,
             bootstrap_expect: None,
+            cache_bytes: None,
             discovery: ConfigBuilder::default(),
             data_dir: None,
             bonds: None,
@@ -361,6 +363,13 @@ impl NetworkBuilder {
     /// stored data when it starts, so the startup time grows with the size of the directory.
     pub fn with_data_dir(mut self, directory: impl Into<PathBuf>) -> Self {
         self.data_dir = Some(directory.into());
+        self
+    }
+
+    /// Sets the [memory budget](Config::cache_bytes) of the node's groups in bytes. Default: 32
+    /// MiB.
+    pub const fn with_cache_bytes(mut self, bytes: u64) -> Self {
+        self.cache_bytes = Some(bytes);
         self
     }
 

@@ -55,6 +55,13 @@ pub struct Config {
     /// The directory for the node's key and durable data.
     /// See [`with_data_dir`](super::NetworkBuilder::with_data_dir).
     pub data_dir: Option<PathBuf>,
+    /// The memory in bytes that all groups together use for applied log entries, change histories
+    /// and recent messages. Default: 32 MiB.
+    ///
+    /// The states themselves are not included. A group exceeds its share if its state is larger
+    /// than a quarter of that share, because it retains about twice the state's size in entries. A
+    /// larger budget lets members and change streams lag further before they need a snapshot.
+    pub cache_bytes: Option<u64>,
     /// How long bootstrap peers without stored state wait for existing members.
     /// See [`with_bootstrap_wait`](super::NetworkBuilder::with_bootstrap_wait).
     #[serde(with = "humantime_serde")]

@@ -21,7 +21,7 @@ use crate::connections::{Connections, LinkError, PeerPath};
 use crate::discovery::Discovery;
 use crate::discovery::known_peers::KnownPeers;
 use crate::functions::Functions;
-use crate::groups::{Backup, GroupCredentials, Groups, Operation};
+use crate::groups::{Backup, BackupInfo, GroupCredentials, Groups, Operation};
 use crate::leases::LeaseTasks;
 use crate::network::Build;
 use crate::runtime::{BindError, Endpoint};
@@ -440,19 +440,19 @@ impl Network {
         self.admin_client(peer, group.into()).verify().await
     }
 
-    /// Requests a [backup](crate::groups::Groups::backup) of a group from `peer`.
+    /// Requests a [backup](crate::groups::Groups::backup) of a group from `peer`, and writes it to
+    /// `out`.
     ///
     /// The request is authorized as for [`operate`](Self::operate). No data is accepted until the
     /// peer has proved that it is a writer of the group. `progress` is called with the number of
     /// bytes received so far.
     ///
     /// # Errors
-    /// Returns the errors of [`verify_member`](Self::verify_member), [`OperationError::Backup`] if
-    /// the peer cannot take the backup, and [`OperationError::InvalidBackup`] if the data is
-    /// invalid.
+    /// Returns the errors of [`verify_member`](Self::verify_member), and [`OperationError::Backup`]
+    /// if the peer cannot take the backup, if the data is invalid or if `out` fails.
     ///
     /// # Cancel safety
-    /// This method is cancel safe.
+    /// If the future is dropped or fails, `out` may have received an incomplete backup.
     ///
     /// # Examples
     /// ```no_run
@@ -461,18 +461,20 @@ impl Network {
     /// #     peer: smalti::PeerId,
     /// #     id: smalti::GroupId,
     /// # ) -> Result<(), Box<dyn std::error::Error>> {
-    /// let backup = network.backup(peer, id, |bytes| println!("received {bytes} bytes")).await?;
-    /// std::fs::write("prices.backup", backup.to_bytes())?;
+    /// let mut file = tokio::fs::File::create_new("prices.backup").await?;
+    /// network.backup(peer, id, &mut file, |bytes| println!("received {bytes} bytes")).await?;
+    /// file.sync_all().await?;
     /// # Ok(()) }
     /// ```
     pub async fn backup(
         &self,
         peer: PeerId,
         group: impl Into<GroupCredentials>,
-        mut progress: impl FnMut(usize) + Send,
-    ) -> Result<Backup, OperationError> {
+        out: &mut (dyn tokio::io::AsyncWrite + Send + Unpin),
+        mut progress: impl FnMut(u64) + Send,
+    ) -> Result<BackupInfo, OperationError> {
         let client = self.admin_client(peer, group.into());
-        client.backup(&mut progress).await
+        client.backup(out, &mut progress).await
     }
 
     /// Sends a backup to `peer`, which [restores](crate::groups::Groups::restore) the group from
@@ -497,17 +499,17 @@ impl Network {
     /// # ) -> Result<(), Box<dyn std::error::Error>> {
     /// use smalti::groups::Backup;
     ///
-    /// let backup = Backup::from_bytes(&std::fs::read("prices.backup")?)?;
-    /// let progress = |bytes: usize| println!("sent {bytes} bytes");
-    /// network.restore(peer, backup.group(), &backup, progress).await?;
+    /// let backup = Backup::open(tokio::fs::File::open("prices.backup").await?).await?;
+    /// let progress = |bytes: u64| println!("sent {bytes} bytes");
+    /// network.restore(peer, backup.info().group(), backup, progress).await?;
     /// # Ok(()) }
     /// ```
     pub async fn restore(
         &self,
         peer: PeerId,
         group: impl Into<GroupCredentials>,
-        backup: &Backup,
-        mut progress: impl FnMut(usize) + Send,
+        backup: Backup<'_>,
+        mut progress: impl FnMut(u64) + Send,
     ) -> Result<(), OperationError> {
         let client = self.admin_client(peer, group.into());
         client.restore(backup, &mut progress).await

@@ -48,8 +48,34 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
     /// Fails if the disk has failed.
     fn list(&self) -> io::Result<Vec<String>>;
 
+    /// Returns the size of the volume and its free space, or `None` if the space is unlimited,
+    /// which the default implementation assumes.
+    ///
+    /// # Errors
+    /// Fails if the disk has failed.
+    fn space(&self) -> io::Result<Option<DiskSpace>> {
+        Ok(None)
+    }
+
+    /// Returns the total length of all files in bytes.
+    ///
+    /// # Errors
+    /// Fails if the disk has failed, or if a file is removed during the call.
+    fn usage(&self) -> io::Result<u64> {
+        self.list()?.iter().map(|name| self.open(name)?.len()).sum()
+    }
+
     /// Returns the name of the directory, for logs and error messages.
     fn describe(&self) -> String;
+}
+
+/// The space on the volume of a [`Disk`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct DiskSpace {
+    /// The size of the volume in bytes.
+    pub capacity: u64,
+    /// The number of bytes that the node can still write.
+    pub free: u64,
 }
 
 /// An open file of a [`Disk`].

@@ -47,7 +47,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 pub use budget::{Budget, Reservation, SourceIp};
-pub use disk::{Disk, DiskFile};
+pub use disk::{Disk, DiskFile, DiskSpace};
 pub(crate) use local_discovery::MergedDiscovery;
 pub use local_discovery::{DhtKeys, LocalDiscovery, Presence};
 pub use relay_paths::RelayPaths;

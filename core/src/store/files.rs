@@ -10,6 +10,15 @@ use crate::runtime::{Disk, DiskFile, Runtime, run_blocking};
 /// The maximum length of a text file. Smalti never writes a longer one.
 const LEN_MAX: u64 = 128 * 1_024;
 
+/// The two copies of the node's identity.
+pub(super) const IDENTITY_NAMES: [&str; 2] = ["identity-1", "identity-2"];
+
+/// The unit in which a disk loses data, in bytes.
+const PAGE_LEN: u64 = 4_096;
+
+/// The number of failed reads after which a page counts as lost.
+const READ_ATTEMPTS: u32 = 5;
+
 /// Reads the text file `name`. Returns an empty string if the file is missing or unreadable.
 pub(crate) async fn read(runtime: &dyn Runtime, disk: Arc<dyn Disk>, name: &'static str) -> String {
     let reading = run_blocking(runtime, "read file", move || read_text(&*disk, name));
@@ -60,6 +69,57 @@ pub(crate) fn read_bytes(disk: &dyn Disk, name: &str, len_max: u64) -> io::Resul
     let mut bytes = vec![0; len as usize];
     file.read_at(0, &mut bytes)?;
     Ok(bytes)
+}
+
+/// Reads from a file whose contents have checksums, and replaces unreadable pages with zeros. A bad
+/// sector is therefore repaired like any other damage. Blocks.
+///
+/// A page counts as lost only if the disk keeps failing to read it while it can read other pages.
+/// Otherwise, the error may be transient, and is returned.
+pub(super) fn read_salvaging(file: &dyn DiskFile, start: u64, into: &mut [u8]) -> io::Result<()> {
+    match file.read_at(start, into) {
+        Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => {}
+        result => return result,
+    }
+    let probes = [0, file.len()?.saturating_sub(1)];
+    let (mut position, mut rest) = (start, into);
+    while !rest.is_empty() {
+        let len = rest.len().min((PAGE_LEN - position % PAGE_LEN) as usize);
+        let (page, later) = rest.split_at_mut(len);
+        for _ in 0..READ_ATTEMPTS {
+            let Err(error) = file.read_at(position, page) else {
+                break;
+            };
+            let mut others = probes
+                .into_iter()
+                .filter(|at| at / PAGE_LEN != position / PAGE_LEN);
+            let is_end = error.kind() == io::ErrorKind::UnexpectedEof;
+            if is_end || !others.any(|at| file.read_at(at, &mut [0]).is_ok()) {
+                return Err(error);
+            }
+            page.fill(0);
+        }
+        (position, rest) = (position + len as u64, later);
+    }
+    Ok(())
+}
+
+/// Returns whether `file` consists of one page that is lost. [`read_salvaging`] cannot tell, so
+/// this function tests the disk with an identity file instead of another page. Blocks.
+pub(super) fn is_only_page_lost(disk: &dyn Disk, file: &dyn DiskFile) -> io::Result<bool> {
+    if !(1..=PAGE_LEN).contains(&file.len()?) {
+        return Ok(false);
+    }
+    for _ in 0..READ_ATTEMPTS {
+        let Err(error) = file.read_at(0, &mut [0]) else {
+            return Ok(false);
+        };
+        let probe = |name| disk.open(name)?.read_at(0, &mut [0]);
+        if IDENTITY_NAMES.into_iter().all(|name| probe(name).is_err()) {
+            return Err(error);
+        }
+    }
+    Ok(true)
 }
 
 /// Replaces the contents of a file atomically and durably. Blocks.

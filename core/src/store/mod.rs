@@ -18,6 +18,7 @@ mod round;
 mod snapshots;
 #[cfg(test)]
 mod tests;
+pub(crate) mod verification;
 pub(crate) mod wal;
 mod watchdog;
 mod write_queue;
@@ -29,18 +30,44 @@ use bytes::Bytes;
 use smalti_base::backoff::Backoff;
 use smalti_base::id::GroupId;
 use smalti_base::time::Duration;
-use smalti_consensus::{DownloadPart, Position, Recovered, Storage, StorageError, Write, WriteId};
+use smalti_consensus::{
+    DiskLimits, DownloadPart, Position, Recovered, Storage, StorageError, Verified, VerifyCursor,
+    Write, WriteId,
+};
 
-use self::round::StoreJob;
+use self::round::{StoreJob, TypedRead, is_transient};
 pub(crate) use self::watchdog::ReadWatchdog;
 use self::write_queue::{StoreRequest, WriteQueue};
 use super::meters::HistogramSnapshot;
 use crate::runtime::oneshot;
-use crate::task::Tasks;
+use crate::task::{Tasks, warn_limited};
+use crate::watch;
 
-/// The delays before a write is repeated after a disk error.
-const RETRY_DELAYS: Backoff =
+/// The delays before an operation is repeated after a disk error.
+pub(crate) const RETRY_DELAYS: Backoff =
     Backoff::exponential(Duration::from_millis(50), Duration::from_secs(1));
+
+/// The number of attempts to open stored data, which take about ten seconds.
+const OPEN_ATTEMPTS: u32 = 15;
+
+/// Runs `open`, and repeats it for a limited time while the disk fails.
+pub(crate) async fn retry_reading<T, F: Future<Output = Result<T, StorageError>>>(
+    tasks: &Tasks,
+    mut open: impl FnMut() -> F,
+) -> Result<T, StorageError> {
+    let runtime = tasks.runtime();
+    for retries in 0..OPEN_ATTEMPTS - 1 {
+        match open().await {
+            Err(error) if is_transient(&error) => {
+                warn_limited!(tasks, %error, "failed to open stored data; retrying");
+            }
+            result => return result,
+        }
+        let due = runtime.now() + RETRY_DELAYS.nth(retries);
+        runtime.sleep_until(due, "open stored data").await;
+    }
+    open().await
+}
 
 /// A callback that receives the id of a group's last durable write after each sync. All earlier
 /// writes of the group are then durable too. If a write fails permanently, the callback is called
@@ -106,6 +133,32 @@ impl Store {
         Ok((handle, found))
     }
 
+    /// Returns the space on the disk, which is measured after each round.
+    pub(crate) fn limits(&self) -> &watch::Sender<DiskLimits> {
+        &self.write_queue.0.limits
+    }
+
+    /// Measures the space on the disk, and resumes any cleaning that has failed. Cancel safe.
+    pub(crate) async fn probe(&self) {
+        // A round that writes reports its own errors.
+        let _ = self.write_queue.read(None, |storage| storage.sync()).await;
+    }
+
+    /// Queues a call of [`Storage::verify`].
+    pub(crate) fn verify(
+        &self,
+        group: GroupId,
+        at: VerifyCursor,
+    ) -> impl Future<Output = Result<Verified, StorageError>> + use<> {
+        let verify = move |storage: &mut dyn Storage| storage.verify(&group, at);
+        self.write_queue.read(Some(group), verify)
+    }
+
+    /// Queues a call of [`Storage::verify_shared`].
+    pub(crate) fn verify_shared(&self) -> impl Future<Output = Result<u64, StorageError>> + use<> {
+        self.write_queue.read(None, |it| it.verify_shared())
+    }
+
     /// Returns the latency of the rounds that made writes durable, excluding the time in the queue.
     pub(crate) fn writes(&self) -> HistogramSnapshot {
         self.write_queue.0.writes()
@@ -131,6 +184,26 @@ impl Store {
 
 /// The state that all handles share. Dropping it closes the store.
 struct CloseOnDrop(Arc<WriteQueue>);
+
+impl CloseOnDrop {
+    /// Queues `read`, which runs after all earlier writes of `group`.
+    fn read<T, F>(
+        &self,
+        group: Option<GroupId>,
+        read: F,
+    ) -> impl Future<Output = Result<T, StorageError>> + use<T, F>
+    where
+        T: Send + 'static,
+        F: Fn(&mut dyn Storage) -> Result<T, StorageError> + Send + 'static,
+    {
+        let (reply, result) = oneshot::channel();
+        let found = Err(StorageError::Closed);
+        let read = Box::new(TypedRead { read, found, reply });
+        self.0
+            .request(StoreRequest::Run(StoreJob::Read { group, read }));
+        async { result.await.unwrap_or(Err(StorageError::Closed)) }
+    }
+}
 
 impl Drop for CloseOnDrop {
     fn drop(&mut self) {
@@ -158,21 +231,15 @@ impl GroupStore {
     }
 
     /// Queues a read of one chunk of the snapshot at `position`. The read runs after all earlier
-    /// writes. The result is `None` if the store lacks the chunk or is closed.
+    /// writes. The result is `None` if the store lacks the chunk.
     pub(crate) fn read_chunk(
         &self,
         position: Position,
         number: u32,
     ) -> impl Future<Output = Result<Option<Bytes>, StorageError>> + use<> {
-        let (reply, found) = oneshot::channel();
-        self.request(StoreRequest::Run(StoreJob::ReadChunk {
-            group: self.group,
-            position,
-            number,
-            found: Ok(None),
-            reply,
-        }));
-        async { found.await.unwrap_or(Ok(None)) }
+        let group = self.group;
+        let read = move |storage: &mut dyn Storage| storage.read_chunk(&group, position, number);
+        self.write_queue.read(Some(group), read)
     }
 
     /// Queues a call of [`Storage::write_download`]. The result is `None` if the store has failed.

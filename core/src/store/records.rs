@@ -27,10 +27,11 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
+use super::files::read_salvaging;
 use crate::runtime::DiskFile;
 
 /// The version of the files in a data directory.
-pub(crate) const FORMAT_VERSION: u16 = 12;
+pub(crate) const FORMAT_VERSION: u16 = 13;
 
 /// The length of a file's header in bytes.
 pub(crate) const HEADER_LEN: u64 = 20;
@@ -40,7 +41,7 @@ const MAGIC: &[u8; 8] = b"\x89smalti\n";
 const CHECKSUM_LEN: usize = 8;
 
 /// The length of the fields that determine the length of a record.
-const PREFIX_LEN: usize = CHECKSUM_LEN + 4;
+pub(crate) const PREFIX_LEN: usize = CHECKSUM_LEN + 4;
 
 /// The bounds on the number of bytes that one read fetches. A reader starts with short reads, so
 /// that a lookup of one record is cheap.
@@ -60,6 +61,8 @@ pub enum FileKind {
     Events = 4,
     /// The group registrations of a bootstrap peer.
     Registrations = 5,
+    /// A backup of a group.
+    Backup = 6,
 }
 
 /// Identifies a file, and encodes and verifies its records.
@@ -134,7 +137,7 @@ impl FileId {
         extent: Extent,
     ) -> io::Result<Option<Bytes>> {
         let mut bytes = vec![0; extent.len as usize];
-        match file.read_at(extent.position, &mut bytes) {
+        match read_salvaging(file, extent.position, &mut bytes) {
             Ok(()) => Ok(self.decode_record(extent.position, &bytes.into())),
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
             Err(error) => Err(error),
@@ -156,7 +159,7 @@ impl FileId {
 
     /// Returns the total length of the record that starts with `prefix` at byte `position`, or
     /// `None` if the prefix is not intact.
-    fn decode_len(self, position: u64, prefix: &[u8]) -> Option<usize> {
+    pub(crate) fn decode_len(self, position: u64, prefix: &[u8]) -> Option<usize> {
         let len = prefix.get(CHECKSUM_LEN..PREFIX_LEN)?.get_u32_le();
         // The first test avoids a checksum for each byte of a zeroed range.
         let is_intact = len as usize >= CHECKSUM_LEN
@@ -194,6 +197,12 @@ impl FileId {
 pub(crate) fn format_version(contents: &[u8]) -> Option<u16> {
     let version = contents.strip_prefix(MAGIC)?.first_chunk()?;
     Some(u16::from_le_bytes(*version))
+}
+
+/// Returns the file that has this `header`, unless the header has another kind or format.
+pub(crate) fn file_of(header: &[u8; HEADER_LEN as usize], kind: FileKind) -> Option<FileId> {
+    let number = u64::from_le_bytes(*header.last_chunk()?);
+    Some(FileId { kind, number }).filter(|file| file.header() == header[..])
 }
 
 /// Reads the intact records of a file in order.
@@ -264,8 +273,7 @@ impl RecordReader {
                 vec![0; left.min((buffered + self.read_len).max(wanted) as u64) as usize];
             let (known, unknown) = bytes.split_at_mut(buffered);
             known.copy_from_slice(&self.buffer);
-            self.file
-                .read_at(self.position + buffered as u64, unknown)?;
+            read_salvaging(&*self.file, self.position + buffered as u64, unknown)?;
             self.buffer = bytes.into();
             self.read_len = READ_LEN_MAX.min(2 * self.read_len);
         }
@@ -351,7 +359,7 @@ impl RecordWriter {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicBool, Ordering};
+    use std::sync::atomic::{AtomicU32, Ordering};
 
     use super::*;
 
@@ -359,12 +367,14 @@ mod tests {
     #[derive(Debug)]
     struct FixedFile {
         bytes: Vec<u8>,
-        fails: AtomicBool,
+        /// The number of further reads that fail.
+        failures: AtomicU32,
     }
 
     impl DiskFile for FixedFile {
         fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
-            if self.fails.swap(false, Ordering::Relaxed) {
+            if self.failures.load(Ordering::Relaxed) > 0 {
+                self.failures.fetch_sub(1, Ordering::Relaxed);
                 return Err(io::ErrorKind::Other.into());
             }
             into.copy_from_slice(&self.bytes[offset as usize..][..into.len()]);
@@ -407,7 +417,8 @@ mod tests {
     fn open(bytes: &[u8], fails: bool) -> RecordReader {
         let file = FixedFile {
             bytes: bytes.to_vec(),
-            fails: fails.into(),
+            // A read is repeated once before it fails.
+            failures: (2 * u32::from(fails)).into(),
         };
         RecordReader::new(Arc::new(file), ID, 0)
     }

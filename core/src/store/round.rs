@@ -3,15 +3,45 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use smalti_base::id::GroupId;
-use smalti_consensus::{DownloadPart, Position, Recovered, Storage, StorageError, Write, WriteId};
+use smalti_consensus::{
+    DiskLevel, DiskLimits, DownloadPart, Recovered, Storage, StorageError, Write, WriteId,
+};
 
 use super::write_queue::WriteQueue;
 use crate::runtime::{BlockingWork, oneshot};
 
 /// The channel for the result of a job.
 pub(super) type JobReply<T> = oneshot::Sender<Result<T, StorageError>>;
+
+/// An operation with its result and its reply channel.
+pub(super) trait ReadJob: Send {
+    fn run(&mut self, storage: &mut dyn Storage);
+
+    /// Sends the result, or the error of the round.
+    fn reply(self: Box<Self>, round: Result<(), StorageError>);
+}
+
+/// The only implementation of [`ReadJob`].
+pub(super) struct TypedRead<T, F> {
+    pub(super) read: F,
+    pub(super) found: Result<T, StorageError>,
+    pub(super) reply: JobReply<T>,
+}
+
+impl<T: Send, F> ReadJob for TypedRead<T, F>
+where
+    F: Fn(&mut dyn Storage) -> Result<T, StorageError> + Send,
+{
+    fn run(&mut self, storage: &mut dyn Storage) {
+        self.found = (self.read)(storage);
+    }
+
+    fn reply(self: Box<Self>, round: Result<(), StorageError>) {
+        // The caller may no longer be waiting.
+        let _ = self.reply.send(round.and(self.found));
+    }
+}
 
 /// A storage operation, which also holds its result after it has run.
 pub(super) enum StoreJob {
@@ -21,13 +51,10 @@ pub(super) enum StoreJob {
         found: Box<Result<Option<Recovered>, StorageError>>,
         reply: JobReply<Option<Recovered>>,
     },
-    /// Reads a chunk of a group's snapshot.
-    ReadChunk {
-        group: GroupId,
-        position: Position,
-        number: u32,
-        found: Result<Option<Bytes>, StorageError>,
-        reply: JobReply<Option<Bytes>>,
+    /// Runs an operation that changes no group.
+    Read {
+        group: Option<GroupId>,
+        read: Box<dyn ReadJob>,
     },
     /// Writes downloaded chunks, and replaces them with handles.
     Download {
@@ -52,7 +79,7 @@ impl StoreJob {
     pub(super) const fn writer(&self) -> Option<u64> {
         match self {
             Self::Download { number, .. } | Self::Write { number, .. } => Some(*number),
-            Self::Load { .. } | Self::ReadChunk { .. } | Self::Forget { .. } => None,
+            Self::Load { .. } | Self::Read { .. } | Self::Forget { .. } => None,
         }
     }
 }
@@ -87,7 +114,21 @@ impl Round {
     pub(super) fn into_work(mut self, guard: CompletionGuard) -> BlockingWork {
         Box::new(move || {
             let result = self.execute();
-            Box::new(move || guard.complete(|queue| queue.round_ended(self, &result)))
+            let mut limits = self.storage.limits();
+            // A quota can be exceeded although the volume has space.
+            if matches!(result, Err(StorageError::Full { .. })) {
+                limits = DiskLimits {
+                    level: DiskLevel::Exhausted,
+                    free: 0,
+                    ..limits
+                };
+            }
+            Box::new(move || {
+                guard.complete(|queue| {
+                    queue.set_limits(limits);
+                    queue.round_ended(self, &result);
+                });
+            })
         })
     }
 
@@ -101,13 +142,7 @@ impl Round {
                 // A member's stored state must remain a prefix of its writes.
                 _ if writer.is_some_and(|number| self.failed.contains_key(&number)) => {}
                 StoreJob::Load { group, found, .. } => **found = storage.load(group),
-                StoreJob::ReadChunk {
-                    group,
-                    position,
-                    number,
-                    found,
-                    ..
-                } => *found = storage.read_chunk(group, *position, *number),
+                StoreJob::Read { read, .. } => read.run(storage),
                 StoreJob::Download {
                     group,
                     number,

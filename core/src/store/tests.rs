@@ -150,6 +150,7 @@ fn name(group: &GroupId) -> &'static str {
 /// Returns the stored state of group `a`.
 fn found() -> Recovered {
     Recovered {
+        damage: None,
         hard_state: hard_state(1),
         snapshot: None,
         entries: Vec::new(),
@@ -158,6 +159,7 @@ fn found() -> Recovered {
 
 fn hard_state(boot: u64) -> HardState {
     HardState {
+        is_suspended: false,
         incarnation: Incarnation::from_bytes([7; 16]),
         boot,
         runs: Runs::NONE,

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use smalti_base::id::GroupId;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
-use smalti_consensus::{Recovered, Storage, StorageError};
+use smalti_consensus::{DiskLevel, DiskLimits, Recovered, Storage, StorageError};
 use tokio::sync::Notify;
 
 use super::round::{CompletionGuard, JobReply, Round, StoreJob, close, is_transient};
@@ -19,6 +19,7 @@ use crate::meters::{Histogram, HistogramSnapshot};
 use crate::runtime::{Runtime, oneshot};
 use crate::task::tasks::TaskGuard;
 use crate::task::{Tasks, warn_limited};
+use crate::watch;
 
 /// The maximum number of jobs per sync, so that a long queue cannot delay acknowledgements
 /// indefinitely.
@@ -52,11 +53,11 @@ impl StoreRequest {
             | Self::Release { group, .. }
             | Self::Run(
                 StoreJob::Load { group, .. }
-                | StoreJob::ReadChunk { group, .. }
                 | StoreJob::Download { group, .. }
                 | StoreJob::Write { group, .. }
                 | StoreJob::Forget { group, .. },
             ) => Some(*group),
+            Self::Run(StoreJob::Read { group, .. }) => *group,
             Self::Close(_) => None,
         }
     }
@@ -73,6 +74,8 @@ pub(super) struct WriteQueue {
     state: Mutex<WriteQueueState>,
     writes: Histogram,
     round_started: Notify,
+    /// The space on the disk after the last round.
+    pub(super) limits: watch::Sender<DiskLimits>,
 }
 
 struct WriteQueueState {
@@ -145,6 +148,7 @@ impl WriteQueue {
             }),
             writes: Histogram::default(),
             round_started: Notify::new(),
+            limits: watch::Sender::new(DiskLimits::default()),
         })
     }
 
@@ -163,6 +167,20 @@ impl WriteQueue {
     /// See [`Store::stop_retrying`](super::Store::stop_retrying).
     pub(super) fn stop_retrying(&self) {
         self.lock().retries = false;
+    }
+
+    pub(super) fn set_limits(&self, limits: DiskLimits) {
+        let was_full = self.limits.borrow().level != DiskLevel::Normal;
+        let (free, reserve) = (limits.free, limits.reserve);
+        match (was_full, limits.level != DiskLevel::Normal) {
+            (false, true) => {
+                warn_limited!(self.tasks, free, reserve, "disk full; rejecting new data");
+            }
+            (true, false) => tracing::info!("disk has space again"),
+            _ => {}
+        }
+        self.limits
+            .send_if_modified(|before| std::mem::replace(before, limits) != limits);
     }
 
     /// Completes a round, or repeats it after a disk error.
@@ -388,8 +406,9 @@ impl WriteQueueState {
                 StoreJob::Load { found, reply, .. } => {
                     self.reply_with(reply, result.clone().and(*found));
                 }
-                StoreJob::ReadChunk { found, reply, .. } => {
-                    self.reply_with(reply, result.clone().and(found));
+                StoreJob::Read { read, .. } => {
+                    let result = result.clone();
+                    self.replies.push(Box::new(|| read.reply(result)));
                 }
                 StoreJob::Download {
                     number,

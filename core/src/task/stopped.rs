@@ -100,6 +100,15 @@ pub enum Stopped {
         "state diverged from the majority at log index {0}; check that `apply` is deterministic"
     )]
     Diverged(Index),
+    /// The leader has committed another entry at this log index than this node has applied, because
+    /// voters have lost data without noticing it. This node may have acknowledged writes that the
+    /// group has lost. A durable member has written its state to a `.backup` file in its data
+    /// directory.
+    #[error(
+        "the leader contradicts this node's committed history at log index {0}; the node has \
+         preserved its state, see \"Corruption\" in the user guide"
+    )]
+    HistoryConflict(Index),
     /// The state machine has emitted other events than a majority of the voters, or than this
     /// member stored before it restarted. The member's data is intact.
     ///

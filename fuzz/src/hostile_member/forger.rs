@@ -418,6 +418,11 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
                 _ => Duration::from_millis(self.number(2)),
             },
             intent: self.intent(),
+            disk: match self.script.below(8) {
+                6 => smalti_consensus::DiskLevel::Low,
+                7 => smalti_consensus::DiskLevel::Exhausted,
+                _ => smalti_consensus::DiskLevel::Normal,
+            },
             ping: self.number(2),
             pong: self.number(2),
             awaits_ack: self.chance(2),

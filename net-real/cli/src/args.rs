@@ -263,32 +263,52 @@ pub(crate) enum GroupCommand {
         #[arg(value_name = "INDEX@TERM")]
         entry: Cursor,
     },
-    /// Write the state of a group to a file
+    /// Write the state and messages of one or all groups to a file
     ///
     /// The group stays available during the backup.
     ///
     /// Example: smalti group backup orders orders.backup
+    ///
+    /// Example: smalti group backup --all - | zstd > cluster.backup.zst
+    #[command(override_usage = "smalti group backup [OPTIONS] <GROUP|--all> <FILE>")]
     Backup {
         #[command(flatten)]
         arguments: OperatorArguments,
 
-        /// The file to create
-        #[arg(value_name = "FILE")]
-        file: PathBuf,
+        /// The file to create, or `-` for standard output
+        #[arg(
+            value_name = "FILE",
+            required_unless_present = "all",
+            conflicts_with = "all"
+        )]
+        file: Option<PathBuf>,
+
+        /// Back up all groups that the credentials permit, instead of GROUP
+        #[arg(long, env = "SMALTI_ALL")]
+        all: bool,
     },
-    /// Replace the state of a group with a backup
+    /// Replace the state of one or all groups with a backup
     ///
     /// Writes since the backup are lost. If the nodes are waiting for a group that no longer
-    /// exists, the group is created from the backup.
+    /// exists, the group is created from the backup. A log must never have had a message.
     ///
     /// Example: smalti group restore orders orders.backup --operator-key-file operator.key
+    #[command(override_usage = "smalti group restore [OPTIONS] <GROUP|--all> <FILE>")]
     Restore {
         #[command(flatten)]
         arguments: OperatorArguments,
 
-        /// The backup file
-        #[arg(value_name = "FILE")]
-        file: PathBuf,
+        /// The backup file, or `-` for standard input
+        #[arg(
+            value_name = "FILE",
+            required_unless_present = "all",
+            conflicts_with = "all"
+        )]
+        file: Option<PathBuf>,
+
+        /// Restore all groups in the file that the credentials permit, instead of GROUP
+        #[arg(long, env = "SMALTI_ALL")]
+        all: bool,
     },
 }
 
@@ -318,8 +338,12 @@ impl GroupCommand {
             Self::DeclareLost(arguments) => (arguments, Action::DeclareLost),
             Self::Resolve { arguments, keep } => (arguments, Action::Resolve(keep)),
             Self::Skip { arguments, entry } => (arguments, Action::Skip(entry)),
-            Self::Backup { arguments, file } => (arguments, Action::Backup(file)),
-            Self::Restore { arguments, file } => (arguments, Action::Restore(file)),
+            Self::Backup {
+                arguments, file, ..
+            } => (arguments, Action::Backup(file)),
+            Self::Restore {
+                arguments, file, ..
+            } => (arguments, Action::Restore(file)),
         }
     }
 }

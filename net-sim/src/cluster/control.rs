@@ -466,8 +466,9 @@ impl Control {
 
     /// Flips `bits` random bits in each file on the disks of the hosts, which simulates bit rot.
     ///
-    /// If the bits belong to data that a node has written, the node detects the corruption when it
-    /// reads that data, and fails to join the affected group.
+    /// A node detects the corruption when it reads the data, and repairs it from the other members.
+    /// A node cannot start if both copies of its identity are affected, so use
+    /// [`disk`](Self::disk) to damage single files.
     ///
     /// # Examples
     /// ```no_run
@@ -643,6 +644,25 @@ impl Control {
     pub fn has_finished(&self, host: &str) -> bool {
         let node = self.node(host);
         self.0.lock().host(node).finished
+    }
+
+    /// Returns the disk of a host, to damage its files or to limit its capacity.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(control: smalti_sim::Control) {
+    /// use smalti_sim::disk::FileDamage;
+    ///
+    /// let disk = control.disk("a");
+    /// for name in disk.files().keys().filter(|name| name.contains("wal-")) {
+    ///     disk.damage(name, FileDamage::Truncation);
+    /// }
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn disk(&self, host: &str) -> crate::disk::SimDisk {
+        let node = self.node(host);
+        self.0.lock().host(node).disk.clone()
     }
 
     /// Returns the number of disk operations of the host that failed in the current boot, including

@@ -1,11 +1,17 @@
 //! A simulated file, with its durable contents and its unsynced changes.
 
+use std::collections::BTreeSet;
+
 use rand::Rng;
 
+use super::FileDamage;
 use crate::rng::{MILLION, below, chance};
 
 /// The position of an operation in the sequence of all operations that have modified a disk.
 pub(crate) type DiskSequence = u64;
+
+/// The size in bytes of a damaged block.
+const BLOCK_LEN: u64 = 4_096;
 
 /// A change that has not been synced.
 #[derive(Clone, Debug)]
@@ -24,6 +30,8 @@ pub(super) struct FileState {
     changes: Vec<(DiskSequence, FileChange)>,
     /// The syncs that have not completed, and the number of changes that each one covers.
     syncs: Vec<(DiskSequence, usize)>,
+    /// The blocks that cannot be read until they are written.
+    bad_blocks: BTreeSet<u64>,
 }
 
 /// Selects the changes that survive a crash.
@@ -40,8 +48,7 @@ impl FileState {
         Self {
             visible: contents.clone(),
             durable: contents,
-            changes: Vec::new(),
-            syncs: Vec::new(),
+            ..Self::default()
         }
     }
 
@@ -59,6 +66,8 @@ impl FileState {
 
     pub(super) fn write(&mut self, sequence: DiskSequence, offset: u64, bytes: &[u8]) {
         put(&mut self.visible, offset, bytes);
+        let blocks = blocks_of(offset, bytes.len());
+        self.bad_blocks.retain(|block| !blocks.contains(block));
         let bytes = bytes.to_vec();
         self.changes
             .push((sequence, FileChange::Write { offset, bytes }));
@@ -113,6 +122,35 @@ impl FileState {
         before - whole
     }
 
+    pub(super) fn has_bad_block(&self, offset: u64, len: usize) -> bool {
+        self.bad_blocks
+            .range(blocks_of(offset, len))
+            .next()
+            .is_some()
+    }
+
+    /// Damages the contents at a random byte that is not zero, because a file may end with
+    /// preallocated zeros.
+    pub(super) fn damage(&mut self, damage: FileDamage, rng: &mut impl Rng) {
+        let used = self.durable.iter().rposition(|byte| *byte != 0);
+        let at = below(rng, used.map_or(1, |last| last as u64 + 1));
+        let start = (at - at % BLOCK_LEN) as usize;
+        if damage == FileDamage::FlippedBit {
+            return self.flip(8 * at + below(rng, 8));
+        }
+        for contents in [&mut self.durable, &mut self.visible] {
+            if damage == FileDamage::Truncation {
+                contents.truncate(at as usize);
+            } else {
+                let block = contents.iter_mut().skip(start).take(BLOCK_LEN as usize);
+                block.for_each(|byte| *byte = 0);
+            }
+        }
+        if damage == FileDamage::BadSector {
+            self.bad_blocks.insert(at / BLOCK_LEN);
+        }
+    }
+
     /// Flips a bit in the durable contents. Reads also see the flip, unless an unsynced change has
     /// overwritten that byte.
     pub(super) fn flip(&mut self, bit: u64) {
@@ -127,6 +165,10 @@ impl FileState {
         }
         *durable ^= mask;
     }
+}
+
+fn blocks_of(offset: u64, len: usize) -> std::ops::Range<u64> {
+    offset / BLOCK_LEN..offset.saturating_add(len as u64).div_ceil(BLOCK_LEN)
 }
 
 impl FileChange {

@@ -59,6 +59,7 @@ use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
 use smalti_base::sync::IgnorePoison;
+use smalti_core::runtime::DiskSpace;
 
 pub(crate) use self::file::DiskSequence;
 use self::file::FileState;
@@ -122,6 +123,33 @@ impl Default for DiskFaults {
             sync: micros(100, 2_000),
         }
     }
+}
+
+/// A way in which [`SimDisk::damage`] damages a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum FileDamage {
+    /// One bit changes.
+    FlippedBit,
+    /// A block of 4 KiB is overwritten with zeros.
+    ZeroedBlock,
+    /// A block of 4 KiB loses its contents, and reading it fails until it is written again.
+    BadSector,
+    /// The file loses its end.
+    Truncation,
+    /// The file is removed. Handles that are open remain usable.
+    Removal,
+}
+
+impl FileDamage {
+    /// All kinds of damage.
+    pub const ALL: [Self; 5] = [
+        Self::FlippedBit,
+        Self::ZeroedBlock,
+        Self::BadSector,
+        Self::Truncation,
+        Self::Removal,
+    ];
 }
 
 /// The number of disk operations of each kind, including failed operations.
@@ -192,6 +220,7 @@ struct DiskState {
     lost: u64,
     /// Whether files are prevented from growing.
     is_full: bool,
+    is_out_of_descriptors: bool,
     /// The number of hanging reads since the last check, or `None` if reads do not hang.
     hanging_reads: Option<u64>,
     /// The factor by which all latencies are multiplied.
@@ -224,6 +253,7 @@ impl SimDisk {
             failures: 0,
             lost: 0,
             is_full: false,
+            is_out_of_descriptors: false,
             hanging_reads: None,
             slowdown: 1,
             syncs_complete_immediately: true,
@@ -392,6 +422,40 @@ impl SimDisk {
         offsets
     }
 
+    /// Damages the file `name` at a random position. Does nothing if the file does not exist.
+    pub fn damage(&self, name: &str, damage: FileDamage) {
+        let state = &mut *self.lock();
+        match state.files.get(name) {
+            Some(_) if damage == FileDamage::Removal => drop(state.files.remove(name)),
+            Some(file) => lock(file).damage(damage, &mut state.rng),
+            None => {}
+        }
+    }
+
+    /// Sets whether the host has reached its limit of file descriptors, so that no file can be
+    /// opened or created and no directory can be listed.
+    pub fn set_out_of_descriptors(&self, is_out: bool) {
+        self.lock().is_out_of_descriptors = is_out;
+    }
+
+    /// Returns the name of each file, including its directory, with its length in bytes.
+    #[must_use]
+    pub fn files(&self) -> BTreeMap<String, u64> {
+        let state = self.lock();
+        let files = state.files.iter();
+        files
+            .map(|(name, file)| (name.clone(), lock(file).len()))
+            .collect()
+    }
+
+    /// Returns another disk without faults that has the current contents of all files.
+    #[must_use]
+    pub fn duplicate(&self) -> Self {
+        let copy = Self::new(&Streams::new(0));
+        copy.restore(&self.image());
+        copy
+    }
+
     /// Flips `count` bits of each file.
     pub(crate) fn corrupt_all(&self, count: u32) {
         let names: Vec<String> = self.lock().files.keys().cloned().collect();
@@ -545,14 +609,25 @@ impl DiskState {
         Ok(fails)
     }
 
+    fn space(&self) -> Option<DiskSpace> {
+        let used = || self.files.values().map(|file| lock(file).len()).sum();
+        let capacity = self.is_full.then(used).or(self.faults.capacity_bytes)?;
+        let free = capacity.saturating_sub(used());
+        Some(DiskSpace { capacity, free })
+    }
+
+    /// Returns an error if the operation that has begun cannot obtain a file descriptor.
+    fn check_descriptors(&mut self) -> io::Result<()> {
+        if self.is_out_of_descriptors {
+            self.failures += 1;
+            return Err(io::Error::other("too many open files"));
+        }
+        Ok(())
+    }
+
     /// Returns an error if the disk has no space for `growth` more bytes.
     fn check_space(&mut self, growth: u64) -> io::Result<()> {
-        let is_over = |capacity: u64| {
-            let used: u64 = self.files.values().map(|file| lock(file).len()).sum();
-            used.saturating_add(growth) > capacity
-        };
-        let is_full = self.is_full && growth > 0;
-        if is_full || self.faults.capacity_bytes.is_some_and(is_over) {
+        if self.space().is_some_and(|space| growth > space.free) {
             self.failures += 1;
             return Err(io::ErrorKind::StorageFull.into());
         }

@@ -4,7 +4,7 @@ use std::collections::btree_map::Entry;
 use std::sync::{Arc, Mutex};
 use std::{fmt, io};
 
-use smalti_core::runtime::{Disk, DiskFile};
+use smalti_core::runtime::{Disk, DiskFile, DiskSpace};
 
 use super::file::FileState;
 use super::{DiskOperation, SimDisk, injected_error, lock};
@@ -76,6 +76,7 @@ impl Disk for Mount {
         if state.begin(self.boot, DiskOperation::Read)? {
             return Err(injected_error());
         }
+        state.check_descriptors()?;
         let found = state.files.get(&self.path(name));
         found
             .map(|file| self.file(name, file))
@@ -83,6 +84,7 @@ impl Disk for Mount {
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
+        self.disk.lock().check_descriptors()?;
         self.change(|state| match state.files.entry(self.path(name)) {
             Entry::Vacant(vacant) => Ok(self.file(name, vacant.insert(Arc::default()))),
             Entry::Occupied(_) => Err(io::ErrorKind::AlreadyExists.into()),
@@ -112,11 +114,23 @@ impl Disk for Mount {
         if state.begin(self.boot, DiskOperation::Read)? {
             return Err(injected_error());
         }
+        state.check_descriptors()?;
         let directory = self.path("");
         let names = state.files.keys();
         let names = names.filter_map(|path| path.strip_prefix(&directory));
         let names = names.filter(|name| !name.contains('/'));
         Ok(names.map(str::to_owned).collect())
+    }
+
+    fn space(&self) -> io::Result<Option<DiskSpace>> {
+        Ok(self.disk.lock().space())
+    }
+
+    /// Counts as no operation, so that a node's metrics consume no injected fault.
+    fn usage(&self) -> io::Result<u64> {
+        let (directory, files) = (self.path(""), self.disk.files().into_iter());
+        let own = files.filter(|(path, _)| path.starts_with(&directory));
+        Ok(own.map(|(_, len)| len).sum())
     }
 
     fn describe(&self) -> String {
@@ -154,6 +168,9 @@ impl DiskFile for MountedFile {
             *count += 1;
         }
         let state = lock(&self.state);
+        if state.has_bad_block(offset, into.len()) {
+            return Err(injected_error());
+        }
         let from = usize::try_from(offset).ok();
         let found = from.and_then(|from| state.visible().get(from..from.checked_add(into.len())?));
         into.copy_from_slice(found.ok_or(io::ErrorKind::UnexpectedEof)?);

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use smalti_core::Network;
 use smalti_core::collections::{CollectionConfig, Map, MapWriter};
+use smalti_core::groups::Backup;
 use smalti_core::groups::{OperationRefused, Stopped, Storage, Waiting};
 use smalti_sim::{AppResult, Control, Simulation, check, sleep};
 
@@ -203,12 +204,13 @@ fn a_restore_creates_the_collection_and_no_member_sees_it_empty() {
         hosts.fill(&control).await;
         let groups = hosts.network("a").groups().clone();
         let group = groups.joined()[0];
-        let backup = groups.backup(group).await.unwrap();
+        let mut backup = Vec::new();
+        groups.backup(group, &mut backup).await.unwrap();
         lose_all_disks(&control, &hosts).await;
         hosts
             .network("e")
             .groups()
-            .restore(group, &backup)
+            .restore(group, Backup::open(&backup[..]).await.unwrap())
             .await
             .unwrap();
         hosts.open_with(&control, &NEW, 1).await;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use smalti_core::Network;
 use smalti_core::collections::{CollectionConfig, MapChange, MapWriter};
+use smalti_core::groups::Backup;
 use smalti_core::groups::{ConsensusConfig, Storage};
 use smalti_sim::{AppResult, Control, Simulation, check, sleep};
 
@@ -223,11 +224,15 @@ fn restored_key_has_the_ttl_that_remained_in_the_backup() {
         replicas.map("a").insert(PERMANENT, 1).await.unwrap();
         let groups = replicas.open.borrow()["a"].0.groups().clone();
         let group = groups.joined()[0];
-        let backup = groups.backup(group).await.unwrap();
+        let mut backup = Vec::new();
+        groups.backup(group, &mut backup).await.unwrap();
         let left = due - control.elapsed();
         replicas.assert_expiry(&control, 3, due, DELAY_MAX).await;
         let due = control.elapsed() + left;
-        groups.restore(group, &backup).await.unwrap();
+        groups
+            .restore(group, Backup::open(&backup[..]).await.unwrap())
+            .await
+            .unwrap();
         replicas.assert_expiry(&control, 3, due, DELAY_MAX).await;
     });
 }

@@ -9,6 +9,7 @@ use smalti_base::id::{GroupId, PeerId};
 use smalti_base::unique_id;
 use smalti_consensus::keys::{AdminSession, MemberProof, OperatorKeys, OperatorProof, WriteAccess};
 use smalti_core::collections::{CollectionConfig, Map};
+use smalti_core::groups::Backup;
 use smalti_core::groups::{
     Cursor, GroupCredentials, GroupKey, Index, Operation, OperationError, OperationRefused,
     Storage, WriteKey,
@@ -91,9 +92,17 @@ fn every_command_requires_all_proofs_of_a_writer() {
         let group = group_of(&network, a).await;
         let credentials = |config: CollectionConfig| config.credentials("prices", group);
         add_ticket(&network)?;
-        let backup = network.backup(a, credentials(protected()), |_| {}).await?;
+        let mut bytes = Vec::new();
         network
-            .restore(a, credentials(protected()), &backup, |_| {})
+            .backup(a, credentials(protected()), &mut bytes, |_| {})
+            .await?;
+        network
+            .restore(
+                a,
+                credentials(protected()),
+                Backup::open(&bytes[..]).await?,
+                |_| {},
+            )
             .await?;
 
         let ticket = Ticket::new(Staff.class(), vec![1]);
@@ -127,8 +136,16 @@ fn every_command_requires_all_proofs_of_a_writer() {
                 assert_eq!(result.err(), refused, "{operation:?}");
             }
             assert_eq!(network.verify_member(a, &credentials).await.err(), refused);
-            assert_eq!(network.backup(a, &credentials, |_| {}).await.err(), refused);
-            let restored = network.restore(a, &credentials, &backup, |_| {}).await;
+            assert_eq!(
+                network
+                    .backup(a, &credentials, &mut Vec::new(), |_| {})
+                    .await
+                    .err(),
+                refused
+            );
+            let restored = network
+                .restore(a, &credentials, Backup::open(&bytes[..]).await?, |_| {})
+                .await;
             assert_eq!(restored.err(), refused);
         }
 
@@ -178,15 +195,20 @@ fn a_node_without_a_ticket_or_the_write_key_exchanges_no_backup() {
         add_ticket(&network)?;
         let group = group_of(&network, no_ticket).await;
         let credentials = protected().credentials("prices", group);
-        let backup = network.backup(a, &credentials, |_| {}).await?;
+        let mut bytes = Vec::new();
+        network.backup(a, &credentials, &mut bytes, |_| {}).await?;
         for (peer, error) in [
             (no_ticket, OperationError::Unauthenticated),
             (reader, OperationRefused::ReadOnly.into()),
         ] {
-            let no_data = |bytes: usize| panic!("{bytes} bytes were transferred");
-            let taken = network.backup(peer, &credentials, no_data).await;
+            let no_data = |bytes: u64| panic!("{bytes} bytes were transferred");
+            let taken = network
+                .backup(peer, &credentials, &mut Vec::new(), no_data)
+                .await;
             assert_eq!(taken.err().as_ref(), Some(&error));
-            let restored = network.restore(peer, &credentials, &backup, no_data).await;
+            let restored = network
+                .restore(peer, &credentials, Backup::open(&bytes[..]).await?, no_data)
+                .await;
             assert_eq!(restored, Err(error));
         }
         Ok(())

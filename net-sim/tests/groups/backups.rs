@@ -50,14 +50,15 @@ async fn corrupt_and_restore(network: Network, shared: RestoreState) -> AppResul
         prices.insert(key, format!("{key:02000}")).await?;
     }
     let network = &operator.network;
-    let backup = network.backup(leader, group, |_| {}).await?;
-    let backup = Backup::from_bytes(&backup.to_bytes())?;
+    let mut bytes = Vec::new();
+    network.backup(leader, group, &mut bytes, |_| {}).await?;
     prices.insert(7, "a mistake".to_owned()).await?;
     prices.insert(ENTRIES, "another".to_owned()).await?;
     *shared.is_restoring.borrow_mut() = true;
     loop {
         let (leader, _) = operator.wait_for_leader(|_, _| true).await;
-        match network.restore(leader, group, &backup, |_| {}).await {
+        let backup = Backup::open(&bytes[..]).await?;
+        match network.restore(leader, group, backup, |_| {}).await {
             Ok(()) => break,
             // The script has crashed the leader.
             Err(OperationError::Backup(_) | OperationError::Link(_)) => {
@@ -269,8 +270,12 @@ fn stateless_group_supports_backup_and_restore() {
         let group = network.groups().with_key(GroupKey::from_bytes([7; 32]));
         let group = group.with_state_machine(NoOp::default()).join().await?;
         group.when().online().await?;
-        let backup = network.groups().backup(group.id()).await?;
-        network.groups().restore(group.id(), &backup).await?;
+        let mut backup = Vec::new();
+        network.groups().backup(group.id(), &mut backup).await?;
+        network
+            .groups()
+            .restore(group.id(), Backup::open(&backup[..]).await?)
+            .await?;
         Ok(())
     });
     simulation.run().expect("the backup should be restored");

@@ -24,7 +24,7 @@ enum ScriptRequest {
     Insert(Range<u32>),
     Recover,
     Resolve(Generation),
-    Restore(Backup),
+    Restore(Vec<u8>),
 }
 
 /// The state of a node, as the script sees it.
@@ -37,7 +37,7 @@ struct NodeState {
     keys: Vec<u32>,
     readyz: Option<String>,
     /// The backup files that were in the data directory when the node started.
-    backups: Vec<Backup>,
+    backups: Vec<Vec<u8>>,
 }
 
 #[derive(Clone, Default)]
@@ -91,7 +91,7 @@ impl Nodes {
     }
 
     /// Restarts a node, and returns the backups that it has found.
-    async fn restart(&self, control: &Control, host: &'static str) -> Vec<Backup> {
+    async fn restart(&self, control: &Control, host: &'static str) -> Vec<Vec<u8>> {
         control.sleep(Duration::from_secs(1)).await;
         control.crash(host);
         *self.get(host) = NodeState::default();
@@ -101,7 +101,7 @@ impl Nodes {
     }
 }
 
-async fn read_backups(runtime: &dyn Backend) -> Result<Vec<Backup>, Box<dyn std::error::Error>> {
+async fn read_backups(runtime: &dyn Backend) -> Result<Vec<Vec<u8>>, Box<dyn std::error::Error>> {
     let store = runtime.open_store("data".into(), NETWORK.into(), None);
     let disk = store.await?.disk;
     let mut backups = Vec::new();
@@ -109,13 +109,17 @@ async fn read_backups(runtime: &dyn Backend) -> Result<Vec<Backup>, Box<dyn std:
         let file = disk.open(name)?;
         let mut bytes = vec![0; usize::try_from(file.len()?)?];
         file.read_at(0, &mut bytes)?;
-        backups.push(Backup::from_bytes(&bytes)?);
+        backups.push(bytes);
     }
     Ok(backups)
 }
 
-async fn restore(network: &Network, backup: &Backup) -> Result<(), String> {
-    let restored = network.groups().restore(backup.group(), backup).await;
+async fn restore(network: &Network, backup: &[u8]) -> Result<(), String> {
+    let backup = Backup::open(backup).await.expect("the file is a backup");
+    let restored = network
+        .groups()
+        .restore(backup.info().group(), backup)
+        .await;
     restored.map(drop).map_err(|error| error.to_string())
 }
 

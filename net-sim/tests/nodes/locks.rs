@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use smalti_core::Network;
 use smalti_core::collections::CollectionConfig;
+use smalti_core::groups::Backup;
 use smalti_core::groups::Storage;
 use smalti_core::leases::{Lease, LeaseConfig, Leases};
 use smalti_sim::{AppResult, Simulation, sleep, timeout};
@@ -170,15 +171,12 @@ fn released_keys_occupy_no_space() {
             let order = async |number: u32| locks.lock(format!("{number:036}")).await.map(drop);
             try_join_all((0..1_000).map(order)).await?;
             sleep(SECOND).await;
-            let backup = network
+            let mut backup = Vec::new();
+            network
                 .groups()
-                .backup(network.groups().joined()[0])
+                .backup(network.groups().joined()[0], &mut backup)
                 .await?;
-            assert!(
-                backup.to_bytes().len() < 1_000,
-                "{}",
-                backup.to_bytes().len()
-            );
+            assert!(backup.len() < 1_000, "{}", backup.len());
             Ok(())
         });
     simulation.run().unwrap();
@@ -189,9 +187,13 @@ fn a_restore_changes_no_holder_and_lowers_no_token() {
     let (simulation, tokens) = cluster::<Vec<u64>, _>(|network, host, locks, tokens| async move {
         if host == 0 {
             let group = network.groups().joined()[0];
-            let backup = network.groups().backup(group).await?;
+            let mut backup = Vec::new();
+            network.groups().backup(group, &mut backup).await?;
             sleep(8 * SECOND).await;
-            network.groups().restore(group, &backup).await?;
+            network
+                .groups()
+                .restore(group, Backup::open(&backup[..]).await?)
+                .await?;
             assert!(locks.try_acquire(0, String::new()).await?.is_none());
         }
         if host < 2 {

@@ -219,7 +219,9 @@ async fn perform(
         false => GroupCredentials::new(group),
     };
     let backup = async |node| -> AppResult {
-        network.backup(node, &credentials, |_| {}).await?;
+        network
+            .backup(node, &credentials, &mut Vec::new(), |_| {})
+            .await?;
         Ok(())
     };
     match operation {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use smalti_base::id::StoreId;
 use smalti_core::Network;
 use smalti_core::collections::{CollectionConfig, Map, Writer};
-use smalti_core::groups::{Backup, ConsensusConfig, Generation};
+use smalti_core::groups::{ConsensusConfig, Generation};
 use smalti_sim::{AppResult, Replica, sleep};
 use tokio::sync::mpsc;
 use tokio::task::spawn_local;
@@ -56,7 +56,7 @@ pub(super) struct GroupWrites {
     /// The time of each acknowledgement, in order.
     pub(super) times: Vec<Duration>,
     /// The operator's latest backup, and the time at which the operator requested it.
-    pub(super) backup: Option<(Duration, Backup)>,
+    pub(super) backup: Option<(Duration, Vec<u8>)>,
     /// Whether the operator has forcibly replaced a generation. The disks of the replaced
     /// generation may still exist.
     pub(super) was_forced: bool,

@@ -30,8 +30,9 @@ impl DeploymentChecker {
     pub async fn back_up(&self, group: usize) -> Result<(), String> {
         let (host, began) = (&self.shop.replicas()[0], self.now());
         let backup = self.on(host, group, async move |network, _| {
-            let backup = network.groups().backup(id(&network, group)?).await;
-            backup.map_err(|error| error.to_string())
+            let (mut backup, id) = (Vec::new(), id(&network, group)?);
+            let taken = network.groups().backup(id, &mut backup).await;
+            taken.map(|_| backup).map_err(|error| error.to_string())
         });
         let backup = backup.await??;
         self.board.get().groups[group].backup = Some((began, backup));
@@ -97,9 +98,10 @@ impl DeploymentChecker {
                     Remedy::Create => network.groups().create(id(&network, group)?)?,
                     Remedy::Restore => {
                         let (_, backup) = backup.ok_or("there is no backup")?;
+                        let backup = smalti_core::groups::Backup::open(&backup[..]).await?;
                         network
                             .groups()
-                            .restore(id(&network, group)?, &backup)
+                            .restore(id(&network, group)?, backup)
                             .await?;
                     }
                     Remedy::Resolve => {

@@ -78,6 +78,14 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::LeavesBeforeCommit => Some(MERGES),
         Mutant::OutcomeBeforeEffect
         | Mutant::MissingEventsNotReported
+        | Mutant::SuspensionProvesEnd
+        | Mutant::DamagedDataDiscarded
+        | Mutant::LeaveUnverified
+        | Mutant::ContradictionIgnored
+        | Mutant::ReserveIgnored
+        | Mutant::RestoreIntoMessages
+        | Mutant::CommandsDuringRestore
+        | Mutant::SuspendedMemberVotes
         | Mutant::IntactEventsDeclaredLost
         | Mutant::ReplayedEventsNotCompared
         | Mutant::ParticipatesWhileReplacing

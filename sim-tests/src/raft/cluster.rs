@@ -663,7 +663,7 @@ impl Environment<MemberDriver> for RaftCluster {
             Input::Message(peer, envelope) => digest(&(peer, envelope)),
             Input::Persisted(write) => digest(write),
             Input::JobFinished(job, result) => digest(&(job, std::mem::discriminant(result))),
-            Input::EventsDamaged(range) => digest(range),
+            Input::Damaged(damage) => digest(&format!("{damage:?}")),
             Input::DeclareEventsLost(offsets) => digest(offsets),
             Input::Create(creation) => digest(creation),
             Input::Confirm(generation) | Input::Resolve(generation) => digest(generation),
@@ -677,7 +677,9 @@ impl Environment<MemberDriver> for RaftCluster {
             Input::SetPreference(preference) => digest(preference),
             Input::Survey(survey) => digest(survey),
             Input::LeaveBy(deadline) | Input::ShutDownBy(deadline) => digest(deadline),
+            Input::Limits(limits) => digest(&limits.disk.level),
             Input::PersistFailed(_)
+            | Input::EventsUnpinned
             | Input::Delete
             | Input::Leave
             | Input::RequestStop

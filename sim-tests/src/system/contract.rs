@@ -10,6 +10,8 @@
 //!   memory. It has a copy again once it is ready.
 //! - Acknowledged writes may be lost only if more servers have failed than the table tolerates, and
 //!   the servers that have lost their copy can be a majority of the voters.
+//! - A server whose files are damaged has failed until it has repaired them. Damage on a majority
+//!   may require an operator, but only the operator's command permits a loss.
 //! - Writes must succeed while no more servers have failed than the table tolerates.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,6 +62,9 @@ struct Server {
     has_slow_cpu: bool,
     has_slow_disk: bool,
     has_hanging_reads: bool,
+    has_failing_disk: bool,
+    /// Whether a file was damaged, and no audit has found the files intact since.
+    is_damaged: bool,
     /// The server counts as failed until it is ready at or after this time.
     failed_until: Option<Duration>,
     has_lost_copy: bool,
@@ -74,7 +79,12 @@ struct Server {
 
 impl Server {
     const fn is_impaired(&self) -> bool {
-        self.is_paused || self.has_slow_cpu || self.has_slow_disk || self.has_hanging_reads
+        self.is_paused
+            || self.has_slow_cpu
+            || self.has_slow_disk
+            || self.has_hanging_reads
+            || self.has_failing_disk
+            || self.is_damaged
     }
 
     const fn has_failed(&self) -> bool {
@@ -107,6 +117,8 @@ pub(super) struct Contract {
     losses: u32,
     is_loss_permitted: bool,
     may_need_operator: bool,
+    /// Whether a majority of the voters may have been damaged or lost at the same time.
+    was_majority_damaged: bool,
     /// The latest time at which writes were allowed to fail.
     excused_at: Duration,
     /// The time of the latest acknowledged write to each group.
@@ -129,6 +141,7 @@ impl Contract {
             losses: 0,
             is_loss_permitted: false,
             may_need_operator: false,
+            was_majority_damaged: false,
             excused_at: Duration::ZERO,
             progress: BTreeMap::new(),
         }
@@ -143,6 +156,27 @@ impl Contract {
     /// Returns whether the faults are among those after which the book requires an operator.
     pub(super) const fn may_need_operator(&self) -> bool {
         self.may_need_operator
+    }
+
+    /// Returns whether damage may have stopped a group, although no loss is permitted yet.
+    pub(super) const fn was_majority_damaged(&self) -> bool {
+        self.was_majority_damaged
+    }
+
+    pub(super) fn is_damaged(&self, host: NodeIndex) -> bool {
+        self.servers.get(&host).is_some_and(|it| it.is_damaged)
+    }
+
+    pub(super) fn set_damaged(&mut self, host: NodeIndex, is_damaged: bool) {
+        if let Some(server) = self.servers.get_mut(&host) {
+            server.is_damaged = is_damaged;
+        }
+    }
+
+    pub(super) fn set_failing_disk(&mut self, host: NodeIndex, is_failing: bool) {
+        if let Some(server) = self.servers.get_mut(&host) {
+            server.has_failing_disk = is_failing;
+        }
     }
 
     /// Returns whether a process has run without interruption since the latest permitted loss.
@@ -248,6 +282,7 @@ impl Contract {
         let members = count(|server| server.has_joined);
         let failed = count(Server::has_failed);
         let lost = count(|server| server.has_lost_copy);
+        let damaged = count(|server| server.is_damaged && !server.has_lost_copy);
         let faulty = count(|server| server.has_failed() && !server.has_retired_cleanly());
         let abruptly_lost = count(|server| server.has_lost_copy && !server.has_retired_cleanly());
         self.had_double_failure |= faulty < 2 && self.faulty >= 2;
@@ -255,7 +290,9 @@ impl Contract {
         let is_exceeded = faulty > 0 && self.exceeds_tolerance(members, failed, faulty);
         // One or two members have a single voter. Otherwise, a majority has at least two voters.
         let majority = if members < 3 { 1 } else { 2 };
-        if is_exceeded && abruptly_lost > 0 && lost >= majority {
+        self.was_majority_damaged |= is_exceeded && damaged > 0 && lost + damaged >= majority;
+        // The copies that remain after a disk is lost may be the damaged ones.
+        if is_exceeded && abruptly_lost > 0 && lost + damaged >= majority {
             self.permit_loss();
         }
         if faulty > 0 || current.iter().any(|server| !server.is_ready) {
@@ -355,7 +392,7 @@ impl Contract {
         is_on_probation
     }
 
-    fn permit_loss(&mut self) {
+    pub(super) fn permit_loss(&mut self) {
         if !self.is_loss_permitted {
             tracing::info!("the faults permit the loss of writes");
             reached(LOSS_PERMITTED);

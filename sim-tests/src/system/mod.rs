@@ -8,6 +8,7 @@
 //! | `contract` | The loss and the unavailability that the injected faults permit |
 //! | `exclusions` | The outcomes that the contract accepts although a user would not |
 //! | `operations` | Updates, scaling, crash loops and lost disks, and the operator |
+//! | `disks` | Damaged files and failing disks, and the audit of each server's files |
 //! | `writes` | The checker for acknowledged and rejected writes |
 //! | `feed` | The checker for the consumers of a log or of a group's outputs |
 //! | `workloads` | One workload for each feature |
@@ -16,6 +17,7 @@
 //! which fail the run unless the process is shutting down.
 
 mod contract;
+mod disks;
 mod exclusions;
 mod feed;
 mod operations;
@@ -90,7 +92,7 @@ fn simulation(run: &SystemRun) -> Simulation {
         .faults(setup.fault_plan())
         .faults_for(FAULTS_FOR)
         .duration(1_200 * SECOND)
-        .coverage_points(contract::COVERAGE.iter().copied())
+        .coverage_points(contract::COVERAGE.iter().chain(disks::COVERAGE).copied())
         .deployment(deployment(run, SERVERS, setup.replicas).max_hosts(HOSTS_MAX));
     if setup.has_reader {
         simulation = simulation.deployment(deployment(run, READERS, 1).max_hosts(1));
@@ -100,6 +102,9 @@ fn simulation(run: &SystemRun) -> Simulation {
     }
     for feature in &setup.features {
         simulation = feature.add_to(simulation, run.clone());
+    }
+    if setup.has_disk_faults {
+        simulation = simulation.workload(disks::DiskWorkload::new(run.clone()));
     }
     let run = run.clone();
     let simulation = simulation.workload(DeploymentOperations(run.clone()));

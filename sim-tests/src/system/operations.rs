@@ -121,11 +121,15 @@ impl DeploymentOperations {
         Ok(())
     }
 
+    fn may_need_operator(&self) -> bool {
+        self.0.epoch().is_none() || self.0.contract().was_majority_damaged()
+    }
+
     /// Waits until the servers are ready. The creation of a group that has lost all of its members
     /// can outlast one progress deadline, because its registration must expire first.
     async fn ready_again(&self, servers: &Orchestrator) -> Result<(), NotReady> {
         match servers.ready().await {
-            Err(_) if self.0.epoch().is_none() => servers.ready().await,
+            Err(_) if self.may_need_operator() => servers.ready().await,
             result => result,
         }
     }
@@ -156,7 +160,7 @@ impl Workload for DeploymentOperations {
             }
             match self.perform(control, operation).await {
                 // After a permitted loss, an update can be stuck until the operator acts.
-                Err(_) if self.0.epoch().is_none() => break,
+                Err(_) if self.may_need_operator() => break,
                 result => result?,
             }
         }
@@ -173,7 +177,9 @@ impl Workload for DeploymentOperations {
         if run.setup.has_reader {
             control.deployment(super::READERS).ready().await?;
         }
-        let deadline = control.elapsed() + 60 * SECOND;
+        // A node verifies its files once a minute, and may need the operator afterwards.
+        let deadline =
+            control.elapsed() + if run.setup.has_disk_faults { 180 } else { 60 } * SECOND;
         let is_over = || run.contract().is_settled() || control.elapsed() >= deadline;
         control.wait_until(is_over).await;
         match run.contract().is_settled() {
@@ -207,7 +213,8 @@ pub(super) async fn run_operator(run: &SystemRun, network: &Network) -> Infallib
                 Err(error) => tracing::info!(%error, ?operation, "operator command refused"),
             }
         }
-        if run.has_operator.get() && run.epoch().is_none() && run.roll(10) == 0 {
+        let may_be_needed = run.epoch().is_none() || run.contract().was_majority_damaged();
+        if run.has_operator.get() && may_be_needed && run.roll(10) == 0 {
             let remedies = remedies(network).filter(|command| is_justified(run, command));
             run.remedies.borrow_mut().extend(remedies);
         }
@@ -215,7 +222,10 @@ pub(super) async fn run_operator(run: &SystemRun, network: &Network) -> Infallib
 }
 
 fn is_justified(run: &SystemRun, OperatorCommand(_, _, operation): &OperatorCommand) -> bool {
-    let contract = run.contract();
+    let mut contract = run.contract();
+    if contract.was_majority_damaged() {
+        contract.permit_loss();
+    }
     if contract.may_need_operator() {
         return true;
     }
@@ -233,6 +243,12 @@ fn remedies(network: &Network) -> impl Iterator<Item = OperatorCommand> {
             Unavailable::QuorumLost(_) => Operation::Recover,
             Unavailable::Conflict(conflict) => Operation::Resolve(conflict.active),
             Unavailable::Forming(_) => Operation::Create,
+            Unavailable::Suspended if group.status.generation.is_none() => Operation::Create,
+            Unavailable::Suspended if group.status.quorum_lost.is_some() => Operation::Recover,
+            Unavailable::MissingEvents(offsets) => Operation::DeclareEventsLost {
+                first: offsets.start,
+                end: offsets.end,
+            },
             _ => return None,
         };
         let credentials = match &*group.name {

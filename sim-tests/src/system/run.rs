@@ -114,6 +114,12 @@ impl SystemRun {
         self.contract.borrow_mut()
     }
 
+    pub(super) fn control(&self) -> &Control {
+        self.control
+            .get()
+            .expect("the script starts before any process")
+    }
+
     /// Returns the current epoch, or `None` while acknowledged writes may be lost.
     pub(super) fn epoch(&self) -> Option<Epoch> {
         self.contract().epoch()

@@ -21,6 +21,8 @@ pub(super) struct SystemSetup {
     /// The storage of all groups.
     pub(super) storage: Storage,
     pub(super) has_disks: bool,
+    /// Whether files are damaged and disks fail.
+    pub(super) has_disk_faults: bool,
     /// The factor by which the disks of all initial servers are slower than the default. With fast
     /// disks, a write is synced before its acknowledgement arrives, even if no node waits for that.
     pub(super) disk_slowdown: u32,
@@ -62,6 +64,7 @@ impl SystemSetup {
             command_timeout: (!has_shipped_settings).then_some(command_timeout),
             pace: between(rng, SECOND / 2, 2 * SECOND),
             has_blocking_apply: chance(rng, 250_000),
+            has_disk_faults: chance(rng, 600_000) && storage == Storage::Durable,
             features,
             mutant,
         }
@@ -84,6 +87,8 @@ impl SystemSetup {
         };
         plan.blackouts = churn(150_000);
         plan.slow_disks = churn(600_000).filter(|_| self.disk_slowdown == 1);
+        plan.failed_syncs = churn(500_000).filter(|_| self.has_disk_faults);
+        plan.failed_writes = churn(500_000).filter(|_| self.has_disk_faults);
         plan
     }
 

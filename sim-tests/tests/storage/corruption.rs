@@ -44,7 +44,12 @@ fn damaged_groups(store: &mut Wal, allowed: &[Contents]) -> Vec<&'static str> {
         let group = GroupId::from(*name);
         match load(store, &group) {
             Ok(found) => {
-                let is_allowed = allowed.iter().any(|it| it.get(&group) == found.as_ref());
+                let is_allowed = allowed.iter().any(|it| match (&found, it.get(&group)) {
+                    (Some(found), Some(written)) => {
+                        found == written || found.is_equivalent_to(written)
+                    }
+                    (found, written) => found.as_ref() == written,
+                });
                 assert!(is_allowed, "group {name} differs from what was written");
                 false
             }

@@ -50,9 +50,13 @@ fn open_on(disk: Arc<dyn Disk>) -> Result<Wal, StorageError> {
     Wal::open(disk, &options(), key)
 }
 
-/// Returns the complete state of a group.
+/// Returns the complete state of a group, or an error if the store could only salvage a part.
 fn load(store: &mut Wal, group: &GroupId) -> Result<Option<Recovered>, StorageError> {
     let mut found = store.load(group)?;
+    if let Some(detail) = found.as_mut().and_then(|found| found.damage.take()) {
+        let subject = group.to_string();
+        return Err(StorageError::Corrupt { subject, detail });
+    }
     let snapshot = found.as_mut().and_then(|found| found.snapshot.as_mut());
     for chunk in snapshot.into_iter().flat_map(|it| &mut it.chunks) {
         *chunk = chunk.read()?.into();

@@ -227,6 +227,7 @@ impl ChangeGenerator {
         HardState {
             incarnation: Incarnation::from_rng(&mut self.rng),
             boot: self.rng.random_range(1..9),
+            is_suspended: false,
             runs: Runs::NONE.then(self.rng.random()),
             generation: self
                 .rng

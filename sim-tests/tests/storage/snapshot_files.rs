@@ -125,9 +125,9 @@ fn a_damaged_or_missing_snapshot_file_is_detected() {
     drop(store);
     let name = &snapshot_files(&run)[0];
     let intact = run.disk.contents(name).unwrap();
-    let is_detected = || {
-        let found = read(&run.disk);
-        matches!(found, Err(StorageError::Corrupt { subject, .. }) if subject.contains(name))
+    let is_detected = || match read(&run.disk) {
+        Ok(contents) => contents[&group()].snapshot.is_none(),
+        Err(error) => matches!(error, StorageError::Corrupt { .. }),
     };
     assert!(!is_detected());
     run.disk.flip_bit(name, intact.len() as u64 - 1, 0);

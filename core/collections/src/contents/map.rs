@@ -246,6 +246,15 @@ pub enum MapOperation {
 
 impl Encode for MapOperation {
     fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
+        to.count_removal(matches!(
+            self,
+            Self::CompareExchange { new: None, .. }
+                | Self::Remove(_)
+                | Self::RemoveMany(_)
+                | Self::Clear
+                | Self::Require { .. }
+                | Self::SetTtl(..)
+        ));
         match self {
             Self::Insert(key, value) => (0_u32, key, value).encode(to),
             Self::Extend(entries) => (1_u32, entries).encode(to),

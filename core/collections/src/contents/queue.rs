@@ -330,6 +330,16 @@ pub enum QueueOperation {
 
 impl Encode for QueueOperation {
     fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
+        to.count_removal(matches!(
+            self,
+            Self::Remove(_)
+                | Self::RemoveKeys(_)
+                | Self::RemoveRange(..)
+                | Self::PopMin
+                | Self::PopMax
+                | Self::SetCapacity(_)
+                | Self::Clear
+        ));
         match self {
             Self::Insert(priority, key, value) => (0_u32, priority, key, value).encode(to),
             Self::Extend(entries) => (1_u32, entries).encode(to),

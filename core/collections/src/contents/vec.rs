@@ -135,6 +135,10 @@ pub enum VecOperation {
 
 impl Encode for VecOperation {
     fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
+        to.count_removal(matches!(
+            self,
+            Self::PopBack | Self::PopFront | Self::Remove(_) | Self::Truncate(_) | Self::Clear
+        ));
         match self {
             Self::PushBack(item) => (0_u32, item).encode(to),
             Self::PushFront(item) => (1_u32, item).encode(to),

@@ -46,6 +46,8 @@ impl Decode for LeaseRequest {
 
 impl Encode for LeaseOperation {
     fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
+        // A full disk must not end the leases, whose table is small.
+        to.count_removal(true);
         match self {
             Self::Update(update) => {
                 put(&(0_u32, &update.header), to)?;

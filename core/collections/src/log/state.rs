@@ -206,16 +206,6 @@ impl LogState {
         context.retain_from(self.groups.values().map(ConsumerGroup::first_needed).min());
     }
 
-    /// Replaces the state with that of a backup. A restore removes no messages, so a producer that
-    /// is ahead of the backup retains its progress.
-    pub fn restore_backup(&mut self, backup: Self) {
-        for (name, current) in std::mem::replace(self, backup).producers {
-            if current.next > self.next_sequence(&name) {
-                self.producers.insert(name, current);
-            }
-        }
-    }
-
     /// Redelivers the messages that have timed out in the consumer group with the timer `id`.
     pub fn on_timer(&mut self, id: u64, context: ApplyContext) {
         if let Some(group) = self.groups.values_mut().find(|group| group.timer == id) {

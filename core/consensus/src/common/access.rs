@@ -76,6 +76,7 @@ const fn sanitize_hello(hello: &Hello) -> Hello {
         leader_timeout: hello.leader_timeout,
         preference: LeadershipPreference::Observer,
         distance: hello.distance,
+        disk: hello.disk,
         intent: hello.intent,
         ping: hello.ping,
         pong: hello.pong,

@@ -7,6 +7,7 @@ use std::ops::Range;
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use smalti_base::id::Digest;
 use smalti_base::time::{Duration, WallTime};
 use smalti_base::{value, wire};
 
@@ -68,6 +69,8 @@ pub(crate) struct EffectsState {
     pub(crate) limits: EventLimits,
     /// The first retained offset when the hold or the limits last changed.
     pub(crate) trimmed: u64,
+    /// The digest of the backup from which the events come, until its state is restored too.
+    pub(crate) restoring: Option<Digest>,
 }
 
 /// The effects as a backup stores them.
@@ -397,7 +400,29 @@ impl Effects {
         let inner = &mut *self.0.borrow_mut();
         inner.seal();
         inner.state.trimmed = inner.state.first_retained(0);
+        inner.state.restoring = None;
         inner.state.restore(stored);
+    }
+
+    /// Appends the events of `batch` that follow the existing ones, which must come from the same
+    /// `backup`. They retain their epoch and their digests, so that the positions which consumers
+    /// have saved remain valid.
+    pub(crate) fn restore_events(&self, backup: Digest, batch: &EventBatch) {
+        // Retention must wait for the state, which specifies the events that consumers still need.
+        self.set_hold(Some(0));
+        let inner = &mut *self.0.borrow_mut();
+        inner.seal();
+        let state = &mut inner.state;
+        let Some(mut batch) = batch.slice(state.lineage.end(), u64::MAX) else {
+            return;
+        };
+        let skipped = batch.first - state.lineage.end();
+        state.lineage.extend(EventEpoch::NONE, skipped);
+        state.lineage.extend(batch.epoch, batch.count.into());
+        (state.digest, state.restoring) = (batch.digests.after, Some(backup));
+        (batch.index, batch.time.elapsed) = (inner.index, state.time.elapsed);
+        inner.batches_len += batch.bytes.len();
+        inner.batches.push(batch);
     }
 
     pub(super) fn push(

@@ -271,6 +271,24 @@ impl Commands {
         }
     }
 
+    /// Returns whether any command adds data, according to the function of the replicated state.
+    pub(crate) fn adds_data(&self, adds_data: fn(&[u8]) -> bool) -> bool {
+        let mut commands = self.iter().flatten();
+        commands.any(|command| self.kind == CommandKind::Restore || adds_data(command))
+    }
+
+    /// Replaces the commands that add data with the placeholders of cancelled commands.
+    pub(crate) fn without_data(&self, adds_data: fn(&[u8]) -> bool) -> Self {
+        let mut commands = CommandsBuilder::with_kind(self.kind);
+        for command in self.iter() {
+            match command.filter(|it| self.kind == CommandKind::Application && !adds_data(it)) {
+                Some(command) => commands.push(command),
+                None => commands.push_cancelled(),
+            }
+        }
+        commands.take()
+    }
+
     /// Splits the commands in two. The first part has at most `count` commands, each of which
     /// starts within the first `bytes` bytes.
     pub(crate) fn split(self, count: u32, bytes: usize) -> (Self, Self) {
@@ -393,7 +411,9 @@ impl CommandsBuilder {
         self.bytes.put_u32_le(0);
         let written = write(&mut self.bytes);
         let len = self.bytes.len() - start - PREFIX;
-        if written.is_err() || len > COMMAND_LEN_MAX {
+        // A step of a restore holds a batch of events, the last of which may have the maximum size.
+        let is_too_long = len > COMMAND_LEN_MAX && self.kind == CommandKind::Application;
+        if written.is_err() || is_too_long {
             self.bytes.truncate(start);
         } else {
             let prefix = len as u32 + 1;

@@ -8,14 +8,15 @@ use super::config::LeadershipPreference;
 use super::conflict::Conflict;
 use super::creation::{Claim, Creation};
 use super::entry::{Commands, SessionId};
+use super::limits::NodeLimits;
 use super::messages::Envelope;
 use super::outputs::Outputs;
 use super::placement::{MoveReason, Survey};
 use super::rules::Difference;
-use super::store::{StorageError, Write};
+use super::store::{Damage, StorageError, Write};
 use super::surviving_state::QuorumLoss;
 use super::types::{Generation, Index, Member, Position, Sequence, Term, Version};
-use crate::events::{EventBatch, EventRange, EventStatus};
+use crate::events::{EventBatch, EventStatus};
 use crate::{Job, JobId, JobResult};
 
 /// An input to a group's state machine.
@@ -45,8 +46,13 @@ pub enum Input {
     PersistFailed(StorageError),
     /// A job has finished.
     JobFinished(JobId, JobResult),
-    /// A reader on this node cannot read these stored events. The member fetches them again.
-    EventsDamaged(EventRange),
+    /// Stored data cannot be read. The member writes it again from memory, or fetches it from other
+    /// members.
+    Damaged(Damage),
+    /// A backup no longer prevents the event store from removing events.
+    EventsUnpinned,
+    /// The group's share of the node's disk or memory has changed.
+    Limits(NodeLimits),
     /// An operator declares the events at these offsets lost. Ignored unless the leader lacks all
     /// of them, and no member that is connected to the leader has any of them.
     DeclareEventsLost(std::ops::Range<u64>),
@@ -230,6 +236,9 @@ pub enum Rejection {
         /// The number of pending commands.
         waiting: usize,
     },
+    /// The command adds data, and this member or too many voters lack the space for it.
+    #[error("the disk is full")]
+    DiskFull,
     /// This member is read-only.
     #[error("this node is read-only; writing requires the group's write key")]
     ReadOnly,
@@ -281,6 +290,8 @@ pub enum StopReason {
     Differs(Difference),
     /// The local state differs from that of a majority of the voters at this log index.
     Diverged(Index),
+    /// The leader has committed another entry at this index than the member has applied.
+    HistoryConflict(Index),
     /// The state machine has emitted other events than a majority of the voters, or than this
     /// member has stored.
     EventsDiffer {
@@ -374,6 +385,8 @@ pub enum Event {
     /// The group has recovered into a new generation from the surviving state of the previous one.
     /// Calls that were already sent end as unknown, and reads are retried.
     Recovered(Box<Recovery>),
+    /// The member has started with damaged data, which the string describes.
+    Suspended(String),
     /// A peer has incompatible options, so the two nodes ignore each other.
     Differs(PeerId, Difference),
     /// The state or the events of this voter differ from the local ones at this log index, and no

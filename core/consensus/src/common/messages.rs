@@ -11,6 +11,7 @@ use super::config::LeadershipPreference;
 use super::conflict::{Seal, Summary, Winner};
 use super::effects::EventCheckpoint;
 use super::entry::{Batch, Entry};
+use super::limits::DiskLevel;
 use super::name::NodeName;
 use super::rules::SharedOptions;
 use super::store::Manifest;
@@ -502,6 +503,8 @@ pub struct Hello {
     pub distance: Duration,
     /// Whether the sender is starting, running or stopping.
     pub intent: Intent,
+    /// The space on the sender's disk.
+    pub disk: DiskLevel,
     /// The version of this hello, which increases whenever the sender's status changes. Each run
     /// starts at a random multiple of 2^32, so that different runs use different numbers.
     pub ping: u64,
@@ -594,8 +597,8 @@ pub struct AppendReply {
     pub outcome: AppendOutcome,
     /// Whether this acknowledges an append that [can wait](Append::can_wait).
     pub can_wait: bool,
-    /// Whether the follower may lack retained events, so that its log is not a complete copy of the
-    /// group's data.
+    /// Whether the follower may lack retained events or is repairing its store, so that it does not
+    /// have a complete copy of the group's data.
     pub lacks_events: bool,
 }
 

@@ -10,6 +10,7 @@ mod creation;
 mod effects;
 mod entry;
 mod io;
+mod limits;
 mod messages;
 mod name;
 mod outputs;
@@ -44,6 +45,7 @@ pub use io::{
     CallId, Discarded, Event, Input, LeaveRefusal, Outcome, Output, ReadError, ReadId, Recovery,
     Rejection, Replaced, StopReason, TransferError, WriteId,
 };
+pub use limits::{DiskLevel, DiskLimits, NodeLimits};
 pub use messages::{
     Append, AppendOutcome, AppendReply, Envelope, EventsReply, ForceReason, Hello, Intent, Merge,
     Message, Priority, ProbeMessage, RecoveryPromise, Relay, ReplicaDigest, VersionAnnouncement,
@@ -61,8 +63,8 @@ pub use rules::{Difference, RULES_RELEASE, Rules, SharedOptions};
 pub use status::{Identity, MemberOptions, Role, Status};
 pub(crate) use store::chunk_digest;
 pub use store::{
-    CHUNK_LEN, CHUNK_LEN_MAX, CHUNKS_MAX, DownloadPart, HardState, Manifest, Recovered, Snapshot,
-    StagedChunk, Storage, StorageError, Write,
+    CHUNK_LEN, CHUNK_LEN_MAX, CHUNKS_MAX, Damage, DownloadPart, HardState, Manifest, Recovered,
+    Snapshot, StagedChunk, Storage, StorageError, Verified, VerifyCursor, Write,
 };
 pub(crate) use surviving_state::NAMED_MAX;
 pub use surviving_state::{QuorumLoss, SurvivingLog, SurvivingState};

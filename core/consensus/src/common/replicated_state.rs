@@ -71,6 +71,21 @@ pub trait ReplicatedState: Any + Send {
         Ok(0)
     }
 
+    /// Returns whether the state refers to the offsets of the group's events, so that a backup can
+    /// only be restored together with its events. The default is `false`.
+    fn refers_to_events(&self) -> bool {
+        false
+    }
+
+    /// Returns a function that determines whether a command adds data. A full disk rejects such
+    /// commands. By default, all commands add data.
+    fn adds_data(&self) -> fn(&[u8]) -> bool {
+        |_| true
+    }
+
+    /// Limits the memory that the state uses for local caches, in bytes.
+    fn set_cache_limit(&mut self, _bytes: u64) {}
+
     /// Returns the version of the code that encodes the state. Members compare the digests of their
     /// states only if this version is equal. The default is zero.
     fn encoding_version(&self) -> u32 {

@@ -4,6 +4,9 @@
 //! that replaces the state. A restore is therefore an ordinary state change, which all members
 //! apply at the same log index. It undoes all earlier commands, and later commands see the restored
 //! state.
+//!
+//! The events of a backup precede its parts, and become the events of the group immediately. The
+//! group must have no other events, and rejects commands until the restore is complete.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -11,6 +14,7 @@ use smalti_base::id::Digest;
 use smalti_base::{text, wire};
 
 use super::entry::{CommandKind, Commands, CommandsBuilder};
+use crate::events::EventBatch;
 
 /// One step of a restore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,6 +30,17 @@ pub enum RestoreStep {
     Commit {
         /// The [digest](Self::digest) of the whole backup.
         digest: Digest,
+        /// The offset after the last restored event, or `None` if the group retains its own events.
+        events_end: Option<u64>,
+    },
+    /// The next events of the backup. Events that an earlier attempt has restored are skipped.
+    Events {
+        /// The [digest](Self::digest) of the whole backup.
+        digest: Digest,
+        /// The offset after the events of the previous step, or zero.
+        after: u64,
+        /// The events, in ascending order.
+        batches: Vec<EventBatch>,
     },
 }
 
@@ -37,6 +52,8 @@ pub enum RestoreOutcome {
     /// An earlier part is missing, because another restore has started or the session of this
     /// restore has ended.
     Interrupted,
+    /// The group has events that are not from this backup. The state is unchanged.
+    HasEvents,
     /// The backup is not a valid state of this state machine. The state is unchanged.
     Refused(#[serde(deserialize_with = "text::deserialize")] String),
 }

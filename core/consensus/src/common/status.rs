@@ -93,6 +93,17 @@ pub struct Status<'a> {
     pub events_to_copy: u64,
     /// The retained events that the member lacks, although it is [current](Self::is_current).
     pub missing_events: &'a [EventRange],
+    /// Whether the member has started with damaged data, and no leader has restored it yet.
+    pub is_suspended: bool,
+    /// Whether the member is writing damaged entries or a damaged snapshot again.
+    pub is_repairing: bool,
+    /// Whether the group has some of the events of a backup, and rejects commands until the restore
+    /// is complete.
+    pub is_restoring: bool,
+    /// Whether this member's disk is full while a quorum of the other voters has space.
+    pub is_left_behind: bool,
+    /// The total size in bytes of the entries that were applied in this generation.
+    pub log_bytes: u64,
     /// Whether the member has a leader and has applied all writes that were acknowledged before it
     /// found that leader. The first time, there is one more condition: a member that is eligible to
     /// vote must have become a voter, unless the group does not need its vote. Always `false` if

@@ -14,6 +14,7 @@ use super::configuration::Configuration;
 use super::conflict::Seals;
 use super::entry::Entry;
 use super::types::{Generation, Index, Member, Position, Runs, Term};
+use crate::events::EventRange;
 
 /// The state that must be durable before a member sends a vote or an acknowledgement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +37,22 @@ pub struct HardState {
     /// The seals of the most recently discarded generations, the latest first. Other members may
     /// not have learned of them yet.
     pub seals: Seals,
+    /// Whether an earlier incarnation has lost data to damage, and no leader has restored it yet.
+    pub is_suspended: bool,
+}
+
+impl HardState {
+    /// The placeholder for a hard state that was lost to damage.
+    pub const LOST: Self = Self {
+        incarnation: Incarnation::from_bytes([0; _]),
+        boot: 0,
+        runs: Runs::NONE,
+        generation: None,
+        term: Term::ZERO,
+        vote: None,
+        seals: [None; _],
+        is_suspended: true,
+    };
 }
 
 /// The approximate size of a snapshot chunk in bytes.
@@ -152,7 +169,8 @@ pub struct Write {
     /// Turns the staged chunks into the snapshot from which recovery starts, replacing the previous
     /// snapshot.
     pub snapshot: Option<Manifest>,
-    /// Whether to delete the whole log, because it does not continue the snapshot in this write.
+    /// Whether to delete the whole log, because it does not continue the snapshot in this write or
+    /// because this write replaces it.
     pub drop_log: bool,
     /// Compacts the log up to and including this index. The index never exceeds that of the
     /// snapshot, which may be part of this write.
@@ -178,9 +196,66 @@ pub struct Recovered {
     pub snapshot: Option<Snapshot>,
     /// The contiguous log, which starts no later than the entry after the snapshot.
     pub entries: Vec<Entry>,
+    /// A description of the damage, if a vote or an acknowledged entry may be lost. The other
+    /// fields then hold what the store could salvage, which is an earlier state of the member.
+    pub damage: Option<String>,
+}
+
+/// Stored data of a running member that cannot be read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Damage {
+    /// At least one log entry.
+    Entries,
+    /// The snapshot.
+    Snapshot,
+    /// These events.
+    Events(EventRange),
+}
+
+/// The position at which the verification of a group's stored state continues.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum VerifyCursor {
+    /// The log entries from this index on.
+    Entries(Index),
+    /// The chunks of the snapshot from this number on.
+    Snapshot(u32),
+}
+
+/// The result of [`Storage::verify`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Verified {
+    /// The number of bytes that were read.
+    pub len: u64,
+    /// The damage that was found.
+    pub damage: Option<Damage>,
+    /// The next position, or `None` at the end.
+    pub next: Option<VerifyCursor>,
 }
 
 impl Recovered {
+    /// Returns whether the member must not rely on this state being complete.
+    #[must_use]
+    pub const fn is_suspended(&self) -> bool {
+        self.damage.is_some() || self.hard_state.is_suspended
+    }
+
+    /// Returns whether this is `written`, apart from entries that its snapshot includes, or a
+    /// snapshot that its entries make redundant. A store may omit those if they are damaged.
+    #[cfg(feature = "testing")]
+    #[must_use]
+    pub fn is_equivalent_to(&self, written: &Self) -> bool {
+        let snapshot = self.snapshot.as_ref();
+        let covered = snapshot.map_or(Index::ZERO, |it| it.manifest.position.index);
+        self.hard_state == written.hard_state
+            && (self.snapshot.is_none() || self.snapshot == written.snapshot)
+            && written.entries.ends_with(&self.entries)
+            && self.last() == written.last()
+            && self
+                .entries
+                .first()
+                .is_none_or(|it| it.index <= covered.next())
+    }
+
     /// Returns the last index of the log or snapshot.
     pub(crate) fn last(&self) -> Index {
         let snapshot = self.snapshot.as_ref();
@@ -230,9 +305,12 @@ pub trait Storage: Send {
     /// Loads the state of `group`, including writes that are not durable yet. Returns `None` if
     /// nothing was ever written. The chunks of a large snapshot may be left on disk.
     ///
+    /// If the state is [damaged](Recovered::damage), the store retains what it could not use until
+    /// the group's next write, which applies to the salvaged state.
+    ///
     /// # Errors
     ///
-    /// Fails if the data cannot be read or is corrupt.
+    /// Fails if the disk fails.
     fn load(&mut self, group: &GroupId) -> Result<Option<Recovered>, StorageError>;
 
     /// Reads one chunk of the snapshot of `group`. Returns `None` if the stored snapshot is not at
@@ -288,6 +366,33 @@ pub trait Storage: Send {
         false
     }
 
+    /// Reads a small part of the state of `group`, which must have been loaded, and reports any
+    /// damage. The first part is at `VerifyCursor::Entries(Index::ZERO)`. The default
+    /// implementation has nothing to verify.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the disk fails in a way that may be transient.
+    fn verify(&mut self, group: &GroupId, at: VerifyCursor) -> Result<Verified, StorageError> {
+        let _ = (group, at);
+        Ok(Verified::default())
+    }
+
+    /// Verifies the data that belongs to no single group, and returns the number of damaged files.
+    /// The next [`sync`](Self::sync) repairs them.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the disk fails in a way that may be transient.
+    fn verify_shared(&mut self) -> Result<u64, StorageError> {
+        Ok(0)
+    }
+
+    /// Measures the space on the disk. The default implementation reports unlimited space.
+    fn limits(&mut self) -> crate::DiskLimits {
+        crate::DiskLimits::default()
+    }
+
     /// Deletes all state of `group`, which the node has left permanently. The deletion is durable
     /// after the next sync.
     ///
@@ -316,10 +421,7 @@ pub enum StorageError {
         operation: &'static str,
     },
     /// Stored data is corrupt.
-    #[error(
-        "{subject} is damaged: {detail}; if this stops the node or a group, move the whole data \
-         directory away and restart the node, which then catches up from the other members"
-    )]
+    #[error("{subject} is damaged: {detail}; see \"Corruption\" in the user guide")]
     Corrupt {
         /// The corrupt file, or the affected part of it.
         subject: String,

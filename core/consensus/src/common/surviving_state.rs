@@ -13,8 +13,8 @@ pub struct QuorumLoss {
     /// The member's generation.
     pub generation: Generation,
     /// The unresponsive members that could still continue the generation, because there is no proof
-    /// that their incarnations have ended. The list is empty if none of the surviving members has a
-    /// log from which to learn who is missing.
+    /// that their incarnations have ended, and the suspended members. The list is empty if none of
+    /// the surviving members has a log from which to learn who is missing.
     pub missing: Vec<Member>,
 }
 
@@ -29,6 +29,8 @@ pub struct SurvivingState {
     pub has_leader: bool,
     /// Whether the peer belongs to a generation that was recovered from this one.
     pub has_switched: bool,
+    /// Whether the peer is [suspended](crate::HardState::is_suspended).
+    pub is_suspended: bool,
     /// The seal, if the peer knows that the generation was discarded in favor of another one.
     pub sealed: Option<Seal>,
     /// The peer's log, if it is a member of the generation.

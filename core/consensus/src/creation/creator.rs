@@ -156,6 +156,7 @@ impl Creator {
                 self.was_registered |= is_advertised;
             }
             GroupInput::Admitted => self.settings.needs_ticket = false,
+            GroupInput::JoinOnly => self.settings.join_only = true,
             GroupInput::Force { is_restore } if matches!(self.claim, Claim::Candidate) => {
                 let known = self.registered().map(|(epoch, _)| epoch);
                 let epoch = known

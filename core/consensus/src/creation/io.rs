@@ -149,6 +149,8 @@ pub enum GroupInput {
     Advertised(bool),
     /// The node holds a valid ticket for the group.
     Admitted,
+    /// The node must not create the group automatically, because it has damaged data of the group.
+    JoinOnly,
     /// An operator creates the group without a quorum. Ignored unless the node is a candidate.
     Force {
         /// Whether the confirmation waits for [`Restored`](Self::Restored).

@@ -79,6 +79,8 @@ pub(crate) struct EventTracker {
     copied_until: SyncPoint,
     /// The offset before which `stored` is empty.
     trimmed: u64,
+    /// The first retained offset of a snapshot that the member has had no space to install.
+    discarded_until: u64,
     /// Whether the store may hold events of another generation.
     may_have_foreign: bool,
     foreign: ForeignEvents,
@@ -127,7 +129,7 @@ impl EventTracker {
             is_continued = false;
             self.may_have_foreign = self.queued.0 > 0;
             self.excess = ExcessEvents::default();
-            self.trimmed = 0;
+            (self.trimmed, self.discarded_until) = (0, 0);
             if self.applied.generation.is_some() && self.replay.is_some() {
                 self.replay = Some(Replay::Ending);
             }
@@ -410,11 +412,32 @@ impl EventTracker {
             self.trimmed = 0;
             return 0;
         }
-        if self.trimmed < self.applied.first {
-            self.trimmed = self.applied.first;
-            self.stored.remove_before(self.trimmed);
+        let first = self.applied.first.max(self.discarded_until);
+        if self.trimmed < first {
+            self.trimmed = first;
+            self.stored.remove_before(first);
+            if first > self.applied.first {
+                self.update_missing();
+            }
         }
-        self.applied.first
+        first
+    }
+
+    /// Removes the events that the pending snapshot no longer retains, to make room for the others.
+    /// The snapshot is committed, so no member needs those events.
+    pub(crate) fn trim_to_target(&mut self) {
+        if let Some(target) = &self.target
+            && target.generation == self.applied.generation
+            && target.first > self.discarded_until
+        {
+            self.discarded_until = target.first;
+            self.trim_again();
+        }
+    }
+
+    /// Schedules a write that removes the events that are no longer retained.
+    pub(crate) const fn trim_again(&mut self) {
+        self.is_dirty = self.queued.0 > 0;
     }
 
     /// Handles the result of the running write, which has found no difference.

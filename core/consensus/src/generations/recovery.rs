@@ -404,6 +404,7 @@ impl Group {
         } = &mut self.recovering;
         missing_peers.retain(|peer| known.iter().any(|member| member.peer == *peer));
         missing_peers.extend(missing.iter().map(|member| member.peer));
+        missing_peers.remove(&self.raft.me().peer);
         let stalled = QuorumLoss {
             generation,
             missing,
@@ -430,6 +431,7 @@ impl Group {
         SurvivingState {
             has_leader: is_ours && self.raft.has_live_leader(now),
             has_switched: self.generation_status.descends_from(&of),
+            is_suspended: self.raft.is_suspended(),
             sealed: self.raft.seal_of(&of),
             log: is_ours.then(|| self.log_summary(floor)),
             bonded: knows.collect(),
@@ -581,12 +583,15 @@ impl Group {
     /// Returns a generation that was recovered from this one, if this member may switch to it.
     pub(crate) fn successor_generation(&self, now: Instant) -> Option<SwitchTarget> {
         let ours = self.raft.generation()?;
-        // Two kinds of members may switch without proof, because no quorum depends on them. A
-        // member with an empty log has nothing to lose, and a read-only member always follows the
-        // writers.
+        // Three kinds of members may switch without proof, because no quorum depends on them. A
+        // member with an empty log has nothing to lose, a read-only member always follows the
+        // writers, and a suspended member could never obtain a proof.
         let is_reader =
             !self.raft.may_write() && now.since(self.recovering.since) >= self.probe_delay();
-        let may_go = self.recovering.may_switch || is_reader || self.raft.last() == Position::ZERO;
+        let may_go = self.recovering.may_switch
+            || is_reader
+            || self.raft.last() == Position::ZERO
+            || (self.raft.is_suspended() && !self.raft.is_voter());
         if !may_go || self.raft.has_live_leader(now) {
             return None;
         }

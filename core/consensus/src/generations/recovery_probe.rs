@@ -68,7 +68,7 @@ pub(crate) struct Survivors {
     pub(crate) participants: BTreeSet<Member>,
     /// The incarnations that have certainly ended.
     pub(crate) ended: BTreeSet<Member>,
-    /// The members that neither participate nor have certainly ended.
+    /// The members that neither participate nor have certainly ended, and the suspended ones.
     pub(crate) missing: BTreeSet<Member>,
     /// Whether any participant has a log, and therefore knows the voters.
     pub(crate) knows_voters: bool,
@@ -121,9 +121,22 @@ impl RecoveryProbe<'_> {
         // therefore do not count as proof.
         let trusts_departed = !absent.iter().any(|it| self.has_forgotten(it))
             || mutant!(self.config, DepartedTrustedDespiteStateLoss);
-        let (ended, missing) = absent
+        let (ended, mut missing): (_, BTreeSet<Member>) = absent
             .into_iter()
             .partition(|incarnation| self.has_ended(incarnation, trusts_departed));
+        // Safety: the damaged files of a suspended member may hold acknowledged writes that no
+        // other member has. Only an operator may decide to continue without them.
+        if !mutant!(self.config, SuspensionProvesEnd) {
+            let others = self
+                .answers
+                .values()
+                .map(|it| (it.member, &it.surviving_state));
+            let all = others.chain([(self.me, self.ours)]);
+            for (member, _) in all.filter(|(_, state)| state.is_suspended) {
+                missing.retain(|other| other.peer != member.peer);
+                missing.insert(member);
+            }
+        }
         ProbeOutcome::QuorumLost(Survivors {
             knows_voters: parts.values().any(|part| !part.voters.is_empty()),
             candidate: self.candidate(&parts),
@@ -303,6 +316,7 @@ mod tests {
 
     fn part(last: Position, commit: Position, voters: &[u8]) -> SurvivingState {
         SurvivingState {
+            is_suspended: false,
             has_leader: false,
             has_switched: false,
             sealed: None,

@@ -79,6 +79,7 @@ impl Group {
             surviving_state: SurvivingState {
                 has_leader: false,
                 has_switched: false,
+                is_suspended: false,
                 sealed: None,
                 log: None,
                 bonded: voters.into_iter().collect(),
@@ -124,6 +125,7 @@ impl DepartedMember {
             preference: LeadershipPreference::Observer,
             distance: Duration::ZERO,
             intent: Intent::Leaving,
+            disk: crate::DiskLevel::Normal,
             ping: 1,
             pong: received.ping,
             awaits_ack: false,

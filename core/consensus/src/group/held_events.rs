@@ -32,7 +32,10 @@ impl HeldEvents {
             | Event::TransferEnded(_)
             | Event::MovingLeadership(..)
             | Event::QuorumLost(_) => WriteId::default(),
-            Event::Committed(_) | Event::Differs(..) | Event::Diverged(..) => return Some(event),
+            Event::Committed(_)
+            | Event::Suspended(_)
+            | Event::Differs(..)
+            | Event::Diverged(..) => return Some(event),
         };
         self.0.push_back((write, event));
         None

@@ -14,7 +14,8 @@ use crate::events::{EventBatch, EventRange, EventWrite, EventsWritten};
 use crate::replica::{Applied, RecoveryStart, Replica};
 use crate::snapshots::{EncodeStep, EncodedPart};
 use crate::{
-    DownloadPart, Entry, InstallError, Position, Replaced, ReplicatedState, Snapshot, StorageError,
+    Damage, DownloadPart, Entry, InstallError, Position, Replaced, ReplicatedState, Snapshot,
+    StorageError,
 };
 
 /// The sequence number of a job within one state machine.
@@ -27,7 +28,7 @@ pub enum Job {
     /// Call [`Computation::run`], which returns the result.
     Compute(Computation),
     /// Read a chunk of the stored snapshot at this position, after all earlier writes. The result
-    /// is [`JobResult::Chunk`].
+    /// is [`JobResult::Chunk`] or [`JobResult::ChunkDamaged`].
     ReadChunk(Position, u32),
     /// Call [`Storage::write_download`](crate::Storage::write_download). The result is
     /// [`JobResult::DownloadWritten`].
@@ -40,6 +41,8 @@ pub enum Job {
     /// Read about one mebibyte from the start of this range. The result is [`JobResult::Events`]
     /// or [`JobResult::EventsDamaged`].
     ReadEvents(EventRange),
+    /// Read all stored data of the group. The result is [`JobResult::Verified`].
+    Verify,
 }
 
 /// The result of a [`Job`].
@@ -49,6 +52,8 @@ pub enum JobResult {
     Computed(Computed),
     /// The contents of the chunk, or `None` if the store lacks it.
     Chunk(Option<Bytes>),
+    /// The chunk is corrupt.
+    ChunkDamaged,
     /// The chunks were replaced with handles.
     DownloadWritten(DownloadPart),
     /// The backup is durable.
@@ -59,6 +64,8 @@ pub enum JobResult {
     Events(Vec<EventBatch>),
     /// The events from the start of the range up to this offset cannot be read.
     EventsDamaged(u64),
+    /// All stored data has been read, with this damage.
+    Verified(Vec<Damage>),
     /// The disk has failed, which stops the member.
     Failed(StorageError),
 }

@@ -107,6 +107,8 @@ impl Group {
                     false => LeaveRefusal::NoQuorum,
                 }));
                 self.announce_intent(now);
+                // A member without a generation has no timer that would cause another turn.
+                self.update_claim();
             }
         }
         match self.departure.stop_by {
@@ -122,6 +124,10 @@ impl Group {
     fn may_leave(&self) -> bool {
         let raft = &self.raft;
         let has_no_vote = !raft.is_voter() && raft.is_stable();
+        // The damaged files may hold the last copy of some data.
+        if raft.is_suspended() && !raft.is_cleared() {
+            return false;
+        }
         // Even a learner must be cleared first, because the leader may already have appended the
         // learner's promotion.
         if raft.generation().is_none() || (has_no_vote && raft.is_cleared()) {

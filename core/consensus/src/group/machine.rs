@@ -9,8 +9,10 @@ mod events;
 mod jobs;
 mod leadership;
 mod lifecycle;
+mod limits;
 mod messages;
 mod recover;
+mod repair;
 mod replicas;
 mod snapshots;
 mod stages;
@@ -31,6 +33,7 @@ use self::clock::LogClock;
 use self::commands::TermBound;
 use self::jobs::JobPurpose;
 use self::leadership::TransferRequest;
+use self::repair::Repairs;
 use self::stages::{DownloadedSnapshot, Transition};
 use self::switching::GenerationSwitch;
 use super::departed::DepartedMember;
@@ -46,10 +49,10 @@ use crate::raft::{Liveness, ReadIndexOrigin};
 use crate::replica::{Replica, SessionClient};
 use crate::snapshots::{CatchUp, EventFetch, SnapshotCache, SnapshotEncoder, SnapshotWriter};
 use crate::{
-    Config, Entry, ForceReason, Generation, Identity, Index, Input, InstallError, JobId, Member,
-    MemberOptions, Merge, Message, Output, Payload, ReadError, ReadId, Recovered, ReplicatedState,
-    RestoreError, Run, SessionOwner, Status, StopReason, StorageClass, StorageError, Summary,
-    Version, WriteId,
+    Config, Entry, Event, ForceReason, Generation, HardState, Identity, Index, Input, InstallError,
+    JobId, Member, MemberOptions, Merge, Message, Output, Payload, ReadError, ReadId, Recovered,
+    ReplicatedState, RestoreError, Run, SessionOwner, Status, StopReason, StorageClass,
+    StorageError, Summary, Version, WriteId,
 };
 
 /// The maximum number of uncommitted entries on a leader. Further commands are dropped, and their
@@ -57,7 +60,7 @@ use crate::{
 const UNCOMMITTED_MAX: u64 = 65_536;
 /// The maximum total size of the uncommitted entries, in bytes. The last entry may exceed the
 /// limit.
-const UNCOMMITTED_BYTES_MAX: usize = 64 << 20;
+const UNCOMMITTED_BYTES_MAX: u64 = 64 << 20;
 /// The number of invariant checks between two full scans of the log.
 const FULL_CHECK_EVERY: u32 = 1_024;
 
@@ -88,6 +91,9 @@ pub struct GroupMachine {
     backlog: ApplyBacklog,
     events: EventTracker,
     event_fetch: Option<EventFetch>,
+    repairs: Repairs,
+    /// See [`ReplicatedState::adds_data`].
+    adds_data: fn(&[u8]) -> bool,
     /// The latest request of each peer for events, until it is answered or a job reads them.
     event_requests: BTreeMap<PeerId, (Generation, EventRange)>,
     /// The running jobs.
@@ -122,13 +128,13 @@ impl GroupMachine {
     ///
     /// Returns an error if the recovered data belongs to another state machine, was written by a
     /// later version of the library, or has a log that does not continue from its snapshot. Also
-    /// fails if the snapshot cannot be read.
+    /// fails if the disk fails. A corrupt snapshot suspends the member instead.
     pub fn new(
         now: Instant,
         identity: Identity,
         config: Config,
         options: MemberOptions,
-        recovered: Option<Recovered>,
+        mut recovered: Option<Recovered>,
         state: Box<dyn ReplicatedState>,
         rng: ChaCha8Rng,
     ) -> Result<Self, InstallError> {
@@ -149,24 +155,45 @@ impl GroupMachine {
         }
         let (storage, forward_timeout) = (config.storage, config.forward_timeout);
         let snapshot_cache = SnapshotCache::new(&config);
+        let adds_data = state.adds_data();
+        // The incarnation depends on whether the snapshot is intact, so the owner is set later.
+        let member = Member {
+            peer: identity.peer,
+            incarnation: HardState::LOST.incarnation,
+        };
+        let run = Run::default();
+        let mut replica = Replica::new(config.clone(), SessionOwner { member, run }, state)
+            .with_supported_release(supported_release);
+        let generation = recovered.as_ref().and_then(|it| it.hard_state.generation);
+        let initial_state = generation.map(|_| replica.chunks());
+        if let Some(recovered) = &mut recovered
+            && let Some(snapshot) = &recovered.snapshot
+        {
+            match replica.install(snapshot) {
+                Err(InstallError::Storage(error @ StorageError::Corrupt { .. })) => {
+                    recovered.snapshot = None;
+                    recovered.entries.clear();
+                    recovered.damage = Some(error.to_string());
+                }
+                installed => installed?,
+            }
+        }
         let mut group = Group::new(now, identity, config, own, recovered.as_ref(), rng);
         group.is_starting = options.checks_readiness;
         if options.is_read_only {
             group.raft.set_read_only();
         }
+        if let Some(damage) = recovered.as_mut().and_then(|it| it.damage.take()) {
+            group.event(Event::Suspended(damage));
+        }
         let owner = SessionOwner {
             member: group.raft.me(),
             run: group.raft.run(),
         };
-        let mut replica = Replica::new(group.config.clone(), owner, state)
-            .with_supported_release(supported_release);
-        let initial_state = group.raft.generation().map(|_| replica.chunks());
+        replica.set_owner(owner);
         let snapshot = recovered.and_then(|recovered| recovered.snapshot);
-        let mut saved = Index::ZERO;
-        if let Some(snapshot) = &snapshot {
-            replica.install(snapshot)?;
-            saved = snapshot.manifest.position.index;
-        }
+        let saved = replica.applied().index;
+        let checks_readiness = options.checks_readiness || group.raft.is_suspended();
         let events = match group.raft.generation() {
             Some(_) => {
                 EventTracker::restarted(replica.effects().with_state(|state| state.lineage.end()))
@@ -191,12 +218,14 @@ impl GroupMachine {
             backlog: ApplyBacklog::default(),
             events,
             event_fetch: None,
+            repairs: Repairs::default(),
+            adds_data,
             event_requests: BTreeMap::new(),
             jobs: BTreeMap::new(),
             last_job: JobId::default(),
             versions,
             digests: ReplicaDigests::default(),
-            readiness: options.checks_readiness.then(ReadinessCheck::default),
+            readiness: checks_readiness.then(ReadinessCheck::default),
             held_events: options.holds_events.then(HeldEvents::default),
             initial_state,
             is_deleted: false,
@@ -249,6 +278,11 @@ impl GroupMachine {
             } else {
                 &[]
             },
+            is_suspended: raft.is_suspended(),
+            is_repairing: self.is_repairing(),
+            is_restoring: (self.replica.effects()).with_state(|it| it.restoring.is_some()),
+            is_left_behind: self.is_left_behind(),
+            log_bytes: self.replica.log_bytes(),
             is_current,
             is_ready: is_current && self.events.is_complete(),
             awaits_vote: group.is_starting && has_log,
@@ -335,7 +369,9 @@ impl GroupMachine {
             .commit()
             .min(self.group.ctx.disk.durable_last());
         let entries = self.group.raft.last().index.0 - settled.0;
-        entries >= UNCOMMITTED_MAX || bytes >= UNCOMMITTED_BYTES_MAX || self.is_backlogged()
+        entries >= UNCOMMITTED_MAX
+            || bytes as u64 >= self.pending_bytes_max().min(UNCOMMITTED_BYTES_MAX)
+            || self.is_backlogged()
     }
 
     /// Submits this node's commands to the leader, which may be this member.
@@ -535,6 +571,8 @@ impl GroupMachine {
             Input::Persisted(_)
             | Input::JobFinished(..)
             | Input::Survey(_)
+            | Input::Limits(_)
+            | Input::EventsUnpinned
             | Input::Receiving(_) => false,
             Input::Message(_, envelope) => !envelope.message.is_append_ack(),
             _ => true,
@@ -629,7 +667,9 @@ impl Machine for GroupMachine {
             Input::Persisted(write) => self.persisted(now, write),
             Input::PersistFailed(error) => self.persist_failed(error),
             Input::JobFinished(id, result) => self.job_finished(now, id, result),
-            Input::EventsDamaged(range) => self.events_damaged(range),
+            Input::Damaged(damage) => self.damaged(damage),
+            Input::EventsUnpinned => self.events.trim_again(),
+            Input::Limits(limits) => self.set_limits(now, limits),
             Input::DeclareEventsLost(offsets) => self.declare_events_lost(offsets),
             Input::Create(creation) => self.group.create(now, creation),
             Input::Confirm(generation) => self.group.confirm(generation),

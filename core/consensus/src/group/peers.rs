@@ -167,6 +167,7 @@ impl Group {
             preference: raft.preference(),
             distance: raft.distance(),
             intent: raft.intent(),
+            disk: self.ctx.limits.disk.level,
             ping: self.ping,
             pong: handshake.ping,
             awaits_ack: !handshake.has_acknowledged(self.ping),
@@ -392,6 +393,7 @@ impl Group {
         peer.preference = hello.preference;
         peer.distance = hello.distance;
         peer.intent = hello.intent;
+        peer.disk = hello.disk;
         peer.leader_timeout = hello.leader_timeout.min(TIME_MAX);
         peer.supported_release = hello.options.knows;
 

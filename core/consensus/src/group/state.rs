@@ -291,6 +291,7 @@ impl Group {
         let mut ctx = Context {
             rng,
             disk: DiskWriter::new(is_durable, last),
+            limits: crate::NodeLimits::default(),
             peers: BTreeMap::new(),
             relayed: BTreeMap::new(),
             outputs: VecDeque::new(),

@@ -9,7 +9,10 @@ use smalti_base::time::{Duration, Instant};
 
 use super::disk::DiskWriter;
 use super::names::Names;
-use crate::{Event, Generation, Index, Intent, LeadershipPreference, Member, Output, Run};
+use crate::{
+    DiskLevel, Event, Generation, Index, Intent, LeadershipPreference, Member, NodeLimits, Output,
+    Run,
+};
 
 /// The failure detector's view of a peer's node, independent of the group's messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,6 +36,7 @@ pub(crate) struct RaftPeer {
     /// The round-trip time in which the peer reaches a majority.
     pub(crate) distance: Duration,
     pub(crate) intent: Intent,
+    pub(crate) disk: DiskLevel,
     /// Whether the peer has write access. No decision depends on messages from a read-only peer.
     pub(crate) may_write: bool,
     pub(crate) commit: Index,
@@ -55,6 +59,7 @@ impl RaftPeer {
             preference: LeadershipPreference::Normal,
             distance: Duration::ZERO,
             intent: Intent::Running,
+            disk: DiskLevel::Normal,
             may_write,
             commit: Index::ZERO,
             leader_timeout: Duration::ZERO,
@@ -77,6 +82,7 @@ pub(crate) struct Path {
 pub(crate) struct Context {
     pub(crate) rng: ChaCha8Rng,
     pub(crate) disk: DiskWriter,
+    pub(crate) limits: NodeLimits,
     /// All peers that are reachable directly or through a relay.
     pub(crate) peers: BTreeMap<PeerId, RaftPeer>,
     /// The peers that are reached through a relay.

@@ -19,6 +19,8 @@ pub(crate) struct DiskWriter {
     is_durable: bool,
     pending: Write,
     has_pending: bool,
+    /// Whether `pending` waits for the first change that must be durable.
+    is_deferred: bool,
     issued: WriteId,
     durable: WriteId,
     /// The held messages, each with the write that it waits for.
@@ -35,6 +37,7 @@ impl DiskWriter {
             is_durable,
             pending: Write::default(),
             has_pending: false,
+            is_deferred: false,
             issued: WriteId(0),
             durable: WriteId(0),
             held: VecDeque::new(),
@@ -48,16 +51,32 @@ impl DiskWriter {
         self.is_durable
     }
 
+    /// Defers all writes until the member votes, changes its log or ends its suspension.
+    ///
+    /// The first write discards the damaged data, which an operator may need if no quorum remains.
+    /// Until then, each start finds the damage again and creates another incarnation, so nothing
+    /// that this one has announced has to be durable.
+    pub(crate) const fn defer(&mut self) {
+        self.is_deferred = true;
+    }
+
+    pub(crate) const fn is_deferred(&self) -> bool {
+        self.is_deferred
+    }
+
     fn pending(&mut self) -> Option<&mut Write> {
         if !self.is_durable {
             return None;
         }
+        self.is_deferred = false;
         self.has_pending = true;
         Some(&mut self.pending)
     }
 
     pub(crate) fn hard_state(&mut self, hard_state: HardState) {
-        if let Some(pending) = self.pending() {
+        if self.is_deferred && hard_state.is_suspended && hard_state.vote.is_none() {
+            self.pending.hard_state = Some(hard_state);
+        } else if let Some(pending) = self.pending() {
             pending.hard_state = Some(hard_state);
         }
     }
@@ -68,11 +87,20 @@ impl DiskWriter {
         self.log_ends.clear();
         // The held messages refer to entries that will never be written.
         self.held.clear();
-        if let Some(pending) = self.pending() {
-            *pending = Write {
+        if self.is_durable {
+            self.has_pending = !self.is_deferred;
+            self.pending = Write {
                 reset: true,
                 ..Write::default()
             };
+        }
+    }
+
+    /// Replaces the stored log with `entries`, which are the whole log.
+    pub(crate) fn rewrite(&mut self, entries: Vec<Entry>) {
+        if let Some(pending) = self.pending() {
+            pending.drop_log = true;
+            pending.entries = entries;
         }
     }
 

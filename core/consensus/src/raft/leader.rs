@@ -116,6 +116,10 @@ pub(crate) struct LeaderState {
     pub(crate) notified: BTreeSet<(Member, Intent)>,
     /// The failed voters that an operator wants to remove.
     pub(crate) removed: BTreeSet<Member>,
+    /// The leaving members that wait for a verification of the leader's stored data.
+    pub(crate) unverified: BTreeSet<Member>,
+    /// The members for which that verification is complete, each with the time at which it expires.
+    pub(crate) verified: BTreeMap<Member, Instant>,
     pub(crate) term: Term,
 }
 
@@ -142,6 +146,8 @@ impl LeaderState {
             proposal: None,
             notified: BTreeSet::new(),
             removed: BTreeSet::new(),
+            unverified: BTreeSet::new(),
+            verified: BTreeMap::new(),
             term,
         }
     }

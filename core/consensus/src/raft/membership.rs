@@ -142,7 +142,8 @@ impl Raft {
         if (is_settled && steps_down) || (self.is_stable() && !self.is_voter()) {
             self.step_down(ctx, now);
         }
-        let awaits_replies = self.notify_members(ctx, is_settled);
+        self.leave_full_disk(ctx, now);
+        let awaits_replies = self.notify_members(ctx, now, is_settled);
         if let Some(leading) = self.leader_state_mut() {
             leading.is_review_due = !is_settled || awaits_replies;
         }
@@ -376,7 +377,7 @@ impl Raft {
 
     /// Notifies each starting, stopping or leaving member once the voter changes that it waits for
     /// are complete. Returns whether a starting member still waits for replies from the voters.
-    fn notify_members(&mut self, ctx: &mut Context, is_settled: bool) -> bool {
+    fn notify_members(&mut self, ctx: &mut Context, now: Instant, is_settled: bool) -> bool {
         let others = ctx.members_of(self.generation);
         let others = others.map(|(member, peer)| (member, peer.intent));
         let all = others.chain([(self.me, self.intent)]);
@@ -399,7 +400,12 @@ impl Raft {
                     is_spare || mutant!(self.config, ReadyBeforeVoting)
                 }
                 Intent::Stopping if votes => is_settled,
-                Intent::Leaving => is_stable && !votes && self.has_complete_quorum(),
+                Intent::Leaving => {
+                    is_stable
+                        && !votes
+                        && self.has_complete_quorum()
+                        && self.has_verified_copy(ctx, now, member)
+                }
                 _ => is_stable && !votes,
             };
             if !is_done {
@@ -432,6 +438,27 @@ impl Raft {
                 None => *voter == self.me && !self.lacks_events,
             }
         })
+    }
+
+    /// Returns whether the leader's stored data is known to be intact, if the departure of `leaver`
+    /// leaves fewer than three voters. Otherwise, requests a verification.
+    ///
+    /// Safety: damage is unknown until the data is read, and the member may delete the last copy.
+    fn has_verified_copy(&mut self, ctx: &Context, now: Instant, leaver: Member) -> bool {
+        let is_exempt = !ctx.disk.is_persistent()
+            || self.configuration().voters.len() >= 3
+            || ctx.peer(&leaver).is_some_and(|peer| !peer.may_write)
+            || mutant!(self.config, LeaveUnverified);
+        let is_voter = self.is_voter();
+        let Some(leading) = self.leader_state_mut().filter(|_| is_voter && !is_exempt) else {
+            return is_exempt;
+        };
+        leading.verified.retain(|_, until| now < *until);
+        let is_verified = leading.verified.contains_key(&leaver);
+        if !is_verified {
+            leading.unverified.insert(leaver);
+        }
+        is_verified
     }
 
     /// Returns whether the leader is still probing the log of `member`.

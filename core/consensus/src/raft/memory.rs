@@ -78,6 +78,7 @@ impl StoreImage {
             hard_state: self.hard_state?,
             snapshot: self.snapshot.clone(),
             entries: self.entries.iter().cloned().collect(),
+            damage: None,
         })
     }
 

@@ -298,6 +298,21 @@ impl Raft {
         true
     }
 
+    /// Returns an index at which this member and the sender of `append` have committed different
+    /// entries. That is possible only if voters have lost data without noticing it.
+    pub(crate) fn contradiction(&self, append: &Append) -> Option<Index> {
+        let (base, committed) = (self.log.base(), self.commit.min(append.commit));
+        let entries = append.entries.iter().map(Entry::position);
+        let positions = std::iter::once(append.previous).chain(entries);
+        let mut committed = positions.take_while(|theirs| theirs.index <= committed);
+        let contradicted = committed.find(|theirs| match self.log.term_at(theirs.index) {
+            Some(ours) => ours != theirs.term,
+            // Terms never decrease along a log.
+            None => theirs.term > base.term,
+        });
+        contradicted.map(|theirs| theirs.index)
+    }
+
     /// Handles an append. Returns `true` if this member must catch up from other members.
     pub(crate) fn on_append(
         &mut self,

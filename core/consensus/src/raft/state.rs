@@ -58,6 +58,8 @@ pub(crate) struct Raft {
     pub(super) may_write: bool,
     /// See [`AppendReply::lacks_events`](crate::AppendReply::lacks_events).
     pub(super) lacks_events: bool,
+    /// See [`HardState::is_suspended`].
+    is_suspended: bool,
     pub(super) me: Member,
     pub(super) run: Run,
     /// The recent runs of the store, including the current one.
@@ -118,7 +120,25 @@ impl Raft {
         (peer, preference): (PeerId, LeadershipPreference),
         recovered: Option<&Recovered>,
     ) -> Self {
-        let hard_state = recovered.map(|recovered| recovered.hard_state);
+        let mut hard_state = recovered.map(|recovered| recovered.hard_state);
+        if let Some((recovered, hard_state)) = recovered.zip(hard_state.as_mut())
+            && recovered.damage.is_some()
+            && !mutant!(config, SuspendedMemberVotes)
+        {
+            // Safety: the member may have forgotten a vote or an acknowledgement. A new incarnation
+            // has made no promises, and votes only after a quorum of the others has promoted it.
+            hard_state.incarnation = Incarnation::from_rng(&mut ctx.rng);
+            hard_state.vote = None;
+            hard_state.is_suspended = true;
+            if !mutant!(config, DamagedDataDiscarded) {
+                ctx.disk.defer();
+            }
+            // Without a log, the member can only join again, or let an operator restore the group.
+            if recovered.last() == Index::ZERO {
+                (hard_state.generation, hard_state.term) = (None, Term::default());
+                ctx.disk.reset();
+            }
+        }
         // An in-memory member loses its votes and log in a restart, so each start is a new
         // incarnation.
         let incarnation = hard_state.map_or_else(
@@ -140,6 +160,7 @@ impl Raft {
             raft.generation = hard_state.generation;
             raft.term = hard_state.term;
             raft.vote = hard_state.vote;
+            raft.is_suspended = hard_state.is_suspended;
         }
         if mutant!(raft.config, ForgetVoteAtRestart) {
             raft.vote = None;
@@ -169,6 +190,7 @@ impl Raft {
             intent: self.intent,
             runs: self.runs,
             seals: self.seals,
+            is_suspended: self.is_suspended && snapshot.is_none(),
             ..Self::new(self.config.clone(), self.preference, me, self.run, log)
         };
         if let Some(manifest) = snapshot {
@@ -196,6 +218,7 @@ impl Raft {
             is_cleared: false,
             may_write: true,
             lacks_events: false,
+            is_suspended: false,
             me,
             run,
             runs: Runs::NONE,
@@ -232,7 +255,18 @@ impl Raft {
         self.lacks_events = lacks_events;
     }
 
+    /// Records that the damage which the member has found at its start no longer matters.
+    pub(crate) fn end_suspension(&mut self, ctx: &mut Context) {
+        if std::mem::take(&mut self.is_suspended) {
+            self.persist_hard_state(ctx);
+        }
+    }
+
     // ---- Accessors ----
+
+    pub(crate) const fn is_suspended(&self) -> bool {
+        self.is_suspended
+    }
 
     pub(crate) const fn me(&self) -> Member {
         self.me
@@ -434,6 +468,7 @@ impl Raft {
         self.generation = Some(genesis.generation());
         self.term = Term(1);
         self.vote = Some(self.me);
+        self.is_suspended = false;
         self.persist_hard_state(ctx);
         let entry = Entry {
             term: Term(1),
@@ -596,6 +631,7 @@ impl Raft {
             term: self.term,
             vote: self.vote,
             seals: self.seals,
+            is_suspended: self.is_suspended,
         };
         ctx.disk.hard_state(hard_state);
     }

@@ -19,6 +19,7 @@ use crate::{
 
 pub(crate) fn hard_state(boot: u64) -> HardState {
     HardState {
+        is_suspended: false,
         incarnation: Incarnation::from_bytes([7; 16]),
         boot,
         runs: Runs::NONE.then(boot),
@@ -79,6 +80,7 @@ pub(super) fn member(entries: &[Entry]) -> (Context, Raft) {
         parent: None,
     };
     let mut ctx = Context {
+        limits: crate::NodeLimits::default(),
         rng: ChaCha8Rng::seed_from_u64(1),
         disk: DiskWriter::new(false, Index::ZERO),
         peers: BTreeMap::new(),

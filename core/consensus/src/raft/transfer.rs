@@ -9,7 +9,7 @@ use smalti_base::time::Instant;
 use super::context::Context;
 use super::leader::LeadershipTransfer;
 use super::state::{Raft, RoleState};
-use crate::{LeadershipPreference, Member, Message, TransferError};
+use crate::{DiskLevel, LeadershipPreference, Member, Message, TransferError};
 
 /// The number of election timeouts between a failed transfer and the next one.
 const TRANSFER_PAUSE: u32 = 2;
@@ -60,6 +60,36 @@ impl Raft {
         }
     }
 
+    /// Starts a transfer if this leader's disk is full and another voter has space.
+    pub(super) fn leave_full_disk(&mut self, ctx: &mut Context, now: Instant) {
+        if self.is_disk_full(ctx, &self.me) && self.may_transfer(now) {
+            let successors = self.successors(ctx, now);
+            let with_space = successors.filter(|it| !self.is_disk_full(ctx, &it.member));
+            if let Some(target) = best(with_space.filter(|it| it.matched.is_some())) {
+                self.start_transfer(ctx, now, target, false);
+            }
+        }
+    }
+
+    /// Returns whether `member` is known to use the reserve of its disk.
+    pub(crate) fn is_disk_full(&self, ctx: &Context, member: &Member) -> bool {
+        let level = match ctx.peer(member) {
+            Some(peer) => peer.disk,
+            None if *member == self.me => ctx.limits.disk.level,
+            None => return false,
+        };
+        level != DiskLevel::Normal
+    }
+
+    /// Returns whether no command can be committed without a voter whose disk is full.
+    pub(crate) fn depends_on_full_disk(&self, ctx: &Context) -> bool {
+        let configuration = self.configuration();
+        let is_full = |voter: &Member| self.is_disk_full(ctx, voter);
+        let is_present = |voter: &Member| *voter == self.me || ctx.is_connected(voter);
+        configuration.voters.iter().any(is_full)
+            && !configuration.is_quorum(|voter| is_present(voter) && !is_full(voter))
+    }
+
     /// Starts a transfer to `target`, or to the most preferred voter. `is_requested` is set if the
     /// application has requested the transfer.
     pub(crate) fn transfer(
@@ -105,6 +135,10 @@ impl Raft {
             && self.is_willing(ctx, voter)
             // Messages about elections are not relayed.
             && !ctx.relayed.contains_key(&voter.peer)
+            // A leader with a full disk would return the leadership.
+            && (!self.is_disk_full(ctx, voter)
+                || self.is_disk_full(ctx, &self.me)
+                || !self.is_willing(ctx, &self.me))
     }
 
     fn successors(&self, ctx: &Context, now: Instant) -> impl Iterator<Item = Successor> {

@@ -42,6 +42,8 @@ pub(crate) struct Replica {
     state: Option<Box<dyn ReplicatedState>>,
     is_canonical: bool,
     encoding_version: u32,
+    /// The last limit that was passed to the state.
+    cache_limit: Option<u64>,
     sessions: Sessions,
     restoring: PendingRestore,
     effects: Effects,
@@ -87,6 +89,8 @@ pub(crate) enum Applied {
         /// The outputs, or `None` for a single command whose output was evicted.
         outputs: Option<Outputs>,
     },
+    /// The next report is for commands that were rejected, because a backup is being restored.
+    Restoring,
     /// Commands of this run were skipped, because an earlier command is missing.
     Gap {
         session: SessionId,
@@ -113,6 +117,7 @@ impl Replica {
             owner,
             is_canonical: state.is_canonical(),
             encoding_version: state.encoding_version(),
+            cache_limit: None,
             state: Some(state),
             sessions: Sessions::default(),
             restoring: PendingRestore::default(),
@@ -204,6 +209,15 @@ impl Replica {
     /// Returns the application's state. Panics if a background job holds the state.
     pub(crate) fn state(&self) -> &dyn ReplicatedState {
         self.state.as_deref().expect(LENT)
+    }
+
+    /// See [`ReplicatedState::set_cache_limit`]. Has no effect while the state is lent.
+    pub(crate) fn set_cache_limit(&mut self, bytes: u64) {
+        if let Some(state) = &mut self.state
+            && self.cache_limit.replace(bytes) != Some(bytes)
+        {
+            state.set_cache_limit(bytes);
+        }
     }
 
     /// Moves the application's state into a copy of this replica, which a background job can
@@ -502,6 +516,11 @@ impl Replica {
             }
             sequence = sequence.next();
         }
+        // Safety: a command could emit an event at an offset that the backup needs, and the backup
+        // would then undo the acknowledged command.
+        let is_restoring = !are_steps
+            && self.effects.with_state(|it| it.restoring.is_some())
+            && !mutant!(config, CommandsDuringRestore);
         loop {
             let mut is_restored = false;
             let outputs = if are_steps {
@@ -513,7 +532,11 @@ impl Replica {
                         .extend(backup(state, &self.effects, backed_up));
                 };
                 self.restoring
-                    .apply(state, context, id, &mut commands, &mut on_replace)
+                    .apply(state, context, (id, config), &mut commands, &mut on_replace)
+            } else if is_restoring {
+                let mut outputs = OutputsBuilder::default();
+                commands.by_ref().for_each(|_| outputs.push_cancelled());
+                outputs.finish(context.index)
             } else {
                 run(state, context, &mut commands)
             };
@@ -524,6 +547,9 @@ impl Replica {
             self.commands = self.commands.saturating_add(applied as u64);
             if is_restored || (applied > 0 && !are_steps) {
                 self.conflict_state.record_write(at);
+            }
+            if is_own && is_restoring {
+                report(Applied::Restoring);
             }
             if is_own {
                 report(Applied::Ended {

@@ -86,6 +86,8 @@ pub(crate) struct SessionClient {
     /// The outcomes to report. An outcome may cover several consecutive calls, and is stored with
     /// the id of the first one.
     ended: VecDeque<(CallId, Outcome)>,
+    /// Whether the next outputs are those of commands that a restore has rejected.
+    is_restoring: bool,
     stopped: bool,
 }
 
@@ -182,6 +184,7 @@ impl SessionClient {
             probes: 0,
             resent_from: None,
             ended: VecDeque::new(),
+            is_restoring: false,
             stopped: false,
         }
     }
@@ -408,6 +411,7 @@ impl SessionClient {
                     self.advance(now);
                 }
             }
+            Applied::Restoring => self.is_restoring = true,
             Applied::Gap { session, expected } => {
                 if self.session == Some(session)
                     && expected == self.front
@@ -532,6 +536,7 @@ impl SessionClient {
         first: Sequence,
         outputs: Option<Outputs>,
     ) {
+        let is_restoring = std::mem::take(&mut self.is_restoring);
         let Some(outputs) = outputs else {
             self.end_sent(first, |state| match state {
                 SentState::Waiting => Outcome::OutputLost {
@@ -551,7 +556,17 @@ impl SessionClient {
             let sequence = Sequence(first.0 + offset as u64);
             let together = self.applied_together(sequence, &outputs, offset);
             if together == 0 {
-                self.end_sent(sequence, |_| Outcome::Cancelled);
+                let reason = match is_restoring {
+                    true => Rejection::Busy {
+                        waiting: self.waiting,
+                    },
+                    false => Rejection::DiskFull,
+                };
+                // A placeholder for a command that was not cancelled is a rejection.
+                self.end_sent(sequence, |state| match state {
+                    SentState::Waiting => Outcome::Rejected(reason),
+                    SentState::Cancelled | SentState::Ended => Outcome::Cancelled,
+                });
                 offset += 1;
                 continue;
             }
@@ -1130,7 +1145,7 @@ mod tests {
                 assert!(of_calls.take(all.len()).eq(all.iter().copied()));
                 (first.0, false, all.len())
             }
-            (call, outcome) => (call.0, matches!(outcome, Outcome::Cancelled), 1),
+            (call, outcome) => (call.0, matches!(outcome, Outcome::Rejected(_)), 1),
         });
         let shapes: Vec<_> = shapes.collect();
         let expected = [(0, false, 2), (2, false, 1), (3, false, 1), (4, false, 1)];

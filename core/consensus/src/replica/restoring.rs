@@ -2,10 +2,12 @@
 //! members.
 
 use bytes::Bytes;
-use smalti_base::wire;
+use smalti_base::id::Digest;
+use smalti_base::{mutant, wire};
 
+use crate::events::{EventBatch, EventEpoch};
 use crate::{
-    ApplyContext, CommandsIter, Outputs, OutputsBuilder, ReplicatedState, RestoreOutcome,
+    ApplyContext, CommandsIter, Config, Outputs, OutputsBuilder, ReplicatedState, RestoreOutcome,
     RestoreStep, SessionId, StoredEffects,
 };
 
@@ -23,13 +25,35 @@ fn decode_backup(bytes: &[u8]) -> Result<(StoredEffects, Vec<Bytes>), wire::Wire
     Ok((wire::decode(&effects)?, chunks))
 }
 
+/// Checks that the group has the events of `backup` up to the offset `end`, and no others.
+///
+/// Safety: the restored state would attribute the group's own events to the producers and the
+/// consumers of the backup, so that they would never be delivered.
+fn check_events(
+    context: ApplyContext,
+    config: &Config,
+    backup: Digest,
+    end: u64,
+) -> Result<(), RestoreOutcome> {
+    let ours = context.next_offset();
+    let source = context
+        .effects
+        .and_then(|it| it.with_state(|it| it.restoring));
+    if ours > 0 && source != Some(backup) && !mutant!(config, RestoreIntoMessages) {
+        return Err(RestoreOutcome::HasEvents);
+    }
+    (ours >= end)
+        .then_some(())
+        .ok_or(RestoreOutcome::Interrupted)
+}
+
 impl PendingRestore {
     /// Applies all `steps` of one session. Calls `on_replace` before a step replaces the state.
     pub(super) fn apply(
         &mut self,
         state: &mut dyn ReplicatedState,
         context: ApplyContext,
-        session: SessionId,
+        sender: (SessionId, &Config),
         steps: &mut CommandsIter<'_>,
         on_replace: &mut dyn FnMut(&dyn ReplicatedState),
     ) -> Outputs {
@@ -39,7 +63,7 @@ impl PendingRestore {
                 outputs.push_cancelled();
                 continue;
             };
-            let outcome = self.step(state, context, session, step, on_replace);
+            let outcome = self.step(state, context, sender, step, on_replace);
             outputs
                 .push_with(|buffer| wire::encode_into(&outcome, buffer))
                 .expect("an outcome can always be encoded");
@@ -51,20 +75,45 @@ impl PendingRestore {
         &mut self,
         state: &mut dyn ReplicatedState,
         context: ApplyContext,
-        session: SessionId,
+        (session, config): (SessionId, &Config),
         step: &[u8],
         on_replace: &mut dyn FnMut(&dyn ReplicatedState),
     ) -> RestoreOutcome {
         match wire::decode(step) {
             Ok(RestoreStep::Part { after, bytes }) => self.add_part(session, after, bytes),
+            Ok(RestoreStep::Events {
+                digest,
+                after,
+                batches,
+            }) => {
+                let is_valid =
+                    |it: &EventBatch| it.is_well_formed() && it.epoch != EventEpoch::NONE;
+                if !batches.iter().all(is_valid) {
+                    return RestoreOutcome::Refused("the events are malformed".to_owned());
+                }
+                if let Err(outcome) = check_events(context, config, digest, after) {
+                    return outcome;
+                }
+                for batch in &batches {
+                    context
+                        .effects
+                        .inspect(|it| it.restore_events(digest, batch));
+                }
+                RestoreOutcome::Done
+            }
             // Without all earlier parts, the restored state could differ from the backup.
             _ if self.session != session => RestoreOutcome::Interrupted,
-            Ok(RestoreStep::Commit { digest }) => {
+            Ok(RestoreStep::Commit { digest, events_end }) => {
                 let Self { parts, len, .. } = std::mem::take(self);
                 let mut bytes = Vec::with_capacity(usize::try_from(len).unwrap_or_default());
                 parts.iter().for_each(|part| bytes.extend_from_slice(part));
                 if RestoreStep::digest(&bytes) != digest {
                     return RestoreOutcome::Interrupted;
+                }
+                if let Some(end) = events_end
+                    && let Err(outcome) = check_events(context, config, digest, end)
+                {
+                    return outcome;
                 }
                 let put = decode_backup(&bytes)
                     .map_err(|error| error.to_string())
@@ -224,7 +273,10 @@ mod tests {
         assert_eq!(member.part(5, &second), RestoreOutcome::Done);
         let digest = RestoreStep::digest(&bytes);
         assert_eq!(
-            member.step(&RestoreStep::Commit { digest }),
+            member.step(&RestoreStep::Commit {
+                digest,
+                events_end: None
+            }),
             RestoreOutcome::Done
         );
         assert_eq!(*member.replica.state().downcast::<TestList>(), state);
@@ -254,6 +306,7 @@ mod tests {
             &[Bytes::from_static(b"\xff")],
         );
         let put = RestoreStep::Commit {
+            events_end: None,
             digest: RestoreStep::digest(&bytes),
         };
         assert_eq!(member.part(3, &bytes), RestoreOutcome::Interrupted);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use smalti_base::id::Digest;
 use smalti_base::wire;
 
 use super::conflict_state::ConflictState;
@@ -50,6 +51,8 @@ pub(crate) struct SnapshotHeader {
     pub(crate) first_event: u64,
     event_digest: EventDigest,
     limits: EventLimits,
+    /// The backup whose events are being restored.
+    restoring: Option<Digest>,
     /// The number of chunks, including the first, that hold the sessions, the timers and any
     /// partial backup.
     session_chunks: u32,
@@ -103,6 +106,7 @@ impl Frozen {
             log_bytes: self.log_bytes,
             time: self.effects.time,
             limits: self.effects.limits,
+            restoring: self.effects.restoring,
             first_event: self.effects.first_retained(0),
             lineage: self.effects.lineage.clone(),
             event_digest: self.effects.digest,
@@ -182,6 +186,7 @@ pub(super) fn parse(snapshot: &Snapshot) -> Result<ParsedSnapshot, InstallError>
     let mut effects = EffectsState::default();
     (effects.time, effects.lineage) = (header.time, header.lineage.clone());
     effects.limits = header.limits;
+    effects.restoring = header.restoring;
     effects.trimmed = header.first_event;
     effects.digest = header.event_digest;
     effects.restore(&stored.map_err(|error| unreadable(&error))?);

@@ -14,13 +14,18 @@ use crate::events::SyncPoint;
 use crate::raft::Context;
 use crate::replica::Frozen;
 use crate::{
-    ChunkStream, Config, ConflictDecision, Manifest, Position, StagedChunk, Summary, WriteId,
-    chunk_digest,
+    ChunkStream, Config, ConflictDecision, DiskLevel, Manifest, Position, StagedChunk, Summary,
+    WriteId, chunk_digest,
 };
 
 /// The assumed speed of saving a snapshot, in bytes per millisecond. It determines the delays with
 /// which the voters take turns to save a snapshot.
 const BYTES_PER_MILLISECOND: u64 = 100_000;
+
+/// Returns the size in bytes up to which a snapshot may use the reserve of the disk.
+const fn small_len(ctx: &Context) -> u64 {
+    ctx.limits.disk.reserve / 16
+}
 
 /// The work of one job, which encodes and hashes the next chunks.
 pub(crate) struct EncodeStep {
@@ -117,8 +122,10 @@ pub(crate) struct SnapshotEncoder {
     pub(crate) base: Option<Arc<Frozen>>,
     /// The peers that wait for a manifest, each with the lowest position that it accepts.
     pub(crate) waiting: BTreeMap<PeerId, Position>,
-    /// Whether this member has requested a snapshot point after deletions.
-    pub(crate) has_requested_point: bool,
+    /// The last snapshot point that this member has appended.
+    pub(crate) requested_point: Position,
+    /// The last point that did not fit on the disk, and a lower bound on its size.
+    too_large: Option<(Position, u64)>,
 }
 
 impl SnapshotEncoder {
@@ -132,7 +139,8 @@ impl SnapshotEncoder {
             failed: None,
             base: None,
             waiting: BTreeMap::new(),
-            has_requested_point: false,
+            requested_point: Position::ZERO,
+            too_large: None,
         }
     }
 
@@ -149,9 +157,46 @@ impl SnapshotEncoder {
         self.encoding = None;
     }
 
+    /// Returns whether the disk is expected to have room for a snapshot of `point`. A small
+    /// snapshot may use the reserve, because it lets the member compact its log.
+    pub(crate) fn fits(&self, point: &Frozen, ctx: &Context) -> bool {
+        let scaled = self.last.map_or(0, |last| {
+            let len = u128::from(last.len) * point.size_hint as u128;
+            let len = len.checked_div(last.size_hint as u128);
+            len.map_or(last.len, |len| len.try_into().unwrap_or(u64::MAX))
+        });
+        let known = self.too_large.filter(|(at, _)| *at == point.position);
+        let len = scaled.max(known.map_or(0, |(_, len)| len));
+        len <= ctx.limits.disk.room().max(small_len(ctx))
+    }
+
+    /// Abandons a snapshot that has exhausted the disk, and deletes its chunks.
+    pub(crate) fn abandon_if_too_large(&mut self, ctx: &mut Context) {
+        let is_too_large = |encoding: &mut Encoding| {
+            ctx.limits.disk.level == DiskLevel::Exhausted
+                && matches!(encoding.destination, Destination::Store(_))
+                && !matches!(encoding.stage, EncodingStage::Complete)
+                && encoding.len > small_len(ctx)
+        };
+        if let Some(encoding) = self.encoding.take_if(is_too_large) {
+            self.too_large = Some((encoding.point.position, 2 * encoding.len));
+            // A chunk of another snapshot makes the store discard the staged ones.
+            let chunk = StagedChunk {
+                position: Position::ZERO,
+                number: 0,
+                bytes: Bytes::new().into(),
+            };
+            ctx.disk.stage(chunk, &mut ctx.outputs);
+        }
+    }
+
+    /// Returns the size in bytes of the last snapshot, or zero.
+    pub(crate) fn last_len(&self) -> u64 {
+        self.last.map_or(0, |last| last.len)
+    }
+
     /// Records that `point` can be restored from a snapshot of `len` bytes.
     pub(crate) fn record_size(&mut self, point: &Frozen, len: u64) {
-        self.has_requested_point = false;
         self.last = Some(SnapshotSize {
             position: point.position,
             log_bytes: point.log_bytes,

@@ -21,9 +21,12 @@ pub(crate) struct SnapshotWriter {
     completing: VecDeque<(WriteId, Index)>,
     /// The index of the durable snapshot.
     saved: Index,
-    /// The first index of the retained log window, and the snapshot index for which it was
-    /// computed.
-    window: (Index, Index),
+    /// The last result of `windows`, and the snapshot index and the size for which it was computed.
+    windows: ((Index, Index), (Index, u64)),
+    /// Whether the last completed snapshot is damaged.
+    is_damaged: bool,
+    /// The write that completes the replacement of a damaged snapshot, until it is durable.
+    repair: Option<WriteId>,
     /// The write of the last compaction step that was not the final one.
     compacting: WriteId,
 }
@@ -34,7 +37,9 @@ impl SnapshotWriter {
             is_durable: matches!(class, StorageClass::Durable),
             completing: VecDeque::new(),
             saved,
-            window: (Index::ZERO, Index::ZERO),
+            windows: ((Index::ZERO, Index::ZERO), (Index::ZERO, 0)),
+            is_damaged: false,
+            repair: None,
             compacting: WriteId(0),
         }
     }
@@ -45,7 +50,16 @@ impl SnapshotWriter {
             .completing
             .back()
             .map_or(self.saved, |(_, index)| *index);
-        self.is_durable && index > completing
+        self.is_durable && (index > completing || (self.is_damaged && index == completing))
+    }
+
+    /// Records that the stored snapshot cannot be read, so that it is saved again.
+    pub(crate) fn record_damage(&mut self) {
+        self.is_damaged = self.saved > Index::ZERO || !self.completing.is_empty();
+    }
+
+    pub(crate) const fn is_repairing(&self) -> bool {
+        self.is_damaged || self.repair.is_some()
     }
 
     /// Writes a snapshot that was received from another member. It is written immediately, because
@@ -79,11 +93,15 @@ impl SnapshotWriter {
         if self.is_durable {
             let write = ctx.disk.latest();
             self.completing.push_back((write, manifest.position.index));
+            if std::mem::take(&mut self.is_damaged) {
+                self.repair = Some(write);
+            }
         }
     }
 
     /// Records the snapshots that have become durable.
     pub(crate) fn persisted(&mut self, disk: &DiskWriter) {
+        self.repair.take_if(|write| disk.is_durable(*write));
         while let Some((write, index)) = self.completing.front()
             && disk.is_durable(*write)
         {
@@ -93,13 +111,19 @@ impl SnapshotWriter {
     }
 
     /// Returns the first index to retain below the snapshot at `covered`, so that slightly lagging
-    /// members need no snapshot. The result is computed once per snapshot.
-    pub(crate) fn window_from(&mut self, covered: Index, config: &Config, log: &Log) -> Index {
-        if self.window.1 != covered {
-            let (entries, bytes) = (config.log_window, config.snapshot_bytes);
-            self.window = (log.window_from(covered, entries, bytes), covered);
+    /// members need no snapshot: for the configured window, and for one of at most `bytes`.
+    pub(crate) fn windows(
+        &mut self,
+        covered: Index,
+        bytes: u64,
+        config: &Config,
+        log: &Log,
+    ) -> (Index, Index) {
+        if self.windows.1 != (covered, bytes) {
+            let from = |bytes| log.window_from(covered, config.log_window, bytes);
+            self.windows = ((from(config.snapshot_bytes), from(bytes)), (covered, bytes));
         }
-        self.window.0
+        self.windows.0
     }
 
     /// Returns the last index to compact in this turn, so that the log eventually starts at `keep`.

@@ -40,6 +40,12 @@ impl EventDisk {
         intact.map(|event| &event.batch)
     }
 
+    /// Returns the damaged events.
+    pub(super) fn damaged(&self) -> impl Iterator<Item = EventRange> {
+        let damaged = self.events.values().filter(|event| event.is_damaged);
+        damaged.map(|event| event.batch.range())
+    }
+
     /// Returns whether an event would survive a power failure.
     pub(super) fn is_durable(&self, epoch: EventEpoch, offset: u64) -> bool {
         let event = self.events.get(&(epoch, offset));

@@ -58,6 +58,11 @@ impl Harness {
         }
     }
 
+    /// Changes the behaviour that is expected of the members.
+    pub const fn expect(&mut self, members: MemberBehavior) {
+        self.members = members;
+    }
+
     /// Adds a node that is down and has an empty disk, unless the node exists.
     pub fn add(&mut self, peer: PeerId) -> &mut Node {
         self.nodes.entry(peer).or_default()
@@ -327,6 +332,7 @@ fn stop(node: &mut Node, ledger: &mut Ledger, members: MemberBehavior, reason: &
         StopReason::Snapshot(_)
         | StopReason::Differs(_)
         | StopReason::Diverged(_)
+        | StopReason::HistoryConflict(_)
         | StopReason::EventsDiffer { .. } => assert!(
             members != MemberBehavior::Compatible,
             "a node stops although all members are compatible: {reason:?}"

@@ -12,6 +12,8 @@ pub struct Image {
     hard_state: Option<HardState>,
     /// The configuration in the snapshot.
     configuration: Option<Configuration>,
+    /// Whether data was lost since the last write.
+    is_damaged: bool,
 }
 
 impl Image {
@@ -20,6 +22,7 @@ impl Image {
     /// # Panics
     /// Panics if the write is inconsistent with the current contents.
     pub(super) fn apply(&mut self, write: Write) {
+        self.is_damaged = false;
         if write.reset {
             self.configuration = None;
         }
@@ -30,6 +33,24 @@ impl Image {
         if let Err(error) = self.store.apply(write) {
             panic!("{error}");
         }
+    }
+
+    /// Loses the vote and the last `entries` entries, in a way that the store detects.
+    pub fn corrupt(&mut self, entries: usize) {
+        if let Some(mut found) = self.recovered() {
+            let after_snapshot = self.entries().count();
+            let retained = found.entries.len() - entries.min(after_snapshot);
+            found.entries.truncate(retained);
+            found.hard_state.vote = None;
+            *self = found.into();
+            self.is_damaged = true;
+        }
+    }
+
+    /// Returns whether the damage of [`corrupt`](Self::corrupt) is still on the disk.
+    #[must_use]
+    pub const fn is_damaged(&self) -> bool {
+        self.is_damaged
     }
 
     pub(super) fn chunk(&self, position: Position, number: u32) -> Option<bytes::Bytes> {
@@ -46,13 +67,11 @@ impl Image {
             return;
         };
         let status = machine.status();
+        // A member that has lost data must not continue as the same incarnation.
+        let is_same = status.me.incarnation == hard_state.incarnation;
         assert!(
-            (status.me.incarnation, status.generation, status.term)
-                == (
-                    hard_state.incarnation,
-                    hard_state.generation,
-                    hard_state.term
-                ),
+            (is_same, status.generation, status.term)
+                == (!self.is_damaged, hard_state.generation, hard_state.term),
             "a node starts with {status:?}, but its disk has {hard_state:?}"
         );
         assert!(
@@ -119,7 +138,10 @@ impl Image {
     /// Returns the state that a node recovers when it starts from this image.
     #[must_use]
     pub fn recovered(&self) -> Option<Recovered> {
-        self.store.recovered()
+        Some(Recovered {
+            damage: self.is_damaged.then(|| "the log is corrupt".to_owned()),
+            ..self.store.recovered()?
+        })
     }
 
     /// Returns the hard state, which records the node's promises.
@@ -179,6 +201,7 @@ impl From<Recovered> for Image {
             hard_state: Some(found.hard_state),
             configuration: snapshot.map(|it| it.manifest.configuration.clone()),
             store: found.into(),
+            is_damaged: false,
         }
     }
 }

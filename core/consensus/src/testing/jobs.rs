@@ -10,7 +10,7 @@ use super::events::each_event;
 use super::{Harness, Input, Node, StorageError, Write};
 use crate::events::{EventEpoch, EventWrite};
 use crate::replica::SnapshotHeader;
-use crate::{Chunk, ChunkHandle, Job, JobId, JobResult};
+use crate::{Chunk, ChunkHandle, Damage, Job, JobId, JobResult};
 
 /// The events of all nodes.
 #[derive(Debug, Default)]
@@ -119,17 +119,18 @@ impl Harness {
                 JobResult::EventsWritten(Box::new(node.events.write(&write)))
             }
             Job::ReadEvents(range) => node.events.read(range),
+            Job::Verify => JobResult::Verified(node.events.damaged().map(Damage::Events).collect()),
         };
         Some(Input::JobFinished(id, result))
     }
 
     /// Fails a queued job that uses the disk, and returns the input that reports the result. A read
-    /// fails without further consequences, and a write fails the whole disk. A computation cannot
-    /// fail, so it runs.
+    /// fails without further consequences, and a write fails the whole disk. A computation or a
+    /// verification cannot fail, so it runs.
     pub fn fail_job(&mut self, peer: &PeerId, id: JobId) -> Option<Input> {
         let node = self.node_mut(peer);
         let result = match node.jobs.get(&id)? {
-            Job::Compute(_) => return self.run_job(peer, id),
+            Job::Compute(_) | Job::Verify => return self.run_job(peer, id),
             Job::ReadChunk(..) => JobResult::Chunk(None),
             Job::ReadEvents(_) => JobResult::Events(Vec::new()),
             Job::WriteDownload(_) | Job::WriteBackup(_) | Job::WriteEvents(_) => {
@@ -150,6 +151,6 @@ impl Harness {
     pub fn damage_event(&mut self, peer: &PeerId, offset: u64) -> Option<Input> {
         let range = self.node_mut(peer).events.damage(offset)?;
         self.events.has_damage = true;
-        Some(Input::EventsDamaged(range))
+        Some(Input::Damaged(Damage::Events(range)))
     }
 }

@@ -138,6 +138,7 @@ impl Interpreter {
             "stall" | "unstall" | "persist" | "failwrite" => self.disk(name, &words),
             "defer" | "finish" | "failjob" => self.jobs(name, &words),
             "damage" | "lose" | "events" => self.events(name, &words),
+            "corrupt" | "space" | "damaged" => self.storage(name, &words),
             "settle" => self.settle(),
             "run" => self.run(&words),
             "advance" => self.advance(&words),
@@ -238,6 +239,9 @@ impl Interpreter {
                 "recover_after" => config.recover_after = Some(time(value)?),
                 "storage" if value == "durable" => config.storage = StorageClass::Durable,
                 "storage" if value == "memory" => config.storage = StorageClass::Volatile,
+                "members" if value == "byzantine" => {
+                    self.cluster.harness.expect(MemberBehavior::Byzantine);
+                }
                 "knows" => self.supported_release = count()? as u16,
                 "emits" => self.events_per_command = count()? as i8,
                 "max_events" => self.max_events = Some(count()?),

@@ -240,6 +240,14 @@ scripts! {
         a_reader_does_not_relay
         a_ring
     }
+    repair {
+        a_contradicted_member_preserves_its_state
+        a_damaged_voter_returns_as_a_new_member
+        a_running_member_rewrites_damaged_data
+        full_disks_reject_data_but_not_votes
+        suspended_voters_wait_for_an_operator
+        the_last_voter_is_verified_before_another_leaves
+    }
     replication {
         a_flapping_bond_loses_nothing
         an_acknowledgement_is_durable

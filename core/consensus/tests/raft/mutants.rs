@@ -11,6 +11,34 @@ use crate::raft::script;
 /// injection.
 const CAUGHT: &[(Mutant, &str)] = &[
     (
+        Mutant::SuspendedMemberVotes,
+        "repair/a_damaged_voter_returns_as_a_new_member",
+    ),
+    (
+        Mutant::SuspensionProvesEnd,
+        "repair/suspended_voters_wait_for_an_operator",
+    ),
+    (
+        Mutant::DamagedDataDiscarded,
+        "repair/a_damaged_voter_returns_as_a_new_member",
+    ),
+    (
+        Mutant::DamageNotRepaired,
+        "repair/a_running_member_rewrites_damaged_data",
+    ),
+    (
+        Mutant::LeaveUnverified,
+        "repair/the_last_voter_is_verified_before_another_leaves",
+    ),
+    (
+        Mutant::ContradictionIgnored,
+        "repair/a_contradicted_member_preserves_its_state",
+    ),
+    (
+        Mutant::ReserveIgnored,
+        "repair/full_disks_reject_data_but_not_votes",
+    ),
+    (
         Mutant::SnapshotBeforeEventsSynced,
         "events/events_are_durable_before_a_snapshot_is_saved",
     ),

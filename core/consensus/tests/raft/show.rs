@@ -411,6 +411,7 @@ impl Names {
     /// Formats an event.
     pub(crate) fn event(&mut self, event: &Event) -> String {
         match event {
+            Event::Suspended(damage) => format!("is suspended: {damage}"),
             Event::Joined(generation) => format!("joins {}", self.generation(Some(generation))),
             Event::LeftGeneration(generation) => {
                 format!("leaves {}", self.generation(Some(generation)))

@@ -1,24 +1,189 @@
 //! The format of a backup, and the errors of taking and restoring one.
+//!
+//! A backup is a file of [records](crate::store::records): a [`BackupInfo`], the chunks of the
+//! state, the retained events and an end record. It is read strictly in order, and any damage is an
+//! error. A reader stops at the end record, so several backups can be concatenated.
 
-use std::fmt;
+use std::ops::Range;
+use std::{fmt, io};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, GroupId, UniqueId};
 use smalti_base::time::WallTime;
 use smalti_base::{text, wire};
-use smalti_consensus::{Replaced, Version};
+use smalti_consensus::events::{EVENT_LEN_MAX, EventBatch};
+use smalti_consensus::{CHUNK_LEN_MAX, Replaced, Version};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::groups::error::QueryError;
+use crate::store::records::{FileId, FileKind, HEADER_LEN, PREFIX_LEN, file_of};
 
-/// The prefix of a backup file.
-const MAGIC: &[u8] = b"smalti backup 3\n";
+/// The maximum size of a record in bytes.
+const RECORD_LEN_MAX: usize = 2 * CHUNK_LEN_MAX;
 
-/// The length of a digest, in bytes.
-const DIGEST_LEN: usize = 32;
+/// The maximum size of a batch of events in bytes.
+const BATCH_LEN_MAX: usize = EVENT_LEN_MAX + (65 << 10);
 
-/// A point-in-time copy of a group's state, taken with
-/// [`Groups::backup`](crate::groups::Groups::backup).
+/// The description at the start of a [`Backup`].
+///
+/// # Examples
+/// ```
+/// fn describe(info: &smalti::groups::BackupInfo) -> String {
+///     format!("{} at {}, with the messages {:?}", info.name(), info.version(), info.events())
+/// }
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupInfo {
+    group: GroupId,
+    #[serde(deserialize_with = "text::deserialize")]
+    name: Box<str>,
+    pub(crate) machine: UniqueId,
+    version: Version,
+    taken: WallTime,
+    /// The timers and the offset of the next event.
+    pub(in crate::groups) effects: Bytes,
+    events: Range<u64>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(in crate::groups) enum BackupRecord {
+    Info(Box<BackupInfo>),
+    Chunk(Bytes),
+    Events(Vec<EventBatch>),
+    End,
+}
+
+impl BackupInfo {
+    /// Describes a backup of `state` that contains the `events`.
+    pub(in crate::groups) fn new(
+        (group, name): (GroupId, &str),
+        machine: UniqueId,
+        taken: WallTime,
+        state: &Replaced,
+        events: Range<u64>,
+    ) -> Self {
+        Self {
+            group,
+            name: name.into(),
+            machine,
+            version: state.version,
+            taken,
+            effects: state.effects.clone(),
+            events,
+        }
+    }
+
+    /// Returns the name under which a node stores this backup in its data directory.
+    pub(in crate::groups) fn file_name(&self) -> String {
+        let Version { generation, index } = self.version;
+        format!("{}-{generation}-{index}.backup", self.group.short())
+    }
+
+    /// Encodes a whole backup that has the chunks `state` and no events.
+    pub(in crate::groups) fn encode_with(&self, state: Vec<Bytes>) -> BytesMut {
+        let mut encoder = BackupEncoder::new(self);
+        for record in state.into_iter().map(BackupRecord::Chunk) {
+            encoder.push(&record);
+        }
+        encoder.push(&BackupRecord::End);
+        encoder.buffer
+    }
+
+    /// Returns the id of the group that was backed up.
+    #[must_use]
+    pub const fn group(&self) -> GroupId {
+        self.group
+    }
+
+    /// Returns the name of the group on the node that took the backup.
+    #[must_use]
+    pub const fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the version of the last log entry that the backup includes.
+    #[must_use]
+    pub const fn version(&self) -> Version {
+        self.version
+    }
+
+    /// Returns the time at which the backup was taken, according to the node's clock.
+    #[must_use]
+    pub const fn created_at(&self) -> WallTime {
+        self.taken
+    }
+
+    /// Returns the offsets of the messages or events in the backup.
+    #[must_use]
+    pub fn events(&self) -> Range<u64> {
+        self.events.clone()
+    }
+
+    /// Returns whether the group had events that the backup lacks. This is the case only for the
+    /// backups that a member writes to its data directory before it replaces its state.
+    #[must_use]
+    pub fn omits_events(&self) -> bool {
+        smalti_consensus::emitted_events(&self.effects).is_ok_and(|end| end > self.events.end)
+    }
+}
+
+/// Encodes the records of one backup.
+pub(in crate::groups) struct BackupEncoder {
+    file: FileId,
+    /// The number of bytes that precede the buffer.
+    written: u64,
+    buffer: BytesMut,
+}
+
+impl BackupEncoder {
+    pub(in crate::groups) fn new(info: &BackupInfo) -> Self {
+        // The number makes the records of one backup invalid in any other.
+        let encoded = wire::encode(info).expect("names and byte strings can always be encoded");
+        let digest = Digest::of("smalti backup", &[&encoded]);
+        let file = FileId {
+            kind: FileKind::Backup,
+            number: u64::from_le_bytes(std::array::from_fn(|index| digest.as_bytes()[index])),
+        };
+        let mut encoder = Self {
+            file,
+            written: 0,
+            buffer: file.header(),
+        };
+        encoder.push(&BackupRecord::Info(Box::new(info.clone())));
+        encoder
+    }
+
+    fn push(&mut self, record: &BackupRecord) {
+        self.file
+            .encode_record(self.written, &mut self.buffer, |out| {
+                wire::encode_into(record, out)
+                    .expect("names and byte strings can always be encoded");
+            });
+    }
+
+    /// Writes a record, and flushes `out` after the end record.
+    pub(in crate::groups) async fn write(
+        &mut self,
+        out: &mut (dyn AsyncWrite + Send + Unpin),
+        record: &BackupRecord,
+    ) -> Result<(), BackupError> {
+        self.push(record);
+        out.write_all(&self.buffer).await?;
+        self.written += self.buffer.len() as u64;
+        self.buffer.clear();
+        if matches!(record, BackupRecord::End) {
+            out.flush().await?;
+        }
+        Ok(())
+    }
+}
+
+/// A backup that is being read, for [`Groups::restore`](crate::groups::Groups::restore).
+///
+/// A backup holds a group's state at one log index, and the messages or events that the group has
+/// retained up to that index. Reading it consumes no byte after its end, so one file or stream can
+/// hold the backups of several groups.
 ///
 /// # Examples
 /// ```no_run
@@ -28,158 +193,148 @@ const DIGEST_LEN: usize = 32;
 /// # ) -> Result<(), Box<dyn std::error::Error>> {
 /// use smalti::groups::Backup;
 ///
-/// let backup = network.groups().backup(group.id()).await?;
-/// let bytes = backup.to_bytes();
-/// assert_eq!(Backup::from_bytes(&bytes)?, backup);
+/// let mut bytes = Vec::new();
+/// let info = network.groups().backup(group.id(), &mut bytes).await?;
+/// let backup = Backup::open(&bytes[..]).await?;
+/// assert_eq!(backup.info(), &info);
+/// backup.verify().await?;
 /// # Ok(()) }
 /// ```
-#[derive(Clone, PartialEq, Eq)]
-pub struct Backup {
-    pub(in crate::groups) header: BackupHeader,
-    pub(in crate::groups) state: Vec<Bytes>,
+pub struct Backup<'a> {
+    info: BackupInfo,
+    records: BackupRecords<'a>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::groups) struct BackupHeader {
-    group: GroupId,
-    #[serde(deserialize_with = "text::deserialize")]
-    name: Box<str>,
-    pub(in crate::groups) machine: UniqueId,
-    version: Version,
-    taken: WallTime,
-    /// The timers and the offset of the next event.
-    pub(in crate::groups) effects: Bytes,
+struct BackupRecords<'a> {
+    reader: Box<dyn AsyncRead + Send + Unpin + 'a>,
+    file: FileId,
+    position: u64,
 }
 
-impl Backup {
-    /// Creates a backup from the chunks of a group's frozen state.
-    pub(in crate::groups) fn new(
-        (group, name): (GroupId, &str),
-        machine: UniqueId,
-        taken: WallTime,
-        Replaced {
-            version,
-            effects,
-            state,
-        }: Replaced,
-    ) -> Self {
-        let header = BackupHeader {
-            group,
-            name: name.into(),
-            machine,
-            version,
-            taken,
-            effects,
-        };
-        Self { header, state }
+impl BackupRecords<'_> {
+    async fn next(&mut self) -> Result<BackupRecord, BackupError> {
+        let mut bytes = vec![0; PREFIX_LEN];
+        self.reader.read_exact(&mut bytes).await?;
+        let len = self.file.decode_len(self.position, &bytes);
+        let len = len.filter(|len| *len <= RECORD_LEN_MAX);
+        bytes.resize(len.ok_or(BackupError::Corrupt)?, 0);
+        self.reader.read_exact(&mut bytes[PREFIX_LEN..]).await?;
+        let bytes = Bytes::from(bytes);
+        let payload = self.file.decode_record(self.position, &bytes);
+        self.position += bytes.len() as u64;
+        let record = payload.and_then(|payload| wire::decode(&payload).ok());
+        record.ok_or(BackupError::Corrupt)
     }
+}
 
-    /// Returns the name under which a node stores this backup in its data directory.
-    pub(in crate::groups) fn file_name(&self) -> String {
-        let Version { generation, index } = self.header.version;
-        format!("{}-{generation}-{index}.backup", self.header.group.short())
-    }
-
-    /// Returns the id of the group that was backed up.
-    #[must_use]
-    pub const fn group(&self) -> GroupId {
-        self.header.group
-    }
-
-    /// Returns the name of the group on the node that took the backup.
-    #[must_use]
-    pub const fn name(&self) -> &str {
-        &self.header.name
-    }
-
-    /// Returns the version of the last log entry that the backup includes.
-    #[must_use]
-    pub const fn version(&self) -> Version {
-        self.header.version
-    }
-
-    /// Returns the time at which the backup was taken, according to the node's clock.
-    #[must_use]
-    pub const fn created_at(&self) -> WallTime {
-        self.header.taken
-    }
-
-    /// Returns whether the group had emitted events, such as the messages of a log. **A backup does
-    /// not contain these events.**
-    #[must_use]
-    pub fn omits_events(&self) -> bool {
-        smalti_consensus::emitted_events(&self.header.effects).is_ok_and(|count| count > 0)
-    }
-
-    /// Encodes the backup in its file format.
-    ///
-    /// # Panics
-    /// This method does not panic, because names and byte strings can always be encoded.
-    #[must_use]
-    pub fn to_bytes(&self) -> Bytes {
-        let encoded = wire::encode(&(&self.header, &self.state));
-        let encoded = encoded.expect("names and byte strings can always be encoded");
-        let digest = Digest::of("smalti backup", &[&encoded]);
-        Bytes::from([MAGIC, &encoded, digest.as_bytes()].concat())
-    }
-
-    /// Decodes a backup that was encoded with [`to_bytes`](Self::to_bytes).
+impl<'a> Backup<'a> {
+    /// Reads the start of a backup from `reader`, such as a `tokio::fs::File` or a byte slice.
     ///
     /// # Errors
-    /// - [`InvalidBackup::NotABackup`] if the bytes are not a backup, or have the format of a later
+    /// - [`BackupError::NotABackup`] if the data is not a backup, or has the format of another
     ///   version.
-    /// - [`InvalidBackup::Corrupt`] if the backup is corrupt or truncated.
+    /// - [`BackupError::Corrupt`] or [`BackupError::Io`] if the start cannot be read.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, some bytes may have been read.
     ///
     /// # Examples
     /// ```no_run
-    /// # fn example() -> Result<(), Box<dyn std::error::Error>> {
-    /// use smalti::groups::Backup;
-    ///
-    /// let backup = Backup::from_bytes(&std::fs::read("prices.backup")?)?;
-    /// println!("group {} at {}", backup.name(), backup.version());
+    /// # async fn example(bytes: &[u8]) -> Result<(), smalti::groups::BackupError> {
+    /// let backup = smalti::groups::Backup::open(bytes).await?;
+    /// println!("a backup of {}", backup.info().name());
     /// # Ok(()) }
     /// ```
-    pub fn from_bytes(bytes: &[u8]) -> Result<Self, InvalidBackup> {
-        let rest = bytes.strip_prefix(MAGIC).ok_or(InvalidBackup::NotABackup)?;
-        let len = rest.len().checked_sub(DIGEST_LEN);
-        let (encoded, digest) = rest.split_at(len.ok_or(InvalidBackup::Corrupt)?);
-        if Digest::of("smalti backup", &[encoded]).as_bytes() != digest {
-            return Err(InvalidBackup::Corrupt);
+    pub async fn open(mut reader: impl AsyncRead + Send + Unpin + 'a) -> Result<Self, BackupError> {
+        let mut header = [0; HEADER_LEN as usize];
+        let file = match reader
+            .read_exact(&mut header)
+            .await
+            .map_err(BackupError::from)
+        {
+            Err(BackupError::Corrupt) => None,
+            read => read.map(|_| file_of(&header, FileKind::Backup))?,
+        };
+        let mut records = BackupRecords {
+            reader: Box::new(reader),
+            file: file.ok_or(BackupError::NotABackup)?,
+            position: HEADER_LEN,
+        };
+        match records.next().await? {
+            BackupRecord::Info(info) => Ok(Self {
+                info: *info,
+                records,
+            }),
+            _ => Err(BackupError::Corrupt),
         }
-        let (header, state) = wire::decode(encoded).map_err(|_| InvalidBackup::Corrupt)?;
-        Ok(Self { header, state })
+    }
+
+    /// Returns the description of the backup.
+    #[must_use]
+    pub const fn info(&self) -> &BackupInfo {
+        &self.info
+    }
+
+    /// Reads the rest of the backup, and checks that it is complete and intact.
+    ///
+    /// # Errors
+    /// Fails with [`BackupError::Corrupt`] or [`BackupError::Io`].
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, some bytes may have been read.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(bytes: &[u8]) -> Result<(), smalti::groups::BackupError> {
+    /// smalti::groups::Backup::open(bytes).await?.verify().await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn verify(mut self) -> Result<(), BackupError> {
+        while !matches!(self.next().await?, BackupRecord::End) {}
+        Ok(())
+    }
+
+    /// Writes the whole backup to `out`, and checks that it is complete and intact.
+    pub(crate) async fn copy_to(
+        mut self,
+        out: &mut (dyn AsyncWrite + Send + Unpin),
+    ) -> Result<BackupInfo, BackupError> {
+        let mut encoder = BackupEncoder::new(&self.info);
+        loop {
+            let record = self.next().await?;
+            encoder.write(out, &record).await?;
+            if matches!(record, BackupRecord::End) {
+                return Ok(self.info);
+            }
+        }
+    }
+
+    /// Reads the next record after the description.
+    pub(in crate::groups) async fn next(&mut self) -> Result<BackupRecord, BackupError> {
+        let is_valid = |batch: &EventBatch| batch.bytes.len() <= BATCH_LEN_MAX;
+        match self.records.next().await? {
+            BackupRecord::Info(_) => Err(BackupError::Corrupt),
+            BackupRecord::Events(batches) if !batches.iter().all(is_valid) => {
+                Err(BackupError::Corrupt)
+            }
+            record => Ok(record),
+        }
     }
 }
 
-impl fmt::Debug for Backup {
+impl fmt::Debug for Backup<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let len: usize = self.state.iter().map(Bytes::len).sum();
         f.debug_struct("Backup")
-            .field("header", &self.header)
-            .field("len", &len)
+            .field("info", &self.info)
             .finish_non_exhaustive()
     }
 }
 
-/// The error returned if bytes are not a valid backup.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum InvalidBackup {
-    /// The bytes are not a backup, or were written in the format of another version of Smalti.
-    #[error("not a backup, or written by another version of Smalti")]
-    NotABackup,
-    /// The backup is corrupt or truncated.
-    #[error("the backup is corrupt or truncated; use another backup")]
-    Corrupt,
-    /// The backup exceeds the maximum of 4 GiB for transfers between nodes.
-    #[error(
-        "the backup exceeds the maximum of 4 GiB; call Groups::backup and Groups::restore in the \
-         application instead"
-    )]
-    TooLong,
-}
-
-/// The error returned if a backup cannot be taken or restored.
+/// The error returned if a backup cannot be taken, read or restored.
+///
+/// Except after [`Unknown`](Self::Unknown), a restore that fails leaves the state unchanged. If it
+/// has restored some messages, the group [rejects
+/// commands](crate::groups::GroupStatus::is_restoring) until the restore is repeated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupError {
@@ -189,18 +344,33 @@ pub enum BackupError {
     /// The node is a read-only member.
     #[error("the node is a read-only member of the group; use a writer instead")]
     ReadOnly,
-    /// The group is currently unavailable. Nothing was changed.
-    #[error("the group is unavailable, and nothing was changed: {0}")]
+    /// The group is currently unavailable.
+    #[error("the group is unavailable: {0}")]
     Unavailable(#[serde(deserialize_with = "text::deserialize")] String),
-    /// The backup was taken from a group with a different state machine. Nothing was changed.
+    /// The data is not a backup, or was written in the format of another version of Smalti.
+    #[error("not a backup, or written by another version of Smalti")]
+    NotABackup,
+    /// The backup is corrupt or truncated.
+    #[error("the backup is corrupt or truncated; use another backup")]
+    Corrupt,
+    /// Reading or writing the backup has failed, for this reason.
+    #[error("failed to read or write the backup: {0}")]
+    Io(#[serde(deserialize_with = "text::deserialize")] String),
+    /// The backup was taken from a group with a different state machine.
     #[error("the backup was taken from a group with a different state machine")]
     StateMachineMismatch,
-    /// The state in the backup cannot be decoded. Nothing was changed.
+    /// The state in the backup cannot be decoded.
     #[error("failed to decode the state in the backup: {0}")]
     Undecodable(#[serde(deserialize_with = "text::deserialize")] String),
-    /// Another restore was in progress, or the node was partitioned for too long. Nothing was
-    /// changed.
-    #[error("the restore was interrupted, and nothing was changed; try again")]
+    /// The log has had messages that are not from this backup, whose offsets the backup would
+    /// reuse.
+    #[error(
+        "the log has other messages, possibly from an unfinished restore, and was not changed; \
+         delete the log and open it again, or restore into another log"
+    )]
+    HasMessages,
+    /// Another restore was in progress, or the node was partitioned for too long.
+    #[error("the restore was interrupted; try again")]
     Interrupted,
     /// The outcome is unknown. The backup may have been restored.
     #[error("the outcome of the restore is unknown; check the group's state before you retry")]
@@ -216,32 +386,69 @@ impl From<QueryError> for BackupError {
     }
 }
 
+impl From<io::Error> for BackupError {
+    fn from(error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::UnexpectedEof => Self::Corrupt,
+            _ => Self::Io(error.to_string()),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+    use smalti_consensus::{Generation, Index};
+
     use super::*;
 
-    #[test]
-    fn corrupt_or_truncated_backup_is_rejected() {
-        let version = Version {
-            generation: smalti_consensus::Generation(Digest::from_bytes([1; 32])),
-            index: smalti_consensus::Index(7),
-        };
-        let header = BackupHeader {
+    fn sample(name: &str) -> (BackupInfo, Vec<u8>) {
+        let state = Replaced {
+            version: Version {
+                generation: Generation(Digest::of("generation", &[])),
+                index: Index(7),
+            },
             effects: Bytes::new(),
-            group: GroupId::from("prices"),
-            name: "prices".into(),
-            machine: UniqueId::from("prices"),
-            version,
-            taken: WallTime::from_micros(1),
+            state: vec![Bytes::from("first"), Bytes::from("second")],
         };
-        let state = vec![Bytes::from_static(b"state")];
-        let bytes = Backup { header, state }.to_bytes();
-        assert!(Backup::from_bytes(&bytes).is_ok());
+        let (group, machine) = ((GroupId::named(name), name), UniqueId::from("machine"));
+        let info = BackupInfo::new(group, machine, WallTime::from_micros(5), &state, 0..0);
+        let bytes = info.encode_with(state.state).to_vec();
+        (info, bytes)
+    }
+
+    fn read(reader: &mut &[u8]) -> Result<(BackupInfo, Vec<u8>), BackupError> {
+        let mut copy = Vec::new();
+        let info = async { Backup::open(reader).await?.copy_to(&mut copy).await };
+        Ok((info.now_or_never().unwrap()?, copy))
+    }
+
+    #[test]
+    fn concatenated_backups_are_read_in_turn() {
+        let (first, second) = (sample("prices"), sample("orders"));
+        let bytes = [&first.1[..], &second.1].concat();
+        let reader = &mut &bytes[..];
+        assert_eq!(read(reader), Ok(first));
+        assert_eq!(read(reader), Ok(second));
+        assert_eq!(read(reader), Err(BackupError::NotABackup));
+    }
+
+    #[test]
+    fn every_truncation_and_every_flipped_bit_is_detected() {
+        let (_, bytes) = sample("prices");
         for at in 0..bytes.len() {
-            let mut other = bytes.to_vec();
-            other[at] ^= 1;
-            assert!(Backup::from_bytes(&other).is_err(), "byte {at}");
-            assert!(Backup::from_bytes(&bytes[..at]).is_err(), "{at} bytes");
+            assert!(read(&mut &bytes[..at]).is_err(), "truncated at {at}");
+            let mut flipped = bytes.clone();
+            flipped[at] ^= 1 << (at % 8);
+            assert!(read(&mut &flipped[..]).is_err(), "flipped at {at}");
         }
+    }
+
+    #[test]
+    fn the_records_of_another_backup_are_rejected() {
+        let ((_, prices), (_, orders)) = (sample("prices"), sample("orders"));
+        let end_record = prices.len() - 21;
+        let mixed = [&prices[..end_record], &orders[end_record..]].concat();
+        assert_eq!(read(&mut &mixed[..]), Err(BackupError::Corrupt));
     }
 }

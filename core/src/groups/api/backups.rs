@@ -2,45 +2,57 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use smalti_base::id::{Digest, GroupId};
 use smalti_base::{text, wire};
 use smalti_consensus::creation::GroupInput;
+use smalti_consensus::events::{EventBatch, EventLineage};
 use smalti_consensus::{
     Outcome, Rejection, Replaced, ReplicatedState as _, RestoreError, RestoreOutcome, RestoreStep,
     Version,
 };
+use tokio::io::AsyncWrite;
 
 use super::registry::Groups;
-use crate::groups::admin::backup::{Backup, BackupError};
+use crate::groups::admin::backup::{Backup, BackupEncoder, BackupError, BackupInfo, BackupRecord};
 use crate::groups::error::{CommandError, QueryError, Stopped};
 use crate::groups::worker::calls::Outcomes;
 use crate::groups::worker::inbox::Event;
 use crate::groups::worker::query::{Consistency, QueryState};
-use crate::runtime::{oneshot, run_blocking};
+use crate::runtime::{BoxFuture, oneshot, run_blocking};
+use crate::store::events::reader::{EventRead, EventStore};
 
 /// The approximate size of a chunk of the state, in bytes.
 const CHUNK_LEN: usize = 64 << 10;
 
-/// The maximum number of state bytes in one restore command.
+/// How long a backup waits for the repair of messages that it cannot read.
+const REPAIR_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(20);
+
+/// The maximum size in bytes of a restore command, unless it holds one large batch of events.
 const PART_LEN: usize = 256 << 10;
 
 /// The maximum number of restore commands in flight.
 const PARTS_IN_FLIGHT_MAX: usize = 16;
 
 impl Groups {
-    /// Takes a backup of a group that this node has joined, which may be the group of a collection.
+    /// Writes a backup of a group that this node has joined to `out`, and returns its description.
     ///
-    /// The backup includes all writes that were acknowledged before the call. The group remains
-    /// available while the backup is taken.
+    /// The backup includes all writes that were acknowledged before the call, and the retained
+    /// messages of a log or events of a state machine. It is streamed with a few mebibytes of
+    /// memory, and the group remains available. Retention does not remove the messages from this
+    /// node until they are written. `out` is flushed, but not synced or closed.
     ///
     /// # Errors
+    /// After an error, `out` may have received an incomplete backup, which cannot be restored.
     /// - [`BackupError::NotAMember`] if this node is not a member, or the group has stopped on it.
-    /// - [`BackupError::Unavailable`] if a linearizable read fails, for example without a quorum.
+    /// - [`BackupError::Unavailable`] if a linearizable read fails, for example without a quorum,
+    ///   or if this node cannot read some of the messages.
     /// - [`BackupError::Undecodable`] if the snapshot of the state cannot be decoded again.
+    /// - [`BackupError::Io`] if `out` fails.
     ///
     /// # Cancel safety
-    /// This method is cancel safe.
+    /// If the future is dropped, `out` may have received an incomplete backup.
     ///
     /// # Examples
     /// ```no_run
@@ -48,34 +60,85 @@ impl Groups {
     /// #     network: smalti::Network,
     /// #     group: smalti::Group,
     /// # ) -> Result<(), Box<dyn std::error::Error>> {
-    /// let backup = network.groups().backup(group.id()).await?;
-    /// std::fs::write("prices.backup", backup.to_bytes())?;
+    /// let mut file = tokio::fs::File::create_new("prices.backup").await?;
+    /// network.groups().backup(group.id(), &mut file).await?;
+    /// file.sync_all().await?;
     /// # Ok(()) }
     /// ```
-    pub async fn backup(&self, group: GroupId) -> Result<Backup, BackupError> {
-        let taken = self.0.tasks.runtime().wall();
+    pub fn backup<'a>(
+        &'a self,
+        group: GroupId,
+        out: &'a mut (dyn AsyncWrite + Send + Unpin),
+    ) -> BoxFuture<'a, Result<BackupInfo, BackupError>> {
+        Box::pin(self.write_backup(group, out))
+    }
+
+    async fn write_backup(
+        &self,
+        group: GroupId,
+        out: &mut (dyn AsyncWrite + Send + Unpin),
+    ) -> Result<BackupInfo, BackupError> {
+        let runtime = self.0.tasks.runtime();
+        let taken = runtime.wall();
+        let store = self.event_store(group).ok_or(BackupError::NotAMember)?;
+        let pin = EventPin {
+            groups: self,
+            group,
+            offset: store.pin(),
+            store,
+        };
         // A sealed generation rejects strong reads, but its state no longer changes.
         let consistency = match self.status_and_access(group) {
             Some((status, _)) if status.is_sealed() => Consistency::Weak,
             _ => Consistency::Strong,
         };
-        let (name, frozen) = self
-            .read_state(group, consistency, |ours| {
-                let (state, effects) = (ours.state, ours.machine.encode_effects());
-                Ok((state.signature(), state.freeze(), ours.version, effects))
-            })
-            .await?;
-        let (machine, frozen, version, effects) = frozen;
-        let chunks = run_blocking(&**self.0.tasks.runtime(), "take a backup", move || {
-            frozen.to_chunks(CHUNK_LEN)
+        let read = self.read_state(group, consistency, |ours| {
+            if ours.machine.status().is_restoring {
+                return Err(BackupError::Unavailable(
+                    "a restore is in progress".to_owned(),
+                ));
+            }
+            let replaced = Replaced {
+                version: ours.version.ok_or(BackupError::NotAMember)?,
+                effects: ours.machine.encode_effects(),
+                state: Vec::new(),
+            };
+            let (state, events) = (ours.state, ours.machine.retained_events());
+            Ok((state.signature(), state.freeze(), replaced, events))
         });
-        let unreadable = || BackupError::Undecodable("see the node's log for the cause".to_owned());
-        let state = Replaced {
-            effects,
-            state: chunks.await.flatten().ok_or_else(unreadable)?,
-            version: version.ok_or(BackupError::NotAMember)?,
-        };
-        Ok(Backup::new((group, &name), machine, taken, state))
+        let (name, (machine, frozen, replaced, (lineage, first))) = read.await?;
+        let events = first..lineage.end();
+        let info = BackupInfo::new((group, &name), machine, taken, &replaced, events);
+        let mut encoder = BackupEncoder::new(&info);
+        // Creating the iterator may already encode the state.
+        let chunks = std::iter::once_with(move || frozen.chunks(CHUNK_LEN));
+        let mut chunks = Box::new(chunks.flatten());
+        loop {
+            let encode = move || (chunks.by_ref().take(PARTS_IN_FLIGHT_MAX).collect(), chunks);
+            let encoded = run_blocking(&**runtime, "take a backup", encode).await;
+            let Some((Some::<Vec<_>>(part), rest)) = encoded else {
+                let cause = "see the node's log for the cause";
+                return Err(BackupError::Undecodable(cause.to_owned()));
+            };
+            let is_last = part.len() < PARTS_IN_FLIGHT_MAX;
+            for chunk in part {
+                encoder.write(out, &BackupRecord::Chunk(chunk)).await?;
+            }
+            if is_last {
+                break;
+            }
+            chunks = rest;
+        }
+        for range in lineage.ranges_from(first) {
+            let mut next = range.first;
+            while next < range.end {
+                let batches = pin.read(next..range.end, &lineage).await?;
+                next = batches.last().map_or(range.end, EventBatch::end);
+                encoder.write(out, &BackupRecord::Events(batches)).await?;
+            }
+        }
+        encoder.write(out, &BackupRecord::End).await?;
+        Ok(info)
     }
 
     /// Waits until this node has applied all writes that `group` has acknowledged, and returns
@@ -92,6 +155,12 @@ impl Groups {
     /// **Writes since the backup was taken are lost**, unless another backup contains them. The
     /// backup may come from another group with the same state machine.
     ///
+    /// **A log must never have had a message.** It receives the messages, the offsets, the
+    /// producers and the consumer groups of the backup, and the age of the messages starts again at
+    /// zero. A state machine that has already emitted events retains them, and receives only the
+    /// state. Once the first message is restored, the group rejects commands until the restore is
+    /// complete. A restore that was interrupted continues if it is repeated with the same backup.
+    ///
     /// If the node is waiting for a group that no longer exists, the restore
     /// [creates](Self::create) the group. No member becomes ready before the backup is in place.
     ///
@@ -104,6 +173,8 @@ impl Groups {
     /// - [`BackupError::NotAMember`] or [`BackupError::ReadOnly`] if this node is not a writer.
     /// - [`BackupError::StateMachineMismatch`] or [`BackupError::Undecodable`] if the backup does
     ///   not match the group's state machine.
+    /// - [`BackupError::HasMessages`] if the group is a log that has had other messages.
+    /// - [`BackupError::Corrupt`] or [`BackupError::Io`] if the backup cannot be read.
     /// - [`BackupError::Unavailable`] or [`BackupError::Interrupted`] if the group did not commit
     ///   all parts of the backup, or if a voter lacks the version that the backup requires.
     ///
@@ -118,20 +189,86 @@ impl Groups {
     /// # ) -> Result<(), Box<dyn std::error::Error>> {
     /// use smalti::groups::Backup;
     ///
-    /// let backup = Backup::from_bytes(&std::fs::read("prices.backup")?)?;
-    /// network.groups().restore(group.id(), &backup).await?;
+    /// let file = tokio::fs::File::open("prices.backup").await?;
+    /// network.groups().restore(group.id(), Backup::open(file).await?).await?;
     /// # Ok(()) }
     /// ```
-    pub async fn restore(&self, group: GroupId, backup: &Backup) -> Result<Version, BackupError> {
+    pub fn restore<'a>(
+        &'a self,
+        group: GroupId,
+        backup: Backup<'a>,
+    ) -> BoxFuture<'a, Result<Version, BackupError>> {
+        Box::pin(self.read_backup(group, backup))
+    }
+
+    async fn read_backup(
+        &self,
+        group: GroupId,
+        mut backup: Backup<'_>,
+    ) -> Result<Version, BackupError> {
         let (_, may_write) = self
             .status_and_access(group)
             .ok_or(BackupError::NotAMember)?;
         if !may_write {
             return Err(BackupError::ReadOnly);
         }
-        let (machine, state) = (backup.header.machine, backup.state.clone());
-        // Validate locally first, because members that cannot decode the backup would stop.
-        self.read_state(group, Consistency::Weak, move |ours| {
+        let mut state = Vec::new();
+        let mut record = backup.next().await?;
+        while let BackupRecord::Chunk(chunk) = record {
+            state.push(chunk);
+            record = backup.next().await?;
+        }
+        let bytes = RestoreStep::encode_state(&backup.info().effects, &state);
+        let digest = RestoreStep::digest(&bytes);
+        // The offset after the restored events, if the backup's events are restored.
+        let mut events_end = self
+            .check_backup(group, backup.info(), state)
+            .await?
+            .then_some(0);
+        // Create the group if it does not exist. If it exists, the creation fails harmlessly, and
+        // the restore commands below wait until the node has joined the group.
+        let _ = self.force_creation(group, true);
+        let mut steps = RestoreSteps {
+            groups: self,
+            group,
+            in_flight: VecDeque::new(),
+            has_parts: false,
+        };
+        while let BackupRecord::Events(batches) = record {
+            if let Some(end) = &mut events_end {
+                steps.send_events(digest, end, batches).await?;
+            }
+            record = backup.next().await?;
+        }
+        if !matches!(record, BackupRecord::End) {
+            return Err(BackupError::Corrupt);
+        }
+        steps.has_parts = true;
+        for start in (0..bytes.len()).step_by(PART_LEN) {
+            let part = RestoreStep::Part {
+                after: start as u64,
+                bytes: bytes.slice(start..bytes.len().min(start + PART_LEN)),
+            };
+            steps.send(&part).await?;
+        }
+        steps.wait_until_at_most(0).await?;
+        let put = self.send(group, &RestoreStep::Commit { digest, events_end })?;
+        steps.has_parts = false;
+        let version = outcome(put.await.unwrap_or_default())?;
+        self.0.creation.send(group, GroupInput::Restored);
+        Ok(version)
+    }
+
+    /// Validates a backup locally, because members that cannot decode it would stop. Returns
+    /// whether the group's events must be those of the backup.
+    async fn check_backup(
+        &self,
+        group: GroupId,
+        info: &BackupInfo,
+        state: Vec<bytes::Bytes>,
+    ) -> Result<bool, BackupError> {
+        let (machine, has_events) = (info.machine, !info.events().is_empty());
+        let checked = self.read_state(group, Consistency::Weak, move |ours| {
             if ours.state.signature() != machine {
                 return Err(BackupError::StateMachineMismatch);
             }
@@ -140,49 +277,12 @@ impl Groups {
                 .check_backup(&state)
                 .map_err(|RestoreError(reason)| BackupError::Undecodable(text::escape(&reason)))?;
             CommandError::check_version(ours.machine.version_limit(), required)
-                .map_err(|error| BackupError::Unavailable(error.to_string()))
-        })
-        .await?;
-        // Create the group if it does not exist. If it exists, the creation fails harmlessly, and
-        // the restore commands below wait until the node has joined the group.
-        let _ = self.force_creation(group, true);
-        let bytes = RestoreStep::encode_state(&backup.header.effects, &backup.state);
-        let mut guard = RestoreGuard(Some((self, group)));
-        let mut in_flight = VecDeque::new();
-        for start in (0..bytes.len()).step_by(PART_LEN) {
-            if in_flight.len() == PARTS_IN_FLIGHT_MAX {
-                self.taken(in_flight.pop_front()).await?;
-            }
-            let part = RestoreStep::Part {
-                after: start as u64,
-                bytes: bytes.slice(start..bytes.len().min(start + PART_LEN)),
-            };
-            in_flight.push_back(self.send(group, &part)?);
-        }
-        while let Some(part) = in_flight.pop_front() {
-            self.taken(Some(part)).await?;
-        }
-        let digest = RestoreStep::digest(&bytes);
-        let put = self.send(group, &RestoreStep::Commit { digest })?;
-        guard.0 = None;
-        let version = outcome(put.await.unwrap_or_default())?;
-        self.0.creation.send(group, GroupInput::Restored);
-        Ok(version)
-    }
-
-    /// Waits until the group has applied a part.
-    async fn taken(
-        &self,
-        part: Option<oneshot::ReplyReceiver<Outcomes>>,
-    ) -> Result<(), BackupError> {
-        let Some(part) = part else { return Ok(()) };
-        match outcome(part.await.unwrap_or_default()) {
-            Ok(_) => Ok(()),
-            // The restore has certainly not taken effect, because only the final commit step
-            // changes the state.
-            Err(BackupError::Unknown) => Err(BackupError::Interrupted),
-            Err(error) => Err(error),
-        }
+                .map_err(|error| BackupError::Unavailable(error.to_string()))?;
+            let has_room =
+                ours.machine.retained_events().0.end() == 0 || ours.machine.status().is_restoring;
+            Ok(ours.state.refers_to_events() || (has_events && has_room))
+        });
+        Ok(checked.await?.1)
     }
 
     fn send(
@@ -225,18 +325,119 @@ impl Groups {
     }
 }
 
-/// A guard for a restore in progress. Dropping it makes the members discard the parts of the backup
-/// that they have received.
-struct RestoreGuard<'a>(Option<(&'a Groups, GroupId)>);
+/// Prevents the removal of the events that a backup has not read yet.
+struct EventPin<'a> {
+    groups: &'a Groups,
+    group: GroupId,
+    store: Arc<EventStore>,
+    offset: Arc<AtomicU64>,
+}
 
-impl Drop for RestoreGuard<'_> {
+impl EventPin<'_> {
+    /// Releases the events before `offsets`, and reads the first ones according to `lineage`.
+    async fn read(
+        &self,
+        offsets: std::ops::Range<u64>,
+        lineage: &EventLineage,
+    ) -> Result<Vec<EventBatch>, BackupError> {
+        let offset = offsets.start;
+        self.offset.store(offset, Ordering::Relaxed);
+        let is_ours = |batch: &EventBatch| lineage.epoch_at(batch.first).0 == Some(batch.epoch);
+        let runtime = self.groups.0.tasks.runtime();
+        let deadline = runtime.now() + REPAIR_TIMEOUT;
+        let mut read = self.store.read_pinned(offsets.clone()).await;
+        while matches!(read, EventRead::Damaged(_) | EventRead::Failed) && runtime.now() < deadline
+        {
+            let retry_at = runtime.now() + REPAIR_TIMEOUT / 100;
+            runtime.sleep_until(retry_at, "wait for a repair").await;
+            read = self.store.read_pinned(offsets.clone()).await;
+        }
+        match read {
+            EventRead::Events(batches) if batches.iter().all(is_ours) => Ok(batches),
+            EventRead::Stopped => Err(BackupError::NotAMember),
+            _ => Err(BackupError::Unavailable(format!(
+                "the message at offset {offset} is damaged, and no other member has repaired it"
+            ))),
+        }
+    }
+}
+
+impl Drop for EventPin<'_> {
     fn drop(&mut self) {
-        if let Some((groups, group)) = self.0.take() {
+        self.offset.store(u64::MAX, Ordering::Relaxed);
+        self.groups.send_event(self.group, Event::EventsUnpinned);
+    }
+}
+
+/// The commands of a restore in progress. Dropping it makes the members discard the parts of the
+/// state that they have received.
+struct RestoreSteps<'a> {
+    groups: &'a Groups,
+    group: GroupId,
+    in_flight: VecDeque<oneshot::ReplyReceiver<Outcomes>>,
+    has_parts: bool,
+}
+
+impl RestoreSteps<'_> {
+    async fn send(&mut self, step: &RestoreStep) -> Result<(), BackupError> {
+        self.wait_until_at_most(PARTS_IN_FLIGHT_MAX - 1).await?;
+        self.in_flight
+            .push_back(self.groups.send(self.group, step)?);
+        Ok(())
+    }
+
+    /// Sends `batches`, which follow the offset `end`, and advances that offset.
+    async fn send_events(
+        &mut self,
+        digest: Digest,
+        end: &mut u64,
+        batches: Vec<EventBatch>,
+    ) -> Result<(), BackupError> {
+        let mut rest = batches.into_iter().peekable();
+        while let Some(first) = rest.next() {
+            let (after, mut len) = (*end, first.len_in_memory());
+            let mut batches = vec![first];
+            while let Some(next) = rest.next_if(|next| len + next.len_in_memory() <= PART_LEN) {
+                len += next.len_in_memory();
+                batches.push(next);
+            }
+            *end = batches.iter().map(EventBatch::end).fold(after, u64::max);
+            let step = RestoreStep::Events {
+                digest,
+                after,
+                batches,
+            };
+            self.send(&step).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the group has applied all steps except for the last `count`.
+    async fn wait_until_at_most(&mut self, count: usize) -> Result<(), BackupError> {
+        while self.in_flight.len() > count
+            && let Some(step) = self.in_flight.pop_front()
+        {
+            outcome(step.await.unwrap_or_default()).map_err(|error| match error {
+                // Only the final commit step changes the state.
+                BackupError::Unknown => BackupError::Interrupted,
+                error => error,
+            })?;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for RestoreSteps<'_> {
+    fn drop(&mut self) {
+        if self.has_parts {
             // Send a commit step with a digest that matches no state, so that the members discard
             // the parts of the backup. If the node has left the group, the step cannot be sent. In
             // that case, the members discard the parts when the node's session ends.
-            let digest = Digest::from_bytes([0; 32]);
-            drop(groups.send(group, &RestoreStep::Commit { digest }));
+            let step = RestoreStep::Commit {
+                digest: Digest::from_bytes([0; 32]),
+                events_end: None,
+            };
+            drop(self.groups.send(self.group, &step));
         }
     }
 }
@@ -249,14 +450,15 @@ fn outcome(outcomes: Outcomes) -> Result<Version, BackupError> {
             Some(Ok((version, output))) => match wire::decode(output) {
                 Ok(RestoreOutcome::Done) => Ok(version),
                 Ok(RestoreOutcome::Interrupted) => Err(BackupError::Interrupted),
+                Ok(RestoreOutcome::HasEvents) => Err(BackupError::HasMessages),
                 Ok(RestoreOutcome::Refused(reason)) => Err(BackupError::Undecodable(reason)),
                 Err(_) => Err(BackupError::Unknown),
             },
             Some(Err(Outcome::Cancelled)) => {
                 Err(BackupError::Unavailable("the command timed out".to_owned()))
             }
-            Some(Err(Outcome::Rejected(Rejection::Conflict(conflict)))) => {
-                Err(BackupError::Unavailable(conflict.to_string()))
+            Some(Err(Outcome::Rejected(it @ (Rejection::Conflict(_) | Rejection::DiskFull)))) => {
+                Err(BackupError::Unavailable(it.to_string()))
             }
             Some(Err(Outcome::Rejected(_) | Outcome::Discarded { .. })) => {
                 Err(BackupError::Interrupted)
@@ -290,7 +492,8 @@ mod tests {
         let [group] = groups.joined()[..] else {
             panic!("expected exactly one group");
         };
-        let taken = runtime.run(groups.backup(group)).unwrap();
+        let mut bytes = Vec::new();
+        let taken = runtime.run(groups.backup(group, &mut bytes)).unwrap();
         insert("bread", 4);
         insert("wine", 9);
         let mut changes = prices.changes(None);
@@ -303,9 +506,9 @@ mod tests {
             .contains(&last)
         {}
 
-        let backup = Backup::from_bytes(&taken.to_bytes()).unwrap();
-        assert_eq!(backup, taken);
-        let restored = runtime.run(groups.restore(group, &backup)).unwrap();
+        let backup = runtime.run(Backup::open(&bytes[..])).unwrap();
+        assert_eq!(backup.info(), &taken);
+        let restored = runtime.run(groups.restore(group, backup)).unwrap();
         assert_eq!(prices.get("bread"), Some(3));
         assert_eq!(prices.get("wine"), None);
         let lagged = runtime.run(changes.next()).unwrap().unwrap_err();
@@ -316,7 +519,8 @@ mod tests {
         let words = Set::<String>::builder(&network, StoreId::from("words")).online_writer();
         let words = runtime.run(words).unwrap();
         let other = groups.joined().into_iter().find(|it| *it != group).unwrap();
-        let refused = runtime.run(groups.restore(other, &backup));
+        let backup = runtime.run(Backup::open(&bytes[..])).unwrap();
+        let refused = runtime.run(groups.restore(other, backup));
         assert_eq!(refused, Err(BackupError::StateMachineMismatch));
         // A collection of the same kind, but with different element types.
         let names =
@@ -324,7 +528,8 @@ mod tests {
         let names = runtime.run(names).unwrap();
         let known = [group, other];
         let other = groups.joined().into_iter().find(|it| !known.contains(it));
-        let refused = runtime.run(groups.restore(other.unwrap(), &backup));
+        let backup = runtime.run(Backup::open(&bytes[..])).unwrap();
+        let refused = runtime.run(groups.restore(other.unwrap(), backup));
         assert!(
             matches!(refused, Err(BackupError::Undecodable(_))),
             "{refused:?}"

@@ -10,8 +10,8 @@ use smalti_consensus::creation::{GroupInput, GroupSettings, Prover};
 use smalti_consensus::group::GroupMachine;
 use smalti_consensus::keys::{GroupKey, WriteAccess, WriteKey, WriteVerifier};
 use smalti_consensus::{
-    Config, Identity, InstallError, LeadershipPreference, LocalName, MemberOptions, NodeName,
-    Position, Recovered, ReplicatedState, RestoreError, StorageClass,
+    Config, Damage, Identity, InstallError, LeadershipPreference, LocalName, MemberOptions,
+    NodeName, Position, Recovered, ReplicatedState, RestoreError, StorageClass,
 };
 use tokio::sync::{Semaphore, broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -29,8 +29,8 @@ use crate::groups::worker::inbox::{Event, Mailbox, MessageBytes};
 use crate::groups::worker::{GroupWorker, GroupWorkerParts, WorkerExit};
 use crate::meters::GroupMeter;
 use crate::runtime::{BoxFuture, run_blocking};
-use crate::store::GroupStore;
 use crate::store::events::reader::EventStore;
+use crate::store::{GroupStore, retry_reading};
 use crate::task::Tasks;
 use crate::task::events::BACKLOG;
 use crate::tickets::{Gate, Validators};
@@ -116,6 +116,10 @@ impl JoinOptions {
             .await?;
 
         let node = &self.groups.0;
+        if machine.status().is_suspended {
+            // An empty group would replace the damaged data without an operator's consent.
+            node.creation.send(group, GroupInput::JoinOnly);
+        }
         let disk = node.skipped.disk().await;
 
         // There must be no `await` below. Only the worker removes the group from the bond
@@ -132,11 +136,12 @@ impl JoinOptions {
         let report_damage = Box::new(move |range| {
             // A group that has stopped repairs nothing.
             if let Some(worker) = worker.upgrade() {
-                let _ = worker.send(Event::EventsDamaged(range));
+                let _ = worker.send(Event::Damaged(Damage::Events(range)));
             }
         });
+        let limits = (self.retention, &node.resources.events);
         let (event_store, outputs) =
-            EventStore::new(&node.tasks, name, event_disk, self.retention, report_damage);
+            EventStore::new(&node.tasks, name, event_disk, limits, report_damage);
         self.groups.set_event_store(group, event_store.clone());
         let parts = GroupWorkerParts {
             outputs,
@@ -150,6 +155,7 @@ impl JoinOptions {
             gate,
             creation: node.creation.clone(),
             name: registration.name.clone(),
+            resources: node.resources.clone(),
             store,
             data_dir: disk,
             status: registration.status.clone(),
@@ -403,13 +409,16 @@ impl JoinOptions {
         mailbox: Arc<Mailbox>,
     ) -> Result<(Option<GroupStore>, Option<Recovered>), JoinError> {
         let is_durable = self.storage == Storage::Durable;
-        let store = match &self.groups.0.store {
+        let store = match &self.groups.0.resources.store {
             Some(store) => store,
             None if is_durable => return Err(JoinError::NoDataDir),
             None => return Ok((None, None)),
         };
-        let done = Box::new(move |result| mailbox.stored(result));
-        match store.open(group, done).await {
+        let open = || {
+            let mailbox = mailbox.clone();
+            store.open(group, Box::new(move |result| mailbox.stored(result)))
+        };
+        match retry_reading(&self.groups.0.tasks, open).await {
             Ok((store, recovered)) if is_durable => Ok((Some(store), recovered)),
             // Refuse to run a stored group in memory. The node would forget its votes and the
             // entries that it has acknowledged.

@@ -19,6 +19,7 @@ pub(super) mod conditions;
 mod credentials;
 pub(super) mod handle;
 pub(super) mod join;
+mod maintenance;
 pub(super) mod membership;
 pub(super) mod pending;
 pub(super) mod placement;

@@ -120,6 +120,7 @@ fn error(group: &Membership, outcome: Outcome) -> CommandError<()> {
         Outcome::Rejected(rejection) => match rejection {
             Rejection::TooLong { len, .. } => CommandError::TooLong { command: (), len },
             Rejection::Busy { .. } => CommandError::Busy(()),
+            Rejection::DiskFull => CommandError::DiskFull(()),
             Rejection::NotLeader => CommandError::NotLeader(()),
             Rejection::ReadOnly => CommandError::ReadOnly(()),
             Rejection::Conflict(conflict) => CommandError::Conflict {

@@ -32,6 +32,7 @@ use crate::groups::status::GroupStatus;
 use crate::groups::status::health::Unavailable;
 use crate::groups::status::metrics::GroupMetrics;
 use crate::groups::worker::inbox::Event;
+use crate::groups::worker::resources::{CACHE_BYTES, NodeResources};
 use crate::meters::GroupMeter;
 use crate::runtime::oneshot;
 use crate::store::Store;
@@ -72,7 +73,7 @@ pub(in crate::groups) struct GroupsShared {
     pub(in crate::groups) multiplexer: BondMultiplexer,
     pub(in crate::groups) gates: Gates,
     pub(in crate::groups) creation: Creation,
-    pub(in crate::groups) store: Option<Store>,
+    pub(in crate::groups) resources: Arc<NodeResources>,
     pub(in crate::groups) skipped: SkippedEntries,
     pub(in crate::groups) departure_window: Duration,
     pub(in crate::groups) default_config: smalti_consensus::Config,
@@ -120,6 +121,7 @@ pub(crate) struct GroupsSetup<'a> {
     pub(crate) streams: Streams,
     pub(crate) creation: creation::Setup,
     pub(crate) store: Option<Store>,
+    pub(crate) cache_bytes: Option<u64>,
     pub(crate) skipped: SkippedEntries,
     pub(crate) departure_window: Duration,
     pub(crate) bonds: bonds::Config,
@@ -139,6 +141,7 @@ pub(crate) fn start(setup: GroupsSetup<'_>) -> Groups {
     let (connections, discovery) = (setup.connections, setup.discovery);
     let name = setup.name.clone();
     let creation = Creation::start(&tasks, connections, discovery, name, setup.creation);
+    let cache_bytes = setup.cache_bytes.unwrap_or(CACHE_BYTES);
     let groups = Groups(Arc::new(GroupsShared {
         tasks: tasks.clone(),
         local: setup.secret_key.peer_id(),
@@ -150,7 +153,7 @@ pub(crate) fn start(setup: GroupsSetup<'_>) -> Groups {
         multiplexer,
         gates: setup.gates.clone(),
         creation,
-        store: setup.store,
+        resources: Arc::new(NodeResources::new(setup.store, cache_bytes)),
         skipped: setup.skipped,
         default_config: setup.consensus,
         departure_window: setup.departure_window,
@@ -162,6 +165,7 @@ pub(crate) fn start(setup: GroupsSetup<'_>) -> Groups {
     tasks.spawn("surroundings of groups", groups.clone().watch_catalog());
     let surveys = placement::run(groups.clone(), connections.clone());
     tasks.spawn("leader placement", surveys);
+    groups.start_maintenance();
     groups
 }
 
@@ -240,7 +244,7 @@ impl Groups {
 
     /// Returns the status and the metrics of each group.
     pub(crate) fn metrics(&self) -> Vec<GroupMetrics> {
-        let stall = self.0.store.as_ref().and_then(Store::stall);
+        let stall = self.0.resources.store.as_ref().and_then(Store::stall);
         let members = self.members();
         let metrics = members.iter().map(|(group, joined)| {
             let status = joined.status.get();
@@ -281,6 +285,22 @@ impl Groups {
 
     pub(in crate::groups) fn event_store(&self, group: GroupId) -> Option<Arc<EventStore>> {
         self.members().get(&group)?.outputs.clone()
+    }
+
+    /// Returns the offset of the next event of a group, or zero if this node is not a member.
+    pub(crate) fn next_offset(&self, group: GroupId) -> u64 {
+        let store = self.event_store(group);
+        store.map_or(0, |store| store.status().lineage.end())
+    }
+
+    /// Returns the event store of each durable group that is running.
+    pub(crate) fn durable_event_stores(&self) -> Vec<(GroupId, Arc<EventStore>)> {
+        let members = self.members();
+        let durable = members
+            .iter()
+            .filter(|(_, it)| it.is_durable && !it.has_failed);
+        let stores = durable.filter_map(|(group, it)| Some((*group, it.outputs.clone()?)));
+        stores.collect()
     }
 
     pub(super) fn set_event_store(&self, group: GroupId, store: Arc<EventStore>) {
@@ -488,7 +508,7 @@ impl Groups {
     /// Stops all groups and then closes all bonds. Waits for the slowest departure.
     pub(crate) async fn shut_down(&self) {
         self.0.shutdown.cancel();
-        if let Some(store) = &self.0.store {
+        if let Some(store) = &self.0.resources.store {
             store.stop_retrying();
         }
         let ended: Vec<_> = self.members().values().map(|it| it.ended.clone()).collect();

@@ -24,6 +24,9 @@ use crate::tickets::while_admitted;
 /// The maximum size of a reply in bytes, which is a full batch plus an event of the maximum size.
 pub(super) const REPLY_LEN_MAX: usize = EVENT_LEN_MAX + (128 << 10);
 
+/// The approximate memory of an idle reader in bytes.
+const READER_OVERHEAD: usize = 4 << 10;
+
 /// The time after which a member without a leader makes its readers try another member.
 const OFFLINE_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -87,9 +90,15 @@ async fn respond(
                 _ if !is_authorized => EventRefusal::Unauthorized,
                 None => EventRefusal::ReadOnly,
                 Some(proof) => {
-                    let _reservation = permit.without_deadline();
+                    // The node disconnects the oldest readers if their buffers exceed its budget.
+                    let reservation = permit.without_deadline();
+                    let charge = |bytes| {
+                        if let Some(reservation) = &reservation {
+                            reservation.set_cost(READER_OVERHEAD + bytes);
+                        }
+                    };
                     queue(&mut sender, &EventReply::Proof(proof))?;
-                    let sending = send_events(groups, store, request, &mut sender);
+                    let sending = send_events(groups, store, request, &mut sender, charge);
                     crate::select! {
                         // The reader sends nothing more, so this completes when it leaves.
                         _ = receiver.recv() => return Ok(()),
@@ -170,12 +179,14 @@ async fn resolve(
     }
 }
 
-/// Sends events until this member cannot continue, and returns the reason.
+/// Sends events until this member cannot continue, and returns the reason. `charge` receives the
+/// number of buffered bytes.
 async fn send_events(
     groups: &Groups,
     store: Arc<EventStore>,
     request: &EventRequest,
     sender: &mut LinkSender<EventProtocol>,
+    charge: impl Fn(usize),
 ) -> Result<EventRefusal, LinkError> {
     sender.flush().await?;
     let (start, started) = match resolve(groups, &store, request).await {
@@ -187,9 +198,11 @@ async fn send_events(
     let mut view = store.view.subscribe();
     // The commit index at the time of the last heartbeat.
     let mut committed = Index::ZERO;
+    let share = store.budget.share();
     loop {
         sender.flush().await?;
-        let read = store.read(next..u64::MAX).await;
+        charge(0);
+        let read = store.read(next..u64::MAX, share.read_len()).await;
         // The position may be invalid in another generation, so the reader must subscribe again.
         let status = store.status();
         if status.generation != started.generation || is_sealed(groups, &store, request) {
@@ -197,6 +210,7 @@ async fn send_events(
         }
         match read {
             EventRead::Events(batches) => {
+                charge(batches.iter().map(|batch| batch.bytes.len()).sum());
                 for batch in batches {
                     next = batch.end();
                     queue(sender, &EventReply::Events(batch))?;
@@ -206,7 +220,7 @@ async fn send_events(
                 next = first;
                 queue(sender, &EventReply::Trimmed(status.lineage.position(first)))?;
             }
-            EventRead::Damaged => return Ok(EventRefusal::Damaged),
+            EventRead::Damaged(_) => return Ok(EventRefusal::Damaged),
             EventRead::Failed | EventRead::Stopped => return Ok(EventRefusal::Unavailable),
             EventRead::End if !is_live && view.borrow().is_current => {
                 is_live = true;

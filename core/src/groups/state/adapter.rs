@@ -254,6 +254,14 @@ impl<M: StateMachine> ReplicatedState for Adapter<M> {
         Ok(required)
     }
 
+    fn adds_data(&self) -> fn(&[u8]) -> bool {
+        |mut bytes| {
+            let command = wire::take::<Versions>(&mut bytes).ok();
+            let command = command.and_then(|_| value::decode(bytes).ok());
+            command.is_none_or(|command| M::adds_data(&command))
+        }
+    }
+
     fn encoding_version(&self) -> u32 {
         M::VERSION
     }

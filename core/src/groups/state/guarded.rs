@@ -11,7 +11,7 @@ use smalti_base::id::{Digest, UniqueId};
 use smalti_base::value;
 use smalti_consensus::{
     ApplyContext, CHUNK_LEN, ChunkReader, ChunkStream, FrozenState, Index, OutputsBuilder,
-    Position, ReplicatedState, RestoreError, StopReason, Version,
+    Position, ReplicatedState, RestoreError, Version,
 };
 
 use super::adapter::state_of;
@@ -219,10 +219,8 @@ impl ReplicatedState for GuardedState {
         // and that digest must be ignored. It describes the state before this restore, which may
         // belong to a discarded generation.
         self.digests = Arc::default();
-        if let Err(error) = chunks.check() {
-            // Report the failure of the disk instead of the error of the decoder.
-            let _ = self.failed.set(StopReason::from(error).into());
-        }
+        // The decoder has not seen the whole snapshot, so it has no reason to refuse the state.
+        chunks.check()?;
         self.check_refusal();
         match self.failed() {
             Some(reason) => Err(RestoreError(reason.to_string())),
@@ -257,6 +255,19 @@ impl ReplicatedState for GuardedState {
     fn check_backup(&self, chunks: &[Bytes]) -> Result<u32, RestoreError> {
         let checked = guard(&self.failed, || self.state.check_backup(chunks));
         checked.unwrap_or_else(|| Err(RestoreError("the state machine has failed".to_owned())))
+    }
+
+    fn refers_to_events(&self) -> bool {
+        self.state.refers_to_events()
+    }
+
+    fn adds_data(&self) -> fn(&[u8]) -> bool {
+        self.state.adds_data()
+    }
+
+    fn set_cache_limit(&mut self, bytes: u64) {
+        self.changed.set(true);
+        guard(&self.failed, || self.state.set_cache_limit(bytes));
     }
 
     fn encoding_version(&self) -> u32 {

@@ -200,6 +200,27 @@ pub trait StateMachine: Send + 'static {
         0
     }
 
+    /// Returns whether `command` can make the state or the retained events larger. The default is
+    /// `true`.
+    ///
+    /// A durable group with [full disks](crate::groups::CommandError::DiskFull) accepts only the
+    /// other commands. Return `false` for deletions, so that the application can free space.
+    ///
+    /// # Examples
+    /// ```
+    /// enum Command {
+    ///     Insert(u64, String),
+    ///     Remove(u64),
+    /// }
+    ///
+    /// fn adds_data(command: &Command) -> bool {
+    ///     matches!(command, Command::Insert(..))
+    /// }
+    /// ```
+    fn adds_data(_command: &Self::Command) -> bool {
+        true
+    }
+
     /// Returns this member's initial leadership preference. It is read once, when the node joins.
     /// Use [`set_leadership_preference`](crate::groups::GroupAdmin::set_leadership_preference) to
     /// change it later. The default is [`LeadershipPreference::Normal`].

@@ -96,6 +96,7 @@ impl GroupEvent {
             consensus::Event::Differs(peer, difference) => Self::Incompatible(peer, difference),
             consensus::Event::Diverged(peer, index) => Self::Diverged(peer, index),
             consensus::Event::Committed(_)
+            | consensus::Event::Suspended(_)
             | consensus::Event::LeaveRefused(_)
             | consensus::Event::MovingLeadership(..)
             | consensus::Event::TransferEnded(_) => return None,

@@ -54,6 +54,12 @@ pub enum Unavailable {
     /// The node lacks the events at these offsets, and possibly [further
     /// ones](GroupStatus::missing_events). It fetches them from other members.
     MissingEvents(std::ops::Range<u64>),
+    /// The node's stored data is [damaged](GroupStatus::is_suspended), and it has not caught up.
+    Suspended,
+    /// The node's disk is full, so it does not replicate the data that the other voters accept.
+    DiskFull,
+    /// A [restore](GroupStatus::is_restoring) is running or was interrupted.
+    Restoring,
 }
 
 impl Unavailable {
@@ -69,11 +75,20 @@ impl Unavailable {
         if let Some(duration) = disk_stall {
             return Some(Self::DiskStalled(duration));
         }
+        if status.is_suspended && !status.is_online {
+            return Some(Self::Suspended);
+        }
         if let Some(unreachable) = &status.quorum_lost {
             return Some(Self::QuorumLost(unreachable.clone()));
         }
         if let Some(conflict) = status.conflict.filter(|_| status.is_sealed()) {
             return Some(Self::Conflict(conflict));
+        }
+        if status.is_left_behind {
+            return Some(Self::DiskFull);
+        }
+        if status.is_restoring {
+            return Some(Self::Restoring);
         }
         if status.generation.is_none() || status.waiting.is_some() {
             return Some(Self::Forming(status.waiting.clone()));
@@ -108,6 +123,9 @@ impl Unavailable {
             Self::AwaitingVote => "awaiting_vote",
             Self::UndecodableValues(_) => "undecodable_values",
             Self::MissingEvents(_) => "missing_events",
+            Self::Suspended => "suspended",
+            Self::DiskFull => "disk_full",
+            Self::Restoring => "restoring",
         }
     }
 
@@ -120,8 +138,8 @@ impl Unavailable {
             // The message of a `Waiting` contains the specific remedy.
             Self::Forming(_) => "if this persists, see \"Backup and recovery\" in the user guide",
             Self::QuorumLost(_) => {
-                "restart or reconnect the unreachable voters; if they are permanently lost, run \
-                 `smalti group recover`"
+                "restart or reconnect the unreachable voters; if they are permanently lost or \
+                 suspended, run `smalti group recover`"
             }
             Self::Conflict(_) => {
                 "choose a generation with `smalti group resolve GROUP --keep GENERATION`"
@@ -132,6 +150,12 @@ impl Unavailable {
                 "if this persists, start a member that has the events; if no copy exists, run \
                  `smalti group declare-lost`"
             }
+            Self::Suspended => {
+                "a majority of intact voters repairs this node; if none exists, see \"Corruption\" \
+                 in the user guide"
+            }
+            Self::DiskFull => "free up space on this node, or enlarge its volume",
+            Self::Restoring => "if the restore has failed, repeat it or delete the group",
             Self::CatchingUp | Self::AwaitingVote => {
                 "wait, and do not stop another node until this one is ready"
             }
@@ -158,6 +182,9 @@ impl fmt::Display for Unavailable {
                 "conflict: generation {sealed} is sealed, because it and the active generation \
                  {active} have different writes"
             ),
+            Self::Suspended => f.write_str("suspended: the stored data is damaged"),
+            Self::DiskFull => f.write_str("disk full"),
+            Self::Restoring => f.write_str("restoring a backup"),
             Self::NoLeader => f.write_str("no leader"),
             Self::CatchingUp => f.write_str("catching up"),
             Self::AwaitingVote => f.write_str("waiting to become a voter"),

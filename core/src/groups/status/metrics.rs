@@ -1,12 +1,14 @@
-//! The metrics of one group.
+//! The metrics of one group, and of the disk that the groups share.
 
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
 use smalti_base::id::GroupId;
 
 use crate::groups::status::GroupStatus;
 use crate::groups::status::health::Unavailable;
 use crate::meters::HistogramSnapshot;
+use crate::runtime::DiskSpace;
 
 /// A node's status and latency histograms for one of its groups.
 #[derive(Clone, Debug)]
@@ -28,4 +30,27 @@ pub struct GroupMetrics {
     pub applies: HistogramSnapshot,
     /// The duration of each period in which this node knew no leader.
     pub elections: HistogramSnapshot,
+}
+
+/// The state of a node's data directory. The sizes are measured every 10 s.
+///
+/// # Examples
+/// ```
+/// fn is_running_out(disk: &smalti::monitoring::DiskMetrics) -> bool {
+///     disk.space.is_some_and(|space| space.free < space.capacity / 4)
+/// }
+/// ```
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct DiskMetrics {
+    /// The total size of the files in bytes.
+    pub used: u64,
+    /// The size of the volume and its free space, if the platform reports them.
+    pub space: Option<DiskSpace>,
+    /// Whether the node [rejects new data](crate::groups::CommandError::DiskFull).
+    pub is_full: bool,
+    /// How often the node has found damage in a group or in a shared file since it started.
+    pub damage_found: u64,
+    /// How often the node has completed the repair of such damage.
+    pub repairs: u64,
 }

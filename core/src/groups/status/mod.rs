@@ -70,6 +70,19 @@ pub struct GroupStatus {
     /// any, the node is offline and fetches them from other members. It still votes, and serves its
     /// other events. See [`declare_events_lost`](crate::groups::GroupAdmin::declare_events_lost).
     pub missing_events: Vec<std::ops::Range<u64>>,
+    /// Whether the node has found damage in its stored data when it joined, and may have lost a
+    /// vote or an acknowledged write. It catches up like a new member, and votes again once a
+    /// majority of the other voters has promoted it. Without such a majority, it waits for an
+    /// operator.
+    pub is_suspended: bool,
+    /// Whether the node is replacing a damaged log or snapshot on its disk with the copy in memory.
+    pub is_repairing: bool,
+    /// Whether the group has some of the messages of a backup. It rejects commands until the
+    /// [restore](crate::groups::Groups::restore) is complete.
+    pub is_restoring: bool,
+    /// Whether the node's disk is so full that it has stopped to replicate new data, while the
+    /// other voters continue.
+    pub(crate) is_left_behind: bool,
     /// Whether the node is caught up, but not online yet because the group may need it as a voter.
     /// Commands and queries already work. This usually lasts a few round trips, or up to 5 s if a
     /// voter is unreachable.
@@ -80,7 +93,7 @@ pub struct GroupStatus {
     /// The version of the rules with which the group applies its log. A new release takes effect
     /// once all members run a version of Smalti that supports it.
     pub release: u16,
-    /// The unreachable peers, if the group [has lost its
+    /// The unreachable or [suspended](Self::is_suspended) peers, if the group [has lost its
     /// quorum](crate::groups::GroupEvent::QuorumLost).
     pub quorum_lost: Option<Arc<[PeerId]>>,
     /// The conflict between two generations of a durable group, until an operator calls
@@ -113,6 +126,10 @@ impl GroupStatus {
             commands: 0,
             undecodable_values: 0,
             missing_events: Vec::new(),
+            is_suspended: false,
+            is_repairing: false,
+            is_restoring: false,
+            is_left_behind: false,
             is_online: false,
             is_ready: false,
             awaits_vote: false,
@@ -154,6 +171,10 @@ impl GroupStatus {
                 .iter()
                 .map(EventRange::offsets)
                 .collect(),
+            is_suspended: status.is_suspended,
+            is_repairing: status.is_repairing,
+            is_restoring: status.is_restoring,
+            is_left_behind: status.is_left_behind,
             awaits_vote: status.awaits_vote,
             generation_changes: self.generation_changes,
             release: status.release,
@@ -196,6 +217,12 @@ impl GroupStatus {
     #[must_use]
     pub const fn has_quorum(&self) -> bool {
         self.leader.is_some() && self.quorum_lost.is_none()
+    }
+
+    /// Returns whether some of the node's stored data is known to be damaged, and not repaired yet.
+    #[must_use]
+    pub const fn is_damaged(&self) -> bool {
+        self.is_suspended || self.is_repairing || !self.missing_events.is_empty()
     }
 
     /// Returns whether this node belongs to the sealed generation of a

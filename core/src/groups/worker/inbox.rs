@@ -47,8 +47,12 @@ pub(in crate::groups) enum Event {
         payload: Bytes,
     },
     Stored(Result<WriteId, StorageError>),
-    /// A reader has found these stored events to be damaged.
-    EventsDamaged(smalti_consensus::events::EventRange),
+    /// A reader or a verification has found damage.
+    Damaged(smalti_consensus::Damage),
+    /// A backup has ended.
+    EventsUnpinned,
+    /// The space on the disk or the groups' share of the memory has changed.
+    LimitsChanged,
     /// An operator declares the events at these offsets lost.
     DeclareEventsLost(std::ops::Range<u64>),
     Creation(GroupOutput),

@@ -1,17 +1,20 @@
 //! Runs the jobs of a group's state machine. The state machine decides when each job starts.
 
 use std::io;
+use std::sync::Mutex;
 
 use smalti_base::Machine;
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
-use smalti_consensus::{Computation, Input, Job, JobId, JobResult, Replaced};
+use smalti_consensus::{Computation, Input, Job, JobId, JobResult, Replaced, StorageError};
 
 use super::GroupWorker;
-use crate::groups::admin::backup::Backup;
+use crate::groups::admin::backup::BackupInfo;
 use crate::groups::error::Stopped;
 use crate::groups::state::guarded::GuardedState;
 use crate::runtime::{BoxFuture, run_blocking};
-use crate::store::files;
+use crate::store::verification::Verification;
+use crate::store::{RETRY_DELAYS, files};
 use crate::task::future_set::FutureSet;
 use crate::task::warn_limited;
 
@@ -83,11 +86,13 @@ impl GroupWorker {
                 let (tasks, group) = (self.parts.tasks.clone(), self.parts.name.clone());
                 let read = async move {
                     // The peer fetches a chunk that is unavailable from another member.
-                    let chunk = read.await.unwrap_or_else(|error| {
+                    let read = read.await.inspect_err(|error| {
                         warn_limited!(tasks, %group, %error, "failed to read a snapshot for a peer");
-                        None
                     });
-                    Some(JobResult::Chunk(chunk))
+                    Some(match read {
+                        Err(StorageError::Corrupt { .. }) => JobResult::ChunkDamaged,
+                        read => JobResult::Chunk(read.unwrap_or_default()),
+                    })
                 };
                 (false, Box::pin(read))
             }
@@ -111,6 +116,7 @@ impl GroupWorker {
                 let read = outputs.read(range);
                 (false, Box::pin(async { Some(read.await) }))
             }
+            Job::Verify => (false, self.verify()),
         };
         let jobs = if is_writing {
             &mut self.jobs.writing
@@ -149,12 +155,12 @@ impl GroupWorker {
         let parts = &self.parts;
         let (runtime, disk) = (parts.tasks.runtime(), parts.data_dir.clone());
         let group = (parts.group, &*parts.name);
-        let backup = Backup::new(group, self.signature, runtime.wall(), replaced);
+        let info = BackupInfo::new(group, self.signature, runtime.wall(), &replaced, 0..0);
         let write = move || {
             let disk = disk.ok_or(io::ErrorKind::NotFound)?;
-            let file = backup.file_name();
-            files::replace(&*disk, &file, &backup.to_bytes())?;
-            let (group, directory) = (backup.name(), disk.describe());
+            let file = info.file_name();
+            files::replace(&*disk, &file, &info.encode_with(replaced.state))?;
+            let (group, directory) = (info.name(), disk.describe());
             tracing::warn!(
                 %group,
                 directory,
@@ -166,6 +172,33 @@ impl GroupWorker {
         run_blocking(&**runtime, "write a backup", move || match write() {
             Ok(()) => JobResult::BackupWritten,
             Err(error) => JobResult::Failed(files::disk_error(&error, "writing a backup")),
+        })
+    }
+
+    /// Returns the job that reads all stored data of the group. It starts again after an error.
+    fn verify(&self) -> BoxFuture<'static, Option<JobResult>> {
+        let (resources, runtime) = (
+            self.parts.resources.clone(),
+            self.parts.tasks.runtime().clone(),
+        );
+        let (group, events) = (self.parts.group, self.parts.outputs.store().clone());
+        Box::pin(async move {
+            let verification = Verification {
+                store: resources.store.clone()?,
+                group,
+                events,
+                is_background: false,
+            };
+            let found = Mutex::new(Vec::new());
+            let report = |damage| found.lock().ignore_poison().push(damage);
+            for retries in 0.. {
+                if resources.verify_shared().await && verification.run(&report).await.is_some() {
+                    break;
+                }
+                let due = runtime.now() + RETRY_DELAYS.nth(retries);
+                runtime.sleep_until(due, "verify the disk").await;
+            }
+            Some(JobResult::Verified(found.into_inner().ignore_poison()))
         })
     }
 

@@ -96,6 +96,11 @@ impl GroupLog {
             (Some(_), None) if after.is_ready => tracing::info!(%group, "no events are missing"),
             _ => {}
         }
+        if after.is_repairing && !before.is_repairing {
+            tracing::warn!(%group, "the stored log or snapshot is damaged; writing it again");
+        } else if (before.is_repairing || before.is_suspended) && !after.is_damaged() {
+            tracing::info!(%group, "damage repaired");
+        }
         match (leadership(before), leadership(after)) {
             (old, Some((leader, term))) if old != Some((leader, term)) => {
                 tracing::info!(%group, leader = %leader.short(), %term, "leader elected");
@@ -133,6 +138,13 @@ impl GroupLog {
         let group = &self.group;
         match event {
             Event::Restored(index) => tracing::info!(%group, %index, "snapshot installed"),
+            Event::Suspended(damage) => {
+                tracing::error!(
+                    %group,
+                    damage,
+                    "stored data is damaged; suspended until it is repaired"
+                );
+            }
             Event::Discarded(discarded) => tracing::warn!(
                 %group,
                 discarded = %discarded.version.generation,

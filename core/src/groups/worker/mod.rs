@@ -7,6 +7,7 @@ mod jobs;
 pub(super) mod log;
 mod observed;
 pub(super) mod query;
+pub(super) mod resources;
 mod shutdown;
 pub(super) mod transfers;
 mod undecodable;
@@ -32,6 +33,7 @@ use tokio::sync::{Semaphore, broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use self::jobs::Jobs;
+use self::resources::NodeResources;
 use super::bonds::multiplexer::{BondMultiplexer, Outgoing};
 use super::creation::Creation;
 use super::error::{QueryError, Stopped};
@@ -81,6 +83,7 @@ pub(super) struct GroupWorkerParts {
     /// Authorizes the senders of messages, if the group requires tickets.
     pub(super) gate: Option<Gate>,
     pub(super) creation: Creation,
+    pub(super) resources: Arc<NodeResources>,
     pub(super) store: Option<GroupStore>,
     pub(super) data_dir: Option<Arc<dyn Disk>>,
     pub(super) outputs: EventWriter,
@@ -144,8 +147,12 @@ pub(super) struct GroupWorker {
     leavers: Vec<LeaveRequest>,
     stopped: Option<Stopped>,
     has_ended: bool,
+    /// Whether the last damage that was counted is not known to be repaired.
+    is_damaged: bool,
     /// The number of undecodable values when the state was last available.
     undecodable_values: u64,
+    /// The demand for memory that was last reported to the node.
+    demand: u64,
     /// The log index at which the state is next reported to the simulator.
     next_report: Index,
     /// Open while this member leads the group.
@@ -176,7 +183,9 @@ impl GroupWorker {
             leavers: Vec::new(),
             stopped: None,
             has_ended: false,
+            is_damaged: false,
             undecodable_values: 0,
+            demand: 0,
             next_report: Index::ZERO,
             leadership: Span::default(),
             parts,
@@ -189,6 +198,7 @@ impl GroupWorker {
         let mut timer = Timer::new(self.parts.tasks.runtime().clone());
         let mut closing = pin!(self.parts.closing.clone().cancelled_owned());
         let mut is_closing = false;
+        self.handle(self.now(), Event::LimitsChanged);
         loop {
             self.end_turn();
             if let Some(reason) = self.stopped.clone() {
@@ -349,7 +359,13 @@ impl GroupWorker {
             }
             Event::Stored(Ok(write)) => Input::Persisted(write),
             Event::Stored(Err(error)) => Input::PersistFailed(error),
-            Event::EventsDamaged(range) => Input::EventsDamaged(range),
+            Event::Damaged(damage) => Input::Damaged(damage),
+            Event::EventsUnpinned => Input::EventsUnpinned,
+            Event::LimitsChanged => {
+                let limits = self.parts.resources.limits(self.parts.store.is_some());
+                self.parts.outputs.set_cache_limit(limits.cache_bytes / 2);
+                Input::Limits(limits)
+            }
             Event::DeclareEventsLost(offsets) => Input::DeclareEventsLost(offsets),
             Event::Creation(GroupOutput::Create { epoch, is_restore }) => {
                 Input::Create(consensus::Creation {
@@ -528,6 +544,10 @@ impl GroupWorker {
         }
         let now = self.now();
         let status = self.parts.machine.status();
+        let demand = self.parts.resources.demand_of(status.log_bytes);
+        if std::mem::replace(&mut self.demand, demand) != demand {
+            self.parts.resources.set_demand(self.parts.group, demand);
+        }
         let is_forming = status.generation.is_none();
         let waiting = self.wait.update(now, &self.parts.name, is_forming);
         let is_current = status.is_current && self.undecodable_values == 0;
@@ -538,6 +558,7 @@ impl GroupWorker {
             let (leader, meter) = (&mut self.leader, &self.parts.meter);
             leader.update(now, status.leader.is_some(), meter);
             self.log.status(&self.published, &status);
+            self.count_damage(&status);
             self.report_status(&status);
             if status.quorum_lost != self.published.quorum_lost {
                 // Contact the missing voters even if the catalog no longer lists them as members. A
@@ -550,6 +571,18 @@ impl GroupWorker {
         }
         self.log.progress(now, &self.parts.machine.status());
         self.publish_events();
+    }
+
+    /// Counts the start and the end of damage. Missing events are reported only while the member
+    /// is current, so a repair is complete once the member is ready.
+    fn count_damage(&mut self, status: &GroupStatus) {
+        let is_damaged = status.is_damaged() || (self.is_damaged && !status.is_ready);
+        if std::mem::replace(&mut self.is_damaged, is_damaged) != is_damaged {
+            self.parts.resources.with_disk(|disk| match is_damaged {
+                true => disk.damage_found += 1,
+                false => disk.repairs += 1,
+            });
+        }
     }
 
     fn drain_outputs(&mut self) {

@@ -12,6 +12,7 @@ use crate::observer;
 impl GroupWorker {
     pub(super) fn end(&mut self, reason: Stopped) -> WorkerExit {
         self.has_ended = true;
+        self.parts.resources.set_demand(self.parts.group, 0);
         // A node leaves its in-memory groups when it shuts down. Report the shutdown as the reason
         // in that case.
         let is_volatile = self.config().storage == consensus::StorageClass::Volatile;

@@ -173,6 +173,7 @@ impl NetworkBuilder {
             streams: streams.clone(),
             creation,
             store: state.store.clone(),
+            cache_bytes: self.cache_bytes.or(self.config.cache_bytes),
             skipped,
             departure_window,
             bonds: self.bonds.unwrap_or(self.config.bonds),
@@ -240,9 +241,8 @@ impl NetworkBuilder {
                 disk: None,
             });
         };
-        let opened = runtime
-            .open_store(directory, self.network, configured_key)
-            .await?;
+        let open = || runtime.open_store(directory.clone(), self.network, configured_key.clone());
+        let opened = crate::store::retry_reading(tasks, open).await?;
         let store = Store::new(tasks, opened.storage);
         config.remembered = known_peers::read(&**runtime, opened.disk.clone()).await;
         Ok(LocalState {

@@ -15,9 +15,10 @@ use smalti_base::wire;
 use smalti_consensus::events::{EventBatch, EventEpoch, EventRange};
 
 use crate::runtime::{Disk, DiskFile};
+use crate::store::files::is_only_page_lost;
 use crate::store::records::{FileId, FileKind, HEADER_LEN, RecordReader};
 
-/// The size in bytes at which a read takes no further batch.
+/// The default size in bytes at which a read takes no further batch.
 pub(crate) const READ_LEN: usize = 1 << 20;
 
 /// The number of bytes between two positions in the index of a file.
@@ -58,8 +59,6 @@ pub(crate) struct EventFile {
     pub(crate) len: u64,
     /// The group's monotonic time at the last event.
     pub(crate) newest: u64,
-    /// The open file, while it may still be renamed.
-    pub(crate) handle: Option<Arc<dyn DiskFile>>,
     pub(super) index: SparseIndex,
 }
 
@@ -76,7 +75,6 @@ impl EventFile {
             },
             len: 0,
             newest: 0,
-            handle: None,
             index: SparseIndex::default(),
         }
     }
@@ -107,6 +105,22 @@ impl EventFile {
         format!("{}-{}", self.stem, self.suffix)
     }
 
+    /// Opens the file, even if its writer has completed and renamed it in the meantime.
+    fn open(&self, disk: &dyn Disk) -> io::Result<Arc<dyn DiskFile>> {
+        let error = match disk.open(&self.name()) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => error,
+            opened => return opened,
+        };
+        let is_renamed = |name: &String| {
+            let suffix = name
+                .strip_prefix(&*self.stem)
+                .and_then(|it| it.strip_prefix('-'));
+            let end = suffix.and_then(|it| it.split_once('-')?.0.parse::<u64>().ok());
+            !self.suffix.contains('-') && end >= Some(self.range.end) && !name.contains('.')
+        };
+        disk.open(&disk.list()?.into_iter().find(is_renamed).ok_or(error)?)
+    }
+
     /// Returns an id that does not change if the file is renamed.
     pub(super) fn id(&self) -> FileId {
         let digest = Digest::of("smalti event file", &[self.stem.as_bytes()]);
@@ -125,6 +139,8 @@ impl EventFile {
 pub(crate) struct FileCursor {
     stem: Arc<str>,
     records: RecordReader,
+    /// The actual length of the file, if it is less than the written length.
+    truncated_len: Option<u64>,
     /// The last batch that was read.
     last: Option<EventBatch>,
 }
@@ -132,9 +148,14 @@ pub(crate) struct FileCursor {
 impl FileCursor {
     /// Opens a cursor at or before `offset`.
     pub(super) fn open(disk: &dyn Disk, file: &EventFile, offset: u64) -> io::Result<Self> {
-        let handle = file.handle.clone();
-        let handle = handle.map_or_else(|| disk.open(&file.name()), Ok)?;
+        let handle = file.open(disk)?;
+        let len = match is_only_page_lost(disk, &*handle)? {
+            true => 0,
+            false => handle.len()?,
+        };
         Ok(Self {
+            // A file that was truncated still has its earlier events.
+            truncated_len: Some(len).filter(|len| *len < file.len),
             stem: file.stem.clone(),
             records: RecordReader::new(handle, file.id(), file.index.position_before(offset)),
             last: None,
@@ -149,7 +170,8 @@ impl FileCursor {
     /// Returns the first intact batch that ends after `offset`.
     pub(super) fn seek(&mut self, file: &EventFile, offset: u64) -> io::Result<Option<EventBatch>> {
         while self.last.as_ref().is_none_or(|last| last.end() <= offset) {
-            let Some((extent, payload)) = self.records.next_record(file.len)? else {
+            let len = self.truncated_len.unwrap_or(file.len);
+            let Some((extent, payload)) = self.records.next_record(len)? else {
                 return Ok(None);
             };
             let batch = wire::decode::<EventBatch>(&payload).ok();
@@ -188,7 +210,7 @@ pub(super) fn position_after(files: &im::Vector<EventFile>, offset: u64) -> usiz
     files.binary_search_by(order).unwrap_or_else(|index| index)
 }
 
-/// Reads the first events of `range`.
+/// Reads the first events of `range`, until they have a size of `len_max` bytes.
 ///
 /// # Errors
 /// Fails if a file that may have the events cannot be read for a reason that may be transient.
@@ -197,6 +219,7 @@ pub(crate) fn read_range(
     files: &im::Vector<EventFile>,
     cursor: &mut Option<FileCursor>,
     range: EventRange,
+    len_max: usize,
 ) -> io::Result<FileRead> {
     let later = (position_after(files, range.first)..files.len()).map(|index| &files[index].range);
     let mut later = later.take_while(|later| later.first < range.end);
@@ -204,7 +227,7 @@ pub(crate) fn read_range(
     let mut missing_until = later.map_or(range.end, |later| later.first);
     let mut failure = None;
     for file in covering(files, range) {
-        match read_file(disk, file, cursor, range) {
+        match read_file(disk, file, cursor, range, len_max) {
             Ok(FileRead::Missing(end)) => missing_until = missing_until.min(end),
             Ok(events) => return Ok(events),
             Err(error) if is_permanent(&error) => missing_until = missing_until.min(file.range.end),
@@ -233,6 +256,7 @@ fn read_file(
     file: &EventFile,
     cursor: &mut Option<FileCursor>,
     range: EventRange,
+    len_max: usize,
 ) -> io::Result<FileRead> {
     let reusable = cursor
         .take()
@@ -243,7 +267,7 @@ fn read_file(
     let mut batches = Vec::new();
     let mut next = range.first;
     let mut len = 0;
-    while next < end && len < READ_LEN {
+    while next < end && len < len_max {
         let batch = cursor.seek(file, next)?;
         let first = batch.as_ref().map_or(end, |batch| batch.first);
         let events = batch.and_then(|batch| batch.slice(next, end));

@@ -13,10 +13,10 @@ use smalti_consensus::events::{
     EVENT_LEN_MAX, EventBatch, EventRange, EventWrite, EventsWritten, ExcessEvents, ForeignEvents,
 };
 
-use super::file::{EventFile, FileCursor, FileRead, position_after, read_range};
+use super::file::{EventFile, FileCursor, FileRead, READ_LEN, position_after, read_range};
 use super::retention::Retention;
 use crate::runtime::{Disk, DiskFile};
-use crate::store::files::{create_empty, remove_if_present, unless_missing};
+use crate::store::files::{create_empty, read_salvaging, remove_if_present, unless_missing};
 use crate::store::records::RecordWriter;
 
 /// The number of unsynced bytes at which a file is synced. This bounds the time for which the sync
@@ -51,7 +51,8 @@ enum EventOrigin {
 struct OpenFile {
     /// The metadata. Its range includes the buffered events, and its length excludes them.
     info: EventFile,
-    file: Arc<dyn DiskFile>,
+    /// The file, which is closed while all of its events are durable.
+    file: Option<Arc<dyn DiskFile>>,
     /// The group's monotonic time at the first event.
     oldest: u64,
     writer: RecordWriter,
@@ -139,9 +140,7 @@ impl EventFiles {
 
     /// Returns whether the caller must call [`run_scheduled_sync`](Self::run_scheduled_sync) later.
     pub(crate) fn schedule_sync(&mut self) -> bool {
-        let mut open = self.appending.iter().flatten();
-        let is_needed = open.any(|open| open.writer.unsynced_len() > 0);
-        is_needed && !std::mem::replace(&mut self.is_sync_scheduled, true)
+        self.has_unsynced() && !std::mem::replace(&mut self.is_sync_scheduled, true)
     }
 
     pub(crate) fn run_scheduled_sync(&mut self) -> io::Result<()> {
@@ -197,7 +196,7 @@ impl EventFiles {
         let handle = self.disk.open(&file.name())?;
         let unsynced_from = file.len.saturating_sub(UNSYNCED_MAX + BATCH_LEN_MAX);
         let mut unsynced = vec![0; (file.len - unsynced_from) as usize];
-        handle.read_at(unsynced_from, &mut unsynced)?;
+        read_salvaging(&*handle, unsynced_from, &mut unsynced)?;
         handle.write_at(unsynced_from, &unsynced)?;
         handle.sync()?;
         if intact == [file.range] {
@@ -219,7 +218,13 @@ impl EventFiles {
         while let Some(rest) = batch.slice(next, u64::MAX) {
             let stored = if next < self.end {
                 self.flush(false)?;
-                read_range(&*self.disk, &self.files, &mut self.cursor, rest.range())?
+                read_range(
+                    &*self.disk,
+                    &self.files,
+                    &mut self.cursor,
+                    rest.range(),
+                    READ_LEN,
+                )?
             } else {
                 self.cursor = None;
                 FileRead::Missing(rest.end())
@@ -258,16 +263,15 @@ impl EventFiles {
                 (range.epoch, range.end) == (batch.epoch, batch.first)
                     && !self.retention.is_full(len, range.end - range.first, age)
             });
-        if !has_room {
+        if !has_room || !self.reopen(origin)? {
             self.close(origin)?;
         }
         let open = match &mut self.appending[origin as usize] {
             Some(open) => open,
             empty => {
                 let suffix = ["emitted", "copied"][origin as usize];
-                let mut info = EventFile::new(&self.prefix, batch.range(), suffix);
-                let file = create_empty(&*self.disk, &info.name())?;
-                info.handle = Some(file.clone());
+                let info = EventFile::new(&self.prefix, batch.range(), suffix);
+                let file = Some(create_empty(&*self.disk, &info.name())?);
                 empty.insert(OpenFile {
                     writer: RecordWriter::new(info.id()),
                     info,
@@ -287,6 +291,37 @@ impl EventFiles {
         });
         open.info.index.insert(batch.first, extent.position);
         Ok(())
+    }
+
+    /// Opens the file to which `origin` appends. Returns `false` if the file is gone.
+    fn reopen(&mut self, origin: EventOrigin) -> io::Result<bool> {
+        if let Some(open) = &mut self.appending[origin as usize]
+            && open.file.is_none()
+        {
+            match self.disk.open(&open.info.name()) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+                file => open.file = Some(file?),
+            }
+        }
+        Ok(true)
+    }
+
+    /// Closes all files and returns `true` if all events are durable. A node can have more groups
+    /// than file descriptors.
+    pub(crate) fn close_if_synced(&mut self) -> bool {
+        let is_synced = !self.has_unsynced();
+        if is_synced {
+            self.cursor = None;
+            for open in self.appending.iter_mut().flatten() {
+                open.file = None;
+            }
+        }
+        is_synced
+    }
+
+    fn has_unsynced(&self) -> bool {
+        let mut open = self.appending.iter().flatten();
+        open.any(|open| open.writer.unsynced_len() > 0)
     }
 
     /// Writes the appended events. If `sync` is set, also makes all events durable.
@@ -322,7 +357,6 @@ impl EventFiles {
     fn rename(&mut self, mut file: EventFile, suffix: &str) -> io::Result<()> {
         let before = file.name();
         file.suffix = suffix.into();
-        file.handle = None;
         if file.name() != before {
             // Readers report a file that was deleted as damage.
             unless_missing(self.disk.rename(&before, &file.name()))?;
@@ -440,10 +474,10 @@ impl EventFiles {
 
 impl OpenFile {
     fn flush(&mut self, sync: bool) -> io::Result<()> {
-        if sync {
-            self.writer.sync(&*self.file)?;
-        } else {
-            self.writer.flush(&*self.file)?;
+        match &self.file {
+            Some(file) if sync => self.writer.sync(&**file)?,
+            Some(file) => self.writer.flush(&**file)?,
+            None => {}
         }
         self.info.len = self.writer.len();
         Ok(())

@@ -2,25 +2,23 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::sync::{Arc, Weak};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, Weak};
 
+use smalti_base::sync::IgnorePoison;
 use smalti_consensus::events::{
     EventBatch, EventEpoch, EventPosition, EventRange, EventStart, EventStatus,
 };
-use tokio::sync::Semaphore;
 
 use crate::runtime::Disk;
 use crate::store::ReadWatchdog;
+use crate::store::events::budget::EventBudget;
 use crate::store::events::file::{EventFile, FileRead, READ_LEN, covering, read_range};
 use crate::task::{Tasks, warn_limited};
 use crate::watch;
 
-/// The size in bytes of the newest events that are read from memory.
-const TAIL_LEN: usize = 4 << 20;
-
-/// The maximum number of concurrent reads of a group's files. Each read occupies a thread and a
-/// file descriptor, and an idle reader occupies neither.
-pub(super) const READS_MAX: usize = 8;
+/// The maximum size in bytes of the newest events that are read from memory.
+const TAIL_LEN_MAX: usize = 4 << 20;
 
 /// Notifies the group of events that a reader has found to be damaged, so that it repairs them.
 pub(crate) type DamageReporter = Box<dyn Fn(EventRange) + Send + Sync>;
@@ -37,6 +35,28 @@ pub(crate) struct StoreView {
     pub(crate) is_stopped: bool,
     tail: VecDeque<EventBatch>,
     tail_len: usize,
+    /// The group's budget for the tail in bytes, once it is known.
+    tail_budget: Option<usize>,
+}
+
+/// The reader of events.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReadPurpose {
+    /// A consumer, whose read takes no further batch at this size in bytes.
+    Consumer(usize),
+    /// A backup, which also reads the events that only its pin retains.
+    Backup,
+    /// A verification, which ignores the events in memory.
+    Verification,
+}
+
+impl ReadPurpose {
+    const fn len_max(self) -> usize {
+        match self {
+            Self::Consumer(len_max) => len_max,
+            Self::Backup | Self::Verification => READ_LEN,
+        }
+    }
 }
 
 impl StoreView {
@@ -48,7 +68,16 @@ impl StoreView {
         self.status = status;
         self.tail_len += batches.iter().map(EventBatch::len_in_memory).sum::<usize>();
         self.tail.extend(batches);
-        while self.tail_len > TAIL_LEN
+        self.trim_tail();
+    }
+
+    pub(super) fn limit_tail(&mut self, bytes: usize) {
+        self.tail_budget = Some(bytes);
+        self.trim_tail();
+    }
+
+    fn trim_tail(&mut self) {
+        while self.tail_len > TAIL_LEN_MAX.min(self.tail_budget.unwrap_or(usize::MAX))
             && let Some(oldest) = self.tail.pop_front()
         {
             self.tail_len -= oldest.len_in_memory();
@@ -67,13 +96,13 @@ impl StoreView {
     }
 
     /// Returns the first events of `range` that are in memory.
-    fn read_tail(&self, range: EventRange) -> Vec<EventBatch> {
+    fn read_tail(&self, range: EventRange, len_max: usize) -> Vec<EventBatch> {
         let at = self
             .tail
             .partition_point(|batch| batch.end() <= range.first);
         let (mut next, mut len) = (range.first, 0);
         let batches = self.tail.range(at..).map_while(|batch| {
-            let is_taken = batch.first <= next && len < READ_LEN;
+            let is_taken = batch.first <= next && len < len_max;
             let taken = batch.slice(next, range.end).filter(|_| is_taken);
             next = batch.end();
             len += batch.len_in_memory();
@@ -83,7 +112,7 @@ impl StoreView {
     }
 
     /// Returns the next step of a read, or `None` if the read must wait for a write.
-    fn plan(&self, offsets: &Range<u64>) -> Option<ReadPlan> {
+    fn plan(&self, offsets: &Range<u64>, purpose: ReadPurpose) -> Option<ReadPlan> {
         let offset = offsets.start;
         let done = |read| Some(ReadPlan::Done(read));
         let status = &self.status;
@@ -92,7 +121,7 @@ impl StoreView {
         }
         // Safety: only the replicated limits justify the absence of an event. Any other missing
         // event is damaged on this member, and readers must try the other members.
-        if offset < status.first {
+        if offset < status.first && purpose != ReadPurpose::Backup {
             return done(EventRead::Trimmed(status.first));
         }
         let (epoch, end) = status.lineage.epoch_at(offset);
@@ -110,16 +139,22 @@ impl StoreView {
                 .min(end)
                 .min(status.unverified_from.unwrap_or(end)),
         };
-        let batches = self.read_tail(range);
-        if !batches.is_empty() {
+        let batches = self.read_tail(range, purpose.len_max());
+        if !batches.is_empty() && purpose != ReadPurpose::Verification {
             return done(EventRead::Events(batches));
         }
         let mut missing = status.missing.iter();
-        if missing.any(|missing| missing.offsets().contains(&offset)) {
-            return done(EventRead::Damaged);
+        if let Some(missing) = missing.find(|missing| missing.offsets().contains(&offset)) {
+            return done(EventRead::Damaged(missing.end));
         }
         let is_written = offset < range.end && covering(&self.files, range).next().is_some();
-        is_written.then_some(ReadPlan::Files(range))
+        // The member does not track the events that the group no longer retains.
+        let is_awaited = offset >= status.first
+            || self
+                .files
+                .last()
+                .is_none_or(|last| last.range.end <= offset);
+        (is_written || !is_awaited).then_some(ReadPlan::Files(range))
     }
 }
 
@@ -133,7 +168,9 @@ pub(crate) struct EventStore {
     pub(crate) view: watch::Sender<StoreView>,
     /// Runs all reads of the files for consumers and for other members.
     pub(crate) reads: ReadWatchdog,
-    pub(super) read_permits: Arc<Semaphore>,
+    pub(crate) budget: EventBudget,
+    /// The first offset that each running backup needs.
+    pub(super) pins: Mutex<Vec<Weak<AtomicU64>>>,
     pub(super) report_damage: DamageReporter,
 }
 
@@ -143,8 +180,9 @@ pub(crate) enum EventRead {
     Events(Vec<EventBatch>),
     /// The events before this offset are no longer retained.
     Trimmed(u64),
-    /// The event is damaged or missing on this node, which fetches it from other members.
-    Damaged,
+    /// The events up to this offset are damaged or missing on this node, which fetches them from
+    /// other members.
+    Damaged(u64),
     /// The read has failed, but the events may be intact.
     Failed,
     /// This node has not applied the event yet.
@@ -175,12 +213,18 @@ impl EventStore {
 
     /// Reads the first events of `range` from the files. Logs the error and returns `None` if the
     /// read has failed for a reason that may be transient. Cancel safe.
-    pub(super) async fn read_files(&self, range: EventRange) -> Option<FileRead> {
-        let permit = self.read_permits.clone().acquire_owned().await.ok()?;
+    pub(super) async fn read_files(&self, range: EventRange, len_max: usize) -> Option<FileRead> {
+        let permit = self.budget.reads.clone().acquire_owned().await.ok()?;
         let (files, disk) = (self.view.borrow().files.clone(), self.disk.clone());
         let read = self.reads.run("read events", move || {
             let _permit = permit;
-            Some(read_range(&*disk.upgrade()?, &files, &mut None, range))
+            Some(read_range(
+                &*disk.upgrade()?,
+                &files,
+                &mut None,
+                range,
+                len_max,
+            ))
         });
         let read = read.await??;
         let read = read.inspect_err(|error| {
@@ -195,33 +239,76 @@ impl EventStore {
         read.ok()
     }
 
-    /// Reads about one mebibyte from the start of `offsets`. Cancel safe.
-    pub(crate) async fn read(&self, offsets: Range<u64>) -> EventRead {
-        let range = match self.plan(&offsets).await {
+    /// Reads about `len_max` bytes from the start of `offsets`. Cancel safe.
+    pub(crate) async fn read(&self, offsets: Range<u64>, len_max: usize) -> EventRead {
+        let purpose = ReadPurpose::Consumer(len_max);
+        self.read_for(offsets, purpose, &*self.report_damage).await
+    }
+
+    /// Returns a pin, which prevents the removal of the events from its value on.
+    pub(crate) fn pin(&self) -> Arc<AtomicU64> {
+        let (mut pins, pin) = (self.pins.lock().ignore_poison(), Arc::default());
+        pins.retain(|pin| pin.strong_count() > 0);
+        pins.push(Arc::downgrade(&pin));
+        pin
+    }
+
+    /// Returns the lowest pinned offset.
+    pub(super) fn pinned_from(&self) -> u64 {
+        let pins = self.pins.lock().ignore_poison();
+        let pins = pins.iter().filter_map(Weak::upgrade);
+        pins.map(|pin| pin.load(Ordering::Relaxed))
+            .fold(u64::MAX, u64::min)
+    }
+
+    /// Reads the first events of `offsets`, which must be [pinned](Self::pin). Cancel safe.
+    pub(crate) async fn read_pinned(&self, offsets: Range<u64>) -> EventRead {
+        self.read_for(offsets, ReadPurpose::Backup, &*self.report_damage)
+            .await
+    }
+
+    /// Reads the first events of `offsets` from the files, and passes any new damage to `report`.
+    /// Cancel safe.
+    pub(crate) async fn verify(
+        &self,
+        offsets: Range<u64>,
+        report: &(dyn Fn(EventRange) + Sync),
+    ) -> EventRead {
+        self.read_for(offsets, ReadPurpose::Verification, report)
+            .await
+    }
+
+    async fn read_for(
+        &self,
+        offsets: Range<u64>,
+        purpose: ReadPurpose,
+        report: &(dyn Fn(EventRange) + Sync),
+    ) -> EventRead {
+        let range = match self.plan(&offsets, purpose).await {
             ReadPlan::Done(read) => return read,
             ReadPlan::Files(range) => range,
         };
-        let missing_until = match self.read_files(range).await {
+        let missing_until = match self.read_files(range, purpose.len_max()).await {
             Some(FileRead::Events(batches)) => return EventRead::Events(batches),
             Some(FileRead::Missing(end)) => Some(end),
             None => None,
         };
         // Retention or a generation change may have removed the file during the read.
-        match (self.plan(&offsets).await, missing_until) {
+        match (self.plan(&offsets, purpose).await, missing_until) {
             (ReadPlan::Done(read), _) => read,
             (ReadPlan::Files(now), Some(end)) if now.epoch == range.epoch => {
-                (self.report_damage)(EventRange { end, ..range });
-                EventRead::Damaged
+                report(EventRange { end, ..range });
+                EventRead::Damaged(end)
             }
             (ReadPlan::Files(_), _) => EventRead::Failed,
         }
     }
 
     /// Waits until the store knows whether it has the first event of `offsets`.
-    async fn plan(&self, offsets: &Range<u64>) -> ReadPlan {
+    async fn plan(&self, offsets: &Range<u64>, purpose: ReadPurpose) -> ReadPlan {
         let mut view = self.view.subscribe();
         loop {
-            if let Some(plan) = view.borrow_and_update().plan(offsets) {
+            if let Some(plan) = view.borrow_and_update().plan(offsets, purpose) {
                 return plan;
             }
             if view.changed().await.is_err() {

@@ -40,8 +40,7 @@ impl Retention {
     /// Removes the oldest file if the newer files hold at least `bytes` bytes, including overhead.
     ///
     /// A file holds a quarter of the limit, but between 64 KiB and 16 MiB. Up to two more files can
-    /// exist. The limit does not include the Raft log, which takes up to about 400 MB
-    /// in a busy group.
+    /// exist. The limit does not include the Raft log.
     pub fn max_bytes(mut self, bytes: u64) -> Self {
         self.bytes = Some(bytes.max(1));
         self

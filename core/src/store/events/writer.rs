@@ -7,12 +7,13 @@ use smalti_base::id::GroupId;
 use smalti_base::time::Duration;
 use smalti_consensus::events::{EventBatch, EventRange, EventStatus, EventWrite};
 use smalti_consensus::{JobResult, StorageError};
-use tokio::sync::Semaphore;
+use tokio::sync::OwnedSemaphorePermit;
 
-use super::reader::{DamageReporter, EventStore, READS_MAX, StoreView};
+use super::budget::EventBudget;
+use super::reader::{DamageReporter, EventStore, StoreView};
 use crate::runtime::{BoxFuture, Disk, run_blocking};
 use crate::store::RETRY_DELAYS;
-use crate::store::events::file::FileRead;
+use crate::store::events::file::{FileRead, READ_LEN};
 use crate::store::events::files::{EventFiles, remove_all};
 use crate::store::events::memory_disk::MemoryDisk;
 use crate::store::events::retention::Retention;
@@ -24,8 +25,9 @@ use crate::watch;
 /// restart would have nothing with which to compare the events that it emits again.
 const SYNC_DELAY: Duration = Duration::from_secs(1);
 
-/// The files of a group, or `None` after an operation on them was abandoned.
-type FilesSlot = tokio::sync::Mutex<Option<EventFiles>>;
+/// The files of a group with the permit to keep them open, or `None` after an operation on them was
+/// abandoned.
+type FilesSlot = tokio::sync::Mutex<Option<(EventFiles, Option<OwnedSemaphorePermit>)>>;
 
 /// The side of an [`EventStore`] that the group's worker owns.
 pub(crate) struct EventWriter {
@@ -42,7 +44,7 @@ impl EventStore {
         tasks: &Tasks,
         (group, name): (GroupId, Arc<str>),
         disk: Option<Arc<dyn Disk>>,
-        retention: Retention,
+        (retention, budget): (Retention, &EventBudget),
         report_damage: DamageReporter,
     ) -> (Arc<Self>, EventWriter) {
         let is_durable = disk.is_some();
@@ -53,7 +55,11 @@ impl EventStore {
             disk: Arc::downgrade(&disk),
             view: watch::Sender::new(StoreView::default()),
             reads: crate::store::ReadWatchdog::new(tasks),
-            read_permits: Arc::new(Semaphore::new(READS_MAX)),
+            budget: match is_durable {
+                true => budget.clone(),
+                false => budget.in_memory(),
+            },
+            pins: std::sync::Mutex::default(),
             report_damage,
         });
         let files = EventFiles::new(disk.clone(), is_durable, group, retention);
@@ -61,7 +67,7 @@ impl EventStore {
             store: store.clone(),
             group,
             disk,
-            files: Arc::new(tokio::sync::Mutex::new(Some(files))),
+            files: Arc::new(tokio::sync::Mutex::new(Some((files, None)))),
         };
         (store, writer)
     }
@@ -82,8 +88,21 @@ impl EventWriter {
         });
     }
 
+    /// Limits the size in bytes of the newest events that are read from memory.
+    pub(crate) fn set_cache_limit(&self, bytes: u64) {
+        self.store.view.send_if_modified(|view| {
+            view.limit_tail(bytes.try_into().unwrap_or(usize::MAX));
+            false
+        });
+    }
+
+    pub(crate) const fn store(&self) -> &Arc<EventStore> {
+        &self.store
+    }
+
     /// Returns the job that performs `write`. Jobs run in the order in which they are first polled.
-    pub(crate) fn write(&self, write: Box<EventWrite>) -> BoxFuture<'static, JobResult> {
+    pub(crate) fn write(&self, mut write: Box<EventWrite>) -> BoxFuture<'static, JobResult> {
+        write.trim = write.trim.min(self.store.pinned_from());
         let (store, slot) = (self.store.clone(), self.files.clone());
         Box::pin(async move {
             let step = move |files: &mut EventFiles| {
@@ -108,7 +127,7 @@ impl EventWriter {
     pub(crate) fn read(&self, range: EventRange) -> BoxFuture<'static, JobResult> {
         let store = self.store.clone();
         Box::pin(async move {
-            match store.read_files(range).await {
+            match store.read_files(range, READ_LEN).await {
                 Some(FileRead::Events(batches)) => JobResult::Events(batches),
                 Some(FileRead::Missing(end)) => JobResult::EventsDamaged(end),
                 None => JobResult::Events(Vec::new()),
@@ -145,7 +164,11 @@ impl EventStore {
     ) -> Result<T, StorageError> {
         let runtime = self.tasks.runtime();
         let mut slot = slot.lock().await;
-        let mut work = (slot.take().ok_or(StorageError::Closed)?, change);
+        let (files, mut permit) = slot.take().ok_or(StorageError::Closed)?;
+        if permit.is_none() {
+            permit = self.budget.writers.clone().acquire_owned().await.ok();
+        }
+        let mut work = (files, change);
         let mut stall = None;
         let mut retries = 0_u32;
         loop {
@@ -154,7 +177,8 @@ impl EventStore {
             work = returned;
             let error = match result {
                 Ok(output) => {
-                    *slot = Some(work.0);
+                    let permit = permit.filter(|_| !work.0.close_if_synced());
+                    *slot = Some((work.0, permit));
                     return Ok(output);
                 }
                 Err(error) => disk_error(&error, "writing events"),

@@ -202,14 +202,7 @@ impl SnapshotFiles {
     /// Writes the staged chunks, and makes the completed files durable. Can be repeated after an
     /// error.
     pub(super) fn sync(&mut self) -> io::Result<()> {
-        let abandoned = self.downloads.keys().copied();
-        let has_handles = |number| {
-            self.growing
-                .get(&number)
-                .is_some_and(GrowingFile::has_handles)
-        };
-        let abandoned: Vec<u64> = abandoned.filter(|number| !has_handles(*number)).collect();
-        for number in abandoned {
+        for number in self.abandoned_downloads().collect::<Vec<_>>() {
             self.discard(Some(number));
         }
         for (number, file) in &mut self.growing {
@@ -291,6 +284,23 @@ impl SnapshotFiles {
         for number in numbers {
             self.discard(Some(number));
         }
+    }
+
+    fn abandoned_downloads(&self) -> impl Iterator<Item = u64> {
+        let is_used = |number| {
+            self.growing
+                .get(&number)
+                .is_some_and(GrowingFile::has_handles)
+        };
+        self.downloads
+            .keys()
+            .copied()
+            .filter(move |number| !is_used(*number))
+    }
+
+    /// Returns whether the next commit lets any file be removed.
+    pub(super) fn has_garbage(&self) -> bool {
+        !self.obsolete.is_empty() || self.abandoned_downloads().next().is_some()
     }
 
     /// Removes the discarded files. No durable manifest may refer to them.

@@ -7,13 +7,26 @@ use bytes::{BufMut, BytesMut};
 use smalti_base::id::GroupId;
 use smalti_base::wire;
 use smalti_consensus::raft::LogMetadata;
-use smalti_consensus::{Entry, Index, Manifest, Payload, StorageError, Write};
+use smalti_consensus::{
+    Damage, Entry, HardState, Index, Manifest, Payload, Recovered, Snapshot, StorageError,
+    Verified, VerifyCursor, Write,
+};
 
 use super::READING;
 use super::format::{Head, MANIFEST, SnapshotHead, WalPosition, WalRecord, encode};
 use super::segments::{Location, Segments};
 use crate::store::files::disk_error;
 use crate::store::snapshots::{SnapshotFiles, StagedSnapshot, StoredSnapshot};
+
+/// The number of bytes after which a step of a verification ends, so that writes can continue.
+const VERIFY_LEN: u64 = 256 << 10;
+
+/// The parts of a damaged group that were loaded.
+struct Salvage {
+    hard_state: HardState,
+    has_snapshot: bool,
+    log: Option<(Index, Index)>,
+}
 
 /// A group's state, including the effects of unsynced writes.
 pub(super) struct StoredGroup {
@@ -25,6 +38,8 @@ pub(super) struct StoredGroup {
     /// The snapshot, once it has been loaded or written.
     pub(super) snapshot: Option<StoredSnapshot>,
     staged: Option<StagedSnapshot>,
+    /// The state to which the next write applies, if the last load has found damage.
+    salvage: Option<Salvage>,
 }
 
 impl StoredGroup {
@@ -41,6 +56,7 @@ impl StoredGroup {
             records,
             snapshot: None,
             staged: None,
+            salvage: None,
         }
     }
 
@@ -62,6 +78,7 @@ impl StoredGroup {
             let staged = staged.filter(|staged| staged.position == chunk.position && !write.reset);
             files.prepare(staged, &mut chunk.bytes)?;
         }
+        self.discard_damaged(segments, files);
         self.metadata.apply(&write)?;
         if write.reset {
             self.clear(segments, files);
@@ -82,6 +99,27 @@ impl StoredGroup {
         self.head.hard_state = write.hard_state.or(self.head.hard_state);
         self.set_log(self.metadata.log(), segments);
         Ok(())
+    }
+
+    /// Reduces the state to the parts that were salvaged.
+    fn discard_damaged(&mut self, segments: &mut Segments, files: &mut SnapshotFiles) {
+        let Some(salvage) = self.salvage.take() else {
+            return;
+        };
+        files.abandon(self.staged.take());
+        if !salvage.has_snapshot {
+            files.discard(self.head.snapshot.take().and_then(|it| it.file));
+            self.release(MANIFEST..=MANIFEST, segments);
+        }
+        if let Some((_, last)) = salvage.log {
+            // The discarded entries remain in the segments, and must not be mistaken for new ones.
+            self.head.origins.retain(|(from, _)| *from <= last);
+            self.head.origins.push((last.next(), segments.position()));
+        }
+        self.set_log(salvage.log, segments);
+        (self.head.hard_state, self.head.may_be_stale) = (Some(salvage.hard_state), false);
+        let snapshot = self.head.snapshot.map(|snapshot| snapshot.index);
+        self.metadata = LogMetadata::recovered(salvage.log, snapshot);
     }
 
     /// Releases the log and all snapshots.
@@ -172,7 +210,7 @@ impl StoredGroup {
     }
 
     /// Appends a live record again, so that its segment can be removed. Returns `false` if the
-    /// record is damaged, in which case the group cannot be loaded until the record is obsolete.
+    /// record is damaged, in which case the next load or verification reports it.
     pub(super) fn relocate(
         &mut self,
         key: Index,
@@ -189,16 +227,178 @@ impl StoredGroup {
 
     // ---- Reading ----
 
-    /// Reads the manifest. Returns `None` if it is damaged.
-    pub(super) fn read_snapshot(
-        &self,
+    /// Returns whether the head may be stale, or refers to a record that was not found.
+    pub(super) fn is_incomplete(&self) -> bool {
+        let entries = self
+            .head
+            .log
+            .map_or(0, |(first, last)| last.0 + 1 - first.0);
+        let expected = entries + u64::from(self.head.snapshot.is_some());
+        self.head.may_be_stale || (self.records.len() as u64) < expected
+    }
+
+    /// Reads the snapshot and the longest intact log that continues it. All records must have been
+    /// synced.
+    pub(super) fn load(
+        &mut self,
         segments: &mut Segments,
-    ) -> Result<Option<StoredSnapshot>, StorageError> {
-        self.read(MANIFEST, segments, |bytes| wire::decode(bytes).ok())
+        files: &SnapshotFiles,
+    ) -> Result<Recovered, StorageError> {
+        let (snapshot, snapshot_damage) = match self.load_snapshot(segments, files) {
+            Err(StorageError::Corrupt { subject, detail }) => {
+                self.snapshot = None;
+                (None, Some(format!("{subject} is damaged: {detail}")))
+            }
+            snapshot => (snapshot?, None),
+        };
+        let covered = snapshot.as_ref().map(|it| it.manifest.position.index);
+        let mut damage = None;
+        let mut entries = Vec::new();
+        for index in self
+            .head
+            .log
+            .iter()
+            .flat_map(|(first, last)| first.0..=last.0)
+        {
+            match self.read_entry(Index(index), segments)? {
+                Some(entry) => entries.push(entry),
+                // The snapshot includes the entry.
+                None if Some(Index(index)) <= covered => entries.clear(),
+                None => {
+                    damage = Some(format!("log entry {index} is lost"));
+                    break;
+                }
+            }
+        }
+        // A log that was never compacted does not need the snapshot.
+        if snapshot_damage.is_some() && entries.first().is_none_or(|it| it.index > Index(1)) {
+            entries.clear();
+            damage = snapshot_damage;
+        }
+        if self.head.may_be_stale {
+            damage = Some("the group's latest writes to the write-ahead log are lost".to_owned());
+        }
+        let first = entries.first().map(|entry| entry.index);
+        let salvage = Salvage {
+            hard_state: self.head.hard_state.unwrap_or(HardState::LOST),
+            has_snapshot: snapshot.is_some(),
+            log: first.zip(entries.last().map(|entry| entry.index)),
+        };
+        let hard_state = salvage.hard_state;
+        let is_complete = damage.is_none()
+            && (salvage.has_snapshot, salvage.log) == (self.head.snapshot.is_some(), self.head.log);
+        self.salvage = (!is_complete).then_some(salvage);
+        Ok(Recovered {
+            hard_state,
+            snapshot,
+            entries,
+            damage,
+        })
+    }
+
+    fn load_snapshot(
+        &mut self,
+        segments: &mut Segments,
+        files: &SnapshotFiles,
+    ) -> Result<Option<Snapshot>, StorageError> {
+        if self.head.snapshot.is_none() {
+            return Ok(None);
+        }
+        let stored = self.read(MANIFEST, segments, |bytes| wire::decode(bytes).ok())?;
+        let stored = stored.ok_or_else(|| StorageError::Corrupt {
+            subject: "the write-ahead log".to_owned(),
+            detail: "the snapshot is lost".to_owned(),
+        })?;
+        files.load(self.snapshot.insert(stored)).map(Some)
+    }
+
+    /// See [`Storage::verify`](smalti_consensus::Storage::verify).
+    pub(super) fn verify(
+        &self,
+        at: VerifyCursor,
+        segments: &mut Segments,
+        files: &mut SnapshotFiles,
+    ) -> Result<Verified, StorageError> {
+        match at {
+            _ if self.salvage.is_some() => Ok(Verified::default()),
+            VerifyCursor::Entries(from) => self.verify_entries(from, segments),
+            VerifyCursor::Snapshot(from) => self.verify_snapshot(from, segments, files),
+        }
+    }
+
+    fn verify_entries(
+        &self,
+        from: Index,
+        segments: &mut Segments,
+    ) -> Result<Verified, StorageError> {
+        segments.close_reading();
+        let mut verified = Verified {
+            next: Some(VerifyCursor::Snapshot(0)),
+            ..Verified::default()
+        };
+        let indexes = self.head.log.iter();
+        for index in indexes.flat_map(|(first, last)| from.max(*first).0..=last.0) {
+            if verified.len >= VERIFY_LEN {
+                verified.next = Some(VerifyCursor::Entries(Index(index)));
+                break;
+            }
+            let Some(len) = self.verify_record(Index(index), segments)? else {
+                verified.damage = Some(Damage::Entries);
+                break;
+            };
+            verified.len += len;
+        }
+        Ok(verified)
+    }
+
+    fn verify_snapshot(
+        &self,
+        from: u32,
+        segments: &mut Segments,
+        files: &mut SnapshotFiles,
+    ) -> Result<Verified, StorageError> {
+        let mut verified = Verified::default();
+        let Some(snapshot) = &self.snapshot else {
+            return Ok(verified);
+        };
+        let mut is_damaged = from == 0 && self.verify_record(MANIFEST, segments)?.is_none();
+        for number in (from..).take_while(|_| snapshot.file.is_some()) {
+            if verified.len >= VERIFY_LEN {
+                verified.next = Some(VerifyCursor::Snapshot(number));
+                break;
+            }
+            match files.read(snapshot, number as usize) {
+                Ok(Some(chunk)) => verified.len += chunk.len() as u64,
+                Ok(None) => break,
+                Err(StorageError::Corrupt { .. }) => {
+                    is_damaged = true;
+                    break;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        verified.damage = is_damaged.then_some(Damage::Snapshot);
+        Ok(verified)
+    }
+
+    /// Returns the length of a live record, or `None` if it is damaged.
+    fn verify_record(
+        &self,
+        key: Index,
+        segments: &mut Segments,
+    ) -> Result<Option<u64>, StorageError> {
+        let Some(location) = self.records.get(&key) else {
+            return Ok(None);
+        };
+        if segments.is_readable(*location) && self.read(key, segments, |_| Some(()))?.is_none() {
+            segments.record_damage(location.segment);
+            return Ok(None);
+        }
+        Ok(Some(location.extent.len.into()))
     }
 
     /// Reads a log entry. Returns `None` if it is damaged.
-    pub(super) fn read_entry(
+    fn read_entry(
         &self,
         index: Index,
         segments: &mut Segments,

@@ -12,12 +12,10 @@ use smalti_base::id::{GroupId, NetworkId, SecretKey};
 use smalti_base::wire;
 use smalti_consensus::StorageError;
 
-use super::OPENING;
+use super::{OPENING, warn_damaged};
 use crate::runtime::Disk;
-use crate::store::files::{disk_error, read_bytes};
+use crate::store::files::{IDENTITY_NAMES, disk_error, read_bytes};
 use crate::store::records::{FORMAT_VERSION, FileId, FileKind, format_version};
-
-const NAMES: [&str; 2] = ["identity-1", "identity-2"];
 
 /// The prefixes of the files that exist only after an identity was stored.
 const DATA_PREFIXES: [&str; 3] = ["wal-", "snapshot-", "events-"];
@@ -51,6 +49,23 @@ pub(super) struct StoredIdentity {
     first: usize,
 }
 
+/// Returns the format version and the record of one copy, each unless it is damaged. Returns `None`
+/// if the file is missing.
+fn read_copy(
+    disk: &dyn Disk,
+    name: &str,
+) -> io::Result<Option<(Option<u16>, Option<IdentityRecord>)>> {
+    let contents = match read_bytes(disk, name, LEN_MAX) {
+        Ok(contents) => Bytes::from(contents),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) if error.kind() == io::ErrorKind::FileTooLarge => Bytes::new(),
+        Err(error) => return Err(error),
+    };
+    let payload = FILE_ID.decode_file(&contents);
+    let record = payload.and_then(|payload| wire::decode(&payload).ok());
+    Ok(Some((format_version(&contents), record)))
+}
+
 impl StoredIdentity {
     /// Reads the identity of a directory that contains the files `names`. Returns `None` if the
     /// directory has never been used.
@@ -61,24 +76,32 @@ impl StoredIdentity {
         };
         let mut intact = Vec::new();
         let mut versions = Vec::new();
-        for (first, name) in NAMES.into_iter().enumerate() {
-            let contents = match read_bytes(disk, name, LEN_MAX) {
-                Ok(contents) => Bytes::from(contents),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                Err(error) if error.kind() == io::ErrorKind::FileTooLarge => Bytes::new(),
-                Err(error) => return Err(disk_error(&error, OPENING)),
-            };
-            versions.push(format_version(&contents));
-            let payload = FILE_ID.decode_file(&contents);
-            let record = payload.and_then(|payload| wire::decode(&payload).ok());
-            intact.extend(record.map(|record| Self {
-                record,
-                is_dirty: true,
-                first,
-            }));
+        let mut failure = None;
+        for (first, name) in IDENTITY_NAMES.into_iter().enumerate() {
+            match read_copy(disk, name) {
+                Ok(Some((version, record))) => {
+                    versions.push(version);
+                    intact.extend(record.map(|record| Self {
+                        record,
+                        is_dirty: true,
+                        first,
+                    }));
+                }
+                Ok(None) => {}
+                Err(error) => failure = Some(disk_error(&error, OPENING)),
+            }
         }
-        if let Some(newest) = intact.into_iter().max_by_key(|copy| copy.record.revision) {
+        let is_single = intact.len() == 1;
+        // Nothing is acknowledged until both copies list it, so either of them suffices.
+        if let Some(mut newest) = intact.into_iter().max_by_key(|copy| copy.record.revision) {
+            if is_single {
+                warn_damaged(disk, IDENTITY_NAMES[1 - newest.first]);
+                newest.first = 1 - newest.first;
+            }
             return Ok(Some(newest));
+        }
+        if let Some(error) = failure {
+            return Err(error);
         }
         if let [Some(version), Some(other)] = versions[..]
             && version == other
@@ -91,7 +114,7 @@ impl StoredIdentity {
         }
         // A new identity would make the node forget its votes.
         let is_data = |name: &&String| DATA_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
-        let subject = format!("{} in {}", NAMES[0], disk.describe());
+        let subject = format!("{} in {}", IDENTITY_NAMES[0], disk.describe());
         match names.iter().find(is_data) {
             None => Ok(None),
             Some(name) if versions.is_empty() => Err(StorageError::Missing {
@@ -100,7 +123,7 @@ impl StoredIdentity {
             }),
             Some(_) => Err(StorageError::Corrupt {
                 subject,
-                detail: format!("{} is not intact either", NAMES[1]),
+                detail: format!("{} is not intact either", IDENTITY_NAMES[1]),
             }),
         }
     }
@@ -176,6 +199,19 @@ impl StoredIdentity {
         self.save(disk)
     }
 
+    /// Rewrites the copies if one is damaged or unreadable, and returns whether it did.
+    pub(super) fn verify(&mut self, disk: &dyn Disk) -> io::Result<bool> {
+        self.save(disk)?;
+        let is_intact = |name| matches!(read_copy(disk, name), Ok(Some((_, Some(_)))));
+        let Some(damaged) = IDENTITY_NAMES.into_iter().position(|name| !is_intact(name)) else {
+            return Ok(false);
+        };
+        (self.is_dirty, self.first) = (true, damaged);
+        self.save(disk)?;
+        warn_damaged(disk, IDENTITY_NAMES[damaged]);
+        Ok(true)
+    }
+
     /// Makes the identity durable in both files, which also repairs a damaged one.
     pub(super) fn save(&mut self, disk: &dyn Disk) -> io::Result<()> {
         if !self.is_dirty {
@@ -183,7 +219,7 @@ impl StoredIdentity {
         }
         let payload = wire::encode(&self.record).expect("ids and numbers can always be encoded");
         let contents = FILE_ID.encode_file(&payload);
-        for name in [NAMES[self.first], NAMES[1 - self.first]] {
+        for name in [IDENTITY_NAMES[self.first], IDENTITY_NAMES[1 - self.first]] {
             let file = match disk.open(name) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => disk.create(name)?,
                 opened => opened?,

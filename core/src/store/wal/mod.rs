@@ -18,10 +18,12 @@
 //! | `scan` | Recovery, and the detection of damage |
 //! | `segments` | The files and their usage |
 //! | `group` | The state and the records of one group |
+//! | `reserve` | The free space of the disk |
 
 mod format;
 mod group;
 mod identity;
+mod reserve;
 mod scan;
 mod segments;
 
@@ -31,11 +33,15 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use smalti_base::id::{GroupId, NetworkId, SecretKey};
-use smalti_consensus::{DownloadPart, Index, Position, Recovered, Storage, StorageError, Write};
+use smalti_consensus::{
+    DiskLimits, DownloadPart, Index, Position, Recovered, Storage, StorageError, Verified,
+    VerifyCursor, Write,
+};
 
 use self::format::{Head, WalRecord, number_of, tag};
 use self::group::StoredGroup;
 use self::identity::StoredIdentity;
+use self::reserve::DiskReserve;
 use self::scan::WalScan;
 use self::segments::{Location, Segments};
 use super::files::disk_error;
@@ -49,6 +55,14 @@ const WRITING: &str = "writing to the store";
 /// The typical size of a head in bytes.
 const HEAD_LEN: u64 = 256;
 
+/// The lowest limit in bytes to which a small volume reduces the size of segments.
+const SEGMENT_LEN_MIN: u64 = 64 << 10;
+
+fn warn_damaged(disk: &dyn Disk, file: &str) {
+    let directory = disk.describe();
+    tracing::warn!(directory, file, "a file is damaged or missing");
+}
+
 /// The owner of a data directory, and the size of its segments.
 #[derive(Clone, Debug)]
 pub struct WalOptions {
@@ -56,7 +70,7 @@ pub struct WalOptions {
     pub network: NetworkId,
     /// The node's key, unless the node uses the stored key.
     pub secret_key: Option<SecretKey>,
-    /// The size in bytes at which a segment is complete.
+    /// The size in bytes at which a segment is complete, unless the volume is small.
     pub segment_len: u64,
 }
 
@@ -84,6 +98,9 @@ pub struct Wal {
     is_new: bool,
     segments: Segments,
     files: SnapshotFiles,
+    reserve: DiskReserve,
+    /// The number of damaged segments that opening has found, until a verification reports them.
+    unreported_damage: u64,
     groups: BTreeMap<GroupId, StoredGroup>,
     /// The groups whose heads the next commit writes.
     changed: BTreeSet<GroupId>,
@@ -92,7 +109,7 @@ pub struct Wal {
     /// The remaining records of the segment that is being cleaned, the last one first.
     to_relocate: Vec<(Location, GroupId, Index)>,
     /// Whether the last commit has failed to clean or to remove a segment. An idle store then waits
-    /// for the next write before it tries again.
+    /// for the next write or probe before it tries again.
     is_cleaning_paused: bool,
     /// Whether the store has rejected an inconsistent write.
     is_closed: bool,
@@ -103,7 +120,7 @@ impl Wal {
     ///
     /// A directory belongs to the network and the secret key with which it was created. That key is
     /// the one in `options`, or else the result of `new_key`. All segments are read and verified.
-    /// Damage does not prevent opening, but [`load`](Storage::load) fails for the affected groups.
+    /// Damage does not prevent opening, and [`load`](Storage::load) reports it for each group.
     ///
     /// # Errors
     /// - [`StorageError::Foreign`] if the directory has another owner or another format.
@@ -137,17 +154,19 @@ impl Wal {
         names: &[String],
         segment_len: u64,
     ) -> io::Result<Self> {
+        let mut reserve = DiskReserve::new(disk.clone(), names);
+        let segment_len = segment_len.min((reserve.measure().reserve / 2).max(SEGMENT_LEN_MIN));
         identity.save(&*disk)?;
         let recorded = identity.newest_segment();
         let mut scan = WalScan::default();
         let mut ends = BTreeMap::new();
         let mut newest = None;
+        let mut damaged = Vec::new();
         let numbers: BTreeSet<u64> = names.iter().filter_map(|name| number_of(name)).collect();
         for number in numbers {
             let segment = scan.read_segment(&*disk, number, number <= recorded)?;
             if segment.is_damaged {
-                let (directory, file) = (disk.describe(), format::name_of(number));
-                tracing::warn!(directory, file, "the write-ahead log is damaged");
+                damaged.push(number);
             }
             ends.insert(number, segment.end.max(segment.marker.end));
             newest = Some(segment);
@@ -163,6 +182,12 @@ impl Wal {
             }
             groups.insert(id, StoredGroup::new(id, head, records));
         }
+        for number in &damaged {
+            segments.record_damage(*number);
+        }
+        if groups.values().any(StoredGroup::is_incomplete) {
+            segments.preserve_damaged();
+        }
         let heads = || groups.values().map(|group| &group.head);
         let used = heads().filter_map(Head::snapshot_file).collect();
         let mut files = SnapshotFiles::new(disk.clone(), names, &used);
@@ -176,6 +201,8 @@ impl Wal {
             is_new: false,
             segments,
             files,
+            reserve,
+            unreported_damage: damaged.len() as u64,
             changed: groups.keys().copied().collect(),
             groups,
             is_identity_outdated: true,
@@ -249,8 +276,7 @@ impl Wal {
                 && group.records.get(&key) == Some(&location)
                 && !group.relocate(key, &mut self.segments)?
             {
-                let (directory, file) = (self.disk.describe(), format::name_of(location.segment));
-                tracing::warn!(directory, file, "the write-ahead log is damaged");
+                self.segments.record_damage(location.segment);
             }
         }
         Ok(())
@@ -282,33 +308,9 @@ impl Storage for Wal {
             // Only written records can be read.
             self.commit().map_err(|error| disk_error(&error, WRITING))?;
         }
-        let Some(group) = self.groups.get_mut(id) else {
-            return Ok(None);
-        };
-        let damaged = |detail: String| StorageError::Corrupt {
-            subject: format!("the write-ahead log in {}", self.disk.describe()),
-            detail,
-        };
-        let head = group.head.clone();
-        let Some(hard_state) = head.hard_state.filter(|_| !head.may_be_stale) else {
-            return Err(damaged("the group's latest writes may be lost".to_owned()));
-        };
-        let mut snapshot = None;
-        if head.snapshot.is_some() {
-            let stored = group.read_snapshot(&mut self.segments)?;
-            let stored = stored.ok_or_else(|| damaged("the snapshot is lost".to_owned()))?;
-            snapshot = Some(self.files.load(group.snapshot.insert(stored))?);
-        }
-        let mut entries = Vec::new();
-        for index in head.log.iter().flat_map(|(first, last)| first.0..=last.0) {
-            let entry = group.read_entry(Index(index), &mut self.segments)?;
-            entries.push(entry.ok_or_else(|| damaged(format!("entry {index} is lost")))?);
-        }
-        Ok(Some(Recovered {
-            hard_state,
-            snapshot,
-            entries,
-        }))
+        let group = self.groups.get_mut(id);
+        let loaded = group.map(|group| group.load(&mut self.segments, &self.files));
+        loaded.transpose()
     }
 
     /// The group must have been loaded since the store was opened.
@@ -366,7 +368,15 @@ impl Storage for Wal {
     fn sync(&mut self) -> Result<(), StorageError> {
         self.check_open()?;
         let cleaned = self.clean();
-        self.commit().map_err(|error| disk_error(&error, WRITING))?;
+        let committed = match self.commit() {
+            Err(error)
+                if error.kind() == io::ErrorKind::StorageFull && self.reserve.release_ballast() =>
+            {
+                self.commit()
+            }
+            committed => committed,
+        };
+        committed.map_err(|error| disk_error(&error, WRITING))?;
         // The writes are durable, so these failures must not delay their acknowledgement.
         let maintained = self.maintain();
         let result = cleaned.and(maintained.map_err(|error| disk_error(&error, WRITING)));
@@ -380,8 +390,30 @@ impl Storage for Wal {
     }
 
     fn needs_sync(&self) -> bool {
-        let can_clean = !self.is_cleaning_paused && !self.groups.is_empty();
-        !self.changed.is_empty() || (can_clean && self.segments.to_clean().is_some())
+        let can_clean = !self.groups.is_empty() && self.segments.to_clean().is_some();
+        let has_chores = can_clean || self.segments.is_active_damaged() || self.files.has_garbage();
+        !self.changed.is_empty() || (has_chores && !self.is_cleaning_paused)
+    }
+
+    fn verify(&mut self, id: &GroupId, at: VerifyCursor) -> Result<Verified, StorageError> {
+        self.check_open()?;
+        match self.groups.get(id) {
+            Some(group) => group.verify(at, &mut self.segments, &mut self.files),
+            None => Ok(Verified::default()),
+        }
+    }
+
+    fn verify_shared(&mut self) -> Result<u64, StorageError> {
+        self.check_open()?;
+        let failed = |error| disk_error(&error, "verifying the store");
+        self.commit().map_err(failed)?;
+        self.unreported_damage += u64::from(self.identity.verify(&*self.disk).map_err(failed)?);
+        self.unreported_damage += u64::from(self.segments.verify_active().map_err(failed)?);
+        Ok(std::mem::take(&mut self.unreported_damage))
+    }
+
+    fn limits(&mut self) -> DiskLimits {
+        self.reserve.measure()
     }
 
     fn forget(&mut self, id: &GroupId) -> Result<(), StorageError> {

@@ -1,15 +1,16 @@
 //! The files of the log, and the number of live bytes in each.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
 use super::format::{GroupTag, Marker, START, WalPosition, WalRecord, encode, file_id, name_of};
-use super::scan::ScannedSegment;
+use super::scan::{ScannedSegment, WalScan};
+use super::warn_damaged;
 use crate::runtime::{Disk, DiskFile};
-use crate::store::files::{create_empty, remove_if_present};
+use crate::store::files::{create_empty, remove_if_present, unless_missing};
 use crate::store::records::{Extent, RecordWriter};
 
 /// The location of a record.
@@ -96,6 +97,10 @@ pub(super) struct Segments {
     active: ActiveSegment,
     /// The older segment that was read last. No other one is open.
     reading: Option<(u64, Arc<dyn DiskFile>)>,
+    /// The segments that are known to be damaged. Cleaning continues until they are removed.
+    damaged: BTreeSet<u64>,
+    /// The damaged segments that an operator may need, which are renamed instead of removed.
+    preserved: BTreeSet<u64>,
 }
 
 impl Segments {
@@ -123,6 +128,8 @@ impl Segments {
             usage: ends.into_iter().map(usage).collect(),
             active,
             reading: None,
+            damaged: BTreeSet::new(),
+            preserved: BTreeSet::new(),
         })
     }
 
@@ -203,13 +210,15 @@ impl Segments {
     /// Returns whether the active segment is complete. `heads_len` is the size of all heads, which
     /// the next segment repeats.
     pub(super) fn is_complete(&self, heads_len: u64) -> bool {
-        self.active.committed >= self.segment_len.max(4 * heads_len)
+        self.active.committed >= self.segment_len.max(4 * heads_len) || self.is_active_damaged()
     }
 
     /// Starts the next segment. All records must be durable.
     pub(super) fn roll(&mut self) -> io::Result<()> {
         // Without its last marker, one damaged record would hide the rest of the last commit.
-        self.sync_marker()?;
+        if !self.is_active_damaged() {
+            self.sync_marker()?;
+        }
         self.active = ActiveSegment::create(&*self.disk, self.active.number + 1)?;
         Ok(())
     }
@@ -231,6 +240,48 @@ impl Segments {
         file_id(segment).read_record(&**file, extent)
     }
 
+    /// Returns whether the record at `location` has been written and synced.
+    pub(super) fn is_readable(&self, location: Location) -> bool {
+        location.segment < self.active.number || location.extent.end() <= self.active.marker.end
+    }
+
+    // ---- Damage ----
+
+    /// Closes the older segment that was read last, so that the next read notices its removal.
+    pub(super) fn close_reading(&mut self) {
+        self.reading = None;
+    }
+
+    /// Reads the active segment as a restart would, and returns whether it is newly found to be
+    /// damaged. All records must be durable.
+    pub(super) fn verify_active(&mut self) -> io::Result<bool> {
+        let (number, marker) = (self.active.number, self.active.marker);
+        let is_intact = match WalScan::default().read_segment(&*self.disk, number, false) {
+            Ok(found) => !found.is_damaged && found.marker.end == marker.end,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => false,
+            Err(error) => return Err(error),
+        };
+        Ok(!is_intact && self.record_damage(number))
+    }
+
+    /// Schedules the replacement of a segment. Returns `false` if the damage was known.
+    pub(super) fn record_damage(&mut self, segment: u64) -> bool {
+        let is_new = self.damaged.insert(segment);
+        if is_new {
+            warn_damaged(&*self.disk, &name_of(segment));
+        }
+        is_new
+    }
+
+    /// Makes cleaning retain the files of the segments that are currently damaged.
+    pub(super) fn preserve_damaged(&mut self) {
+        self.preserved.clone_from(&self.damaged);
+    }
+
+    pub(super) fn is_active_damaged(&self) -> bool {
+        self.damaged.contains(&self.active.number)
+    }
+
     // ---- Space ----
 
     /// Counts a record as live.
@@ -243,12 +294,13 @@ impl Segments {
         self.usage.entry(location.segment).or_default().live -= u64::from(location.extent.len);
     }
 
-    /// Returns the oldest segment if more than half of the log is dead.
+    /// Returns the oldest segment if more than half of the log is dead, or if a segment is damaged.
     pub(super) fn to_clean(&self) -> Option<u64> {
         let sum = |of: fn(&SegmentUsage) -> u64| self.usage.values().map(of).sum::<u64>();
         let limit = 2 * sum(|usage| usage.live) + 2 * self.segment_len;
         let (oldest, _) = self.usage.first_key_value()?;
-        (sum(|usage| usage.written) > limit && *oldest < self.active.number).then_some(*oldest)
+        let is_due = sum(|usage| usage.written) > limit || self.damaged.last() >= Some(oldest);
+        (is_due && *oldest < self.active.number).then_some(*oldest)
     }
 
     /// Removes the oldest segments that have no live record. The active segment must hold all heads
@@ -260,7 +312,12 @@ impl Segments {
             && oldest.get().live == 0
             && *oldest.key() < self.active.number
         {
-            remove_if_present(&*self.disk, &name_of(*oldest.key()))?;
+            let name = name_of(*oldest.key());
+            if self.preserved.contains(oldest.key()) {
+                unless_missing(self.disk.rename(&name, &format!("{name}.damaged")))?;
+            } else {
+                remove_if_present(&*self.disk, &name)?;
+            }
             self.reading.take_if(|(number, _)| number == oldest.key());
             oldest.remove();
         }

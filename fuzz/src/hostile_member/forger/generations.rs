@@ -61,6 +61,7 @@ impl Forger<'_, '_, '_> {
         SurvivingState {
             has_leader: self.chance(8),
             has_switched: self.chance(8),
+            is_suspended: self.chance(16),
             sealed: self.chance(16).then(|| self.seal()),
             log: self.chance(2).then(|| SurvivingLog {
                 last: self.position(),

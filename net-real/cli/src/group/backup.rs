@@ -1,178 +1,195 @@
-//! `smalti group backup` and `smalti group restore`.
+//! `smalti group backup`.
 
+use std::collections::BTreeMap;
 use std::fs::OpenOptions;
-use std::io::{self, Write as _};
+use std::io;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-use smalti::groups::Backup;
-use smalti::primitives::{Duration, WallTime};
+use smalti::PeerId;
+use smalti::groups::BackupInfo;
+use tokio::io::AsyncWrite;
 
-use super::credentials::explain;
-use super::plan::{candidate, find, leader};
+use super::credentials::{Credentials, explain};
+use super::plan::{find, leader};
 use super::progress::Progress;
 use super::target::Target;
-use super::{confirm, print_line};
+use super::{UNCHECKED_TICKETS, print_line};
 use crate::Failure;
-use crate::inspect::table::human_duration;
 use crate::observer::Observer;
-
-const OMITTED_EVENTS: &str = "warning: the backup contains no log messages or emitted events; a \
-                              restore neither recovers nor removes them";
 
 /// The options of a backup or a restore.
 #[derive(Clone, Copy)]
 pub(super) struct BackupOptions<'a> {
-    pub(super) target: &'a Target,
+    pub(super) credentials: &'a Credentials,
+    /// The name or id of the group, or `None` for all groups.
+    pub(super) group: Option<&'a str>,
     pub(super) file: &'a Path,
     pub(super) dry_run: bool,
     pub(super) yes: bool,
 }
 
-/// Writes the state of a group to a new file.
+impl BackupOptions<'_> {
+    /// Returns whether the backup is on standard input or output.
+    pub(super) fn is_piped(&self) -> bool {
+        self.file == Path::new("-")
+    }
+
+    /// Prints a line without mixing it into a backup on standard output.
+    fn print_line(&self, line: &str) -> Result<(), Failure> {
+        if self.is_piped() {
+            eprintln!("{line}");
+            return Ok(());
+        }
+        print_line(line)
+    }
+}
+
+/// Refuses to exchange data with members whose tickets the user has not decided how to verify.
+pub(super) fn check_tickets(target: Target) -> Result<Target, Failure> {
+    match target.has_unchecked_tickets {
+        true => Err(Failure::Impossible(UNCHECKED_TICKETS.to_owned())),
+        false => Ok(target),
+    }
+}
+
+/// Describes the messages of a backup, as the end of a sentence.
+pub(super) fn messages_of(info: &BackupInfo) -> String {
+    match info.events() {
+        offsets if offsets.is_empty() => String::new(),
+        offsets => format!(", with the messages at offsets {offsets:?}"),
+    }
+}
+
+/// A group to back up, and its leader.
+struct Source {
+    target: Target,
+    name: String,
+    peer: PeerId,
+}
+
+/// Writes the selected groups to a new file.
 pub(super) async fn create(
     observer: &mut Observer,
-    wishes: BackupOptions<'_>,
+    options: BackupOptions<'_>,
 ) -> Result<bool, Failure> {
-    let BackupOptions {
-        file,
-        target,
-        dry_run,
-        ..
-    } = wishes;
-    let shown = file.display();
-    if file.exists() {
+    let shown = match options.is_piped() {
+        true => "standard output".to_owned(),
+        false => options.file.display().to_string(),
+    };
+    if options.is_piped() && io::IsTerminal::is_terminal(&io::stdout()) {
+        let message = "a backup is not written to a terminal; redirect standard output";
+        return Err(Failure::Impossible(message.to_owned()));
+    }
+    if !options.is_piped() && options.file.exists() {
         return Err(Failure::Impossible(format!(
             "{shown} already exists and is not overwritten; choose another file name"
         )));
     }
-    let report = target.observe(observer).await;
-    let group = find(&report, target.group()).map_err(Failure::Impossible)?;
-    let (name, peer) = (&group.name, leader(group).map_err(Failure::Impossible)?);
-    let short = peer.short();
-    print_line(&format!(
-        "requesting a backup of group {name} from peer {short}, to be written to {shown}"
-    ))?;
-    if dry_run {
-        print_line("dry run: nothing was written")?;
+    let mut sources = Vec::new();
+    for target in targets(observer, options).await? {
+        let report = target.observe(observer).await;
+        let group = find(&report, target.group()).map_err(Failure::Impossible)?;
+        let (name, peer) = (
+            group.name.clone(),
+            leader(group).map_err(Failure::Impossible)?,
+        );
+        let short = peer.short();
+        options.print_line(&format!(
+            "requesting a backup of group {name} from peer {short}, to be written to {shown}"
+        ))?;
+        sources.push(Source { target, name, peer });
+    }
+    if options.dry_run {
+        options.print_line("dry run: nothing was written")?;
         return Ok(true);
     }
-    let mut progress = Progress::new("received");
-    let taken = observer
-        .network()
-        .backup(peer, &target.credentials, |bytes| {
-            progress.update(bytes);
-        });
-    let backup = taken
-        .await
-        .map_err(|error| Failure::Impossible(explain(peer, &error)))?;
-    let bytes = backup.to_bytes();
-    write(file, &bytes)
-        .map_err(|error| Failure::Impossible(format!("failed to write {shown}: {error}")))?;
-    let (len, version) = (bytes.len(), backup.version());
-    print_line(&format!(
-        "done: wrote {len} bytes, up to log index {}",
-        version.index
-    ))?;
-    if backup.omits_events() {
-        print_line(OMITTED_EVENTS)?;
-    }
+    let len = if options.is_piped() {
+        write_all(observer, options, &sources, &mut tokio::io::stdout()).await?
+    } else {
+        let failed = |error| Failure::Impossible(format!("failed to write {shown}: {error}"));
+        let (mut file, mut partial) = PartialFile::create(options.file).map_err(failed)?;
+        let written = write_all(observer, options, &sources, &mut file).await;
+        let len = written.inspect_err(|_| eprintln!("removing the incomplete file {shown}"))?;
+        file.sync_all().await.map_err(failed)?;
+        partial.0 = None;
+        len
+    };
+    options.print_line(&format!("done: wrote {len} bytes"))?;
     Ok(true)
 }
 
-/// Creates a file that only this user can read, and removes it if the write fails.
-fn write(file: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut options = OpenOptions::new();
-    let mut open = options
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(file)?;
-    let written = open.write_all(bytes).and_then(|()| open.sync_all());
-    if written.is_err() {
-        // Remove the partial file, which is not a valid backup. If the removal fails too, report
-        // the original write error.
-        let _ = std::fs::remove_file(file);
-    }
-    written
-}
-
-/// Replaces the state of a group with the contents of a backup file.
-pub(super) async fn restore(
+/// Returns the named group, or all groups that the credentials permit.
+async fn targets(
     observer: &mut Observer,
-    wishes: BackupOptions<'_>,
-) -> Result<bool, Failure> {
-    let BackupOptions {
-        file,
-        target,
-        dry_run,
-        yes,
-    } = wishes;
-    let unreadable = |reason: &dyn std::fmt::Display| {
-        Failure::Impossible(format!(
-            "failed to read the backup {}: {reason}",
-            file.display()
-        ))
-    };
-    let bytes = std::fs::read(file).map_err(|error| unreadable(&error))?;
-    let backup = Backup::from_bytes(&bytes).map_err(|error| unreadable(&error))?;
-    // To restore into a group other than the one that was backed up, the user must select it by id
-    // or by key. A name is not enough, because any peer can create a group with that name and would
-    // then receive all data in the backup.
-    if backup.group() != target.group() && !target.is_pinned {
-        let (source, target) = (backup.group(), target.group());
-        return Err(Failure::Impossible(format!(
-            "the backup is of group {source}, but this name refers to group {target}; to restore \
-             into another group, pass its id or its secret"
-        )));
+    options: BackupOptions<'_>,
+) -> Result<Vec<Target>, Failure> {
+    if let Some(group) = options.group {
+        let target = Target::find(observer, group, options.credentials).await?;
+        return Ok(vec![check_tickets(target)?]);
     }
-    let report = target.observe(observer).await;
-    let group = find(&report, target.group()).map_err(Failure::Impossible)?;
-    let name = &group.name;
-    let peer = match (leader(group), candidate(group)) {
-        (Err(_), Ok(peer)) if group.voters.is_empty() => {
-            print_line(&format!(
-                "peer {} creates group {name} from the backup.",
-                peer.short()
-            ))?;
-            peer
+    let claims = observer.claims().await;
+    let groups: BTreeMap<_, _> = claims.iter().map(|it| (it.group, &it.name)).collect();
+    let mut targets = Vec::new();
+    for (group, name) in groups {
+        match Target::among(observer, &claims, &group.to_string(), options.credentials).await? {
+            Ok(target) => targets.push(check_tickets(target)?),
+            Err(denial) => eprintln!("warning: skipping group {name}: {denial}"),
         }
-        (leader, _) => leader.map_err(Failure::Impossible)?,
-    };
-    print_line(&effect(name, &backup, observer.wall()))?;
-    if backup.omits_events() {
-        print_line(OMITTED_EVENTS)?;
     }
-    if dry_run {
-        print_line("dry run: nothing was changed")?;
-        return Ok(true);
+    if targets.is_empty() {
+        let message = "no reachable peer has opened a group that the credentials permit";
+        return Err(Failure::Impossible(message.to_owned()));
     }
-    if !yes && !confirm().await? {
-        print_line("nothing was changed")?;
-        return Ok(false);
-    }
-    let mut progress = Progress::new("sent");
-    let network = observer.network();
-    let put = network.restore(peer, &target.credentials, &backup, |bytes| {
-        progress.update(bytes);
-    });
-    put.await
-        .map_err(|error| Failure::Impossible(explain(peer, &error)))?;
-    print_line(&format!(
-        "done: group {name} is restored; lagging members will catch up"
-    ))?;
-    Ok(true)
+    Ok(targets)
 }
 
-/// Describes the effect of a restore for the operator.
-fn effect(name: &str, backup: &Backup, now: WallTime) -> String {
-    let age = now
-        .as_micros()
-        .saturating_sub(backup.created_at().as_micros());
-    let age = Duration::from_micros(age);
-    let (of, age) = (backup.name(), human_duration(age));
-    format!(
-        "group {name} will be restored to the state that group {of} had {age} ago.\nAll later \
-         writes to group {name} will be LOST, unless another backup contains them."
-    )
+/// Writes one backup after the other, and returns their total size in bytes.
+async fn write_all(
+    observer: &Observer,
+    options: BackupOptions<'_>,
+    sources: &[Source],
+    out: &mut (dyn AsyncWrite + Send + Unpin),
+) -> Result<u64, Failure> {
+    let mut total = 0;
+    for Source { target, name, peer } in sources {
+        let (mut progress, before, len) = (Progress::new("received"), total, &mut total);
+        let update = move |bytes| {
+            progress.update(bytes);
+            *len = before + bytes;
+        };
+        let taken = observer
+            .network()
+            .backup(*peer, &target.credentials, out, update);
+        let failed = |error| format!("group {name}: {}", explain(*peer, &error));
+        let info = taken.await.map_err(failed).map_err(Failure::Impossible)?;
+        let (index, messages) = (info.version().index, messages_of(&info));
+        options.print_line(&format!(
+            "group {name}: written up to log index {index}{messages}"
+        ))?;
+    }
+    Ok(total)
+}
+
+/// Removes an incomplete backup when it is dropped, also after an interrupt.
+struct PartialFile<'a>(Option<&'a Path>);
+
+impl<'a> PartialFile<'a> {
+    /// Creates a file that only this user can read.
+    fn create(path: &'a Path) -> io::Result<(tokio::fs::File, Self)> {
+        let mut options = OpenOptions::new();
+        let file = options
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(path)?;
+        Ok((file.into(), Self(Some(path))))
+    }
+}
+
+impl Drop for PartialFile<'_> {
+    fn drop(&mut self) {
+        // The command reports the original error, and a restore rejects an incomplete file.
+        let _ = self.0.map(std::fs::remove_file);
+    }
 }

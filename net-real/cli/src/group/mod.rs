@@ -7,6 +7,7 @@ mod backup;
 mod credentials;
 mod plan;
 mod progress;
+mod restore;
 mod target;
 
 use std::io::IsTerminal;
@@ -50,22 +51,20 @@ pub(crate) async fn run(command: GroupCommand) -> Result<bool, Failure> {
     let credentials = Credentials::new(credentials, Some(write_key))?;
     observe(observer, credentials.key(), async |observer| {
         credentials.tickets.present(observer)?;
-        let target = Target::find(observer, &group, &credentials).await?;
         if let Action::Backup(file) | Action::Restore(file) = &action {
-            if target.has_unchecked_tickets {
-                return Err(Failure::Impossible(UNCHECKED_TICKETS.to_owned()));
-            }
             let options = backup::BackupOptions {
-                target: &target,
-                file,
+                credentials: &credentials,
+                group: file.as_ref().map(|_| &*group),
+                file: file.as_deref().unwrap_or(group.as_ref()),
                 dry_run,
                 yes,
             };
             return match action {
                 Action::Backup(_) => backup::create(observer, options).await,
-                _ => backup::restore(observer, options).await,
+                _ => restore::restore(observer, options).await,
             };
         }
+        let target = Target::find(observer, &group, &credentials).await?;
         if target.has_unchecked_tickets {
             eprintln!("warning: {UNCHECKED_TICKETS}");
         }

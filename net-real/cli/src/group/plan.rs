@@ -23,8 +23,9 @@ pub(crate) enum Action {
     Resolve(String),
     /// An entry at which the state machine panics.
     Skip(Cursor),
-    Backup(PathBuf),
-    Restore(PathBuf),
+    /// Holds the file, or `None` with `--all`, where the only argument is the file.
+    Backup(Option<PathBuf>),
+    Restore(Option<PathBuf>),
 }
 
 #[derive(Debug)]
@@ -37,6 +38,33 @@ pub(super) struct Plan {
     pub(super) effect: String,
     /// Whether the operator must confirm the operation.
     pub(super) is_dangerous: bool,
+}
+
+/// Describes the recovery of a group whose `missing` voters are unreachable or suspended.
+fn recovery_effect(group: &Group, survivors: &[PeerId], missing: &[PeerId]) -> String {
+    let is_suspended = |peer: &PeerId| {
+        let mut members = group.members.iter();
+        members.any(|it| it.peer == *peer && it.reports("suspended"))
+    };
+    let (suspended, failed): (Vec<_>, Vec<_>) = missing.iter().copied().partition(is_suspended);
+    let (name, survivors) = (&group.name, list(survivors));
+    let mut lines = vec![format!(
+        "group {name} will be recovered from the state of {survivors}."
+    )];
+    if !suspended.is_empty() {
+        lines.push(format!(
+            "The data of {} is damaged. Writes that no member has intact will be LOST, even if they were acknowledged.",
+            list(&suspended)
+        ));
+    }
+    if suspended.is_empty() || !failed.is_empty() {
+        let failed = list(&failed);
+        lines.push(format!(
+            "Writes that are stored only on {failed} will be LOST, even if they were acknowledged.\n\
+             Continue only if {failed} have failed permanently. If they are only partitioned, both sides will accept writes and conflict."
+        ));
+    }
+    lines.join("\n")
 }
 
 impl Plan {
@@ -113,6 +141,12 @@ impl Plan {
                 );
                 (peers, Operation::Recover, effect)
             }
+            Action::Recover if group.voters.is_empty() => {
+                return Err(format!(
+                    "no reachable member has a usable state of group {name}; start a member that \
+                     has one, or run `smalti group restore` or `smalti group create`"
+                ));
+            }
             Action::Recover => {
                 let missing = group
                     .missing
@@ -130,12 +164,7 @@ impl Plan {
                 let recipients =
                     recipients.ok_or_else(|| format!("group {name} has no voter left"))?;
                 let survivors: Vec<PeerId> = survivors.map(|it| it.peer).collect();
-                let (survivors, missing) = (list(&survivors), list(missing));
-                let effect = format!(
-                    "group {name} will be recovered from the state of {survivors}.\n\
-                     Writes that are stored only on {missing} will be LOST, even if they were acknowledged.\n\
-                     Continue only if {missing} have failed permanently. If they are only partitioned, both sides will accept writes and conflict."
-                );
+                let effect = recovery_effect(group, &survivors, missing);
                 (vec![recipients.peer], Operation::Recover, effect)
             }
             Action::DeclareLost => declare_lost(group)?,
@@ -288,8 +317,10 @@ pub(super) fn leader(group: &Group) -> Result<PeerId, String> {
 
 /// Returns a member that is waiting for the group and can create it.
 pub(super) fn candidate(group: &Group) -> Result<PeerId, String> {
-    let mut members = group.members.iter();
-    let candidate = members.find(|it| it.unavailable.as_ref().is_some_and(|it| it.is_candidate));
+    let candidate = group.members.iter().find(|it| {
+        let has_lost_its_log = it.role == "forming" && it.reports("suspended");
+        has_lost_its_log || it.unavailable.as_ref().is_some_and(|it| it.is_candidate)
+    });
     candidate.map(|it| it.peer).ok_or_else(|| {
         let name = &group.name;
         format!("no writer is waiting for group {name}; run `smalti inspect` for its status")
@@ -338,6 +369,7 @@ mod tests {
     /// 2 is the leader if there is a quorum.
     fn report(has_quorum: bool) -> Report {
         let of = |byte: u8| Peer {
+            disk: None,
             id: peer(byte),
             name: None,
             addresses: Vec::new(),
@@ -367,6 +399,7 @@ mod tests {
             voters: vec![peer(1), peer(2), peer(3)],
             missing: (!has_quorum).then(|| vec![peer(3)]),
             collection: None,
+            next_offset: 0,
             tolerates: 0,
             leases: None,
             members: vec![member(1), member(2)],

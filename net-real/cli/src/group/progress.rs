@@ -1,4 +1,4 @@
-//! Shows the progress of a long transfer on the terminal.
+//! Shows the progress of a long transfer on standard error.
 
 use std::io::{IsTerminal, Write as _, stderr};
 use std::time::{Duration, Instant};
@@ -6,11 +6,15 @@ use std::time::{Duration, Instant};
 /// The delay before the first update, and the interval between updates.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The interval between updates if standard error is not a terminal, where each update is a line.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
 /// A progress line on standard error.
 pub(super) struct Progress {
     verb: &'static str,
     printed_at: Instant,
     has_printed: bool,
+    is_terminal: bool,
 }
 
 impl Progress {
@@ -19,23 +23,28 @@ impl Progress {
             verb,
             printed_at: Instant::now(),
             has_printed: false,
+            is_terminal: stderr().is_terminal(),
         }
     }
 
     /// Reports that `bytes` bytes have been transferred in total.
-    pub(super) fn update(&mut self, bytes: usize) {
-        if self.printed_at.elapsed() >= UPDATE_INTERVAL && stderr().is_terminal() {
+    pub(super) fn update(&mut self, bytes: u64) {
+        let (interval, start, end) = match self.is_terminal {
+            true => (UPDATE_INTERVAL, "\r", ""),
+            false => (LOG_INTERVAL, "", "\n"),
+        };
+        if self.printed_at.elapsed() >= interval {
             self.printed_at = Instant::now();
             self.has_printed = true;
             // If standard error is closed, progress is not needed.
-            let _ = write!(stderr(), "\r{} MiB {}", bytes >> 20, self.verb);
+            let _ = write!(stderr(), "{start}{} MiB {}{end}", bytes >> 20, self.verb);
         }
     }
 }
 
 impl Drop for Progress {
     fn drop(&mut self) {
-        if self.has_printed {
+        if self.has_printed && self.is_terminal {
             let _ = writeln!(stderr());
         }
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use smalti::groups::{GroupCredentials, OperationError, OperationRefused};
-use smalti::{GroupId, PeerId};
+use smalti::{ErrorKind, GroupId, PeerId};
 
 use super::credentials::{Credentials, explain};
 use crate::Failure;
@@ -24,6 +24,7 @@ const SHORT_ID_LEN: usize = 10;
 const HINT: &str = "Start an application that opens the group, also before `create` or `restore`.";
 
 /// The group that a command applies to.
+#[derive(Clone)]
 pub(super) struct Target {
     pub(super) credentials: GroupCredentials,
     /// The peers that have proved that they are writers.
@@ -44,7 +45,19 @@ impl Target {
         credentials: &Credentials,
     ) -> Result<Self, Failure> {
         let claims = observer.claims().await;
-        let (groups, is_by_id) = select(&claims, wanted).map_err(Failure::Impossible)?;
+        let target = Self::among(observer, &claims, wanted, credentials).await?;
+        target.map_err(Failure::Impossible)
+    }
+
+    /// Like [`find`](Self::find) for known `claims`. The inner error describes why the members deny
+    /// access to these credentials.
+    pub(super) async fn among(
+        observer: &Observer,
+        claims: &[Claim],
+        wanted: &str,
+        credentials: &Credentials,
+    ) -> Result<Result<Self, String>, Failure> {
+        let (groups, is_by_id) = select(claims, wanted).map_err(Failure::Impossible)?;
         // If the user has passed no keys, reject a name that matches several groups. Do not pick
         // the group that accepts this operator. If the real group refused the operator, the command
         // would then go to an impostor's open group of the same name.
@@ -55,7 +68,6 @@ impl Target {
         // generate a group id with the same prefix.
         let is_pinned = (is_by_id && wanted.len() >= SHORT_ID_LEN) || credentials.has_keys();
         let claims = claims.iter().filter(|it| groups.contains(&it.group));
-        let observer = &*observer;
         let verifying = claims.clone().map(|claim| async move {
             let name = if is_by_id { &claim.name } else { wanted };
             let of_group = credentials.of(claim.group, name);
@@ -66,6 +78,7 @@ impl Target {
             (claim.peer, of_group, result)
         });
         let (mut targets, mut failures) = (BTreeMap::new(), Vec::new());
+        let mut is_denied = false;
         for (peer, of_group, result) in join_all(verifying).await {
             let group = of_group.group();
             match result {
@@ -83,7 +96,10 @@ impl Target {
                         member.requires_tickets && !credentials.covers_tickets();
                 }
                 Some(Err(OperationError::Refused(OperationRefused::ReadOnly))) => {}
-                Some(Err(error)) => failures.push(explain(peer, &error)),
+                Some(Err(error)) => {
+                    failures.push(explain(peer, &error));
+                    is_denied |= smalti::Error::from(error).kind() == ErrorKind::PermissionDenied;
+                }
                 None => failures.push(format!("peer {}: timed out", peer.short())),
             }
         }
@@ -92,14 +108,18 @@ impl Target {
         }
         let Some((_, target)) = targets.pop_first() else {
             let reasons: String = failures.iter().flat_map(|it| ["\n  ", it]).collect();
-            return Err(Failure::Impossible(format!(
+            let message = format!(
                 "no writer of group '{wanted}' has accepted this operator and proved its membership{reasons}"
-            )));
+            );
+            return match is_denied {
+                true => Ok(Err(message)),
+                false => Err(Failure::Impossible(message)),
+            };
         };
         for failure in failures {
             eprintln!("warning: ignoring the report of {failure}");
         }
-        Ok(target)
+        Ok(Ok(target))
     }
 
     pub(super) const fn group(&self) -> GroupId {

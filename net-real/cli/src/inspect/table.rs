@@ -24,6 +24,8 @@ impl Report {
             with_tolerance(MEMBER_COLUMNS, "TOLERATES"),
             groups,
         );
+        let disks = self.peers.iter().filter_map(disk_row).collect();
+        append(&mut text, DISK_COLUMNS, disks);
         self.append_leases(&mut text);
         // Writing to a string cannot fail.
         let _ = match self.problems.len() {
@@ -118,6 +120,27 @@ pub(crate) fn peer_row(peer: &Peer) -> [String; 6] {
         list(&peer.tags),
         list(&peer.streams),
     ]
+}
+
+/// The columns of [`disk_row`].
+const DISK_COLUMNS: [&str; 6] = ["DISK", "USED", "FREE", "CAPACITY", "DAMAGE", "REPAIRS"];
+
+fn disk_row(peer: &Peer) -> Option<[String; 6]> {
+    let disk = peer.disk?;
+    let mebibytes = |bytes: Option<u64>| {
+        bytes.map_or_else(
+            || "-".to_owned(),
+            |it| format!("{} MiB", it.div_ceil(1 << 20)),
+        )
+    };
+    Some([
+        peer.id.short(),
+        mebibytes(Some(disk.used)),
+        mebibytes(disk.space.map(|space| space.free)),
+        mebibytes(disk.space.map(|space| space.capacity)),
+        disk.damage_found.to_string(),
+        disk.repairs.to_string(),
+    ])
 }
 
 pub(crate) fn stream_row(stream: &Stream) -> [String; 7] {
@@ -253,6 +276,7 @@ mod tests {
 
     fn report() -> Report {
         let of = |byte: u8, tags: &[&str], rtt_us| Peer {
+            disk: None,
             id: peer(byte),
             name: None,
             addresses: vec!["192.0.2.1:4433".parse().unwrap(); usize::from(byte)],
@@ -331,6 +355,7 @@ no problems
             voters: vec![peer(1), peer(2)],
             missing: None,
             collection: None,
+            next_offset: 0,
             tolerates: 0,
             leases: None,
             members: vec![

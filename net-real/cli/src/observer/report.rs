@@ -65,6 +65,8 @@ pub(crate) struct Peer {
     /// Whether the peer responded to the inspection. If not, it is missing from the streams, groups
     /// and functions.
     pub(crate) answers: bool,
+    /// The peer's data directory, if it has one.
+    pub(crate) disk: Option<smalti::monitoring::DiskMetrics>,
 }
 
 #[derive(Debug, Serialize)]
@@ -111,6 +113,9 @@ pub(crate) struct Group {
     pub(crate) missing: Option<Vec<PeerId>>,
     /// The kind of the collection, or `None` for a custom state machine.
     pub(crate) collection: Option<CollectionKind>,
+    /// The offset of the next message of a log, or of the next event of a state machine.
+    #[serde(skip)]
+    pub(crate) next_offset: u64,
     /// The number of further voters that can fail before the group loses its quorum.
     pub(crate) tolerates: usize,
     /// The leases, if the group holds leases and the command has tried to read them.
@@ -155,6 +160,11 @@ pub(crate) struct Member {
 }
 
 impl Member {
+    /// Returns whether the member reports the [`Unavailable`] with this code.
+    pub(crate) fn reports(&self, code: &str) -> bool {
+        self.unavailable.as_ref().is_some_and(|it| it.code == code)
+    }
+
     /// Returns the text of the `STATE` column.
     pub(crate) fn state(&self) -> String {
         let code = self.unavailable.as_ref().map_or("online", |it| it.code);
@@ -249,6 +259,7 @@ impl Report {
             uptime_ms: micros(entry.uptime(now)) / 1_000,
             silent_ms: micros(now.since(entry.updated_at())) / 1_000,
             answers: answers.second.contains_key(entry.id()),
+            disk: answers.second.get(entry.id()).and_then(|it| it.disk),
         });
         let mut report = Self {
             network: network.network_id().to_string(),
@@ -276,7 +287,17 @@ impl Report {
             format!("peer {id} is not responding; it last announced itself {seconds} s ago")
         });
         let groups = self.groups.iter().flat_map(Group::problems);
-        unresponsive.chain(groups).collect()
+        let disks = self.peers.iter().filter_map(|peer| {
+            let (id, disk) = (peer.id.short(), peer.disk?);
+            if disk.is_full {
+                return Some(format!(
+                    "peer {id}: disk full, rejecting new data; remove data or enlarge the volume"
+                ));
+            }
+            (disk.damage_found > disk.repairs)
+                .then(|| format!("peer {id}: stored data is damaged and not repaired yet"))
+        });
+        unresponsive.chain(disks).chain(groups).collect()
     }
 
     pub(crate) fn to_json(&self) -> String {
@@ -386,6 +407,7 @@ fn groups(answers: &InspectionResponses<'_>) -> Vec<Group> {
             voters: latest.voters.to_vec(),
             missing: latest.missing.as_ref().map(|missing| missing.to_vec()),
             collection: latest.collection,
+            next_offset: latest.next_offset,
             tolerates: healthy.saturating_sub(latest.voters.len() / 2 + 1),
             leases: None,
             members: members.collect(),

@@ -311,6 +311,7 @@ mod tests {
             voters: Vec::new(),
             missing: None,
             collection: None,
+            next_offset: 0,
             tolerates: 0,
             leases: None,
             members: vec![Member {

@@ -153,7 +153,7 @@ async fn a_large_state_in_memory_is_not_encoded_on_the_executor() {
 }
 
 #[tokio::test]
-async fn a_downloaded_snapshot_is_restored_after_a_restart_unless_it_is_corrupt() {
+async fn a_downloaded_snapshot_is_restored_after_a_restart_or_repaired_if_it_is_corrupt() {
     let scratch = GroupScratchDir::new("download");
     bounded(async {
         let start = async |bootstrap: Option<&Network>, name: &str| {
@@ -175,10 +175,8 @@ async fn a_downloaded_snapshot_is_restored_after_a_restart_unless_it_is_corrupt(
             std::fs::write(file, bytes).unwrap();
         }
         let (second, group) = start(Some(&first), "second").await;
-        let Err(JoinError::Storage { error, .. }) = group else {
-            panic!("the corruption was not reported");
-        };
-        assert!(error.to_string().contains("snapshot-"), "{error}");
+        wait_for_count(group.as_ref().unwrap(), count).await;
+        assert_eq!(second.metrics().read().disk.unwrap().damage_found, 1);
         assert!(!HAS_RESTORED_INCOMPLETE.load(Ordering::Relaxed));
         second.shutdown().await;
         first.shutdown().await;

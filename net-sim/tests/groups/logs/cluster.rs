@@ -188,3 +188,31 @@ impl LogCluster {
         Log::builder(&node, LOG).with_config(config).consumer()
     }
 }
+
+impl LogCluster {
+    /// Opens a durable log of strings on each host, and waits until all hosts vote.
+    pub(super) async fn open_texts<const N: usize>(
+        &self,
+        hosts: [&str; N],
+        retention: Retention,
+    ) -> [Log<String>; N] {
+        let open = async |node: Network| {
+            let builder = Log::<String>::builder(&node, LOG).with_config(super::durable());
+            let log = builder.with_retention(retention).open().await;
+            let log = log.expect("the settings are valid");
+            until(|| log.status().voters.len() >= N).await;
+            log
+        };
+        self.on_each(hosts, open).await
+    }
+}
+
+/// Returns the message of 10 kB for `offset`.
+pub(super) fn text(offset: u64) -> String {
+    format!("{offset:010000}")
+}
+
+pub(super) async fn append_texts(log: &Log<String>, offsets: std::ops::Range<u64>) {
+    let results = log.append_many(offsets.clone().map(text)).await;
+    assert_eq!(results, Vec::from_iter(offsets.map(Ok)));
+}

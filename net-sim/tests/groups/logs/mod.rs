@@ -5,12 +5,15 @@
 
 mod access;
 mod appending;
+mod backups;
 mod cluster;
 mod consumer_groups;
 mod event_digests;
 mod failover;
+mod full_disks;
 #[cfg(feature = "testing")]
 mod mutants;
+mod repair;
 mod retention;
 mod reused_offsets;
 mod sequencer;

@@ -3,7 +3,9 @@
 use smalti_base::{Mutant, assert_noticed};
 use smalti_core::groups::ConsensusConfig;
 
-use super::{appending, consumer_groups, event_digests, failover, reused_offsets, storage, timers};
+use super::{
+    appending, backups, consumer_groups, event_digests, failover, reused_offsets, storage, timers,
+};
 
 fn assert_detected(mutant: Mutant, test: fn(ConsensusConfig)) {
     assert_noticed(&[(mutant, test)], |mutant| {
@@ -128,5 +130,21 @@ fn event_digest_lost_in_snapshot() {
     assert_detected(
         Mutant::EventDigestLostInSnapshot,
         event_digests::assert_equivalent_events_are_accepted,
+    );
+}
+
+#[test]
+fn restore_into_messages() {
+    assert_detected(
+        Mutant::RestoreIntoMessages,
+        backups::assert_other_messages_prevent_a_restore,
+    );
+}
+
+#[test]
+fn commands_during_restore() {
+    assert_detected(
+        Mutant::CommandsDuringRestore,
+        backups::assert_interrupted_restore_continues,
     );
 }

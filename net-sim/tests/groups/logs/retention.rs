@@ -109,25 +109,6 @@ fn removed_messages_stay_removed_if_the_limit_is_lifted() {
 }
 
 #[test]
-fn a_restored_consumer_group_reports_the_messages_that_the_backup_lacks() {
-    run(1, async |cluster| {
-        let (node, [log]) = (cluster.node("a"), cluster.open(["a"], &durable()).await);
-        log.consumer_group("workers").join().await?;
-        append(&log, 0..25).await;
-        let backup = node.groups().backup(log.group_id()).await?;
-        log.delete().await?;
-        let [log] = cluster.open(["a"], &durable()).await;
-        node.groups().restore(log.group_id(), &backup).await?;
-        append(&log, 25..26).await;
-        let mut worker = log.consumer_group("workers").join().await?;
-        let missed = LogError::Missed { messages: 25 };
-        assert_eq!(soon(worker.recv()).await.err(), Some(missed));
-        assert_eq!(soon(worker.recv()).await?.offset, 25);
-        Ok(())
-    });
-}
-
-#[test]
 fn a_restart_does_not_extend_the_age_limit() {
     run_with(1, compacting(ConsensusConfig::default()), async |cluster| {
         let retention = Retention::default().max_age(80 * SECOND);

@@ -1,6 +1,7 @@
 //! Recoveries and restores that assign offsets a second time.
 
 use smalti_core::Consumer;
+use smalti_core::groups::Backup;
 use smalti_core::groups::{ConsensusConfig, GroupStatus, Stopped};
 use smalti_core::streams::Start;
 
@@ -53,25 +54,24 @@ fn a_restore_stops_only_the_consumers_that_have_received_lost_messages() {
         append(&log, 0..5).await;
         receive(&mut consumer, 0..3).await;
         let behind = Start::After(consumer.position());
-        let backup = node.groups().backup(log.group_id()).await?;
+        let mut backup = Vec::new();
+        node.groups().backup(log.group_id(), &mut backup).await?;
 
-        // A log that still exists retains its messages, and does not reuse their offsets.
-        append(&log, 5..8).await;
-        node.groups().restore(log.group_id(), &backup).await?;
-        append(&log, 8..10).await;
+        append(&log, 5..10).await;
         receive(&mut consumer, 3..10).await;
         let ahead = Start::After(consumer.position());
 
         log.delete().await?;
         until(|| log.status().stopped.is_some()).await;
         let [log] = cluster.open(["a"], &durable()).await;
-        node.groups().restore(log.group_id(), &backup).await?;
+        node.groups()
+            .restore(log.group_id(), Backup::open(&backup[..]).await?)
+            .await?;
         append(&log, 5..12).await;
         assert_stops_at(log.consumer().start(ahead).build()?, 5).await;
-        // A backup does not contain the messages.
         let mut behind = log.consumer().start(behind).build()?;
-        receive(&mut behind, 5..12).await;
-        assert_eq!(missed(&behind), 2);
+        receive(&mut behind, 3..12).await;
+        assert_eq!(missed(&behind), 0);
         Ok(())
     });
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use smalti_core::groups::Backup;
 use smalti_core::groups::{ConsensusConfig, Group, Storage};
 use smalti_core::streams::Start;
 use smalti_core::{Consistency, Consumer};
@@ -119,11 +120,14 @@ fn a_restored_timer_fires_after_the_time_that_remained_at_the_backup() {
         // A backup has the time of the last entry.
         group.execute(Block).await?;
         let remaining = due - cluster.now();
-        let backup = node.groups().backup(group.id()).await?;
+        let mut backup = Vec::new();
+        node.groups().backup(group.id(), &mut backup).await?;
         assert_fires_at(cluster, &group, due).await;
 
         sleep(20 * SECOND).await;
-        node.groups().restore(group.id(), &backup).await?;
+        node.groups()
+            .restore(group.id(), Backup::open(&backup[..]).await?)
+            .await?;
         assert_fires_at(cluster, &group, cluster.now() + remaining).await;
         Ok(())
     });

@@ -7,7 +7,7 @@ use super::jobs::JobPurpose;
 use super::stages::Goal;
 use super::{GroupMachine, UNCOMMITTED_MAX};
 use crate::snapshots::{CatchUp, CatchUpOutput, Gap};
-use crate::{Generation, Index, Job, Member, Position, Role, Snapshot};
+use crate::{DiskLevel, Generation, Index, Job, Member, Position, Role, Snapshot};
 
 impl GroupMachine {
     /// Updates the catch-up after an append from the leader. `is_gap` specifies whether entries are
@@ -41,6 +41,11 @@ impl GroupMachine {
         self.abandon_stalled_install(commit);
         // The member resumes its catch-up after the snapshot whose events it is copying.
         if self.transition.is_some() {
+            return;
+        }
+        // Only a snapshot can help a member without space, by applying the group's retention.
+        if self.is_left_behind() && first_retained <= self.group.raft.commit().next() {
+            self.catch_up = None;
             return;
         }
         let sources = self.sources();
@@ -119,6 +124,7 @@ impl GroupMachine {
             && let Some(fetched) = self.catch_up.as_mut().and_then(CatchUp::poll_output)
         {
             match fetched {
+                CatchUpOutput::Entries(entries) if self.refuses(&entries) => self.catch_up = None,
                 CatchUpOutput::Entries(entries) => {
                     let group = &mut self.group;
                     group.raft.append_committed(&mut group.ctx, now, entries);
@@ -173,7 +179,10 @@ impl GroupMachine {
         let part = self
             .catch_ups()
             .find_map(|catch_up| catch_up.unwritten_part());
-        if let Some(part) = part {
+        if part.is_some() && self.group.ctx.limits.disk.level == DiskLevel::Exhausted {
+            // The store deletes the abandoned download, and the next gap starts another one.
+            (self.catch_up, self.switch) = (None, None);
+        } else if let Some(part) = part {
             self.start_job(JobPurpose::WriteDownload, Job::WriteDownload(part));
         }
     }

@@ -107,7 +107,11 @@ impl GroupMachine {
     }
 
     /// Appends commands to this leader's log.
-    pub(super) fn append_commands(&mut self, batch: Batch) {
+    pub(super) fn append_commands(&mut self, mut batch: Batch) {
+        // A placeholder lets the log decide the outcome, even if another leader has the command.
+        if self.lacks_space_for(&batch.commands) {
+            batch.commands = batch.commands.without_data(self.adds_data);
+        }
         let time = self.next_time();
         self.group
             .append_own(Payload::Commands(Batch { time, ..batch }));

@@ -56,6 +56,8 @@ impl GroupMachine {
         let count = commands.count();
         if !self.group.raft.may_write() {
             self.reject(first, count, &Rejection::ReadOnly);
+        } else if self.lacks_space_for(&commands) {
+            self.reject(first, count, &Rejection::DiskFull);
         } else if let Err(rejection) = self.client.execute_many(first, commands) {
             self.reject(first, count, &rejection);
         } else {

@@ -15,15 +15,27 @@ use smalti_base::time::Instant;
 use super::GroupMachine;
 use super::jobs::JobPurpose;
 use super::stages::{DownloadedSnapshot, Transition};
-use crate::events::{EventBatch, EventEpoch, EventHistory, EventRange, EventsWritten, SyncPoint};
+use crate::events::{
+    EventBatch, EventEpoch, EventHistory, EventLineage, EventRange, EventsWritten, SyncPoint,
+};
 use crate::snapshots::EventFetch;
-use crate::{EffectsState, EventsReply, Generation, Job, Message, Output, Payload, StopReason};
+use crate::{
+    DiskLevel, EffectsState, EventsReply, Generation, Job, Message, Output, Payload, StopReason,
+};
 
 impl GroupMachine {
     /// Returns the [effects](crate::Replaced::effects) for a backup of the current state.
     #[must_use]
     pub fn encode_effects(&self) -> Bytes {
         self.replica.effects().with_state(EffectsState::encode)
+    }
+
+    /// Returns the offsets and epochs of the events of the current state, and the first retained
+    /// offset.
+    #[must_use]
+    pub fn retained_events(&self) -> (EventLineage, u64) {
+        let effects = self.replica.effects();
+        effects.with_state(|state| (state.lineage.clone(), state.first_retained(0)))
     }
 
     // ---- Storing events ----
@@ -69,6 +81,9 @@ impl GroupMachine {
 
     /// Starts the next step of the event store.
     pub(super) fn write_events(&mut self) {
+        if self.group.ctx.limits.disk.level == DiskLevel::Exhausted {
+            self.events.trim_to_target();
+        }
         if let Some(write) = self.events.poll_write(self.group.raft.generation()) {
             self.start_job(JobPurpose::WriteEvents, Job::WriteEvents(Box::new(write)));
         }
@@ -135,7 +150,7 @@ impl GroupMachine {
     /// Sets the flag with which acknowledgements tell the leader not to rely on this member's copy.
     pub(super) fn report_missing_events(&mut self) {
         let is_hidden = mutant!(self.group.config, MissingEventsNotReported);
-        let lacks_events = !self.events.is_complete() && !is_hidden;
+        let lacks_events = (!self.events.is_complete() || self.is_repairing()) && !is_hidden;
         self.group.raft.set_lacks_events(lacks_events);
     }
 
@@ -164,6 +179,7 @@ impl GroupMachine {
             EventFetch::new(&group.config, generation, group.raft.me().peer)
         });
         if !self.events.is_backlogged()
+            && group.ctx.limits.disk.level != DiskLevel::Exhausted
             && let Some((peer, request)) = fetch.poll_request(now, wanted, &sources, leader)
         {
             group.send(peer, request);

@@ -21,6 +21,7 @@ pub(super) enum JobPurpose {
     WriteDownload,
     WriteBackup,
     WriteEvents,
+    Verify,
 }
 
 impl GroupMachine {
@@ -83,7 +84,13 @@ impl GroupMachine {
                     self.state_job_finished(now, replica, outcome);
                 }
             },
-            (JobPurpose::ServeChunk(peer, position, number), JobResult::Chunk(bytes)) => {
+            (JobPurpose::ServeChunk(peer, position, number), result) => {
+                let bytes = if let JobResult::Chunk(bytes) = result {
+                    bytes
+                } else {
+                    self.damaged(crate::Damage::Snapshot);
+                    None
+                };
                 let chunk = Message::Chunk {
                     position,
                     number,
@@ -112,6 +119,7 @@ impl GroupMachine {
             (JobPurpose::WriteEvents, JobResult::EventsWritten(written)) => {
                 self.events_written(&written);
             }
+            (JobPurpose::Verify, JobResult::Verified(damage)) => self.verified(now, damage),
             (purpose, result) => debug_assert!(false, "{purpose:?} has ended with {result:?}"),
         }
     }

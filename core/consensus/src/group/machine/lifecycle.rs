@@ -108,6 +108,7 @@ impl GroupMachine {
     pub(super) fn leave_deleted(&mut self, now: Instant, is_initial: bool) {
         if is_initial {
             self.group.leave_generation(now);
+            self.group.raft.end_suspension(&mut self.group.ctx);
             self.handle_left_generation();
             self.events.delete();
         } else {

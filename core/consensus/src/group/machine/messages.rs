@@ -120,7 +120,13 @@ impl GroupMachine {
     /// Handles a message from the current incarnation of a member of this generation.
     fn member_message(&mut self, now: Instant, from: Member, message: Message) {
         let is_pre = matches!(message, Message::PreVote(_));
-        let is_backlogged = self.is_backlogged();
+        let mut is_backlogged = self.is_backlogged();
+        if let Message::Append(append) = &message {
+            if self.is_contradicted_by(append) {
+                return;
+            }
+            is_backlogged |= self.refuses(&append.entries);
+        }
         let group = &mut self.group;
         let (raft, ctx) = (&mut group.raft, &mut group.ctx);
         match message {

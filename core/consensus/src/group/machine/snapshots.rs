@@ -44,17 +44,26 @@ impl GroupMachine {
         self.record_events();
     }
 
-    /// Appends a snapshot point if most of a large state was deleted. An idle group would otherwise
-    /// never return the disk space.
-    pub(super) fn request_point_after_deletions(&mut self) {
-        let group = &self.group;
-        if !group.ctx.disk.is_persistent() || self.replica.is_lent() || self.unrestored.is_some() {
+    /// Appends a snapshot point if the log exceeds its budget, or if most of a large state was
+    /// deleted. An idle group would otherwise never return the memory and the disk space.
+    pub(super) fn request_snapshot_point(&mut self, now: Instant) {
+        let (group, replica) = (&self.group, &self.replica);
+        let is_pending = self.encoder.requested_point.index > replica.applied().index
+            && group.raft.log().has(self.encoder.requested_point);
+        if !group.accepts_commands() || is_pending || replica.is_lent() || self.unrestored.is_some()
+        {
             return;
         }
-        let size_hint = || self.replica.state().size_hint();
-        let is_due = group.accepts_commands() && self.encoder.has_shrunk(size_hint);
-        if !std::mem::replace(&mut self.encoder.has_requested_point, is_due) && is_due {
+        let latest = replica.latest_point();
+        let growth = replica.log_bytes() - latest.map_or(0, |point| point.log_bytes);
+        let has_shrunk = |size_hint: &dyn Fn() -> usize| self.encoder.has_shrunk(size_hint);
+        let has_shrunk = group.ctx.disk.is_persistent()
+            && has_shrunk(&|| replica.state().size_hint())
+            && !latest.is_some_and(|point| has_shrunk(&|| point.size_hint));
+        if has_shrunk || growth >= self.snapshot_distance() {
+            self.group.raft.record_input(&self.group.ctx, now, true);
             self.group.append_own(Payload::SnapshotPoint);
+            self.encoder.requested_point = self.group.raft.last();
         }
     }
 
@@ -76,6 +85,7 @@ impl GroupMachine {
 
     /// Completes the current encoding, responds to the waiting peers, and starts the next step.
     fn advance_encoding(&mut self, now: Instant) {
+        self.encoder.abandon_if_too_large(&mut self.group.ctx);
         let is_in_memory = self.complete_encoding(now);
         if !self.replica.is_lent() && self.unrestored.is_none() {
             for (from, above) in std::mem::take(&mut self.state_requests).into_values() {
@@ -107,14 +117,15 @@ impl GroupMachine {
         };
         let is_awaited = !self.encoder.waiting.is_empty();
         let is_durable = self.group.ctx.disk.is_persistent();
-        let is_saved = self.saving.should_save(point.position.index);
+        let is_saved = self.saving.should_save(point.position.index)
+            && self.encoder.fits(point, &self.group.ctx);
         let is_base = |base: &Arc<Frozen>| Arc::ptr_eq(base, point);
         let is_new = is_saved || !(is_durable || self.encoder.base.as_ref().is_some_and(is_base));
         if !is_new && !is_awaited {
             return;
         }
         let point = point.clone();
-        if !is_awaited && !self.encoder.is_due(&point) {
+        if !is_awaited && !self.encoder.is_due(&point) && !self.saving.is_repairing() {
             // Retaining the log until the next check could double the memory of a large state.
             self.encoder.base = (!is_durable).then_some(point);
             return;
@@ -177,6 +188,7 @@ impl GroupMachine {
     /// Saves the latest snapshot if the group is durable, and compacts the log that it covers.
     pub(super) fn advance_compaction(&mut self, now: Instant) {
         self.advance_encoding(now);
+        let distance = self.snapshot_distance();
         let group = &mut self.group;
         // A restart loads the durable snapshot and replays the log. Compacting beyond that snapshot
         // would leave a gap (schedule H25).
@@ -185,11 +197,17 @@ impl GroupMachine {
         if mutant!(group.config, CompactBeyondDurableSnapshot) {
             covered = self.replica.applied().index;
         }
-        if covered == Index::ZERO {
+        if covered == Index::ZERO || group.ctx.disk.is_deferred() {
             return;
         }
         let log = group.raft.log();
-        let wanted = self.saving.window_from(covered, &group.config, log);
+        let (longest, shortest) = self.saving.windows(covered, distance, &group.config, log);
+        // A leader exceeds its budget rather than make a busy follower download a snapshot.
+        let followers = group.raft.leader_state().map(|it| it.progress.iter());
+        let connected = followers.into_iter().flatten();
+        let connected = connected.filter(|(member, _)| group.ctx.is_connected(member));
+        let needed = connected.map(|(_, progress)| progress.matched.next());
+        let wanted = needed.fold(shortest, Index::min).max(longest);
         let seen = (wanted, self.snapshot_cache.changes());
         if wanted <= log.first_retained() {
             return;

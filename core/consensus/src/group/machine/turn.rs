@@ -42,7 +42,7 @@ impl GroupMachine {
             self.commit_and_apply(now);
             self.request_read_indexes(now);
             let last = self.group.raft.last();
-            self.request_point_after_deletions();
+            self.request_snapshot_point(now);
             self.tick(now);
             self.group.advance_stop_request(now);
             self.group.raft.review_voters(&mut self.group.ctx, now);
@@ -66,6 +66,8 @@ impl GroupMachine {
         self.group.raft.confirm_reads(&mut self.group.ctx);
         self.complete_reads(now);
         self.advance_compaction(now);
+        self.advance_repairs();
+        self.limit_state_cache();
         self.advance_events(now);
         self.group.ctx.disk.flush(&mut self.group.ctx.outputs);
         if !self.group.is_stopped() {

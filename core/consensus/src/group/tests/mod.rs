@@ -197,6 +197,7 @@ fn blank(index: u64, term: u64) -> Entry {
 /// Returns the first hello of a peer with an empty log.
 fn hello() -> Hello {
     Hello {
+        disk: DiskLevel::Normal,
         options: SharedOptions::default(),
         leader_timeout: Duration::ZERO,
         preference: LeadershipPreference::Normal,

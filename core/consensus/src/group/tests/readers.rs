@@ -78,6 +78,7 @@ fn writer_only_messages(victim: &Status<'_>) -> Vec<Message> {
         chunks: Vec::new(),
     };
     let surviving = SurvivingState {
+        is_suspended: false,
         has_leader: false,
         has_switched: true,
         sealed: Some(seal(ours)),

@@ -3,7 +3,7 @@
 use smalti_base::value;
 use smalti_consensus::events::EventBatch;
 use smalti_consensus::testing::peer;
-use smalti_consensus::{Input, Job};
+use smalti_consensus::{Damage, DiskLevel, Input, Job, NodeLimits};
 
 use super::trace::Detail;
 use super::{CommandResult, Interpreter};
@@ -11,9 +11,9 @@ use crate::raft::names::name;
 use crate::raft::words::number;
 
 /// The kinds of jobs, as scripts name them.
-const KINDS: [&str; 10] = [
+const KINDS: [&str; 11] = [
     "apply", "restore", "reset", "capture", "recover", "encode", "read", "download", "backup",
-    "events",
+    "events", "verify",
 ];
 
 /// Returns the kind of a job.
@@ -24,6 +24,7 @@ pub(super) fn kind_of(job: &Job) -> String {
         Job::WriteDownload(_) => "download".to_owned(),
         Job::WriteBackup(_) => "backup".to_owned(),
         Job::WriteEvents(_) => "events".to_owned(),
+        Job::Verify => "verify".to_owned(),
     }
 }
 
@@ -55,6 +56,52 @@ impl Interpreter {
             cluster.run_jobs(node);
             Ok(())
         })
+    }
+
+    /// `corrupt NODE COUNT` makes a node that is down lose its vote and its last entries.
+    /// `corrupt NODE log|snapshot` reports damage to a running node. `space NODE LEVEL` sets the
+    /// level of a node's disk. `damaged NODES` shows what the nodes know about their damage.
+    pub(super) fn storage(&mut self, command: &str, words: &[&str]) -> CommandResult {
+        if command == "damaged" {
+            return self.each(words, |this, node| {
+                let status = this
+                    .cluster
+                    .machine(node)
+                    .ok_or("the node is down")?
+                    .status();
+                let (is_suspended, is_repairing) = (status.is_suspended, status.is_repairing);
+                let is_retained = this.cluster.node(node).disk.image.is_damaged();
+                let line = format!(
+                    "  {}: suspended={is_suspended} repairing={is_repairing} \
+                     retains_damaged_files={is_retained}",
+                    name(node)
+                );
+                this.cluster.hooks.line(Detail::Events, &line);
+                Ok(())
+            });
+        }
+        let [node, what] = words else {
+            return Err(format!("{command} requires a node and one more word"));
+        };
+        let node = number(node)?;
+        let limits = |level| {
+            let mut limits = NodeLimits::default();
+            limits.disk.level = level;
+            Input::Limits(limits)
+        };
+        let input = match (command, *what) {
+            ("space", "normal") => limits(DiskLevel::Normal),
+            ("space", "low") => limits(DiskLevel::Low),
+            ("space", "exhausted") => limits(DiskLevel::Exhausted),
+            ("corrupt", "log") => Input::Damaged(Damage::Entries),
+            ("corrupt", "snapshot") => Input::Damaged(Damage::Snapshot),
+            (_, count) => {
+                let count = count.parse().map_err(|_| format!("unknown word {count}"))?;
+                self.cluster.node_mut(node).disk.image.corrupt(count);
+                return Ok(());
+            }
+        };
+        self.input(node, [input])
     }
 
     /// `damage NODE OFFSET` damages a stored event, and a reader on the node notices that unless

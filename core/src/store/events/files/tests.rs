@@ -72,7 +72,7 @@ fn with_ten_events() -> Arc<MemoryDisk> {
 }
 
 fn read(files: &EventFiles, range: EventRange) -> FileRead {
-    read_range(&*files.disk, &files.files, &mut None, range).unwrap()
+    read_range(&*files.disk, &files.files, &mut None, range, READ_LEN).unwrap()
 }
 
 /// Flips a bit in the event with the offset 5.

@@ -1,0 +1,123 @@
+//! The background tasks that watch a node's disk and distribute its resources.
+
+use smalti_base::time::Duration;
+use smalti_consensus::DiskLevel;
+
+use super::registry::Groups;
+use crate::groups::status::metrics::DiskMetrics;
+use crate::groups::worker::inbox::Event;
+use crate::runtime::run_blocking;
+use crate::store::Store;
+use crate::store::verification::Verification;
+
+/// The interval at which an idle disk is measured, and the interval while it is full.
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+const FULL_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The time between the start of the node and its first verification.
+const VERIFY_DELAY: Duration = Duration::from_secs(10);
+
+/// The pause between two verifications is one second for this many bytes, within the bounds below.
+/// Small stores are thus verified often at a negligible cost.
+const BYTES_PER_PAUSE_SECOND: u64 = 100_000;
+const PAUSE_SECONDS_MIN: u64 = 60;
+const PAUSE_SECONDS_MAX: u64 = 24 * 3_600;
+
+impl Groups {
+    pub(super) fn start_maintenance(&self) {
+        let tasks = &self.0.tasks;
+        tasks.spawn("distribute memory", self.clone().announce_share());
+        if let Some(store) = &self.0.resources.store {
+            tasks.spawn(
+                "announce free space",
+                self.clone().announce_space(store.clone()),
+            );
+            tasks.spawn("measure the disk", self.clone().measure_disk(store.clone()));
+            tasks.spawn("verify the disk", self.clone().verify_disk(store.clone()));
+        }
+    }
+
+    /// Returns the state of the data directory, if the node has one.
+    pub(crate) fn disk_metrics(&self) -> Option<DiskMetrics> {
+        let resources = &self.0.resources;
+        Some(DiskMetrics {
+            is_full: resources.store.as_ref()?.limits().get().level != DiskLevel::Normal,
+            ..resources.with_disk(|disk| *disk)
+        })
+    }
+
+    async fn announce_share(self) {
+        let mut share = self.0.resources.cache_share.subscribe();
+        while share.changed().await.is_ok() {
+            self.announce_limits();
+        }
+    }
+
+    async fn announce_space(self, store: Store) {
+        let mut limits = store.limits().subscribe();
+        while limits.changed().await.is_ok() {
+            self.announce_limits();
+        }
+    }
+
+    fn announce_limits(&self) {
+        for group in self.joined() {
+            self.send_event(group, Event::LimitsChanged);
+        }
+    }
+
+    /// Notices space that another process or the removal of events has taken or freed.
+    async fn measure_disk(self, store: Store) {
+        let (tasks, mut limits) = (&self.0.tasks, store.limits().subscribe());
+        while let Some(disk) = self.0.skipped.disk().await {
+            store.probe().await;
+            let measure = move || (disk.usage(), disk.space());
+            let measured = run_blocking(&**tasks.runtime(), "measure the disk", measure).await;
+            // After an error, the metrics show the previous measurement.
+            if let Some((Ok(used), Ok(space))) = measured {
+                let resources = &self.0.resources;
+                resources.with_disk(|disk| (disk.used, disk.space) = (used, space));
+            }
+            let full = async { drop(limits.wait_for(|it| it.level != DiskLevel::Normal).await) };
+            if tasks
+                .timeout(PROBE_INTERVAL, "measure the disk", full)
+                .await
+                .is_some()
+            {
+                self.sleep(FULL_PROBE_INTERVAL, "measure the disk").await;
+            }
+        }
+    }
+
+    async fn verify_disk(self, store: Store) {
+        self.sleep(VERIFY_DELAY, "verify the disk").await;
+        loop {
+            let mut is_complete = self.0.resources.verify_shared().await;
+            let mut len = 0;
+            for (group, events) in self.durable_event_stores() {
+                let verification = Verification {
+                    store: store.clone(),
+                    group,
+                    events,
+                    is_background: true,
+                };
+                let report = |damage| drop(self.send_event(group, Event::Damaged(damage)));
+                let verified = verification.run(&report).await;
+                is_complete &= verified.is_some();
+                len += verified.unwrap_or(0);
+            }
+            let seconds = if is_complete {
+                len / BYTES_PER_PAUSE_SECOND
+            } else {
+                0
+            };
+            let pause = Duration::from_secs(seconds.clamp(PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX));
+            self.sleep(pause, "verify the disk").await;
+        }
+    }
+
+    async fn sleep(&self, duration: Duration, name: &'static str) {
+        let runtime = self.0.tasks.runtime();
+        runtime.sleep_until(runtime.now() + duration, name).await;
+    }
+}

@@ -1,0 +1,120 @@
+//! The disk and the memory that the groups of a node share.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+
+use smalti_base::id::GroupId;
+use smalti_base::sync::IgnorePoison;
+use smalti_consensus::{DiskLimits, NodeLimits};
+
+use crate::groups::status::metrics::DiskMetrics;
+use crate::store::Store;
+use crate::store::events::budget::EventBudget;
+use crate::watch;
+
+/// The default memory budget in bytes.
+pub(crate) const CACHE_BYTES: u64 = 32 << 20;
+
+/// The shared resources of a node's groups.
+pub(in crate::groups) struct NodeResources {
+    pub(in crate::groups) store: Option<Store>,
+    pub(in crate::groups) events: EventBudget,
+    cache_bytes: u64,
+    /// The number of bytes that each group could cache.
+    demands: Mutex<BTreeMap<GroupId, u64>>,
+    /// The number of bytes that any one group may cache.
+    pub(in crate::groups) cache_share: watch::Sender<u64>,
+    disk: Mutex<DiskMetrics>,
+}
+
+impl NodeResources {
+    pub(in crate::groups) fn new(store: Option<Store>, cache_bytes: u64) -> Self {
+        Self {
+            store,
+            events: EventBudget::default(),
+            cache_bytes,
+            demands: Mutex::default(),
+            cache_share: watch::Sender::new(cache_bytes),
+            disk: Mutex::default(),
+        }
+    }
+
+    /// Returns the current limits of a group.
+    pub(super) fn limits(&self, is_durable: bool) -> NodeLimits {
+        let store = self.store.as_ref().filter(|_| is_durable);
+        NodeLimits {
+            disk: store.map_or_else(DiskLimits::default, |store| store.limits().get()),
+            cache_bytes: self.cache_share.get(),
+        }
+    }
+
+    /// Returns the demand of a group that has applied `log_bytes`. It is rounded up to a power of
+    /// two, so that the shares rarely change.
+    pub(super) fn demand_of(&self, log_bytes: u64) -> u64 {
+        let rounded = log_bytes.max(16 << 10).checked_next_power_of_two();
+        rounded.unwrap_or(u64::MAX).min(self.cache_bytes)
+    }
+
+    /// Sets the demand of `group`, which is zero once the group has ended.
+    pub(super) fn set_demand(&self, group: GroupId, demand: u64) {
+        let mut demands = self.demands.lock().ignore_poison();
+        match demand {
+            0 => demands.remove(&group),
+            _ => demands.insert(group, demand),
+        };
+        let share = fair_share(self.cache_bytes, demands.values().copied().collect());
+        self.cache_share
+            .send_if_modified(|before| std::mem::replace(before, share) != share);
+    }
+
+    /// Verifies and repairs the files that the groups share. Returns `false` after an error.
+    pub(in crate::groups) async fn verify_shared(&self) -> bool {
+        let Some(store) = &self.store else {
+            return true;
+        };
+        let verified = store.verify_shared().await;
+        let repaired = *verified.as_ref().unwrap_or(&0);
+        self.with_disk(|disk| {
+            disk.damage_found += repaired;
+            disk.repairs += repaired;
+        });
+        verified.is_ok()
+    }
+
+    /// Passes the metrics of the disk to `access`, which may change them.
+    pub(in crate::groups) fn with_disk<T>(&self, access: impl FnOnce(&mut DiskMetrics) -> T) -> T {
+        access(&mut self.disk.lock().ignore_poison())
+    }
+}
+
+/// Returns the highest limit per group at which all groups fit into `budget` (max-min fairness),
+/// rounded down to a multiple of 64 KiB.
+fn fair_share(budget: u64, mut demands: Vec<u64>) -> u64 {
+    demands.sort_unstable();
+    let mut left = budget;
+    for (satisfied, demand) in demands.iter().enumerate() {
+        let equal = left / (demands.len() - satisfied) as u64;
+        if *demand > equal {
+            return equal - equal % (64 << 10);
+        }
+        left -= demand;
+    }
+    budget
+}
+
+#[cfg(test)]
+mod tests {
+    use super::fair_share;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn busy_groups_share_what_the_small_ones_leave() {
+        assert_eq!(fair_share(32 * MIB, vec![MIB, 2 * MIB]), 32 * MIB);
+        assert_eq!(fair_share(32 * MIB, vec![32 * MIB; 4]), 8 * MIB);
+        assert_eq!(
+            fair_share(32 * MIB, vec![32 * MIB, 2 * MIB, 32 * MIB]),
+            15 * MIB
+        );
+    }
+}

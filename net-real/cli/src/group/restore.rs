@@ -1,0 +1,307 @@
+//! `smalti group restore`.
+
+use std::io::SeekFrom;
+use std::time::Duration;
+
+use smalti::groups::{Backup, BackupError, BackupInfo};
+use smalti::primitives::WallTime;
+use smalti::{GroupId, PeerId};
+use tokio::fs::File;
+use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncSeekExt, BufReader};
+
+use super::backup::{BackupOptions, check_tickets, messages_of};
+use super::credentials::explain;
+use super::plan::{candidate, find, leader};
+use super::progress::Progress;
+use super::target::Target;
+use super::{confirm, print_line};
+use crate::Failure;
+use crate::inspect::table::human_duration;
+use crate::observer::Observer;
+
+const OMITTED_EVENTS: &str = "warning: a node wrote this backup before it replaced its state, so \
+                              it contains no log messages or emitted events";
+
+/// How long an application may take to open a group after the previous groups were restored.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(15);
+
+const BUFFER_LEN: usize = 1 << 20;
+
+/// A group to restore, and the member that receives its backup.
+struct Destination {
+    target: Target,
+    name: String,
+    peer: PeerId,
+}
+
+/// Replaces the state of the selected groups with the contents of a backup.
+pub(super) async fn restore(
+    observer: &mut Observer,
+    options: BackupOptions<'_>,
+) -> Result<bool, Failure> {
+    let failed = |error: std::io::Error| unreadable(options, &error.into());
+    if options.is_piped() {
+        return restore_stream(observer, options, BufReader::new(tokio::io::stdin())).await;
+    }
+    let file = File::open(options.file).await.map_err(failed)?;
+    let is_seekable = file.metadata().await.map_err(failed)?.is_file();
+    let file = BufReader::with_capacity(BUFFER_LEN, file);
+    match is_seekable {
+        true => restore_file(observer, options, file).await,
+        false => restore_stream(observer, options, file).await,
+    }
+}
+
+fn unreadable(options: BackupOptions<'_>, error: &BackupError) -> Failure {
+    let file = options.file.display();
+    Failure::Impossible(format!("failed to read the backup {file}: {error}"))
+}
+
+/// Verifies the whole file, and checks each group that is open, before it changes any group.
+async fn restore_file(
+    observer: &mut Observer,
+    options: BackupOptions<'_>,
+    mut file: BufReader<File>,
+) -> Result<bool, Failure> {
+    let failed = |error| unreadable(options, &error);
+    let mut backups = list_backups(&mut file).await.map_err(failed)?;
+    let named = named_target(observer, options).await?;
+    if let Some(target) = named.as_ref().filter(|_| backups.len() > 1) {
+        backups.retain(|(_, info)| info.group() == target.group());
+        if backups.is_empty() {
+            let message = "the file has several backups, but none of this group";
+            return Err(Failure::Impossible(message.to_owned()));
+        }
+    }
+    let (mut planned, mut unopened) = (Vec::new(), Vec::new());
+    for (position, info) in backups {
+        if named.is_some() || is_open(observer, info.group()).await {
+            let plan = plan(observer, options, named.clone(), &info).await?;
+            planned.extend(plan.map(|plan| (position, plan)));
+        } else {
+            let name = info.name();
+            print_line(&format!(
+                "group {name} will be restored if an application opens it after the other groups."
+            ))?;
+            unopened.push((position, info));
+        }
+    }
+    if planned.is_empty() {
+        let message =
+            "no reachable peer has opened a group of this backup that the credentials permit";
+        return Err(Failure::Impossible(message.to_owned()));
+    }
+    if options.dry_run {
+        print_line("dry run: nothing was changed")?;
+        return Ok(true);
+    }
+    if !options.yes && !confirm().await? {
+        print_line("nothing was changed")?;
+        return Ok(false);
+    }
+    // An application may open a group only after another one is online.
+    loop {
+        for (position, destination) in planned.drain(..) {
+            let start = file.seek(SeekFrom::Start(position)).await;
+            start.map_err(|error| failed(error.into()))?;
+            let backup = Backup::open(&mut file).await.map_err(failed)?;
+            send(observer, &destination, backup).await?;
+        }
+        let groups: Vec<_> = unopened.iter().map(|(_, info)| info.group()).collect();
+        let Some(index) = wait_until_any_is_open(observer, &groups).await else {
+            break;
+        };
+        let (position, info) = unopened.remove(index);
+        let plan = plan(observer, options, None, &info).await?;
+        planned.extend(plan.map(|plan| (position, plan)));
+    }
+    for (_, info) in &unopened {
+        report_unopened(info);
+    }
+    Ok(unopened.is_empty())
+}
+
+async fn is_open(observer: &mut Observer, group: GroupId) -> bool {
+    observer.claims().await.iter().any(|it| it.group == group)
+}
+
+/// Returns the index of a group that a peer has opened, or `None` after [`OPEN_TIMEOUT`].
+async fn wait_until_any_is_open(observer: &mut Observer, groups: &[GroupId]) -> Option<usize> {
+    for _ in (0..OPEN_TIMEOUT.as_secs()).filter(|_| !groups.is_empty()) {
+        let claims = observer.claims().await;
+        let is_claimed = |group: &GroupId| claims.iter().any(|it| it.group == *group);
+        if let Some(index) = groups.iter().position(is_claimed) {
+            return Some(index);
+        }
+        observer.sleep(Duration::from_secs(1)).await;
+    }
+    None
+}
+
+fn report_unopened(info: &BackupInfo) {
+    let name = info.name();
+    eprintln!(
+        "error: group {name} was not restored, because no reachable peer had opened it; once an \
+         application has, repeat the command with `{name}` instead of `--all`"
+    );
+}
+
+/// Verifies the backups in a file, and returns the position and the description of each.
+async fn list_backups(file: &mut BufReader<File>) -> Result<Vec<(u64, BackupInfo)>, BackupError> {
+    let mut backups = Vec::new();
+    while backups.is_empty() || !file.fill_buf().await?.is_empty() {
+        let position = file.stream_position().await?;
+        let backup = Backup::open(&mut *file).await?;
+        let info = backup.info().clone();
+        if !info.events().is_empty() {
+            eprintln!("verifying the backup of group {}", info.name());
+        }
+        backup.verify().await?;
+        backups.push((position, info));
+    }
+    Ok(backups)
+}
+
+/// Restores each backup as it arrives, and stops at the first failure.
+async fn restore_stream(
+    observer: &mut Observer,
+    options: BackupOptions<'_>,
+    mut input: impl AsyncBufRead + Send + Unpin,
+) -> Result<bool, Failure> {
+    if !options.yes && !options.dry_run {
+        let message = "a restore from a pipe cannot ask for confirmation; pass --yes";
+        return Err(Failure::Impossible(message.to_owned()));
+    }
+    let failed = |error| unreadable(options, &error);
+    let named = named_target(observer, options).await?;
+    let (mut has_restored, mut is_complete, mut is_last) = (false, true, false);
+    while !is_last {
+        let backup = Backup::open(&mut input).await.map_err(failed)?;
+        let (info, source) = (backup.info(), backup.info().group());
+        let plan = match &named {
+            Some(target) if target.group() != source && !target.is_pinned => None,
+            None if wait_until_any_is_open(observer, &[source]).await.is_none() => {
+                report_unopened(info);
+                is_complete = false;
+                None
+            }
+            _ => plan(observer, options, named.clone(), info).await?,
+        };
+        has_restored |= plan.is_some();
+        match plan.filter(|_| !options.dry_run) {
+            Some(destination) => send(observer, &destination, backup).await?,
+            None => backup.verify().await.map_err(failed)?,
+        }
+        let rest = input.fill_buf().await;
+        let is_empty = rest.map_err(|error| failed(error.into()))?.is_empty();
+        is_last = is_empty || (has_restored && named.is_some());
+    }
+    if !has_restored {
+        let message = "the input has no backup of a selected group; to restore into another group, \
+                       pass its id or its secret";
+        return Err(Failure::Impossible(message.to_owned()));
+    }
+    if options.dry_run {
+        print_line("dry run: nothing was changed")?;
+    }
+    Ok(is_complete)
+}
+
+async fn named_target(
+    observer: &mut Observer,
+    options: BackupOptions<'_>,
+) -> Result<Option<Target>, Failure> {
+    match options.group {
+        Some(group) => Ok(Some(
+            Target::find(observer, group, options.credentials).await?,
+        )),
+        None => Ok(None),
+    }
+}
+
+/// Prints the effect of restoring a backup into the `named` group, or else into its own group.
+/// Returns `None` if the credentials do not permit the latter.
+async fn plan(
+    observer: &mut Observer,
+    options: BackupOptions<'_>,
+    named: Option<Target>,
+    info: &BackupInfo,
+) -> Result<Option<Destination>, Failure> {
+    let (source, of) = (info.group(), info.name());
+    let target = if let Some(target) = named {
+        target
+    } else {
+        let claims = observer.latest_claims();
+        match Target::among(observer, &claims, &source.to_string(), options.credentials).await? {
+            Ok(target) => target,
+            Err(denial) => {
+                eprintln!("warning: skipping group {of}: {denial}");
+                return Ok(None);
+            }
+        }
+    };
+    let target = check_tickets(target)?;
+    // To restore into a group other than the one that was backed up, the user must select it by id
+    // or by key. A name is not enough, because any peer can create a group with that name and would
+    // then receive all data in the backup.
+    if source != target.group() && !target.is_pinned {
+        let target = target.group();
+        return Err(Failure::Impossible(format!(
+            "the backup is of group {source}, but this name refers to group {target}; to restore \
+             into another group, pass its id or its secret"
+        )));
+    }
+    let report = target.observe(observer).await;
+    let group = find(&report, target.group()).map_err(Failure::Impossible)?;
+    let name = group.name.clone();
+    let is_restoring = group.members.iter().any(|it| it.reports("restoring"));
+    if info.is_log() && group.next_offset > 0 && !is_restoring {
+        let error = BackupError::HasMessages;
+        return Err(Failure::Impossible(format!("group {name}: {error}")));
+    }
+    let peer = match (leader(group), candidate(group)) {
+        (Err(_), Ok(peer)) if group.voters.is_empty() => {
+            let short = peer.short();
+            print_line(&format!(
+                "peer {short} creates group {name} from the backup."
+            ))?;
+            peer
+        }
+        (leader, _) => leader.map_err(Failure::Impossible)?,
+    };
+    print_line(&effect(&name, info, observer.wall()))?;
+    if info.omits_events() {
+        print_line(OMITTED_EVENTS)?;
+    }
+    Ok(Some(Destination { target, name, peer }))
+}
+
+async fn send(
+    observer: &Observer,
+    Destination { target, name, peer }: &Destination,
+    backup: Backup<'_>,
+) -> Result<(), Failure> {
+    let mut progress = Progress::new("sent");
+    let update = move |bytes| progress.update(bytes);
+    let restored = observer
+        .network()
+        .restore(*peer, &target.credentials, backup, update);
+    let failed = |error| format!("group {name}: {}", explain(*peer, &error));
+    restored
+        .await
+        .map_err(failed)
+        .map_err(Failure::Impossible)?;
+    print_line(&format!(
+        "done: group {name} is restored; lagging members will catch up"
+    ))
+}
+
+/// Describes the effect of a restore for the operator.
+fn effect(name: &str, info: &BackupInfo, now: WallTime) -> String {
+    let (of, age) = (info.name(), human_duration(now.since(info.created_at())));
+    let messages = messages_of(info);
+    format!(
+        "group {name} will be restored to the state that group {of} had {age} ago{messages}.\nAll \
+         later writes to group {name} will be LOST, unless another backup contains them."
+    )
+}
