@@ -47,6 +47,12 @@ impl Process {
         Ok(process)
     }
 
+    /// Returns the process id.
+    #[must_use]
+    pub fn id(&self) -> u32 {
+        self.child.id()
+    }
+
     /// Writes a line to standard input, which must be piped.
     ///
     /// # Errors

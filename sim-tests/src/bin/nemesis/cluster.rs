@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -162,7 +162,7 @@ impl<'a> ProcessCluster<'a> {
         let directory = self.env.directory;
         if self.is_durable() {
             command.args(["--storage", "durable", "--directory"]);
-            command.arg(directory.join(format!("node-{number}-key-{key}")));
+            command.arg(self.data_directory(number));
         } else {
             command.args(["--storage", "memory"]);
         }
@@ -183,7 +183,10 @@ impl<'a> ProcessCluster<'a> {
             begun: None,
             acknowledged: None,
             acknowledgements: 0,
-            can_read: matches!(workload, Workload::Map | Workload::Ledger),
+            can_read: matches!(
+                workload,
+                Workload::Map | Workload::Ledger | Workload::Stores
+            ),
             has_settled: false,
             may_stop: false,
             reading: None,
@@ -207,6 +210,34 @@ impl<'a> ProcessCluster<'a> {
     /// Returns the parameters for the next start of a node.
     pub(crate) fn start_of(&mut self, number: u32) -> &mut StartParameters {
         self.starts.entry(number).or_default()
+    }
+
+    /// Returns the data directory of a node.
+    pub(crate) fn data_directory(&self, number: u32) -> PathBuf {
+        let key = self.starts.get(&number).map_or(0, |start| start.key);
+        self.env.directory.join(format!("node-{number}-key-{key}"))
+    }
+
+    fn running(&mut self, number: u32) -> Result<&mut RunningNode, Failure> {
+        let node = self.nodes.get_mut(&number);
+        node.ok_or_else(|| format!("node {number} is not running").into())
+    }
+
+    /// Returns the process id of a running node.
+    pub(crate) fn process_id(&mut self, number: u32) -> Result<u32, Failure> {
+        Ok(self.running(number)?.process.id())
+    }
+
+    /// Sends a request to a running node.
+    pub(crate) fn request(&mut self, number: u32, request: &str) -> Result<(), Failure> {
+        Ok(self.running(number)?.process.write_line(request)?)
+    }
+
+    /// Waits until a node exits on its own.
+    pub(crate) fn require_exit(&mut self, number: u32) -> Result<(), Failure> {
+        self.running(number)?.is_leaving = true;
+        let goal = format!("node {number} has exited");
+        self.require(STEP_TIMEOUT, &goal, |it| !it.nodes.contains_key(&number))
     }
 
     /// Returns the bootstrap peer of a node, which is normally node 1. Node 1 itself needs a

@@ -47,6 +47,8 @@ pub(crate) enum Event {
     Settled,
     /// The node's group reports that the node is safe to stop.
     MayStop,
+    /// The node's own files hold all data that its groups retain.
+    Intact,
     /// A consumer received this value, and all earlier values of the same client.
     Received(u64),
     /// A report of the application that the schedule `versions` runs.

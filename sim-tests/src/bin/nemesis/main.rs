@@ -5,6 +5,7 @@
 
 mod checker;
 mod cluster;
+mod disks;
 mod history;
 mod hosts;
 mod kill_all;
@@ -35,8 +36,8 @@ Each node runs in a network namespace on an isolated bridge, which requires root
 iproute2. The namespaces are removed at the end. If a run fails, its logs and history are retained.
 SMALTI_LOG sets the log filter, for example `smalti_core=debug`.
 
-The schedules kill-all and versions have their own workloads and checks, and always use durable
-storage. They run on loopback and require neither root nor network namespaces.
+The schedules kill-all, versions and disks have their own workloads and checks, and always use
+durable storage. They run on loopback and require no network namespaces.
 
 Exit codes:
   0  all runs passed
@@ -58,7 +59,7 @@ struct Cli {
 
 #[derive(Args)]
 struct Options {
-    /// The fault schedule; may be repeated [default: all]
+    /// The fault schedule; may be repeated [default: all except disks]
     #[arg(long, value_enum, value_name = "NAME")]
     schedule: Vec<Schedule>,
     /// The storage of the map; may be repeated [default: both]

@@ -16,7 +16,7 @@ use tracing_subscriber::EnvFilter;
 
 use crate::history::{Event, ranges};
 use crate::settings::Settings;
-use crate::{NodeOptions, Result, kill_all, versions};
+use crate::{NodeOptions, Result, disks, kill_all, versions};
 
 /// The interval between two writes.
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
@@ -41,6 +41,7 @@ pub(crate) enum Workload {
     #[default]
     Map,
     Ledger,
+    Stores,
     OldVersion,
     NewVersion,
 }
@@ -68,12 +69,17 @@ pub(crate) fn run(options: &NodeOptions) -> Result<()> {
         if let Some(directory) = &options.directory {
             builder = builder.with_data_dir(directory);
         }
+        let (first, mut requests) = (options.first, read_requests());
+        if options.workload == Workload::Stores {
+            // This is the request `START`.
+            requests.recv().await;
+        }
         let network = builder.build().await?;
-        let (first, requests) = (options.first, read_requests());
         let workload = async {
             match options.workload {
                 Workload::Map => client(&network, options, settings.consensus, requests).await,
                 Workload::Ledger => kill_all::client(&network, first, requests).await,
+                Workload::Stores => disks::client::run(&network, options, requests).await,
                 Workload::OldVersion => versions::client::<Old>(&network, first, requests).await,
                 Workload::NewVersion => versions::client::<New>(&network, first, requests).await,
             }

@@ -8,7 +8,7 @@ use smalti_sim::rng::{below, between};
 
 use crate::checker::{CheckReport, check};
 use crate::cluster::{ProcessCluster, RESUME_TIMEOUT, StartParameters};
-use crate::{Failure, kill_all, settings, versions};
+use crate::{Failure, disks, kill_all, settings, versions};
 
 /// How long new faults are injected. The last fault may end later.
 const FAULT_PHASE: Duration = Duration::from_secs(20);
@@ -59,6 +59,9 @@ pub(crate) enum Schedule {
     KillAll,
     /// Upgrade, roll back and upgrade again an application whose types change, one node at a time
     Versions,
+    /// Damage each kind of file of one node in each way, and make its disk fail; takes ten minutes,
+    /// and requires strace and the permission to trace a process
+    Disks,
 }
 
 impl Schedule {
@@ -70,7 +73,7 @@ impl Schedule {
     /// Returns whether the schedule has its own workload. Such a schedule requires durable storage
     /// and runs on loopback.
     pub(crate) const fn has_own_workload(self) -> bool {
-        matches!(self, Self::KillAll | Self::Versions)
+        matches!(self, Self::KillAll | Self::Versions | Self::Disks)
     }
 
     /// Runs the schedule and checks the result.
@@ -83,6 +86,7 @@ impl Schedule {
         match self {
             Self::KillAll => kill_all::run(cluster, rounds),
             Self::Versions => versions::run(cluster),
+            Self::Disks => disks::run(cluster, rng),
             _ => {
                 self.inject_faults(cluster, rng)?;
                 cluster.conclude(AFTERMATH)?;
