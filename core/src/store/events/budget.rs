@@ -68,3 +68,18 @@ impl Drop for BufferShare {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{BUFFERS_LEN, EventBudget, READ_LEN};
+
+    #[test]
+    fn consumers_divide_the_buffers_until_they_end() {
+        let budget = EventBudget::default();
+        let first = budget.share();
+        let others: Vec<_> = (1..1_024).map(|_| budget.in_memory().share()).collect();
+        assert_eq!(first.read_len(), BUFFERS_LEN / 1_024);
+        drop(others);
+        assert_eq!(first.read_len(), READ_LEN);
+    }
+}

@@ -129,6 +129,20 @@ fn inspect_prints_a_table_with_reported_tag_names() {
     assert_eq!(text(&output.stderr), "");
 }
 
+#[test]
+fn inspect_shows_the_disk_of_a_node_with_a_data_directory() {
+    let scratch = Scratch::new("disk");
+    let directory = scratch.0.to_str().unwrap();
+    let node = Node::start(&["-n", "disk", "--data-dir", directory, LISTEN[0], LISTEN[1]]);
+    let table = text(&inspect(&["-n", "disk", "-b", &node.line]).stdout);
+    let mut lines = table.lines().skip_while(|line| !line.starts_with("DISK "));
+    let row: Vec<_> = lines.nth(1).unwrap().split_whitespace().collect();
+    assert!(
+        matches!(row[..], [_, _, "MiB", _, "MiB", _, "MiB", "0", "0"]),
+        "{table}"
+    );
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn inspect_names_the_bootstrap_peers_that_a_group_waits_for() {
     let known = Node::start(&["-n", "waiting", LISTEN[0], LISTEN[1]]);

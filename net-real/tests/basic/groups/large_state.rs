@@ -280,3 +280,26 @@ fn snapshot_files(directory: &std::path::Path) -> Vec<PathBuf> {
     let files = files.filter(|it| it.file_name().to_string_lossy().contains("snapshot"));
     files.map(|it| it.path()).collect()
 }
+
+#[tokio::test]
+async fn the_memory_budget_limits_the_log_and_the_change_history() {
+    let overwrite = async |cache_bytes| {
+        let node = builder(None).with_cache_bytes(cache_bytes);
+        let node = node.build().await.unwrap();
+        let map = Map::<u8, String>::builder(&node, "budget");
+        let map = map.online_writer().await.unwrap();
+        let mut changes = map.changes(None);
+        for _ in 0..300 {
+            map.insert(0, "x".repeat(20_000)).await.unwrap();
+        }
+        let has_lagged = changes.next().await.unwrap().is_err();
+        let is_compacted = map.status().first_retained.0 > 100;
+        node.shutdown().await;
+        (is_compacted, has_lagged)
+    };
+    bounded(async {
+        assert_eq!(overwrite(1 << 20).await, (true, true));
+        assert_eq!(overwrite(1 << 30).await, (false, false));
+    })
+    .await;
+}
