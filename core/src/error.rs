@@ -395,7 +395,7 @@ classify! {
         Self::Conflict { .. } | Self::NotLeader(_) => FailedPrecondition,
         Self::TimedOut(_) => TimedOut,
         Self::Stopped { .. } => Stopped,
-        Self::Unknown | Self::Discarded { .. } => Unavailable,
+        Self::Unknown | Self::Discarded { .. } | Self::NotEnoughReplicas(_) => Unavailable,
         Self::OutputLost | Self::UnencodableOutput(_) => ResultLost,
     } applied if |error| !error.is_rejected();
 
@@ -452,6 +452,7 @@ classify! {
         | Self::NotInConflict
         | Self::NotACollection
         | Self::NotMissing | Self::NotPoisoned
+        | Self::Passive
         | Self::NotWaiting => FailedPrecondition,
         Self::Exists => AlreadyExists,
         Self::NotStored => Io,

@@ -12,15 +12,15 @@ groups:
           description: >-
             Reason:{{ range printf "count by (reason) (smalti_group_unavailable{job=%q,group=%q})" $labels.job $labels.group | query }}
             {{ .Labels.reason }}{{ end }}.
-            `smalti inspect` and /readyz report the affected nodes and the remedy.
+            `smalti inspect` reports the affected nodes and the remedy.
       - alert: SmaltiMemberNeedsOperator
-        expr: smalti_group_unavailable{reason=~"stopped|disk_stalled|conflict"}
+        expr: smalti_group_unavailable{reason=~"stopped|disk_stalled|conflict|passive"}
         for: 1m
         labels:
           severity: page
         annotations:
           summary: "Group {{ $labels.group }} cannot serve on {{ $labels.instance }}: {{ $labels.reason }}"
-          description: "`smalti inspect` and /readyz of that node report the remedy."
+          description: "`smalti inspect` reports the remedy."
       - alert: SmaltiMemberIsNotReady
         expr: smalti_group_ready == 0
         for: 2m
@@ -28,6 +28,14 @@ groups:
           severity: warn
         annotations:
           summary: "Group {{ $labels.group }} has not been ready on {{ $labels.instance }} for 2 minutes"
+      - alert: SmaltiGroupIsUnderReplicated
+        expr: max by (job, group) (smalti_group_under_replicated) == 1
+        for: 5m
+        labels:
+          severity: warn
+        annotations:
+          summary: "Group {{ $labels.group }} has too few replicas"
+          description: "Start the missing node, or open or host the group on another node."
       - alert: SmaltiBootstrapPeerIsUnreachable
         expr: max by (job, peer) (smalti_bootstrap_unreachable_seconds) > 600
         labels:
@@ -36,7 +44,7 @@ groups:
           summary: "Bootstrap peer {{ $labels.peer }} has been unreachable for {{ $value | humanizeDuration }}"
           description: "Start it, or remove it from the bootstrap list of every node. New groups require a majority of the list."
       - alert: SmaltiMemberFallsBehind
-        expr: max by (job, group) (smalti_group_committed_index offset 1m) - on (job, group) group_right () smalti_group_applied_index > 0
+        expr: max by (job, group) (smalti_group_committed_index offset 1m) - on (job, group) group_right () (smalti_group_applied_index unless smalti_group_passive == 1) > 0
         for: 1m
         labels:
           severity: warn

@@ -174,6 +174,7 @@ fn write(round: u64) -> Write {
     let has_snapshot = round == 5;
     Write {
         hard_state: Some(HardState {
+            deletions: smalti_consensus::Deletions::NONE,
             incarnation: Incarnation::from_bytes([1; 16]),
             boot: 1,
             runs: Runs::NONE.then(round),

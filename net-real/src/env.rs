@@ -1,6 +1,6 @@
 //! Configuration of a node from environment variables.
 //!
-//! [`FromEnv`] adds `from_env` to [`NetworkBuilder`]. It reads the same variables as `smalti node`,
+//! [`FromEnv`] adds `from_env` to [`NetworkBuilder`]. It reads the variables of `smalti node`,
 //! so an application and the CLI can share one deployment manifest.
 //!
 //! # Examples
@@ -19,6 +19,7 @@
 //! | --- | --- |
 //! | `SMALTI_NETWORK` (required) | the name of the network |
 //! | `SMALTI_NAME` | the name of the node |
+//! | `SMALTI_ZONE` | the zone of the node, or an empty string if it has none |
 //! | `SMALTI_NETWORK_SECRET`, `SMALTI_ACCEPTED_SECRET`, `SMALTI_NODE_KEY` | a secret |
 //! | the same names followed by `_FILE` | the path of a file that contains the secret |
 //! | `SMALTI_LISTEN`, `SMALTI_PROMETHEUS_ADDR` | `IP:PORT` |
@@ -36,8 +37,8 @@
 //!
 //! # Guarantees
 //!
-//! An empty or invalid variable is an error and never falls back to a default. Error messages never
-//! contain a secret.
+//! An invalid variable is an error and never falls back to a default, and so is an empty one other
+//! than `SMALTI_ZONE`. Error messages never contain a secret.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -168,6 +169,12 @@ impl Variables {
             .with_discovery(discovery::Config::builder().with_tags(tags));
         if let Some(name) = self.text("SMALTI_NAME")? {
             builder = builder.with_name(name);
+        }
+        // Kubernetes sets an empty value if the pod has no zone label.
+        let has_zone =
+            (self.0.get(&OsString::from("SMALTI_ZONE"))).is_some_and(|it| !it.is_empty());
+        if has_zone && let Some(zone) = self.text("SMALTI_ZONE")? {
+            builder = builder.with_zone(zone);
         }
         if let Some(secret) = self.secret("SMALTI_NETWORK_SECRET")? {
             builder = builder.with_network_secret(secret);

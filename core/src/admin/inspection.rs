@@ -24,7 +24,7 @@ use crate::streams::Streams;
 const REPORTS_MAX: usize = 10_000;
 
 /// The maximum length of a reported name, in bytes. Longer names are truncated.
-const NAME_LEN_MAX: usize = 100;
+pub(crate) const NAME_LEN_MAX: usize = 100;
 
 /// One part of the response to an inspection.
 #[derive(Debug, Serialize, Deserialize)]
@@ -182,6 +182,25 @@ pub struct GroupReport {
     pub collection: Option<CollectionKind>,
     /// The offset of the next message of a log, or of the next event of a state machine.
     pub next_offset: u64,
+    /// Whether the node is a [passive](crate::groups::GroupStatus::is_passive) member.
+    pub is_passive: bool,
+    /// The number of [replicas](crate::groups::GroupStatus::replicas) that the node can reach.
+    pub replicas: u32,
+    /// Whether the group is [under-replicated](GroupMetrics::is_under_replicated).
+    pub is_under_replicated: bool,
+}
+
+/// A group that exists in the network, returned by
+/// [`Network::list_groups`](crate::Network::list_groups).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ListedGroup {
+    /// The id of the group.
+    pub group: GroupId,
+    /// The name that a member reports, or `None` if no member has answered. It is not verified.
+    pub name: Option<Box<str>>,
+    /// The nodes that store the group's log and may write, according to the catalog.
+    pub members: Vec<PeerId>,
 }
 
 impl GroupReport {
@@ -200,6 +219,9 @@ impl GroupReport {
             is_online: status.is_online,
             missing: status.quorum_lost,
             conflict: status.conflict,
+            is_passive: status.is_passive,
+            replicas: status.replicas,
+            is_under_replicated: metrics.is_under_replicated,
             next_offset: groups.next_offset(metrics.group),
             collection: ExportedCollection::find(groups, metrics.group).map(|it| it.kind),
             // Truncate the cause. It can contain a panic message, which could make the report too
@@ -253,6 +275,14 @@ pub(crate) struct InspectionSources {
 }
 
 impl InspectionSources {
+    /// Returns the reports of those of the `wanted` groups that this node has joined.
+    pub(super) fn group_reports(&self, wanted: &BTreeSet<GroupId>) -> Vec<Report> {
+        let groups = self.groups.metrics().into_iter();
+        let groups = groups.filter(|it| wanted.contains(&it.group));
+        let report = |it| Report::Group(Box::new(GroupReport::new(it, &self.groups)));
+        groups.map(report).collect()
+    }
+
     /// Returns the reports that answer an inspection.
     pub(super) fn reports(&self) -> Vec<Report> {
         let mut reports = Vec::from_iter(self.groups.disk_metrics().map(Report::Disk));
@@ -294,13 +324,15 @@ impl InspectionSources {
     }
 }
 
-/// Inspects `peer` and collects its reports.
+/// Inspects `peer` and collects its reports, or only the reports of `groups`.
 pub(crate) async fn inspect(
     connections: &Connections,
     peer: PeerId,
+    groups: Option<Vec<GroupId>>,
 ) -> Result<Inspection, LinkError> {
     let mut link = connections.open::<AdminProtocol>(peer).await?;
-    link.send(&AdminMessage::Inspect).await?;
+    let request = groups.map_or(AdminMessage::Inspect, AdminMessage::InspectGroups);
+    link.send(&request).await?;
     let mut inspection = Inspection::default();
     for _ in 0..REPORTS_MAX {
         let Some(AdminMessage::Report(report)) = link.recv().await? else {

@@ -110,6 +110,8 @@ pub struct MetricsSnapshot {
     pub groups: Vec<GroupMetrics>,
     /// The functions that have had a handler or caller on this node in the last five minutes.
     pub functions: Vec<FunctionMetrics>,
+    /// Whether the node is starting, and has yet to join groups that it stores or hosts.
+    pub is_joining_groups: bool,
 }
 
 impl Metrics {
@@ -136,6 +138,7 @@ impl Metrics {
     /// This method briefly takes one lock per group, and takes no lock that a hot path waits for.
     #[must_use]
     pub fn read(&self) -> MetricsSnapshot {
+        let groups = self.groups.report_metrics();
         MetricsSnapshot {
             network: self.network,
             peer: self.discovery.local_id(),
@@ -152,17 +155,24 @@ impl Metrics {
             disk_writes: self.store.as_ref().map(Store::writes),
             disk: self.groups.disk_metrics(),
             streams: self.streams.metrics(),
-            groups: self.groups.metrics(),
+            groups: groups.groups,
+            is_joining_groups: groups.is_joining,
             functions: self.functions.metrics(),
         }
     }
 }
 
 impl MetricsSnapshot {
-    /// Returns why the node is not ready, or `None` if all of its groups can serve.
+    /// Returns why the node is not ready, or `None` if it is ready.
     ///
-    /// The text is the body of `/readyz`. It has one line for each
-    /// [unavailable](crate::groups::Unavailable) group, with the reason and the remedy.
+    /// A node that has not been ready yet waits until all groups that its application has opened
+    /// can serve. It also waits for the groups that it only stores or
+    /// [hosts](crate::Network::host), unless they have had no leader for 10 s. Afterwards, only a
+    /// fault of this node makes it unready, such as a stalled disk or a stopped member. A lost
+    /// quorum does not, but [`GroupMetrics::unavailable`] still reports it.
+    ///
+    /// The text is the body of `/readyz`. It has one line for each group that keeps the node from
+    /// being ready, with the [reason](crate::groups::Unavailable) and the remedy.
     ///
     /// # Examples
     /// ```no_run
@@ -180,7 +190,11 @@ impl MetricsSnapshot {
             let (name, reason) = (&group.name, group.unavailable.as_ref()?);
             Some(format!("group {name}: {reason}; {}", reason.remedy()))
         };
-        let lines: Vec<String> = self.groups.iter().filter_map(line).collect();
+        let blocking = self.groups.iter().filter(|it| it.blocks_readiness);
+        let mut lines: Vec<String> = blocking.filter_map(line).collect();
+        if self.is_joining_groups {
+            lines.push("joining the groups that this node stores or hosts; wait".to_owned());
+        }
         (!lines.is_empty()).then(|| lines.join("\n"))
     }
 }

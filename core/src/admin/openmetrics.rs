@@ -221,7 +221,7 @@ fn encode_functions(
 type GroupMetric<'a, T> = (&'static str, &'static str, fn(&'a GroupMetrics) -> T);
 
 fn encode_groups(metrics: &mut MetricsWriter<'_, '_>, groups: &[GroupMetrics]) -> fmt::Result {
-    let gauges: [GroupMetric<u64>; 11] = [
+    let gauges: [GroupMetric<u64>; 14] = [
         (
             "group_leads",
             "1 if this node is the leader of the group.",
@@ -249,12 +249,27 @@ fn encode_groups(metrics: &mut MetricsWriter<'_, '_>, groups: &[GroupMetrics]) -
         ),
         (
             "group_ready",
-            "1 if the group can serve on this node, as reported by /readyz.",
+            "1 if the group can serve on this node.",
             |it| it.unavailable.is_none().into(),
         ),
         ("group_voters", "Number of voters in the group.", |it| {
             it.status.voters.len() as u64
         }),
+        (
+            "group_replicas",
+            "Number of replicas of the group that this node can reach, including its own.",
+            |it| it.status.replicas.into(),
+        ),
+        (
+            "group_under_replicated",
+            "1 if the durable group has lost a replica, or has only one although there are peers.",
+            |it| it.is_under_replicated.into(),
+        ),
+        (
+            "group_passive",
+            "1 if this node stores the group without its state machine.",
+            |it| it.status.is_passive.into(),
+        ),
         (
             "group_term",
             "The latest term that this node has seen.",

@@ -54,6 +54,8 @@ pub(crate) enum AdminMessage {
     Inspect,
     /// One part of an inspection, which is complete when the stream ends.
     Report(Report),
+    /// Requests only the reports of these groups.
+    InspectGroups(Vec<GroupId>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -119,6 +119,9 @@ impl Output<'_> {
             .keyring(group)
             .ok_or(OperationRefused::NotAMember)?
             .gate;
+        if groups.is_passive(group) {
+            return Err(OperationRefused::Passive.into());
+        }
         let export =
             ExportedCollection::find(groups, group).ok_or(OperationRefused::NotACollection)?;
         let status = export.status.get();

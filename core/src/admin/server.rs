@@ -8,7 +8,7 @@ use smalti_base::id::{GroupId, PeerId};
 use smalti_consensus::keys::{AdminSession, MemberProof};
 use tokio::io::AsyncWriteExt;
 
-use super::inspection::InspectionSources;
+use super::inspection::{InspectionSources, Report};
 use super::protocol::{
     AdminAccepted, AdminMessage, AdminProtocol, Command, OperationError, PART_TIMEOUT, Request,
     pipe, recv_part, send_parts, session,
@@ -62,7 +62,11 @@ struct AdminResponder {
 impl AdminResponder {
     async fn run(mut self, first_message: AdminMessage) {
         let responded = match first_message {
-            AdminMessage::Inspect => self.send_reports().await,
+            AdminMessage::Inspect => self.send_reports(self.node.reports()).await,
+            AdminMessage::InspectGroups(groups) => {
+                let reports = self.node.group_reports(&groups.into_iter().collect());
+                self.send_reports(reports).await
+            }
             AdminMessage::Request(request) => self.run_command(&request).await,
             _ => return,
         };
@@ -80,8 +84,7 @@ impl AdminResponder {
             .await;
     }
 
-    async fn send_reports(&mut self) -> Result<(), LinkError> {
-        let reports = self.node.reports();
+    async fn send_reports(&mut self, reports: Vec<Report>) -> Result<(), LinkError> {
         if let Some(permit) = &self.permit {
             permit.charge(reports.len() * REPORT_BYTES);
         }

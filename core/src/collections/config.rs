@@ -2,8 +2,8 @@
 
 use smalti_base::id::{Digest, GroupId, StoreId};
 use smalti_base::time::Duration;
-use smalti_consensus::Config;
 use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteKey, WriteVerifier};
+use smalti_consensus::{Config, LeadershipPreference};
 
 use super::{Cell, Collection, Map, Once, PriorityQueue, Set};
 use crate::groups::{
@@ -34,13 +34,15 @@ pub(crate) const LOG_KIND: &str = "log 1";
 pub struct CollectionConfig {
     consensus: Option<Config>,
     voters: Option<u32>,
+    min_replicas: Option<u32>,
     recover_after: Option<Duration>,
     pub(super) storage: Storage,
     pub(super) command_timeout: Duration,
-    pub(super) votes: bool,
+    votes: bool,
     pub(super) secret: Option<GroupKey>,
     pub(super) write_secret: Option<WriteKey>,
     pub(super) write_verifier: Option<WriteVerifier>,
+    persists_write_secret: bool,
     pub(super) validators: Validators,
     pub(super) join_only: bool,
     pub(crate) version: u32,
@@ -51,6 +53,7 @@ impl Default for CollectionConfig {
         Self {
             consensus: None,
             voters: None,
+            min_replicas: None,
             recover_after: None,
             storage: Storage::InMemory,
             command_timeout: COMMAND_TIMEOUT,
@@ -58,6 +61,7 @@ impl Default for CollectionConfig {
             secret: None,
             write_secret: None,
             write_verifier: None,
+            persists_write_secret: false,
             validators: Validators::default(),
             join_only: false,
             version: 0,
@@ -69,8 +73,9 @@ impl CollectionConfig {
     /// Sets the consensus settings of this collection. The default is the
     /// [node's settings](crate::network::Config::consensus).
     ///
-    /// [`with_voters`](Self::with_voters) and [`with_recover_after`](Self::with_recover_after) take
-    /// precedence, regardless of the order of the calls.
+    /// [`with_voters`](Self::with_voters), [`with_min_replicas`](Self::with_min_replicas) and
+    /// [`with_recover_after`](Self::with_recover_after) take precedence, regardless of the order of
+    /// the calls.
     #[must_use]
     pub fn with_consensus_config(mut self, config: Config) -> Self {
         self.consensus = Some(config);
@@ -111,6 +116,27 @@ impl CollectionConfig {
     #[must_use]
     pub const fn with_voters(mut self, voters: u32) -> Self {
         self.voters = Some(voters);
+        self
+    }
+
+    /// Sets the number of nodes that must store a write before it is acknowledged. The default is
+    /// [`min_replicas`](Config::min_replicas) of the consensus settings, which is 1.
+    ///
+    /// With fewer reachable replicas, writes fail with
+    /// [`NotEnoughReplicas`](crate::groups::CommandError::NotEnoughReplicas). Reads and readiness
+    /// are not affected.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::collections::CollectionConfig;
+    /// use smalti::groups::Storage;
+    ///
+    /// // A canary that is the only node to open the collection cannot write to it.
+    /// let config = CollectionConfig::default().with_storage(Storage::Durable).with_min_replicas(2);
+    /// ```
+    #[must_use]
+    pub const fn with_min_replicas(mut self, replicas: u32) -> Self {
+        self.min_replicas = Some(replicas);
         self
     }
 
@@ -219,6 +245,14 @@ impl CollectionConfig {
         self
     }
 
+    /// Stores the [write secret](Self::with_write_secret) of a durable collection in the data
+    /// directory. See [`GroupBuilder::persist_write_key`].
+    #[must_use]
+    pub const fn persist_write_secret(mut self) -> Self {
+        self.persists_write_secret = true;
+        self
+    }
+
     /// Sets the verifier of the collection's [write secret](Self::with_write_secret).
     ///
     /// Without the secret itself, this node can only read, and opening a writer fails with
@@ -302,6 +336,7 @@ impl CollectionConfig {
     pub(crate) fn consensus(&self, default: &Config) -> Config {
         let mut config = self.consensus.as_ref().unwrap_or(default).clone();
         config.max_voters = self.voters.unwrap_or(config.max_voters);
+        config.min_replicas = self.min_replicas.unwrap_or(config.min_replicas);
         config.recover_after = self.recover_after.or(config.recover_after);
         config
     }
@@ -315,9 +350,12 @@ impl CollectionConfig {
         GroupKey::from_bytes(*digest.as_bytes())
     }
 
-    /// Returns whether a writer with this configuration may become a voter.
-    pub(crate) const fn votes(&self) -> bool {
-        self.votes
+    /// Returns the leadership preference of a writer with this configuration.
+    pub(crate) const fn preference(&self) -> LeadershipPreference {
+        match self.votes {
+            true => LeadershipPreference::Normal,
+            false => LeadershipPreference::Observer,
+        }
     }
 
     /// Returns a builder for the group of the collection `id`, which is of the given kind.
@@ -337,6 +375,9 @@ impl CollectionConfig {
         }
         if let Some(verifier) = self.write_verifier {
             group = group.with_write_verifier(verifier);
+        }
+        if self.persists_write_secret {
+            group = group.persist_write_key();
         }
         if self.join_only {
             group = group.join_only();

@@ -87,6 +87,7 @@ pub use export::CollectionKind;
 pub use generation_change::{CollectionGenerationChange, GenerationChangeCause};
 pub use handle::{Exchanged, Reader, Writer, Written};
 pub use map::{MapReader, MapWriter};
+pub(crate) use opened::CollectionType;
 pub use queue::{PriorityQueueReader, PriorityQueueWriter};
 pub use reapply::{Conflict, Reapplied};
 pub use set::{SetReader, SetWriter};

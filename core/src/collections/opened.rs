@@ -3,6 +3,7 @@
 //! Futures are boxed so that they are compiled once in this crate, instead of once per collection
 //! type in each application.
 
+use std::any::TypeId;
 use std::sync::Arc;
 
 use smalti_base::id::StoreId;
@@ -20,7 +21,10 @@ use super::member::{CollectionMember, MemberShared};
 use super::view::ErasedView;
 use crate::Network;
 use crate::collections::kinds::{Batch, Results};
-use crate::groups::{CommandError, Condition, Consistency, Executed, Group, QueryError};
+use crate::groups::{
+    CommandError, Condition, Consistency, Executed, Group, GroupBuilder, JoinError, LocalReplica,
+    NoOp, QueryError,
+};
 use crate::runtime::BoxFuture;
 use crate::watch;
 
@@ -40,8 +44,8 @@ pub(super) enum OpenMode {
 /// The type-erased result of committing a batch.
 pub(super) type CommitResult = Result<Executed<Results>, WriteError<()>>;
 
-/// An open collection. The collection stops on this node when the last reference is dropped. The
-/// node then leaves an in-memory collection, but remains a member of a durable one.
+/// An open collection. When the last reference is dropped, the node leaves the collection, unless
+/// the collection is durable or hosted.
 pub(super) struct OpenCollection {
     pub(super) id: StoreId,
     /// See [`CollectionConfig::with_version`].
@@ -58,21 +62,77 @@ pub(super) fn open<C: Collection>(
     config: CollectionConfig,
     mode: OpenMode,
 ) -> BoxFuture<'_, Result<Arc<OpenCollection>, OpenError>> {
-    let machine = CollectionMachine::new::<C>();
-    OpenCollection::open(network, C::KIND, machine, id, config, mode)
+    OpenCollection::open(network, CollectionType::of::<C>(), id, config, mode)
+}
+
+/// The kind and the element types of a collection.
+#[derive(Clone, Copy)]
+pub(crate) struct CollectionType {
+    pub(crate) kind: &'static str,
+    id: TypeId,
+    new_machine: fn() -> CollectionMachine,
+}
+
+impl CollectionType {
+    pub(crate) fn of<C: Collection>() -> Self {
+        Self {
+            kind: C::KIND,
+            id: TypeId::of::<C>(),
+            new_machine: CollectionMachine::new::<C>,
+        }
+    }
+
+    /// Joins the group of a collection of this type as a host, without a handle.
+    pub(crate) async fn host(
+        self,
+        group: GroupBuilder<NoOp>,
+        config: &CollectionConfig,
+    ) -> Result<(), JoinError> {
+        let (shared, preference) = (self.new_state(), config.preference());
+        self.join(group, &shared, preference, config.version)
+            .await
+            .map(drop)
+    }
+
+    fn new_state(self) -> Arc<MemberShared> {
+        Arc::new(MemberShared::new((self.new_machine)()))
+    }
+
+    /// Joins `group` with the empty state `shared`. Returns the state that the member uses, which
+    /// is another one if the member was already running.
+    async fn join(
+        self,
+        group: GroupBuilder<NoOp>,
+        shared: &Arc<MemberShared>,
+        preference: LeadershipPreference,
+        version: u32,
+    ) -> Result<(Group, Arc<MemberShared>), JoinError> {
+        let replica = LocalReplica {
+            state: Box::new(CollectionMember::new(self.kind, shared.clone())),
+            preference,
+            version,
+            shared: Some((self.id, shared.clone())),
+        };
+        let group = group.join_with(replica).await?;
+        let shared = group
+            .shared()
+            .expect("a member is reused only for the same type");
+        let exported = (group.id(), group.watched());
+        ExportedCollection::register(group.groups(), exported, self.kind, &shared);
+        Ok((group, shared))
+    }
 }
 
 impl OpenCollection {
     fn open<'a>(
         network: &'a Network,
-        kind: &'static str,
-        machine: CollectionMachine,
+        collection: CollectionType,
         id: StoreId,
         config: CollectionConfig,
         mode: OpenMode,
     ) -> BoxFuture<'a, Result<Arc<Self>, OpenError>> {
         Box::pin(async move {
-            let opened = Self::join(network, kind, machine, id, config, mode).await?;
+            let opened = Self::join(network, collection, id, config, mode).await?;
             match mode {
                 OpenMode::Reader | OpenMode::Writer => {}
                 OpenMode::OnlineReader | OpenMode::OnlineWriter => opened.wait_online().await?,
@@ -83,35 +143,28 @@ impl OpenCollection {
 
     async fn join(
         network: &Network,
-        kind: &'static str,
-        machine: CollectionMachine,
+        collection: CollectionType,
         id: StoreId,
         config: CollectionConfig,
         mode: OpenMode,
     ) -> Result<Self, OpenError> {
         let preference = match mode {
             OpenMode::Reader | OpenMode::OnlineReader => LeadershipPreference::Observer,
-            OpenMode::Writer | OpenMode::OnlineWriter if !config.votes => {
-                LeadershipPreference::Observer
-            }
-            OpenMode::Writer | OpenMode::OnlineWriter => LeadershipPreference::Normal,
+            OpenMode::Writer | OpenMode::OnlineWriter => config.preference(),
         };
         let writes = matches!(mode, OpenMode::Writer | OpenMode::OnlineWriter);
         if writes && config.write_secret.is_none() && config.write_verifier.is_some() {
             return Err(OpenError::ReadOnly);
         }
         let group = config
-            .group(network.groups(), kind, id)
+            .group(network.groups(), collection.kind, id)
             .map_err(OpenError::Join)?;
-        let shared = Arc::new(MemberShared::new(machine));
-        let member = Box::new(CollectionMember::new(kind, shared.clone()));
-        let joined = group.join_with(member, preference, config.version).await;
-        if let Ok(group) = &joined {
-            let group = (group.id(), group.watched());
-            ExportedCollection::register(network.groups(), group, kind, &shared);
-        }
-        match joined {
-            Ok(group) => Ok(Self {
+        let shared = collection.new_state();
+        match collection
+            .join(group, &shared, preference, config.version)
+            .await
+        {
+            Ok((group, shared)) => Ok(Self {
                 id,
                 application_version: config.version,
                 command_timeout: config.command_timeout,

@@ -86,11 +86,11 @@ pub enum DeleteError {
     /// The group has stopped on this node. It may have been deleted.
     #[error("failed to delete the group: {0}")]
     Stopped(Stopped),
-    /// The deletion was not stored on a quorum of the bootstrap peers within the command timeout.
-    /// The node keeps trying while it is in the group, so the group may still be deleted.
+    /// The deletion was not committed within the command timeout, usually because the group has no
+    /// quorum. It may be in the log, so the group may still be deleted.
     #[error(
-        "no quorum of the bootstrap peers has confirmed the deletion in time; the group may still \
-         be deleted"
+        "the deletion was not committed in time, and may still take effect; without a quorum of \
+         the voters, run `smalti group delete`"
     )]
     TimedOut,
 }
@@ -219,6 +219,9 @@ pub enum CommandError<C> {
     /// removals, acknowledgements, leases, backups and deletions continue to work, and the group
     /// accepts data again within seconds after space has been freed.
     DiskFull(C),
+    /// This node reaches fewer replicas than
+    /// [`min_replicas`](crate::groups::ConsensusConfig::min_replicas). The command was not sent.
+    NotEnoughReplicas(C),
     /// This node is read-only, because it has the write verifier but not the write key. The command
     /// was not sent.
     ReadOnly(C),
@@ -305,6 +308,7 @@ impl<C> CommandError<C> {
             | Self::TooLong { command, .. }
             | Self::Busy(command)
             | Self::DiskFull(command)
+            | Self::NotEnoughReplicas(command)
             | Self::ReadOnly(command)
             | Self::NotLeader(command)
             | Self::Conflict { command, .. }
@@ -375,6 +379,7 @@ impl<C> CommandError<C> {
             },
             Self::Busy(command) => CommandError::Busy(change(command)),
             Self::DiskFull(command) => CommandError::DiskFull(change(command)),
+            Self::NotEnoughReplicas(command) => CommandError::NotEnoughReplicas(change(command)),
             Self::NotLeader(command) => CommandError::NotLeader(change(command)),
             Self::ReadOnly(command) => CommandError::ReadOnly(change(command)),
             Self::Conflict { command, conflict } => CommandError::Conflict {
@@ -432,6 +437,10 @@ impl<C> fmt::Display for CommandError<C> {
             Self::Busy(_) => {
                 f.write_str("too many commands are pending; wait for some of them to complete")
             }
+            Self::NotEnoughReplicas(_) => f.write_str(
+                "the command was not applied: fewer replicas than min_replicas are reachable; open \
+                 or host the group on more nodes",
+            ),
             Self::DiskFull(_) => f.write_str(
                 "the command was not applied: the disk of this node or of a voter is full; remove \
                  data or enlarge the volume",
@@ -485,6 +494,7 @@ impl<C> fmt::Debug for CommandError<C> {
             Self::TooLong { .. } => "TooLong",
             Self::Busy(_) => "Busy",
             Self::DiskFull(_) => "DiskFull",
+            Self::NotEnoughReplicas(_) => "NotEnoughReplicas",
             Self::NotLeader(_) => "NotLeader",
             Self::ReadOnly(_) => "ReadOnly",
             Self::Discarded { .. } => "Discarded",

@@ -1,5 +1,6 @@
 //! The operations of an open log, which do not depend on the message type.
 
+use std::any::TypeId;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -13,8 +14,8 @@ use super::error::LogError;
 use super::machine::{LogCommand, LogMachine, LogOperation, LogOutput, LogReply, Message};
 use crate::collections::{CollectionConfig, LOG_KIND};
 use crate::groups::{
-    CommandError, Condition, Consistency, Executed, Group, GroupStatus, Groups,
-    LeadershipPreference, Retention, Stopped,
+    CommandError, Condition, Consistency, Executed, Group, GroupBuilder, GroupStatus, Groups,
+    JoinError, LocalReplica, NoOp, Retention, Stopped,
 };
 
 pub(super) type ClaimResult = Result<Executed<Vec<Claimed>>, LogError>;
@@ -28,6 +29,23 @@ pub(super) struct LogMember {
     version: u32,
 }
 
+/// Joins the `group` of a log, without waiting for other members.
+pub(crate) async fn join(
+    groups: &Groups,
+    group: GroupBuilder<NoOp>,
+    config: &CollectionConfig,
+    retention: Retention,
+) -> Result<Group, JoinError> {
+    let replica = LocalReplica {
+        state: Box::new(LogMachine::new(config.consensus(groups.default_config()))),
+        preference: config.preference(),
+        version: config.version,
+        // Only the handles know the type of the messages.
+        shared: Some((TypeId::of::<LogMachine>(), Arc::new(()))),
+    };
+    group.with_retention(retention).join_with(replica).await
+}
+
 impl LogMember {
     pub(super) async fn open(
         groups: &Groups,
@@ -35,17 +53,8 @@ impl LogMember {
         config: CollectionConfig,
         retention: Retention,
     ) -> Result<Self, LogError> {
-        let preference = match config.votes() {
-            true => LeadershipPreference::Normal,
-            false => LeadershipPreference::Observer,
-        };
-        let machine = Box::new(LogMachine::new(config.consensus(groups.default_config())));
-        let builder = config
-            .group(groups, LOG_KIND, id)?
-            .with_retention(retention);
-        let group = builder
-            .join_with(machine, preference, config.version)
-            .await?;
+        let builder = config.group(groups, LOG_KIND, id)?;
+        let group = join(groups, builder, &config, retention).await?;
         // Missing messages must not block the handle, with which they can be declared lost.
         let is_current =
             |status: &GroupStatus| status.is_online || !status.missing_events.is_empty();

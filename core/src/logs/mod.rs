@@ -44,6 +44,7 @@ mod outputs;
 pub use consumer_group::{ConsumerGroupBuilder, GroupConsumer, LogDelivery};
 pub use error::LogError;
 pub use handle::{Log, LogBuilder};
+pub(crate) use member::join;
 pub use outputs::OutputConsumerBuilder;
 pub use smalti_collections::log::{Appended, ConsumerStatus, LogRefusal};
 

@@ -45,6 +45,7 @@ use crate::relays::RelayMode;
 pub struct NetworkBuilder {
     network: NetworkId,
     naming: Naming,
+    zone: Option<String>,
     secret_key: Option<SecretKey>,
     is_key_new: bool,
     network_secret: Option<String>,
@@ -86,6 +87,7 @@ impl NetworkBuilder {
         Self {
             network: network.into(),
             naming: Naming::Default,
+            zone: None,
             secret_key: None,
             is_key_new: false,
             network_secret: None,
@@ -128,6 +130,24 @@ impl NetworkBuilder {
     /// Use this if several machines share a host name, or if peers must not learn the host name.
     pub fn without_name(mut self) -> Self {
         self.naming = Naming::Unnamed;
+        self
+    }
+
+    /// Sets the node's failure domain, such as its availability zone or its rack.
+    ///
+    /// Each group spreads its voters evenly over the zones of its members, and does so again after
+    /// a zone has returned. By default, a node has no zone. All such nodes count as one zone, and so
+    /// do the nodes with an empty name.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example() -> Result<(), smalti::network::Error> {
+    /// let network = smalti::Network::builder("shop").with_zone("eu-west-1a").build().await?;
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn with_zone(mut self, zone: impl Into<String>) -> Self {
+        self.zone = Some(zone.into());
         self
     }
 

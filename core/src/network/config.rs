@@ -37,6 +37,8 @@ pub struct Config {
     /// The node's name in logs and tools.
     /// See [`with_name`](super::NetworkBuilder::with_name).
     pub name: Option<String>,
+    /// See [`with_zone`](crate::NetworkBuilder::with_zone).
+    pub zone: Option<String>,
     /// The node's private key, as 64 hexadecimal digits or a string that is hashed.
     /// See [`with_secret_key`](super::NetworkBuilder::with_secret_key).
     pub node_key: Option<Secret>,

@@ -52,17 +52,17 @@ use crate::watch;
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]
-pub struct Network(Arc<NetworkInner>);
+pub struct Network(pub(super) Arc<NetworkInner>);
 
 /// The state that all clones of a [`Network`] share. Dropping it starts the shutdown.
-struct NetworkInner {
+pub(super) struct NetworkInner {
     network: NetworkId,
     local: Local,
     discovery: Discovery,
     streams: Streams,
     groups: Groups,
     functions: Functions,
-    connections: Connections,
+    pub(super) connections: Connections,
     metrics: Metrics,
     leases: LeaseTasks,
     tasks: Tasks,
@@ -356,7 +356,7 @@ impl Network {
     /// # Ok(()) }
     /// ```
     pub async fn inspect(&self, peer: PeerId) -> Result<Inspection, LinkError> {
-        inspection::inspect(&self.0.connections, peer).await
+        inspection::inspect(&self.0.connections, peer, None).await
     }
 
     /// Returns whether the connection to `peer` is direct or relayed, or `None` if there is

@@ -36,6 +36,7 @@ mod backend;
 mod builder;
 mod config;
 mod handle;
+mod hosting;
 #[cfg(test)]
 pub(crate) mod isolated_runtime;
 mod name;

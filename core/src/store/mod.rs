@@ -144,6 +144,13 @@ impl Store {
         let _ = self.write_queue.read(None, |storage| storage.sync()).await;
     }
 
+    /// Queues the permanent deletion of the data of `group`, which must not be open.
+    pub(crate) fn forget(&self, group: GroupId) {
+        let (reply, _) = oneshot::channel();
+        let forget = StoreJob::Forget { group, reply };
+        self.write_queue.0.request(StoreRequest::Run(forget));
+    }
+
     /// Queues a call of [`Storage::verify`].
     pub(crate) fn verify(
         &self,
@@ -255,6 +262,27 @@ impl GroupStore {
             reply,
         }));
         async { written.await.ok()?.ok() }
+    }
+
+    /// Queues a call of [`Storage::set_descriptor`].
+    pub(crate) fn set_descriptor(&self, descriptor: Bytes) {
+        let group = self.group;
+        let set = move |storage: &mut dyn Storage| {
+            storage.set_descriptor(&group, descriptor.clone());
+            Ok(())
+        };
+        // The call fails only if the store is closed, which the group's next write reports.
+        drop(self.write_queue.read(Some(group), set));
+    }
+
+    /// Waits until the group's queued writes are durable.
+    ///
+    /// # Errors
+    /// Fails if the disk fails, or if the store is closed.
+    pub(crate) async fn sync(&self) -> Result<(), StorageError> {
+        self.write_queue
+            .read(Some(self.group), |it| it.sync())
+            .await
     }
 
     /// Permanently deletes the group's data, and waits until the deletion is durable.

@@ -159,6 +159,7 @@ fn found() -> Recovered {
 
 fn hard_state(boot: u64) -> HardState {
     HardState {
+        deletions: smalti_consensus::Deletions::NONE,
         is_suspended: false,
         incarnation: Incarnation::from_bytes([7; 16]),
         boot,

@@ -30,8 +30,16 @@ pub fn audit_store(
     let mut wal = Wal::open(copy.clone(), &options, || {
         crate::SecretKey::from_bytes([0; 32])
     })?;
-    if wal.groups().ne(running.iter().map(|(group, _)| group)) {
-        return Err("the stored groups are not the running ones".into());
+    for group in wal.groups().copied().collect::<Vec<_>>() {
+        let is_running = running.iter().any(|(id, _)| *id == group);
+        // Only the record remains of a deleted group.
+        if !is_running
+            && wal
+                .load(&group)?
+                .is_some_and(|it| it.hard_state.generation.is_some())
+        {
+            return Err("a stored group is not running".into());
+        }
     }
     for (group, status) in running {
         let name = network.groups().name_of(group);

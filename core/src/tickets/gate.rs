@@ -35,6 +35,13 @@ impl Validators {
     }
 }
 
+impl PartialEq for Validators {
+    /// Returns whether both lists hold the same instances.
+    fn eq(&self, other: &Self) -> bool {
+        self.0.len() == other.0.len() && self.iter().zip(&other.0).all(|(a, b)| Arc::ptr_eq(a, b))
+    }
+}
+
 impl fmt::Debug for Validators {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let classes = self.0.iter().map(|validator| validator.class());

@@ -426,6 +426,8 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
             ping: self.number(2),
             pong: self.number(2),
             awaits_ack: self.chance(2),
+            zone: (self.status.term.0 % 2 == 1).then(|| smalti_consensus::Zone::of("forged")),
+            is_standby: self.status.term.0 % 3 == 2,
             runs: Runs::NONE.then(self.number(4)),
             recovered: self.index(),
             leader: self.chance(2).then(|| self.member().peer),
@@ -648,6 +650,8 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
                 ..self.hello()
             })),
             Message::AppVersion(_)
+            | Message::Delete
+            | Message::Deleted(_)
             | Message::StateDigest { .. }
             | Message::Vote(_)
             | Message::AppendReply(_)

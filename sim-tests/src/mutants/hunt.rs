@@ -153,6 +153,16 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::VoteNotTransferredAtShutdown
         | Mutant::ReadyBeforeVoting
         | Mutant::LastCopyDeleted
+        | Mutant::ReadyOnProbation
+        | Mutant::NewerGenerationNotSought
+        // They also delete no group, and have neither passive members nor a minimum of replicas.
+        | Mutant::DeletedBeforeCommit
+        | Mutant::DeletionNotRecorded
+        | Mutant::DeletionLostInRecovery
+        | Mutant::TombstoneEndsRegistration
+        | Mutant::PassiveRecovers
+        | Mutant::PassiveCompactsWithoutEvents
+        | Mutant::MinReplicasIgnored
         // No campaign checks which voter leads, or in which term a command is applied.
         | Mutant::PreferenceNotAnnounced
         | Mutant::TransferIgnoresPreference

@@ -667,7 +667,8 @@ impl Environment<MemberDriver> for RaftCluster {
             Input::DeclareEventsLost(offsets) => digest(offsets),
             Input::Create(creation) => digest(creation),
             Input::Confirm(generation) | Input::Resolve(generation) => digest(generation),
-            Input::Deleted(generations) => digest(generations),
+            Input::Deleted(deletions) => digest(deletions),
+            Input::Standby(is_standby) => digest(is_standby),
             Input::Execute(call, command) => digest(&(call, command)),
             Input::ExecuteMany(first, commands) => digest(&(first, commands)),
             Input::ExecuteInTerm(term, first, commands) => digest(&(term, first, commands)),
@@ -676,11 +677,15 @@ impl Environment<MemberDriver> for RaftCluster {
             Input::TransferLeadership(target) => digest(target),
             Input::SetPreference(preference) => digest(preference),
             Input::Survey(survey) => digest(survey),
-            Input::LeaveBy(deadline) | Input::ShutDownBy(deadline) => digest(deadline),
+            Input::LeaveBy(deadline) | Input::ShutDownBy(deadline) | Input::DeleteBy(deadline) => {
+                digest(deadline)
+            }
             Input::Limits(limits) => digest(&limits.disk.level),
             Input::PersistFailed(_)
             | Input::EventsUnpinned
-            | Input::Delete
+            | Input::ForceDelete
+            | Input::Restart
+            | Input::Abandon
             | Input::Leave
             | Input::RequestStop
             | Input::Depart

@@ -225,6 +225,7 @@ impl ChangeGenerator {
 
     pub(crate) fn hard_state(&mut self) -> HardState {
         HardState {
+            deletions: smalti_consensus::Deletions::NONE,
             incarnation: Incarnation::from_rng(&mut self.rng),
             boot: self.rng.random_range(1..9),
             is_suspended: false,

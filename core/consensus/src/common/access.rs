@@ -53,7 +53,7 @@ pub(crate) const fn reader_may_send(message: &Message) -> bool {
         | Message::Events { .. }
         | Message::DeclareEventsLost(_) => false,
         // Generation changes.
-        Message::Merge(_) | Message::Recovery(_) => false,
+        Message::Merge(_) | Message::Recovery(_) | Message::Delete | Message::Deleted(_) => false,
     }
 }
 
@@ -89,5 +89,7 @@ const fn sanitize_hello(hello: &Hello) -> Hello {
         succeeds: None,
         winner: None,
         name: None,
+        zone: None,
+        is_standby: hello.is_standby,
     }
 }

@@ -141,13 +141,23 @@ pub struct Config {
     pub snapshot_ttl: Duration,
     /// The maximum number of voters, from 1 to 7. Additional members are learners. Default: 5.
     pub max_voters: u32,
-    /// Whether this member, while it leads, transfers its leadership automatically.
+    /// The number of replicas that must store a command before it is acknowledged, like Kafka's
+    /// `min.insync.replicas`. Every member that may write counts, even if it does not vote.
     ///
-    /// The leadership moves if another voter has been much closer to a majority for a minute, or if
-    /// this node leads more than eight groups above its share. It never moves to a voter with a
-    /// worse [preference](LeadershipPreference), or away from a leader that the application has
-    /// selected. Default: `true`.
+    /// While this node has reached fewer replicas for two election timeouts, it rejects commands.
+    /// Reads, elections and readiness are not affected. Set the same value on all members.
+    /// Default: 1, so that a majority of the voters always suffices.
+    pub min_replicas: u32,
+    /// Whether this member, while it leads, transfers its leadership to a voter that has been much
+    /// closer to a majority for a minute.
+    ///
+    /// The leadership never moves to a voter with a worse [preference](LeadershipPreference), or
+    /// away from a leader that the application has selected. Default: `true`.
     pub auto_leader_placement: bool,
+    /// Whether [automatic placement](Self::auto_leader_placement) also moves the leadership if this
+    /// node leads more than eight groups above its share. Each move delays the group's commands by
+    /// a few round trips. Default: `false`.
+    pub balance_leaders: bool,
     /// The storage class, which the group builder derives from its storage.
     #[doc(hidden)]
     #[serde(skip)]
@@ -213,7 +223,9 @@ impl Default for Config {
             snapshot_request_timeout: Duration::from_secs(15),
             snapshot_ttl: Duration::from_secs(10),
             max_voters: 5,
+            min_replicas: 1,
             auto_leader_placement: true,
+            balance_leaders: false,
             storage: StorageClass::Volatile,
             snapshot_interval: 16_384,
             snapshot_bytes: 64 << 20,
@@ -246,7 +258,9 @@ impl Config {
         with_snapshot_request_timeout(snapshot_request_timeout: Duration);
         with_snapshot_ttl(snapshot_ttl: Duration);
         with_max_voters(max_voters: u32);
+        with_min_replicas(min_replicas: u32);
         with_auto_leader_placement(auto_leader_placement: bool);
+        with_balance_leaders(balance_leaders: bool);
         with_snapshot_interval(snapshot_interval: u64);
         with_snapshot_bytes(snapshot_bytes: u64);
         with_log_window(log_window: u64);
@@ -354,6 +368,7 @@ impl Config {
             ("fetch_batch_size", u64::from(self.fetch_batch_size)),
             ("snapshot_interval", self.snapshot_interval),
             ("snapshot_bytes", self.snapshot_bytes),
+            ("min_replicas", u64::from(self.min_replicas)),
             ("sessions_max", u64::from(self.sessions_max)),
         ];
         if let Some((field, _)) = counts.into_iter().find(|(_, count)| *count == 0) {

@@ -47,6 +47,7 @@ impl Entry {
                 | Payload::SnapshotPoint
                 | Payload::Tick(..)
                 | Payload::EventsLost(_)
+                | Payload::Deleted
                 | Payload::Rules(_)
                 | Payload::Sealed { .. }
                 | Payload::Resolved { .. }
@@ -105,6 +106,8 @@ pub enum Payload {
     Tick(LogTime, EventLimits),
     /// Records that an operator has declared the events at these offsets lost.
     EventsLost(std::ops::Range<u64>),
+    /// Deletes the group. No member applies this entry or a later one, so no snapshot covers it.
+    Deleted,
 }
 
 /// The retention limits of a leader. They are part of the log, so that all members retain the same

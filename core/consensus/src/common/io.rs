@@ -7,6 +7,7 @@ use smalti_base::time::Instant;
 use super::config::LeadershipPreference;
 use super::conflict::Conflict;
 use super::creation::{Claim, Creation};
+use super::deletions::Deletions;
 use super::entry::{Commands, SessionId};
 use super::limits::NodeLimits;
 use super::messages::Envelope;
@@ -60,10 +61,15 @@ pub enum Input {
     Create(Creation),
     /// The bootstrap quorum has registered this generation and knows of no rival.
     Confirm(Generation),
-    /// These generations were deleted. A member of one of them deletes its state.
-    Deleted(Vec<Generation>),
-    /// This node has deleted the group. The member stops and deletes its state.
-    Delete,
+    /// These generations were deleted, according to a source that the driver has verified. A member
+    /// of one of them erases its state.
+    Deleted(Box<Deletions>),
+    /// Requests that the leader append the deletion of the group, and repeats the request until
+    /// this deadline. The member stops once the deletion is committed.
+    DeleteBy(Instant),
+    /// An operator has deleted the group through this node, without a quorum of its voters. The
+    /// member erases its state and stops.
+    ForceDelete,
     /// Submits a command, which is applied exactly once.
     Execute(CallId, Bytes),
     /// Submits several commands, each of which is applied exactly once. Their calls are numbered
@@ -98,6 +104,14 @@ pub enum Input {
     /// leadership, and a learner replaces it as a voter if possible. An in-memory member leaves the
     /// group.
     ShutDownBy(Instant),
+    /// Stops a durable member immediately and without a change of the voters, because the node is
+    /// about to start the member again with another state machine.
+    Restart,
+    /// Sets whether the application has stopped using the group. A standby member continues to
+    /// vote and to apply entries, but other members are preferred as voters and as the leader.
+    Standby(bool),
+    /// Ends the member if it belongs to no generation and has no damaged data.
+    Abandon,
     /// Requests [permission to stop](crate::Status::may_stop) from the leader.
     RequestStop,
     /// The node is exiting and will never return as the same member. This is the last input.
@@ -122,6 +136,8 @@ pub enum Output {
     Persist(WriteId, Box<Write>),
     /// The node's claim has changed. The initial claim is [`Claim::None`].
     Claim(Claim),
+    /// The generations that are known to be deleted have changed. Initially, there are none.
+    Deleted(Box<Deletions>),
     /// Run a job, and report its result. Jobs may run concurrently and finish in any order.
     Job(JobId, Job),
     /// The state machine's events have changed. The batches are the newest events, which readers
@@ -239,6 +255,9 @@ pub enum Rejection {
     /// The command adds data, and this member or too many voters lack the space for it.
     #[error("the disk is full")]
     DiskFull,
+    /// This member reaches fewer replicas than [`min_replicas`](crate::Config::min_replicas).
+    #[error("too few replicas are reachable")]
+    NotEnoughReplicas,
     /// This member is read-only.
     #[error("this node is read-only; writing requires the group's write key")]
     ReadOnly,

@@ -9,10 +9,11 @@ use smalti_base::time::Duration;
 
 use super::config::LeadershipPreference;
 use super::conflict::{Seal, Summary, Winner};
+use super::deletions::Deletions;
 use super::effects::EventCheckpoint;
 use super::entry::{Batch, Entry};
 use super::limits::DiskLevel;
-use super::name::NodeName;
+use super::name::{NodeName, Zone};
 use super::rules::SharedOptions;
 use super::store::Manifest;
 use super::surviving_state::SurvivingState;
@@ -297,6 +298,11 @@ pub enum Message {
         /// An index that covers all commands that the leader accepted before the probe arrived.
         last: Index,
     },
+    /// Requests that the leader append the deletion of the group.
+    Delete,
+    /// These generations were deleted. Sent by a member that learns of its generation's deletion,
+    /// and in response to hellos and recovery probes. Processed in any generation and incarnation.
+    Deleted(Box<Deletions>),
 }
 
 /// A message that probes the surviving state of a generation without a leader.
@@ -531,6 +537,11 @@ pub struct Hello {
     pub winner: Option<Winner>,
     /// The name of the sender's node and its uptime, in an in-memory group.
     pub name: Option<(NodeName, Duration)>,
+    /// The zone of the sender's node.
+    pub zone: Option<Zone>,
+    /// Whether the sender's application does not use the group. Other members are preferred as
+    /// voters and as the leader.
+    pub is_standby: bool,
 }
 
 /// The arguments of a `RequestVote` (Ongaro and Ousterhout 2014, figure 2).

@@ -7,6 +7,7 @@ mod config;
 mod configuration;
 mod conflict;
 mod creation;
+mod deletions;
 mod effects;
 mod entry;
 mod io;
@@ -34,6 +35,7 @@ pub use conflict::{
     Ancestor, Conflict, GenerationPhase, LastWrite, SEALS, Seal, Seals, Summary, Winner,
 };
 pub use creation::{Claim, Creation, Registration, Unconfirmed};
+pub use deletions::Deletions;
 pub use effects::{Effects, EventCheckpoint, emitted_events};
 pub(crate) use effects::{EffectsState, StoredEffects};
 pub(crate) use entry::SEQUENCE_MAX;
@@ -52,7 +54,7 @@ pub use messages::{
     Vote, VoteRequest,
 };
 pub(crate) use name::SharedNames;
-pub use name::{LocalName, NodeName};
+pub use name::{LocalName, NodeName, Zone};
 pub use outputs::{Outputs, OutputsBuilder};
 pub use placement::{MoveReason, Survey};
 pub use replicated_state::{
@@ -60,7 +62,7 @@ pub use replicated_state::{
 };
 pub use restoring::{RestoreOutcome, RestoreStep};
 pub use rules::{Difference, RULES_RELEASE, Rules, SharedOptions};
-pub use status::{Identity, MemberOptions, Role, Status};
+pub use status::{Identity, MemberOptions, Redundancy, Role, Status};
 pub(crate) use store::chunk_digest;
 pub use store::{
     CHUNK_LEN, CHUNK_LEN_MAX, CHUNKS_MAX, Damage, DownloadPart, HardState, Manifest, Recovered,

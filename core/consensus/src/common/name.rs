@@ -1,4 +1,4 @@
-//! Node names, which identify a restarted node that has a new key.
+//! Node names, which identify a restarted node that has a new key, and zone names.
 
 use serde::{Deserialize, Serialize};
 use smalti_base::id::Digest;
@@ -13,6 +13,18 @@ impl NodeName {
     #[must_use]
     pub fn of(name: &str) -> Self {
         Self(Digest::of("smalti node name", &[name.as_bytes()]))
+    }
+}
+
+/// The digest of the name of a failure domain, such as an availability zone or a rack.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Zone(Digest);
+
+impl Zone {
+    /// Returns the digest of `name`.
+    #[must_use]
+    pub fn of(name: &str) -> Self {
+        Self(Digest::of("smalti zone", &[name.as_bytes()]))
     }
 }
 

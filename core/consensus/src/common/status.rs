@@ -8,7 +8,7 @@ use smalti_base::id::{GroupId, PeerId};
 use super::config::LeadershipPreference;
 use super::configuration::Configuration;
 use super::conflict::{Conflict, GenerationPhase};
-use super::name::LocalName;
+use super::name::{LocalName, Zone};
 use super::surviving_state::QuorumLoss;
 use super::types::{Generation, Index, Member, Position, Run, Term};
 use crate::events::EventRange;
@@ -45,6 +45,12 @@ pub struct MemberOptions {
     pub holds_events: bool,
     /// The maximum number of retained events while this member leads.
     pub max_events: Option<u64>,
+    /// Whether the member lacks the application's state machine. A passive member votes, stores
+    /// and serves the log, but applies no entry. It restores snapshots into the state that it was
+    /// given, which may ignore them.
+    pub is_passive: bool,
+    /// The node's zone. The leader spreads the voters over the zones.
+    pub zone: Option<Zone>,
 }
 
 impl Default for MemberOptions {
@@ -56,6 +62,8 @@ impl Default for MemberOptions {
             checks_readiness: false,
             holds_events: false,
             max_events: None,
+            is_passive: false,
+            zone: None,
         }
     }
 }
@@ -111,8 +119,13 @@ pub struct Status<'a> {
     pub is_current: bool,
     /// Whether the member is current and has all retained events.
     pub is_ready: bool,
-    /// Whether the member is caught up, but not ready because the group may need its vote.
+    /// Whether the member is caught up, and the group may need its vote. This applies after the
+    /// member's start, and after a demotion.
     pub awaits_vote: bool,
+    /// Whether the member is [passive](MemberOptions::is_passive).
+    pub is_passive: bool,
+    /// Whether the member is passive, and cannot follow the group without the state machine.
+    pub needs_state_machine: bool,
     /// The release of the rules under which the next entry is applied.
     pub release: u16,
     /// The generation's phase, according to the applied log.
@@ -132,10 +145,22 @@ pub struct Status<'a> {
     pub ends_permanently: bool,
     /// Whether the stored state must be deleted once this member has ended.
     pub must_delete_store: bool,
+    /// Whether the member has ended because the group was deleted. Its last write replaces the log
+    /// with a record of the deletion, and its events must be deleted once that write is durable.
+    pub is_deleted: bool,
     /// The first log index that has not been compacted.
     pub first_retained: Index,
     /// The current configuration.
     pub configuration: &'a Configuration,
+}
+
+/// The copies of a group's log, as far as one member can tell.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Redundancy {
+    /// The number of reachable writers in the member's generation, including the member.
+    pub replicas: u32,
+    /// Whether a voter is unreachable, or has failed and was removed without a replacement.
+    pub has_lost_replica: bool,
 }
 
 /// The Raft role of a member.

@@ -12,6 +12,7 @@ use smalti_base::wire;
 use super::chunk::Chunk;
 use super::configuration::Configuration;
 use super::conflict::Seals;
+use super::deletions::Deletions;
 use super::entry::Entry;
 use super::types::{Generation, Index, Member, Position, Runs, Term};
 use crate::events::EventRange;
@@ -39,6 +40,8 @@ pub struct HardState {
     pub seals: Seals,
     /// Whether an earlier incarnation has lost data to damage, and no leader has restored it yet.
     pub is_suspended: bool,
+    /// The deleted generations. The write that erases a deleted log also records its generation.
+    pub deletions: Deletions,
 }
 
 impl HardState {
@@ -52,6 +55,7 @@ impl HardState {
         vote: None,
         seals: [None; _],
         is_suspended: true,
+        deletions: Deletions::NONE,
     };
 }
 
@@ -312,6 +316,19 @@ pub trait Storage: Send {
     ///
     /// Fails if the disk fails.
     fn load(&mut self, group: &GroupId) -> Result<Option<Recovered>, StorageError>;
+
+    /// Stores an opaque `descriptor` with the state of `group`, from which the node can start the
+    /// group without its application. It is durable no later than the group's next write, and is
+    /// removed by [`forget`](Self::forget). The default implementation stores nothing.
+    fn set_descriptor(&mut self, group: &GroupId, descriptor: Bytes) {
+        let _ = (group, descriptor);
+    }
+
+    /// Returns the [descriptors](Self::set_descriptor) of the stored groups. This method does not
+    /// block.
+    fn descriptors(&self) -> Vec<(GroupId, Bytes)> {
+        Vec::new()
+    }
 
     /// Reads one chunk of the snapshot of `group`. Returns `None` if the stored snapshot is not at
     /// `position` or has no such chunk.

@@ -62,7 +62,7 @@ pub struct SurvivingLog {
     pub change: VoterChange,
     /// The voters of the last known committed configuration and of all later configurations.
     pub named: Vec<Member>,
-    /// Whether the member leads only as a last resort, or is about to leave.
+    /// Whether the member leads only as a last resort, is passive, or is about to leave.
     pub is_observer: bool,
 }
 

@@ -6,6 +6,7 @@ use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::backoff::Backoff;
 use smalti_base::id::{GroupId, PeerId};
+use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
 use super::FAILURE_TIMEOUT;
@@ -14,7 +15,7 @@ use super::messages::{Attempt, Obstacle, RegistrarStage, Statement, View};
 use super::peers::Peers;
 use super::proof::{Credential, Tombstone, Tombstones};
 use super::waiting::Waiting;
-use crate::{Claim, Generation, Registration, StorageClass, Unconfirmed};
+use crate::{Claim, Deletions, Generation, Registration, StorageClass, Unconfirmed};
 
 /// The upper limit of the random delay after concurrent attempts have refused each other.
 const RETRY: Backoff = Backoff::exponential(Duration::from_millis(40), Duration::from_secs(3));
@@ -46,6 +47,7 @@ enum ForcedCreation {
     Complete,
 }
 
+/// An operator's deletion, which needs no quorum of the voters.
 #[derive(Debug)]
 enum Deletion {
     Requested,
@@ -67,6 +69,12 @@ pub(super) struct Creator {
     /// The latest reply of each registrar to the current statement.
     views: BTreeMap<PeerId, View>,
     tombstones: Tombstones,
+    /// The deletions that this node has verified, or has learned from its group.
+    deleted: Deletions,
+    /// The deletions in this node's tombstone, until a quorum has stored it.
+    unpublished: Option<Deletions>,
+    /// Whether the node has left the group, and remains only to publish its tombstone.
+    has_left: bool,
     is_advertised: bool,
     was_registered: bool,
     is_confirmed: bool,
@@ -94,6 +102,9 @@ impl Creator {
             sequence: None,
             views: BTreeMap::new(),
             tombstones: Tombstones::default(),
+            deleted: Deletions::NONE,
+            unpublished: None,
+            has_left: false,
             is_advertised: false,
             was_registered: false,
             is_confirmed: false,
@@ -121,6 +132,7 @@ impl Creator {
             claim: self.claim.clone(),
             attempt: attempt.map(|version| Attempt { version }),
             credential: self.credential,
+            deleted: self.deleted,
             tombstones,
         })
     }
@@ -156,13 +168,10 @@ impl Creator {
                 self.was_registered |= is_advertised;
             }
             GroupInput::Admitted => self.settings.needs_ticket = false,
-            GroupInput::JoinOnly => self.settings.join_only = true,
+            GroupInput::JoinOnly(join_only) => self.settings.join_only = join_only,
             GroupInput::Force { is_restore } if matches!(self.claim, Claim::Candidate) => {
-                let known = self.registered().map(|(epoch, _)| epoch);
-                let epoch = known
-                    .max(self.tombstones.epoch())
-                    .unwrap_or(0)
-                    .saturating_add(1);
+                let known = self.registered().map_or(0, |(epoch, _)| epoch);
+                let epoch = known.saturating_add(1).max(self.deleted.next_epoch());
                 self.forced = Some(if is_restore {
                     ForcedCreation::Restoring
                 } else {
@@ -174,18 +183,64 @@ impl Creator {
             }
             GroupInput::Force { .. } => {}
             GroupInput::Restored => self.forced = self.forced.map(|_| ForcedCreation::Complete),
-            GroupInput::Delete => drop(self.deletion.get_or_insert(Deletion::Requested)),
+            GroupInput::ForceDelete => drop(self.deletion.get_or_insert(Deletion::Requested)),
+            GroupInput::Deleted(deletions) => self.publish(now, &deletions),
+            GroupInput::Verified(deletions) => self.accept(now, &deletions),
         }
     }
 
-    pub(super) fn receive(&mut self, now: Instant, registrar: PeerId, view: View) {
+    /// Signs a tombstone for `deletions`, so that nodes that never met a member learn of them.
+    fn publish(&mut self, now: Instant, deletions: &Deletions) {
+        if !self.deleted.merge(deletions) {
+            return;
+        }
+        if let Some(tombstone) = self.settings.prover.tombstone(self.deleted) {
+            self.tombstones.insert(self.group, &tombstone);
+            self.unpublished = Some(self.deleted);
+        }
+        self.restate(CreatorPhase::Idle(now));
+    }
+
+    /// Reports verified `deletions` to the group and to the registrars.
+    fn accept(&mut self, now: Instant, deletions: &Deletions) {
+        if self.deleted.merge(deletions) {
+            let deleted = GroupOutput::Deleted(Box::new(self.deleted));
+            self.outputs.push_back(deleted);
+            self.restate(CreatorPhase::Idle(now));
+        }
+    }
+
+    /// Continues the work of the `earlier` creator of the same group on this node.
+    pub(super) fn succeed(&mut self, now: Instant, earlier: Self) {
+        (self.tombstones, self.unpublished) = (earlier.tombstones, earlier.unpublished);
+        self.accept(now, &earlier.deleted);
+    }
+
+    /// Withdraws the node's claim, because the node has left the group.
+    pub(super) fn leave(&mut self, now: Instant) {
+        (self.has_left, self.deletion) = (true, None);
+        self.handle(now, GroupInput::Claim(Claim::None));
+    }
+
+    /// Returns whether the creator has no work left.
+    pub(super) const fn has_ended(&self) -> bool {
+        self.has_left && self.unpublished.is_none()
+    }
+
+    pub(super) fn receive(&mut self, now: Instant, config: &Config, registrar: PeerId, view: View) {
         if Some(view.sequence) != self.sequence {
             return;
         }
         // A member that is deleting the group ignores the tombstones in a view. A tombstone would
         // stop the member, which must keep running until a quorum has stored its own tombstone.
         if self.deletion.is_none() && self.tombstones.merge(self.group, &view.tombstones) {
-            return self.report_deleted(now);
+            let claims = self.tombstones.claims();
+            if mutant!(config, TombstoneEndsRegistration) {
+                claims.iter().for_each(|(_, it)| self.accept(now, it));
+            }
+            self.outputs.push_back(GroupOutput::Tombstones(claims));
+            // The next statement reaches the registrars that have missed the tombstones.
+            return self.restate(CreatorPhase::Idle(now));
         }
         self.was_registered |= matches!(view.obstacle, Some(Obstacle::Registered { .. }));
         self.views.insert(registrar, view);
@@ -197,13 +252,6 @@ impl Creator {
         if let CreatorPhase::Attempting { versions, .. } = &mut self.phase {
             versions.remove(registrar);
         }
-    }
-
-    /// Reports the tombstones to the group, and to the registrars that have missed them.
-    fn report_deleted(&mut self, now: Instant) {
-        let deletions = self.tombstones.deletions().collect();
-        self.outputs.push_back(GroupOutput::Deleted(deletions));
-        self.restate(CreatorPhase::Idle(now));
     }
 
     // ---- Progress ----
@@ -226,6 +274,13 @@ impl Creator {
     }
 
     pub(super) fn update(&mut self, now: Instant, peers: &Peers, rng: &mut ChaCha8Rng) {
+        if let Some(own) = self.unpublished {
+            // Other members publish the same deletion, and their tombstones may evict this one.
+            let is_named = |view: &View| own.generations().all(|it| view.tombstones.name(&it));
+            if self.has_quorum(now, peers, self.agreeing(is_named)) {
+                self.unpublished = None;
+            }
+        }
         let waiting = match self.claim.clone() {
             _ if !self.is_busy() => None,
             _ if self.deletion.is_some() => self.delete(now, peers),
@@ -276,7 +331,7 @@ impl Creator {
                 let possible = accepted.iter().chain(versions.keys()).copied().collect();
                 let (accepted, until) = (accepted.clone(), *until);
                 if self.has_quorum(now, peers, accepted) {
-                    let epoch = self.tombstones.epoch().map_or(0, |it| it.saturating_add(1));
+                    let epoch = self.deleted.next_epoch();
                     let is_restore = false;
                     self.outputs
                         .push_back(GroupOutput::Create { epoch, is_restore });
@@ -368,8 +423,8 @@ impl Creator {
         self.outputs.push_back(GroupOutput::DeleteCommitted);
         if let Some(Deletion::Sent(tombstone)) = self.deletion.take() {
             self.tombstones.insert(self.group, &tombstone);
+            self.accept(now, &tombstone.deletions);
         }
-        self.report_deleted(now);
         None
     }
 
@@ -380,12 +435,8 @@ impl Creator {
                 .registered()
                 .map(|(epoch, generations)| (epoch, generations.to_vec()))?,
         };
-        // Use an epoch above those of all known tombstones. The tombstone with the highest epoch is
-        // never evicted.
-        let after_last = self.tombstones.epoch().map_or(0, |it| it.saturating_add(1));
-        self.settings
-            .prover
-            .tombstone(epoch.max(after_last), generations)
+        let deletions = self.deleted.with(epoch, generations);
+        self.settings.prover.tombstone(deletions)
     }
 
     /// Returns the highest epoch that any registrar reports as registered, and the generations that

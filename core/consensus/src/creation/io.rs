@@ -10,7 +10,7 @@ use smalti_base::wire::HostAddr;
 use super::messages::{RegistrarReply, RegistrarRequest, StoredTable};
 use super::proof::Prover;
 use super::waiting::Waiting;
-use crate::{Claim, Generation, StorageClass};
+use crate::{Claim, Deletions, Generation, StorageClass};
 
 /// The configuration of a node.
 #[derive(Clone, Debug)]
@@ -149,8 +149,8 @@ pub enum GroupInput {
     Advertised(bool),
     /// The node holds a valid ticket for the group.
     Admitted,
-    /// The node must not create the group automatically, because it has damaged data of the group.
-    JoinOnly,
+    /// Changes [`GroupSettings::join_only`].
+    JoinOnly(bool),
     /// An operator creates the group without a quorum. Ignored unless the node is a candidate.
     Force {
         /// Whether the confirmation waits for [`Restored`](Self::Restored).
@@ -158,8 +158,13 @@ pub enum GroupInput {
     },
     /// The restore of a forced creation has succeeded.
     Restored,
-    /// Deletes the group.
-    Delete,
+    /// An operator deletes the group without a quorum of its voters.
+    ForceDelete,
+    /// The group's state machine knows of these deletions. The node publishes a tombstone for any
+    /// that it has not learned from a tombstone.
+    Deleted(Box<Deletions>),
+    /// The author of these deletions from [`GroupOutput::Tombstones`] has all required tickets.
+    Verified(Box<Deletions>),
 }
 
 /// An output of the state machine.
@@ -197,10 +202,12 @@ pub enum GroupOutput {
     },
     /// The generation may accept commands.
     Confirm(Generation),
-    /// Deleted generations, each with the node that has deleted it. If the group requires tickets,
-    /// a deletion must take effect only if that node has valid tickets.
-    Deleted(Vec<(PeerId, Generation)>),
-    /// A quorum has stored the result of [`GroupInput::Delete`].
+    /// The claims of the known tombstones, each with its author. They have no effect until they are
+    /// [verified](GroupInput::Verified).
+    Tombstones(Vec<(PeerId, Deletions)>),
+    /// These generations are deleted.
+    Deleted(Box<Deletions>),
+    /// A quorum has stored the result of [`GroupInput::ForceDelete`].
     DeleteCommitted,
     /// The reason why the group is not created or confirmed has changed.
     Waiting(Option<Waiting>),

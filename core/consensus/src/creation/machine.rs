@@ -147,7 +147,7 @@ impl Bootstrap {
         match reply {
             ToClient::View(group, view) => {
                 if let Some(creator) = self.groups.get_mut(&group) {
-                    creator.receive(now, peer, *view);
+                    creator.receive(now, &self.config, peer, *view);
                 }
             }
             ToClient::Table(groups) if is_syncing => self.registrar.import(now, groups),
@@ -231,13 +231,15 @@ impl Bootstrap {
     }
 
     fn update_groups(&mut self, now: Instant) {
-        let mut changed = Vec::new();
+        let (mut changed, mut ended) = (Vec::new(), Vec::new());
         for (group, creator) in &mut self.groups {
             creator.update(now, &self.peers, &mut self.rng);
             let outputs = creator.outputs.drain(..);
             self.pending
                 .extend(outputs.map(|output| Output::Group(*group, output)));
-            if creator.sequence.is_none() {
+            if creator.has_ended() {
+                ended.push(*group);
+            } else if creator.sequence.is_none() {
                 self.sequence += 1;
                 creator.sequence = Some(self.sequence);
                 changed.push(*group);
@@ -247,6 +249,15 @@ impl Bootstrap {
             for peer in self.peers.connected().collect::<Vec<_>>() {
                 self.send_statement(peer, group);
             }
+        }
+        for group in ended {
+            self.groups.remove(&group);
+            self.sequence += 1;
+            for peer in self.peers.connected().collect::<Vec<_>>() {
+                self.send(peer, ToRegistrar::Leave(group, self.sequence));
+            }
+            // The node may no longer need its links.
+            self.is_dirty = true;
         }
     }
 
@@ -307,7 +318,10 @@ impl Machine for Bootstrap {
             Input::CatalogSynced => self.peers.joined_at = Some(now),
             Input::Saved => self.registrar.saved(),
             Input::Join(group, settings) => {
-                let creator = Creator::new(now, &self.config, group, *settings);
+                let mut creator = Creator::new(now, &self.config, group, *settings);
+                if let Some(earlier) = self.groups.remove(&group) {
+                    creator.succeed(now, earlier);
+                }
                 self.groups.insert(group, creator);
             }
             Input::Group(group, input) => {
@@ -316,10 +330,8 @@ impl Machine for Bootstrap {
                 }
             }
             Input::Leave(group) => {
-                self.groups.remove(&group);
-                self.sequence += 1;
-                for peer in self.peers.connected().collect::<Vec<_>>() {
-                    self.send(peer, ToRegistrar::Leave(group, self.sequence));
+                if let Some(creator) = self.groups.get_mut(&group) {
+                    creator.leave(now);
                 }
             }
         }

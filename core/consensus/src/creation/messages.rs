@@ -6,7 +6,7 @@ use smalti_base::time::Duration;
 
 use super::list::BootstrapList;
 use super::proof::{Credential, Tombstones};
-use crate::{Claim, Generation, StorageClass};
+use crate::{Claim, Deletions, Generation, StorageClass};
 
 /// A message from a client to a registrar.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,6 +51,9 @@ pub(super) struct Statement {
     pub(super) claim: Claim,
     pub(super) attempt: Option<Attempt>,
     pub(super) credential: Option<Credential>,
+    /// The generations whose deletion the client has verified. Their registrations do not block
+    /// this client, but still block the others.
+    pub(super) deleted: Deletions,
     pub(super) tombstones: Tombstones,
 }
 

@@ -2,11 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, GroupId, Incarnation, PeerId, SecretKey, Signature};
+use smalti_base::wire;
 
-use crate::Generation;
 use crate::keys::{GroupKey, PublicKey, WriteAccess};
+use crate::{Deletions, Generation};
 
-/// The maximum number of generations in a tombstone or a registration.
+/// The maximum number of generations in a registration or an obstacle.
 pub(super) const GENERATIONS_MAX: usize = 32;
 
 /// Signs on behalf of a group's writers. The prover of a reader signs nothing.
@@ -24,11 +25,10 @@ pub(super) struct Credential(PublicKey, Signature);
 /// A writer's statement that generations of a group are deleted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Tombstone {
-    pub(super) epoch: u32,
-    pub(super) generations: Vec<Generation>,
+    pub(super) deletions: Deletions,
     proof: Credential,
-    /// The node that has deleted the group. Registrars cannot validate this node's tickets, so the
-    /// group's members do that.
+    /// The node that has deleted the group. Registrars cannot validate this node's tickets, so they
+    /// only store and forward a tombstone. Each node that receives it validates the tickets.
     author: PeerId,
     /// The author's signature. Without it, a holder of the group's keys could name any author.
     signature: Signature,
@@ -52,16 +52,15 @@ impl Prover {
         self.sign(sender(node, run))
     }
 
-    pub(super) fn tombstone(&self, epoch: u32, generations: Vec<Generation>) -> Option<Tombstone> {
+    pub(super) fn tombstone(&self, deletions: Deletions) -> Option<Tombstone> {
         let author = self.node.peer_id();
-        let message = deletion(author, epoch, &generations);
+        let message = deletion(author, &deletions);
         let proof = self.sign(message)?;
         Some(Tombstone {
             signature: self.node.sign(&signed(&proof.0, message)),
             proof,
             author,
-            epoch,
-            generations,
+            deletions,
         })
     }
 
@@ -85,10 +84,9 @@ impl Credential {
 
 impl Tombstone {
     pub(super) fn is_valid(&self, group: GroupId) -> bool {
-        let message = deletion(self.author, self.epoch, &self.generations);
+        let message = deletion(self.author, &self.deletions);
         let by_author = signed(&self.proof.0, message);
-        self.generations.len() <= GENERATIONS_MAX
-            && self.proof.verifies(group, message)
+        self.proof.verifies(group, message)
             && self.author.verify(&by_author, &self.signature).is_ok()
     }
 }
@@ -113,7 +111,7 @@ impl Tombstones {
         }
         self.0.push(tombstone.clone());
         // The order is total, so all nodes retain the same tombstones.
-        let order = |it: &Tombstone| (it.epoch, it.generations.clone(), it.author);
+        let order = |it: &Tombstone| (it.deletions, it.author);
         self.0.sort_by_key(|it| std::cmp::Reverse(order(it)));
         self.0.truncate(Self::MAX);
         self.contains(tombstone)
@@ -127,19 +125,14 @@ impl Tombstones {
         self.0.is_empty()
     }
 
-    pub(super) fn generations(&self) -> impl Iterator<Item = Generation> {
-        self.deletions().map(|(_, generation)| generation)
+    /// Returns whether any tombstone claims that `generation` is deleted.
+    pub(super) fn name(&self, generation: &Generation) -> bool {
+        self.0.iter().any(|it| it.deletions.contains(generation))
     }
 
-    /// Returns each deleted generation with the author of its tombstone.
-    pub(super) fn deletions(&self) -> impl Iterator<Item = (PeerId, Generation)> {
-        let tombstones = self.0.iter();
-        tombstones.flat_map(|it| it.generations.iter().map(|deleted| (it.author, *deleted)))
-    }
-
-    /// Returns the highest deleted epoch.
-    pub(super) fn epoch(&self) -> Option<u32> {
-        self.0.iter().map(|it| it.epoch).max()
+    /// Returns the claims of the tombstones, each with its author.
+    pub(super) fn claims(&self) -> Vec<(PeerId, Deletions)> {
+        self.0.iter().map(|it| (it.author, it.deletions)).collect()
     }
 }
 
@@ -153,11 +146,9 @@ fn sender(node: PeerId, run: Incarnation) -> Digest {
     Digest::of("smalti creation sender", &[node.as_bytes(), run.as_bytes()])
 }
 
-fn deletion(author: PeerId, epoch: u32, generations: &[Generation]) -> Digest {
-    let epoch = epoch.to_be_bytes();
-    let generations = generations.iter().map(|it| &it.0.as_bytes()[..]);
-    let parts: Vec<&[u8]> = generations.chain([&epoch[..], author.as_bytes()]).collect();
-    Digest::of("smalti tombstone", &parts)
+fn deletion(author: PeerId, deletions: &Deletions) -> Digest {
+    let deletions = wire::encode(deletions).expect("numbers and digests can be encoded");
+    Digest::of("smalti tombstone", &[&deletions, author.as_bytes()])
 }
 
 #[cfg(test)]
@@ -168,11 +159,11 @@ mod tests {
     fn writer_cannot_sign_a_tombstone_for_another_node() {
         let key = GroupKey::from_bytes([1; 32]);
         let prover = Prover::new(&key, &WriteAccess::Open, SecretKey::from("expired"));
-        let own = prover.tombstone(1, Vec::new()).unwrap();
+        let own = prover.tombstone(Deletions::NONE).unwrap();
         assert!(own.is_valid(key.group_id(None)));
 
         let author = SecretKey::from("member").peer_id();
-        let message = deletion(author, 1, &[]);
+        let message = deletion(author, &Deletions::NONE);
         let proof = prover.sign(message).unwrap();
         let forged = Tombstone {
             signature: prover.node.sign(&signed(&proof.0, message)),

@@ -14,7 +14,7 @@ use super::messages::{
 use super::proof::GENERATIONS_MAX;
 use super::table::{GroupRows, Moment, TrackedRow};
 use super::{FAILURE_TIMEOUT, HEARTBEAT_INTERVAL, LINK_TIMEOUT};
-use crate::Claim;
+use crate::{Claim, Deletions};
 
 /// The maximum number of groups of one client.
 const GROUPS_PER_CLIENT_MAX: usize = 4_096;
@@ -41,6 +41,8 @@ struct Watch {
     is_accepted: bool,
     /// Whether the client's credential was verified on this link.
     is_writer: bool,
+    /// See [`Statement::deleted`].
+    deleted: Deletions,
     sent: Option<View>,
 }
 
@@ -270,7 +272,8 @@ impl Registrar {
         let attempt = statement.attempt.filter(|_| watch.is_writer);
 
         let entry = self.table.entry(group).or_default();
-        entry.add_tombstones(group, &statement.tombstones);
+        entry.tombstones.merge(group, &statement.tombstones);
+        watch.deleted = statement.deleted;
         entry.expire(now, &self.config);
         // Accept an attempt only if the version is unchanged, which proves that the registrar has
         // learned of no other attempt or member since the query. Checking that the group has no
@@ -280,7 +283,7 @@ impl Registrar {
             |it: Option<u64>| it == Some(version) || mutant!(self.config, VersionNotCompared);
         watch.is_accepted = attempt.is_some_and(|it| is_current(it.version))
             && self.status.stage.serves(statement.storage)
-            && entry.obstacle(peer).is_none();
+            && entry.obstacle(peer, &watch.deleted).is_none();
         let row = Row {
             incarnation: session.incarnation,
             sequence: statement.sequence,
@@ -294,7 +297,7 @@ impl Registrar {
             last_contact: None,
             started: Some(session.started),
         };
-        self.insert(group, peer, slot);
+        self.insert(group, peer, slot, &statement.deleted);
     }
 
     fn has_room(&mut self, peer: PeerId, group: GroupId) -> bool {
@@ -305,12 +308,12 @@ impl Registrar {
                 && self.make_room(group))
     }
 
-    /// Evicts the tombstones of a deleted group if the table is full.
+    /// Evicts a deleted group if the table is full.
     fn make_room(&mut self, group: GroupId) -> bool {
         if self.table.len() < TABLE_MAX || self.table.contains_key(&group) {
             return true;
         }
-        let deleted = self.table.iter().find(|(_, it)| it.has_only_tombstones());
+        let deleted = self.table.iter().find(|(_, it)| it.appears_deleted());
         let evicted = deleted.map(|(group, _)| *group);
         self.dirty.extend(evicted);
         evicted
@@ -318,14 +321,14 @@ impl Registrar {
             .is_some()
     }
 
-    fn insert(&mut self, group: GroupId, peer: PeerId, slot: TrackedRow) {
+    fn insert(&mut self, group: GroupId, peer: PeerId, slot: TrackedRow, deleted: &Deletions) {
         let entry = self.table.entry(group).or_default();
         if slot.row.blocks() {
             self.counter += 1;
             entry.version = self.counter;
         }
         self.rows += usize::from(!entry.slots.contains_key(&peer));
-        entry.insert(peer, slot);
+        entry.insert(peer, slot, deleted);
         self.dirty.insert(group);
     }
 
@@ -381,7 +384,7 @@ impl Registrar {
             self.counter += 1;
             let entry = self.table.entry(group).or_default();
             entry.version = self.counter;
-            entry.add_tombstones(group, &export.tombstones);
+            entry.tombstones.merge(group, &export.tombstones);
             if let Some(record) = export.record {
                 entry.register(record, false);
             }
@@ -393,7 +396,7 @@ impl Registrar {
                         last_contact: Some(Moment::new(now, silence)),
                         started: None,
                     };
-                    self.insert(group, peer, slot);
+                    self.insert(group, peer, slot, &Deletions::NONE);
                     self.sweep_soon(now);
                 }
             }
@@ -527,14 +530,14 @@ impl Registrar {
             match &slot.row.claim {
                 Claim::Candidate => {
                     self.contended.insert(group);
-                    view.obstacle = entry.obstacle(*peer);
+                    view.obstacle = entry.obstacle(*peer, &watch.deleted);
                     let is_free = is_serving && view.obstacle.is_none();
                     view.version = is_free.then_some(entry.version.max(self.synced_at));
                     view.is_accepted = watch.is_accepted;
                 }
                 Claim::Member(own) if own.unconfirmed.is_some() => {
                     self.contended.insert(group);
-                    view.obstacle = entry.rivals(own);
+                    view.obstacle = entry.rivals(own, &watch.deleted);
                     view.is_accepted = is_serving && view.obstacle.is_none();
                 }
                 _ => {}

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use smalti_base::id::{GroupId, PeerId};
+use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use super::io::Config;
 use super::messages::{DurableRegistration, Export, Obstacle, Row};
 use super::proof::{GENERATIONS_MAX, Tombstones};
 use super::{FAILURE_TIMEOUT, LINK_TIMEOUT};
-use crate::{Claim, Registration, StorageClass, Unconfirmed};
+use crate::{Claim, Deletions, Registration, StorageClass, Unconfirmed};
 
 /// The maximum number of members that an obstacle names.
 const NAMED_MAX: usize = 8;
@@ -57,19 +57,22 @@ pub(super) struct GroupRows {
 
 impl GroupRows {
     pub(super) fn is_empty(&self) -> bool {
-        self.tombstones.is_empty() && self.has_only_tombstones()
+        self.tombstones.is_empty() && self.slots.is_empty() && self.record.is_none()
     }
 
-    pub(super) fn has_only_tombstones(&self) -> bool {
-        self.slots.is_empty() && self.record.is_none()
+    /// Returns whether no node uses the group, and a tombstone names its registration.
+    pub(super) fn appears_deleted(&self) -> bool {
+        let is_named = |record: DurableRegistration| self.tombstones.name(&record.generation);
+        self.slots.is_empty() && self.record.is_none_or(is_named)
     }
 
-    /// Replaces the row of `peer`.
-    pub(super) fn insert(&mut self, peer: PeerId, slot: TrackedRow) {
+    /// Replaces the row of `peer`, which has verified the deletions in `deleted`.
+    pub(super) fn insert(&mut self, peer: PeerId, slot: TrackedRow, deleted: &Deletions) {
         if let (StorageClass::Durable, Claim::Member(it)) = (slot.row.storage, &slot.row.claim) {
-            let replaces = self
-                .record
-                .is_some_and(|old| it.epoch >= old.epoch && it.replaces.contains(&old.generation));
+            let replaces = self.record.is_some_and(|old| {
+                (it.epoch >= old.epoch && it.replaces.contains(&old.generation))
+                    || deleted.contains(&old.generation)
+            });
             let (generation, epoch) = (it.generation, it.epoch);
             self.register(DurableRegistration { generation, epoch }, replaces);
         }
@@ -79,23 +82,9 @@ impl GroupRows {
     /// Stores a durable registration. If two unrelated generations have the same epoch, the one
     /// that was registered first is retained.
     pub(super) fn register(&mut self, record: DurableRegistration, replaces: bool) {
-        let is_newer = self.record.is_none_or(|old| record.epoch > old.epoch);
-        if (is_newer || replaces) && !self.is_deleted(record) {
+        if replaces || self.record.is_none_or(|old| record.epoch > old.epoch) {
             self.record = Some(record);
         }
-    }
-
-    pub(super) fn add_tombstones(&mut self, group: GroupId, tombstones: &Tombstones) {
-        self.tombstones.merge(group, tombstones);
-        self.record = self.record.filter(|record| !self.is_deleted(*record));
-    }
-
-    fn is_deleted(&self, record: DurableRegistration) -> bool {
-        Some(record.epoch) < self.tombstones.epoch()
-            || self
-                .tombstones
-                .generations()
-                .any(|it| it == record.generation)
     }
 
     /// Removes the rows of nodes that have failed or have a successor with the same name.
@@ -126,24 +115,28 @@ impl GroupRows {
             // A node that is still alive reconnects within the link timeout.
             silence < LINK_TIMEOUT
         });
-        if mutant!(config, DurableRegistrationExpires) && self.members().next().is_none() {
+        if mutant!(config, DurableRegistrationExpires)
+            && self.members(&Deletions::NONE).next().is_none()
+        {
             self.record = None;
         }
     }
 
-    fn members(&self) -> impl Iterator<Item = (PeerId, &Registration)> {
+    fn members(&self, deleted: &Deletions) -> impl Iterator<Item = (PeerId, &Registration)> {
         let members = self.slots.iter();
         members.filter_map(|(peer, slot)| match &slot.row.claim {
-            Claim::Member(it) if self.tombstones.generations().all(|of| of != it.generation) => {
-                Some((*peer, it))
-            }
+            Claim::Member(it) if !deleted.contains(&it.generation) => Some((*peer, it)),
             _ => None,
         })
     }
 
     /// Returns the reason why `client` may not create the group.
-    pub(super) fn obstacle(&self, client: PeerId) -> Option<Obstacle> {
-        registered(self.record, self.members()).or_else(|| {
+    ///
+    /// Safety: only the deletions that the client has verified count. The author of a tombstone may
+    /// lack the group's tickets, in which case the members keep their data.
+    pub(super) fn obstacle(&self, client: PeerId, deleted: &Deletions) -> Option<Obstacle> {
+        let record = self.record.filter(|it| !deleted.contains(&it.generation));
+        registered(record, self.members(deleted)).or_else(|| {
             let mut others = self.slots.iter().filter(|(peer, _)| **peer != client);
             let attempt = others.find(|(_, slot)| slot.row.is_attempt);
             attempt.map(|(peer, _)| Obstacle::Attempt(*peer))
@@ -151,16 +144,17 @@ impl GroupRows {
     }
 
     /// Returns the generations that prevent the confirmation of `own`.
-    pub(super) fn rivals(&self, own: &Registration) -> Option<Obstacle> {
+    pub(super) fn rivals(&self, own: &Registration, deleted: &Deletions) -> Option<Obstacle> {
         let is_rival = |generation, epoch| {
             generation != own.generation
                 && epoch >= own.epoch
+                && !deleted.contains(&generation)
                 && !own.replaces.contains(&generation)
         };
         // A recovered generation holds data, so its only rivals are other recoveries of the same
         // data.
         let is_created = own.unconfirmed == Some(Unconfirmed::Created);
-        let members = self.members().filter(|(_, other)| {
+        let members = self.members(deleted).filter(|(_, other)| {
             let is_sibling = other.replaces.iter().any(|it| own.replaces.contains(it));
             is_rival(other.generation, other.epoch) && (is_created || is_sibling)
         });

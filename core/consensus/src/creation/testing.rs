@@ -53,6 +53,8 @@ pub struct CreationNode {
     pub dns: Vec<usize>,
     /// Whether saves are delayed.
     pub is_disk_stalled: bool,
+    /// Whether the verification of tombstones fails, as it does if their author lacks a ticket.
+    pub distrusts_tombstones: bool,
     /// All outputs for the group.
     pub outputs: Vec<GroupOutput>,
     /// The last reported reason for waiting.
@@ -109,6 +111,7 @@ impl CreationCluster {
             },
             dns: Vec::new(),
             is_disk_stalled: false,
+            distrusts_tombstones: false,
             outputs: Vec::new(),
             waiting: None,
             registration: None,
@@ -461,7 +464,13 @@ impl CreationCluster {
                 assert!(!text.contains(char::is_control), "{text:?}");
                 self.nodes[node].waiting.clone_from(waiting);
             }
-            GroupOutput::Deleted(_) | GroupOutput::DeleteCommitted => {}
+            GroupOutput::Tombstones(claims) if !self.nodes[node].distrusts_tombstones => {
+                for (_, deletions) in claims {
+                    self.group_input(node, GroupInput::Verified(Box::new(*deletions)));
+                }
+            }
+            GroupOutput::Tombstones(_) | GroupOutput::Deleted(_) | GroupOutput::DeleteCommitted => {
+            }
         }
         self.nodes[node].outputs.push(output);
     }
@@ -491,6 +500,6 @@ pub const fn registration(number: u8) -> Registration {
 }
 
 /// Returns the node key that signs all tombstones of a test.
-pub fn author() -> SecretKey {
+fn author() -> SecretKey {
     SecretKey::from_bytes([3; 32])
 }

@@ -3,7 +3,7 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::time::Duration;
 use smalti_base::{Mutant, MutantTest, assert_noticed};
 
-use super::testing::{CreationCluster, author, dns_name, list, registration};
+use super::testing::{CreationCluster, dns_name, list, registration};
 use super::{GroupInput, GroupOutput, Input, Waiting};
 use crate::{Claim, Registration, Unconfirmed};
 
@@ -498,7 +498,7 @@ fn a_tombstone_reaches_absent_members_and_stale_peers() {
     cluster.make_durable();
     create(&mut cluster, 3);
     cluster.partition(&[2], &[3]);
-    cluster.group_input(3, GroupInput::Delete);
+    cluster.group_input(3, GroupInput::ForceDelete);
     cluster.run(1.0);
     assert!(
         cluster.nodes[3]
@@ -508,11 +508,30 @@ fn a_tombstone_reaches_absent_members_and_stale_peers() {
     cluster.leave(3);
     cluster.open(4, Claim::Member(registration(1)));
     cluster.run(1.0);
-    let deleted = GroupOutput::Deleted(vec![(author().peer_id(), registration(1).generation)]);
+    let deletions = crate::Deletions::NONE.with(0, [registration(1).generation]);
+    let deleted = GroupOutput::Deleted(Box::new(deletions));
     assert!(cluster.nodes[4].outputs.contains(&deleted));
     cluster.leave(4);
     create(&mut cluster, 4);
     assert_eq!(cluster.nodes[4].registration.as_ref().unwrap().epoch, 1);
+}
+
+/// The members ignore the tombstone of a writer whose ticket has expired, and keep their data. If
+/// the registrars trusted it, a new node could create the group while the members are down.
+#[test]
+fn an_unverified_tombstone_ends_no_registration() {
+    for mutant in [None, Some(Mutant::TombstoneEndsRegistration)] {
+        let mut cluster = started(5, 3, mutant);
+        cluster.make_durable();
+        cluster.nodes[4].distrusts_tombstones = true;
+        create(&mut cluster, 3);
+        cluster.group_input(3, GroupInput::ForceDelete);
+        cluster.run(1.0);
+        cluster.leave(3);
+        cluster.open(4, Claim::Candidate);
+        cluster.run(200.0);
+        assert_eq!(cluster.nodes[4].registration.is_some(), mutant.is_some());
+    }
 }
 
 #[test]

@@ -99,7 +99,8 @@ impl fmt::Display for Waiting {
                 f,
                 "the durable group exists, but no member is reachable{}; start a member, or run \
                  `smalti group restore` or `smalti group create` if all disks are lost, or \
-                 `smalti group delete` if an unauthorized node has created the group",
+                 `smalti group delete` if the group was deleted or an unauthorized node has created \
+                 it",
                 ids(members)
             ),
             Self::CompetingGeneration(members) => write!(

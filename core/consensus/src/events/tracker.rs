@@ -62,6 +62,9 @@ pub(crate) struct EventTracker {
     /// The events of `applied` and of `target` that are not in `stored`.
     missing: Vec<EventRange>,
     missing_of_target: Vec<EventRange>,
+    /// The events that a passive member does not need, because entries that it has not applied have
+    /// removed them.
+    waived: Vec<EventRange>,
     replay: Option<Replay>,
     /// The offset from which the member emits events again. Until the replay is complete, such an
     /// offset may denote another event than it did in the earlier run.
@@ -270,6 +273,13 @@ impl EventTracker {
         self.update_missing();
     }
 
+    /// Stops waiting for the [wanted](Self::wanted) events, which the group no longer retains.
+    pub(crate) fn waive_wanted(&mut self) {
+        let wanted = self.wanted().map(|(_, wanted)| wanted.to_vec());
+        self.waived.extend(wanted.into_iter().flatten());
+        self.update_missing();
+    }
+
     /// Records that the stored copy of `range` cannot be read.
     pub(crate) fn damaged(&mut self, range: EventRange) {
         // A reader may report damage that a queued copy is about to repair.
@@ -302,7 +312,10 @@ impl EventTracker {
         if !self.is_open {
             return;
         }
-        let of = |history: &EventHistory| self.stored.missing(&history.lineage, history.first);
+        self.waived.retain(|range| range.end > self.applied.first);
+        let mut known = self.stored.clone();
+        self.waived.iter().for_each(|range| known.insert(*range));
+        let of = |history: &EventHistory| known.missing(&history.lineage, history.first);
         let missing = of(&self.applied);
         self.missing_of_target = self.target.as_ref().map(of).unwrap_or_default();
         self.has_news |= missing != self.missing;
@@ -324,6 +337,11 @@ impl EventTracker {
                 self.stored.insert(range);
             }
         }
+    }
+
+    /// Returns whether the next write deletes all events.
+    pub(crate) fn is_deleting(&self) -> bool {
+        self.foreign == ForeignEvents::Delete
     }
 
     /// Deletes all events, because their generation was deleted.

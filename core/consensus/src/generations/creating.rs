@@ -103,7 +103,7 @@ impl Group {
 
     /// Returns whether the log contains [`Payload::Confirmed`]. Even an uncommitted entry proves
     /// that the quorum has confirmed the generation.
-    fn is_confirmation_logged(&self) -> bool {
+    pub(crate) fn is_confirmation_logged(&self) -> bool {
         let mut entries = self.unapplied_entries();
         self.generation_status.is_confirmed()
             || entries.any(|entry| entry.payload == Payload::Confirmed)
@@ -156,6 +156,14 @@ impl Group {
         }
     }
 
+    /// Returns the epoch of the member's generation.
+    pub(crate) fn epoch(&self) -> u32 {
+        // After a restart, the genesis entry is in the log before it is applied.
+        let genesis = self.raft.log().genesis();
+        let created = genesis.map_or(0, |it| it.epoch);
+        created.max(self.generation_status.epoch())
+    }
+
     /// Returns this member's registration, unless it is the one that was last reported.
     fn changed_registration(&self, generation: Generation) -> Option<Registration> {
         let unconfirmed = if self.creating.is_recovery_pending {
@@ -164,11 +172,7 @@ impl Group {
             let is_confirmed = self.creating.is_confirmed || self.is_confirmation_logged();
             (!is_confirmed).then_some(Unconfirmed::Created)
         };
-        // After a restart, the genesis entry is in the log before it is applied.
-        let genesis = self.raft.log().genesis();
-        let epoch = genesis
-            .map_or(0, |it| it.epoch)
-            .max(self.generation_status.epoch());
+        let epoch = self.epoch();
         let is_reported = matches!(&self.claim, Claim::Member(it)
             if (it.generation, it.epoch, it.unconfirmed) == (generation, epoch, unconfirmed));
         (!is_reported).then(|| Registration {

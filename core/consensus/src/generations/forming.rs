@@ -27,8 +27,8 @@ impl Group {
         // Do not rejoin a generation that this node has left, unless the peer has a log. Otherwise,
         // members without a log would keep drawing each other back into a dead generation.
         let has_log = hello.leader.is_some() || hello.commit.max(hello.recovered) > Index::ZERO;
-        let is_dead =
-            self.deleted.contains(&generation) || (self.left.contains(&generation) && !has_log);
+        let is_dead = self.raft.deletions().contains(&generation)
+            || (self.left.contains(&generation) && !has_log);
         if self.raft.generation().is_some() || is_dead {
             return;
         }
@@ -72,6 +72,7 @@ impl Group {
         self.left.truncate(LEFT_MAX);
         self.ctx.disk.reset();
         self.raft.persist_hard_state(&mut self.ctx);
+        self.creating = CreationState::new(self.ctx.disk.latest());
         self.broadcast_new_hello(now);
         self.event(Event::LeftGeneration(left));
     }
@@ -93,6 +94,7 @@ impl Group {
         self.merging = MergeState::default();
         self.recovering = RecoveryState::new(now);
         (self.applied, self.commands) = (Index::ZERO, 0);
+        self.voters_before_failure = 0;
         for handshake in self.handshakes.values_mut() {
             handshake.pong = 0;
         }

@@ -50,10 +50,11 @@ impl Group {
     }
 
     /// Returns whether this member is the leader and has applied all appended changes of the
-    /// generation's status, including those of earlier leaders.
+    /// generation's status, including those of earlier leaders. A passive member never has.
     pub(super) fn may_propose(&self) -> bool {
         let leading = self.raft.leader_state();
         leading.is_some_and(|leading| leading.transfer.is_none())
+            && !self.is_passive
             && self.raft.has_committed_in_term()
             && self.merging.proposed <= self.applied
     }
@@ -66,7 +67,10 @@ impl Group {
 
     /// Returns whether this member leads and accepts commands.
     pub(crate) fn accepts_commands(&self) -> bool {
-        self.raft.accepts_commands() && self.is_open() && !self.is_unconfirmed()
+        self.raft.accepts_commands()
+            && self.is_open()
+            && !self.is_unconfirmed()
+            && !self.is_searching()
     }
 
     // ---- The leader ----
@@ -136,7 +140,9 @@ impl Group {
         let Some(ours) = self.raft.generation() else {
             return;
         };
-        let is_current = round == self.merging.round && self.may_propose();
+        let is_current = round == self.merging.round
+            && self.may_propose()
+            && !self.raft.deletions().contains(&target.generation);
         if is_current
             && self
                 .generation_status
@@ -315,7 +321,7 @@ impl Group {
             self.raft.leader().is_none() && self.handshakes.values().any(|it| it.left_by.is_some())
         };
         let waits = self.generation_status.seal().is_some() || is_left_behind();
-        waits.then_some(self.merging.attempt_at)
+        (waits && !self.keeps_generation()).then_some(self.merging.attempt_at)
     }
 
     /// Returns when a sealed generation counts as abandoned, because no other generation accepts

@@ -12,6 +12,7 @@
 //! | Merging two generations | `merging` |
 //! | Conflicts that need an operator | `conflicts` |
 //! | Recovering from quorum loss | `recovery`, `recovery_probe` |
+//! | Looking for a newer generation after a restart | `search` |
 //! | Recognizing a restarted node by its name | `successors` |
 //!
 //! These modules make the decisions. `group::machine::stages` then replaces the member's state.
@@ -22,4 +23,5 @@ mod forming;
 pub(crate) mod merging;
 mod recovery;
 pub(crate) mod recovery_probe;
+pub(crate) mod search;
 mod successors;

@@ -279,7 +279,7 @@ impl Group {
             ProbeOutcome::QuorumLost(survivors) => {
                 let mut answers = attempt.answers.values();
                 let has_successor = answers.any(|answer| answer.surviving_state.has_switched)
-                    || self.handshakes.values().any(|it| it.succeeds == Some(of));
+                    || self.has_successor();
                 self.on_quorum_lost(now, of, attempt.promise, survivors, has_successor);
             }
         }
@@ -304,6 +304,9 @@ impl Group {
         let is_proved = survivors.is_proved() || mutant!(self.config, RecoveryWithoutProof);
         let is_ours =
             survivors.candidate == self.raft.me() || mutant!(self.config, RecoveryFromAnyLog);
+        let is_due = is_proved || self.recovering.forced.is_some();
+        self.recovering.needs_state_machine |= is_ours && is_due && self.keeps_generation();
+        let is_ours = is_ours && !self.keeps_generation();
         if is_proved {
             if has_successor {
                 // The quorum is proved to be permanently lost, so switching to the recovered
@@ -458,7 +461,7 @@ impl Group {
             voters: self.raft.configuration().voters.iter().copied().collect(),
             change: self.raft.configuration().change.clone(),
             named: named.into_iter().collect(),
-            is_observer: self.raft.is_observer() || !self.raft.intent().stays(),
+            is_observer: self.raft.is_observer() || !self.raft.intent().stays() || self.is_passive,
         }
     }
 

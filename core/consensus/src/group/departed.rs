@@ -7,6 +7,8 @@
 //!
 //! The answer also lists the voters at the time of the departure. Members that joined during the
 //! partition may store newer writes, so the voter must not recover without them.
+//!
+//! If the group was deleted, the node answers only with the record of the deletion.
 
 use std::collections::BTreeSet;
 
@@ -16,8 +18,8 @@ use smalti_base::time::Duration;
 
 use super::state::Group;
 use crate::{
-    Envelope, Generation, Hello, Index, Intent, LeadershipPreference, Message, ProbeMessage, Run,
-    Runs, SharedOptions, StorageClass, SurvivingState,
+    Deletions, Envelope, Generation, Hello, Index, Intent, LeadershipPreference, Message,
+    ProbeMessage, Run, Runs, SharedOptions, StorageClass, SurvivingState,
 };
 
 /// A node that has left its group and stores none of the group's state.
@@ -31,6 +33,8 @@ pub struct DepartedMember {
     commit: Index,
     /// The node's answer to a recovery probe for any generation.
     surviving_state: SurvivingState,
+    /// The deleted generations, if the node has ended because of a deletion.
+    deletions: Option<Box<Deletions>>,
 }
 
 /// A departed member's response to a message.
@@ -48,10 +52,13 @@ pub enum DepartedReply {
 impl Group {
     /// Returns this node as a departed member, or `None` if no member could wait for it.
     /// `incarnation` must never have been used.
-    pub(super) fn departed_member(&self, incarnation: Incarnation) -> Option<DepartedMember> {
-        self.raft.generation()?;
+    pub(super) fn departed_member(
+        &self,
+        incarnation: Incarnation,
+        is_deleted: bool,
+    ) -> Option<DepartedMember> {
         // No member waits for a read-only member.
-        if !self.raft.may_write() {
+        if !self.raft.may_write() || (self.raft.generation().is_none() && !is_deleted) {
             return None;
         }
         let me = self.raft.me();
@@ -73,6 +80,7 @@ impl Group {
         }
         Some(DepartedMember {
             me: incarnation,
+            deletions: is_deleted.then(|| Box::new(*self.raft.deletions())),
             options: self.shared_options(),
             leader_timeout: self.config.min_leader_timeout(),
             commit: self.raft.commit(),
@@ -102,6 +110,14 @@ impl DepartedMember {
     /// Handles a message from a peer that still considers this node a member.
     #[must_use]
     pub fn handle(&self, envelope: &Envelope) -> DepartedReply {
+        // Safety: any other answer would prove that this member has ended, and could let the sender
+        // recover the deleted data.
+        if let Some(deletions) = &self.deletions {
+            return match envelope.generation.filter(|of| deletions.contains(of)) {
+                None => DepartedReply::Unbond,
+                Some(_) => self.reply(envelope, Message::Deleted(deletions.clone())),
+            };
+        }
         match &envelope.message {
             Message::Hello(hello) if hello.leader.is_some() || envelope.generation.is_none() => {
                 DepartedReply::Unbond
@@ -137,6 +153,8 @@ impl DepartedMember {
             succeeds: None,
             winner: None,
             name: None,
+            zone: None,
+            is_standby: true,
         }))
     }
 

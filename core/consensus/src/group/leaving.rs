@@ -55,10 +55,18 @@ impl Group {
     /// Completes the startup once the leader has cleared this member. The node must not report that
     /// it is ready before it has its vote. Otherwise, an orchestrator could stop another voter and
     /// break the quorum.
+    ///
+    /// A running member that was demoted waits for the leader in the same way.
     pub(super) fn advance_start(&mut self, now: Instant) {
-        if self.is_starting {
+        if let Some(known) = &mut self.demotions {
+            let demotions = self.raft.configuration().demotions_of(&self.raft.me().peer);
+            self.is_rejoining |= std::mem::replace(known, demotions) < demotions;
+        }
+        if self.is_starting || self.is_rejoining {
             let is_cleared = self.raft.intent() == Intent::Starting && self.raft.is_cleared();
-            self.is_starting = !is_cleared && !self.raft.is_observer();
+            if is_cleared || self.raft.is_observer() {
+                (self.is_starting, self.is_rejoining) = (false, false);
+            }
             self.announce_intent(now);
         }
     }
@@ -66,7 +74,7 @@ impl Group {
     /// Notifies all peers if the intent has changed.
     fn announce_intent(&mut self, now: Instant) {
         let intent = match (self.departure.leave_by, self.departure.stop_by) {
-            (None, None) if self.is_starting => Intent::Starting,
+            (None, None) if self.is_starting || self.is_rejoining => Intent::Starting,
             (None, None) => Intent::Running,
             (None, Some(_)) if self.is_durable() => Intent::Stopping,
             // An in-memory member restarts as another member, so its shutdown is permanent.

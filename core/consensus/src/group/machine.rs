@@ -5,12 +5,14 @@ mod catching_up;
 mod clock;
 mod commands;
 mod conflicts;
+mod deletion;
 mod events;
 mod jobs;
 mod leadership;
 mod lifecycle;
 mod limits;
 mod messages;
+mod passive;
 mod recover;
 mod repair;
 mod replicas;
@@ -31,8 +33,10 @@ use smalti_base::{Machine, mutant};
 use self::applying::ApplyBacklog;
 use self::clock::LogClock;
 use self::commands::TermBound;
+use self::deletion::DeletionState;
 use self::jobs::JobPurpose;
 use self::leadership::TransferRequest;
+use self::passive::SnapshotRefresh;
 use self::repair::Repairs;
 use self::stages::{DownloadedSnapshot, Transition};
 use self::switching::GenerationSwitch;
@@ -45,13 +49,14 @@ use super::shared_options::Capabilities;
 use super::state::Group;
 use super::versions::Versions;
 use crate::events::{EventRange, EventTracker};
+use crate::generations::search::GenerationSearch;
 use crate::raft::{Liveness, ReadIndexOrigin};
 use crate::replica::{Replica, SessionClient};
 use crate::snapshots::{CatchUp, EventFetch, SnapshotCache, SnapshotEncoder, SnapshotWriter};
 use crate::{
     Config, Entry, Event, ForceReason, Generation, HardState, Identity, Index, Input, InstallError,
     JobId, Member, MemberOptions, Merge, Message, Output, Payload, ReadError, ReadId, Recovered,
-    ReplicatedState, RestoreError, Run, SessionOwner, Status, StopReason, StorageClass,
+    Redundancy, ReplicatedState, RestoreError, Run, SessionOwner, Status, StopReason, StorageClass,
     StorageError, Summary, Version, WriteId,
 };
 
@@ -74,11 +79,14 @@ pub struct GroupMachine {
     replica: Replica,
     client: SessionClient,
     term_bound: TermBound,
+    /// The time until which commands wait for the minimum number of replicas, while there are fewer.
+    replica_wait: Option<Instant>,
     transfer: Option<TransferRequest>,
     reads: PendingReads,
     catch_up: Option<CatchUp>,
     /// The download of another generation's snapshot, if this member is switching generations.
     switch: Option<GenerationSwitch>,
+    refresh: SnapshotRefresh,
     clock: LogClock,
     snapshot_cache: SnapshotCache,
     saving: SnapshotWriter,
@@ -106,7 +114,7 @@ pub struct GroupMachine {
     /// The application's state before any command. It is retained from a restart until the member
     /// is first ready.
     initial_state: Option<Vec<Bytes>>,
-    is_deleted: bool,
+    deletion: DeletionState,
     /// The inputs of the last log compaction: the lowest index to retain, and the change counter of
     /// the snapshot cache.
     compacted: (Index, u64),
@@ -180,6 +188,13 @@ impl GroupMachine {
         }
         let mut group = Group::new(now, identity, config, own, recovered.as_ref(), rng);
         group.is_starting = options.checks_readiness;
+        group.demotions = options.checks_readiness.then_some(0);
+        if options.checks_readiness && storage == StorageClass::Durable {
+            group.search = GenerationSearch::AwaitingLeader;
+        }
+        group.is_passive = options.is_passive;
+        group.raft.set_standby(options.is_passive);
+        group.raft.set_zone(options.zone);
         if options.is_read_only {
             group.raft.set_read_only();
         }
@@ -195,20 +210,27 @@ impl GroupMachine {
         let saved = replica.applied().index;
         let checks_readiness = options.checks_readiness || group.raft.is_suspended();
         let events = match group.raft.generation() {
-            Some(_) => {
+            // A passive member emits no events, so it has no replay to compare with its store.
+            Some(_) if !options.is_passive => {
                 EventTracker::restarted(replica.effects().with_state(|state| state.lineage.end()))
             }
-            None => EventTracker::default(),
+            _ => EventTracker::default(),
         };
         let mut versions = Versions::new(identity.peer);
-        versions.own = options.application_version;
+        // A passive member stores any command, and is checked once it has its state machine.
+        versions.own = match options.is_passive {
+            true => Some(u32::MAX),
+            false => options.application_version,
+        };
         let mut machine = Self {
             client: SessionClient::new(owner, forward_timeout),
             term_bound: TermBound::default(),
+            replica_wait: None,
             transfer: None,
             reads: PendingReads::new(group.raft.run().id),
             catch_up: None,
             switch: None,
+            refresh: SnapshotRefresh::default(),
             clock: LogClock::new(options.max_events),
             saving: SnapshotWriter::new(storage, saved),
             encoder: SnapshotEncoder::new(&group.config),
@@ -228,7 +250,7 @@ impl GroupMachine {
             readiness: checks_readiness.then(ReadinessCheck::default),
             held_events: options.holds_events.then(HeldEvents::default),
             initial_state,
-            is_deleted: false,
+            deletion: DeletionState::default(),
             group,
             replica,
             snapshot_cache,
@@ -243,6 +265,7 @@ impl GroupMachine {
             machine.record_restored(snapshot);
         }
         machine.report_missing_events();
+        machine.report_deletions();
         Ok(machine)
     }
 
@@ -280,26 +303,37 @@ impl GroupMachine {
             },
             is_suspended: raft.is_suspended(),
             is_repairing: self.is_repairing(),
-            is_restoring: (self.replica.effects()).with_state(|it| it.restoring.is_some()),
+            is_restoring: !group.is_passive
+                && (self.replica.effects()).with_state(|it| it.restoring.is_some()),
             is_left_behind: self.is_left_behind(),
             log_bytes: self.replica.log_bytes(),
             is_current,
             is_ready: is_current && self.events.is_complete(),
-            awaits_vote: group.is_starting && has_log,
+            awaits_vote: (group.is_starting || group.is_rejoining) && has_log,
+            is_passive: group.is_passive,
+            needs_state_machine: self.needs_state_machine(),
             release: self.replica.rules().release,
             phase: self.replica.conflict_state().phase(),
             conflict: group.merging.conflict,
             quorum_loss: group.recovering.quorum_loss(),
             missing_peers: &group.recovering.missing_peers,
             may_stop: group.may_stop(self.now),
-            ends_permanently: has_left || group.config.storage == StorageClass::Volatile,
+            ends_permanently: has_left
+                || self.deletion.is_complete
+                || group.config.storage == StorageClass::Volatile,
             // A member that has left must delete its store. The other members may rely on its
             // departure as proof that it will never vote again.
-            must_delete_store: self.is_deleted
-                || (has_left && !mutant!(group.config, StoreRetainedAfterLeave)),
+            must_delete_store: has_left && !mutant!(group.config, StoreRetainedAfterLeave),
+            is_deleted: self.deletion.is_complete,
             first_retained: raft.log().first_retained(),
             configuration: raft.log().configuration(),
         }
+    }
+
+    /// Returns the copies of the log that this member can reach.
+    #[must_use]
+    pub fn redundancy(&self) -> Redundancy {
+        self.group.redundancy()
     }
 
     /// Returns the application's state at the [applied index](Status::applied), unless a
@@ -321,7 +355,8 @@ impl GroupMachine {
     /// used again. `incarnation` must never have been used.
     #[must_use]
     pub fn departed_member(&self, incarnation: Incarnation) -> Option<DepartedMember> {
-        self.group.departed_member(incarnation)
+        self.group
+            .departed_member(incarnation, self.deletion.is_complete)
     }
 
     /// Returns the log entry at `index`, or `None` if the log does not contain it.
@@ -391,7 +426,7 @@ impl GroupMachine {
             Some(_) => !self.replica.conflict_state().is_confirmed(),
             None => false,
         };
-        if must_wait {
+        if self.waits_for_replicas(now) || must_wait {
             self.client.postpone(now);
             return;
         }
@@ -470,7 +505,11 @@ impl GroupMachine {
         for (id, index) in self.group.raft.take_read_indexes() {
             self.reads.set_read_index(id, index);
         }
-        let applied = self.replica.applied().index;
+        // The only read of a passive member is its readiness check, for which the log suffices.
+        let applied = match self.group.is_passive {
+            true => self.group.raft.commit(),
+            false => self.replica.applied().index,
+        };
         // If this generation is sealed, another one may have committed commands that this state
         // lacks.
         let is_open =
@@ -504,6 +543,8 @@ impl GroupMachine {
     fn reset_transfers(&mut self) {
         self.catch_up = None;
         self.switch = None;
+        self.refresh = SnapshotRefresh::default();
+        self.deletion.checked = Index::ZERO;
         self.snapshot_cache = SnapshotCache::new(&self.group.config);
         self.compacted = (Index::ZERO, 0);
         self.encoder.reset(&self.group.config);
@@ -673,8 +714,9 @@ impl Machine for GroupMachine {
             Input::DeclareEventsLost(offsets) => self.declare_events_lost(offsets),
             Input::Create(creation) => self.group.create(now, creation),
             Input::Confirm(generation) => self.group.confirm(generation),
-            Input::Delete => self.delete(),
-            Input::Deleted(generations) => self.deleted(now, generations),
+            Input::Deleted(deletions) => self.record_deletions(&deletions),
+            Input::DeleteBy(deadline) => self.request_deletion(now, deadline),
+            Input::ForceDelete => self.erase(),
             Input::Execute(call, command) => self.execute(call, &command),
             Input::ExecuteMany(first, commands) => self.execute_many(first, commands),
             Input::ExecuteInTerm(term, first, all) => self.execute_in_term(term, first, all),
@@ -690,6 +732,9 @@ impl Machine for GroupMachine {
             Input::Leave => self.group.leave(now, Instant::FAR_FUTURE),
             Input::LeaveBy(deadline) => self.group.leave(now, deadline),
             Input::ShutDownBy(deadline) => self.group.shut_down(now, deadline),
+            Input::Restart => self.stop_for_restart(),
+            Input::Standby(is_standby) => self.set_standby(now, is_standby),
+            Input::Abandon => self.abandon(),
             Input::Depart => self.group.depart(),
             Input::RequestStop => self.group.request_stop(now),
             Input::Recover => {
@@ -710,11 +755,8 @@ impl Machine for GroupMachine {
         self.group.handle_raft_timeouts(now);
         self.group.handle_recovery_timeout(now);
         self.group.raft.advance_transfer(&mut self.group.ctx, now);
-        if let Some(catch_up) = &mut self.catch_up {
+        for catch_up in self.catch_ups() {
             catch_up.handle_timeout(now);
-        }
-        if let Some(switch) = &mut self.switch {
-            switch.handle_timeout(now);
         }
         if let Some(fetch) = &mut self.event_fetch {
             fetch.handle_timeout(now);
@@ -745,6 +787,9 @@ impl Machine for GroupMachine {
         }
         let own = earliest([
             (self.client.poll_timeout(), "calls"),
+            (self.replica_wait.filter(|at| *at > self.now), "replicas"),
+            (self.deletion.due_at(), "deletion"),
+            (self.refresh_due_at(), "snapshot refresh"),
             (self.tick_due_at(), "timer of the state machine"),
             (self.snapshot_cache.poll_timeout(), "snapshot cache"),
             (self.encoder.poll_timeout(), "staggered snapshot"),
@@ -774,7 +819,7 @@ impl Machine for GroupMachine {
             }
             if self.is_turn_open {
                 self.turn();
-                self.is_turn_open = self.check_readiness();
+                self.is_turn_open = self.check_deletion() || self.check_readiness();
             } else if !self.start_state_job() && !self.is_turn_open {
                 return None;
             }

@@ -9,6 +9,7 @@
 //! | The application versions of the other members | `versions` |
 //! | Detecting diverged replicas | `divergence` |
 //! | Readiness and delayed events | `readiness`, `held_events` |
+//! | Counting the copies of the log | `redundancy` |
 //! | Strong reads of this node | `reads` |
 //! | Reaching a leader through another member | `relay` |
 //! | Work that the driver performs in the background | `jobs` |
@@ -26,6 +27,7 @@ mod machine;
 mod peers;
 mod readiness;
 mod reads;
+mod redundancy;
 mod relay;
 mod shared_options;
 pub(crate) mod state;

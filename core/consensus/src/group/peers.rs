@@ -64,11 +64,16 @@ impl Group {
             self.ctx.record_disconnected(now, (peer, known), is_voter);
         }
         let last = self.raft.last().index;
-        if let Some(incarnation) = known.and_then(|known| known.incarnation)
-            && let Some(leading) = self.raft.leader_state_mut()
-        {
-            leading.lost(Member { peer, incarnation }, last);
+        let Some((incarnation, known)) = known.and_then(|it| Some((it.incarnation?, it))) else {
+            return;
+        };
+        let member = Member { peer, incarnation };
+        if let Some(leading) = self.raft.leader_state_mut() {
+            leading.lost(member, last);
         }
+        let absent = &mut self.ctx.absent_voters;
+        absent.insert(member, known);
+        absent.retain(|member, _| self.raft.configuration().is_voter(member));
     }
 
     /// Returns whether a message comes from the sender's current run and is addressed to this
@@ -179,6 +184,8 @@ impl Group {
             succeeds: (peer.generation).filter(|of| self.generation_status.descends_from(of)),
             winner: self.generation_status.winner(),
             name: self.name_and_uptime(now),
+            zone: raft.zone(),
+            is_standby: raft.is_standby(),
         };
         Envelope {
             from: raft.me().incarnation,
@@ -394,6 +401,8 @@ impl Group {
         peer.distance = hello.distance;
         peer.intent = hello.intent;
         peer.disk = hello.disk;
+        peer.zone = hello.zone;
+        peer.is_standby = hello.is_standby;
         peer.leader_timeout = hello.leader_timeout.min(TIME_MAX);
         peer.supported_release = hello.options.knows;
 

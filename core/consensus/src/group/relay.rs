@@ -57,7 +57,9 @@ const fn is_relayable(message: &Message) -> bool {
         // The request is repeated, and the permission expires soon.
         Message::RequestStop | Message::MayStop => true,
         // The leader checks the request, so a duplicate has no effect.
-        Message::DeclareEventsLost(_) => true,
+        Message::DeclareEventsLost(_) | Message::Delete => true,
+        // A deletion is never undone.
+        Message::Deleted(_) => true,
         // A leader must reach a quorum directly. A leader that depended on relays would lose its
         // quorum whenever one of them failed.
         Message::PreVote(_)

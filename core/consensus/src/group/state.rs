@@ -13,6 +13,7 @@ use super::shared_options::Capabilities;
 use super::stopping::StopPermission;
 use crate::generations::creating::CreationState;
 use crate::generations::recovery_probe::ProbeAnswer;
+use crate::generations::search::GenerationSearch;
 use crate::raft::{Context, DiskWriter, Names, Raft, RaftPeer, RoleState};
 use crate::replica::ConflictState;
 use crate::{
@@ -41,8 +42,9 @@ pub(crate) struct Group {
     pub(super) runs: BTreeMap<Member, Run>,
     /// The generations that this run has left without a successor, the latest first.
     pub(crate) left: Vec<Generation>,
-    /// The generations that are known to be deleted.
-    pub(crate) deleted: Vec<Generation>,
+    /// See [`MemberOptions::is_passive`](crate::MemberOptions::is_passive).
+    pub(crate) is_passive: bool,
+    pub(crate) search: GenerationSearch,
     /// The claim that was last reported.
     pub(crate) claim: Claim,
     /// The status of the generation according to the applied log.
@@ -58,6 +60,12 @@ pub(crate) struct Group {
     pub(crate) departure: Departure,
     /// Whether the member still waits for the leader before it first becomes ready.
     pub(super) is_starting: bool,
+    /// Whether the member was demoted while it was running, and waits for the leader again.
+    pub(super) is_rejoining: bool,
+    /// The number of this node's demotions at the last check, if readiness is checked.
+    pub(super) demotions: Option<u32>,
+    /// The number of voters before a failure reduced it, until that many replicas exist again.
+    pub(crate) voters_before_failure: usize,
     pub(super) stopping: StopPermission,
     /// Whether the member was a voter at the last check.
     pub(super) was_voter: bool,
@@ -186,6 +194,8 @@ pub(crate) struct RecoveryState {
     /// Whether this member has agreed to switch to a generation that was recovered from its own.
     pub(crate) may_switch: bool,
     pub(crate) promised: Option<RecoveryPromise>,
+    /// Whether this passive member has the best log, and was therefore selected to recover.
+    pub(crate) needs_state_machine: bool,
     /// The decision to create the next generation in this turn.
     pub(crate) decided: Option<RecoveryDecision>,
 }
@@ -234,6 +244,7 @@ impl RecoveryState {
             has_no_writers: false,
             may_switch: false,
             promised: None,
+            needs_state_machine: false,
             decided: None,
         }
     }
@@ -293,6 +304,7 @@ impl Group {
             disk: DiskWriter::new(is_durable, last),
             limits: crate::NodeLimits::default(),
             peers: BTreeMap::new(),
+            absent_voters: BTreeMap::new(),
             relayed: BTreeMap::new(),
             outputs: VecDeque::new(),
             departed: BTreeSet::new(),
@@ -317,7 +329,8 @@ impl Group {
             ping,
             runs: BTreeMap::new(),
             left: Vec::new(),
-            deleted: Vec::new(),
+            is_passive: false,
+            search: GenerationSearch::Complete,
             claim: Claim::None,
             generation_status: ConflictState::default(),
             rules: None,
@@ -328,6 +341,9 @@ impl Group {
             recovering: RecoveryState::new(now),
             departure: Departure::default(),
             is_starting: false,
+            is_rejoining: false,
+            demotions: None,
+            voters_before_failure: 0,
             stopping: StopPermission::default(),
             was_voter: false,
             checked_commit: Cell::default(),
@@ -411,6 +427,12 @@ impl Group {
         peer.is_some_and(|peer| peer.may_write) || self.raft.configuration().is_voter(member)
     }
 
+    /// Returns whether the member must not replace its state. A recovery and a switch apply the
+    /// rest of the log and back up the result, which requires the state machine.
+    pub(crate) fn keeps_generation(&self) -> bool {
+        self.is_passive && !smalti_base::mutant!(self.config, PassiveRecovers)
+    }
+
     /// Returns the entries of the log that are not applied yet.
     pub(crate) fn unapplied_entries(&self) -> impl Iterator<Item = &Entry> {
         let indexes = self.applied.0 + 1..=self.raft.last().index.0;
@@ -456,6 +478,7 @@ impl Group {
             (hello.filter(|at| *at < Instant::FAR_FUTURE), "hello"),
             (self.recovery_due_at(), "recovering"),
             (self.stopping_due_at(), "stopping"),
+            (self.search.due_at(), "generation search"),
         ];
         let all = all.into_iter().filter_map(|(at, label)| Some((at?, label)));
         all.chain(self.raft.timeouts())

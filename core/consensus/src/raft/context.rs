@@ -11,7 +11,7 @@ use super::disk::DiskWriter;
 use super::names::Names;
 use crate::{
     DiskLevel, Event, Generation, Index, Intent, LeadershipPreference, Member, NodeLimits, Output,
-    Run,
+    Run, Zone,
 };
 
 /// The failure detector's view of a peer's node, independent of the group's messages.
@@ -37,6 +37,8 @@ pub(crate) struct RaftPeer {
     pub(crate) distance: Duration,
     pub(crate) intent: Intent,
     pub(crate) disk: DiskLevel,
+    pub(crate) zone: Option<Zone>,
+    pub(crate) is_standby: bool,
     /// Whether the peer has write access. No decision depends on messages from a read-only peer.
     pub(crate) may_write: bool,
     pub(crate) commit: Index,
@@ -60,6 +62,8 @@ impl RaftPeer {
             distance: Duration::ZERO,
             intent: Intent::Running,
             disk: DiskLevel::Normal,
+            zone: None,
+            is_standby: false,
             may_write,
             commit: Index::ZERO,
             leader_timeout: Duration::ZERO,
@@ -85,6 +89,8 @@ pub(crate) struct Context {
     pub(crate) limits: NodeLimits,
     /// All peers that are reachable directly or through a relay.
     pub(crate) peers: BTreeMap<PeerId, RaftPeer>,
+    /// The last announced state of each disconnected voter.
+    pub(crate) absent_voters: BTreeMap<Member, RaftPeer>,
     /// The peers that are reached through a relay.
     pub(crate) relayed: BTreeMap<PeerId, Path>,
     pub(crate) outputs: VecDeque<Output>,
@@ -132,6 +138,11 @@ impl Context {
     pub(crate) fn peer(&self, member: &Member) -> Option<&RaftPeer> {
         let peer = self.peers.get(&member.peer);
         peer.filter(|peer| peer.incarnation == Some(member.incarnation))
+    }
+
+    /// Returns the last announced state of a connected member or of a disconnected voter.
+    pub(crate) fn last_known(&self, member: &Member) -> Option<&RaftPeer> {
+        self.peer(member).or_else(|| self.absent_voters.get(member))
     }
 
     /// Returns the connected members of `generation`.

@@ -140,6 +140,7 @@ impl Log {
             | Payload::Commands(_)
             | Payload::SnapshotPoint
             | Payload::EventsLost(_)
+            | Payload::Deleted
             | Payload::Tick(..)
             | Payload::Rules(_)
             | Payload::Sealed { .. }

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use smalti_base::id::PeerId;
 use smalti_base::mutant;
-use smalti_base::time::{Duration, Instant};
+use smalti_base::time::Instant;
 
 use super::context::{Context, Liveness};
 use super::leader::LeaderState;
@@ -19,9 +19,9 @@ use super::target::{Contender, Rank, target};
 use crate::common::is_majority;
 use crate::{Intent, LeadershipPreference, Member, Message, Payload};
 
-/// The maximum length of a probation. A member that was demoted must stay caught up throughout its
-/// probation before the voter set grows to include it.
-const PROBATION_MAX: Duration = Duration::from_secs(300);
+/// The number of election timeouts for which a member that was demoted must stay caught up before
+/// the voter set grows to include it (schedule H16).
+const PROBATION_TIMEOUTS: u32 = 4;
 /// The maximum number of entries that a caught-up member may lack.
 const LAG_MAX: u64 = 256;
 
@@ -38,14 +38,10 @@ impl Raft {
             return;
         }
         let term = self.term;
-        if self.quorum_missed_at().is_some_and(|at| now >= at) {
-            // Another member may lead by now. Step down so that requests do not wait at a stale
-            // leader (Ongaro 2014, section 6.2).
-            self.resign(ctx);
-            self.become_follower(ctx, now, term, None);
-        } else if self.is_disk_stuck(ctx, now) {
-            // Let another member lead. This one cannot be elected again while its disk is stuck,
-            // because its own vote must be durable.
+        // Without a quorum, another member may lead by now, and requests must not wait at a stale
+        // leader (Ongaro 2014, section 6.2). A member whose disk is stuck cannot be elected again,
+        // because its own vote must be durable.
+        if self.quorum_missed_at().is_some_and(|at| now >= at) || self.is_disk_stuck(ctx, now) {
             self.resign(ctx);
             self.become_follower(ctx, now, term, None);
         } else if let Some(leading) = self.leader_state_mut() {
@@ -143,6 +139,9 @@ impl Raft {
             self.step_down(ctx, now);
         }
         self.leave_full_disk(ctx, now);
+        if is_settled {
+            self.leave_standby(ctx, now);
+        }
         let awaits_replies = self.notify_members(ctx, now, is_settled);
         if let Some(leading) = self.leader_state_mut() {
             leading.is_review_due = !is_settled || awaits_replies;
@@ -186,7 +185,7 @@ impl Raft {
             if !is_confirmed {
                 return false;
             }
-            current.joint(&target, |voter| self.failure(ctx, now, voter).is_some())
+            current.joint(&target, |voter| self.counts_as_failure(ctx, now, voter))
         };
         self.append_own(ctx, Payload::Configuration(next));
         false
@@ -241,26 +240,33 @@ impl Raft {
             return Vec::new();
         };
         let configuration = self.log.configuration();
-        let voters = configuration.voters.iter().map(|voter| Contender {
-            member: *voter,
-            rank: self.rank_of_voter(ctx, now, voter),
-            is_reachable: self.is_reachable(ctx, now, voter),
-        });
+        let contender = |member: &Member, rank| {
+            let (zone, is_standby) = match ctx.last_known(member) {
+                Some(peer) => (peer.zone, peer.is_standby),
+                None if *member == self.me => (self.zone, self.is_standby),
+                None => (None, false),
+            };
+            Contender {
+                member: *member,
+                rank,
+                is_reachable: self.is_reachable(ctx, now, member),
+                zone,
+                is_standby,
+            }
+        };
+        let voters = configuration.voters.iter();
+        let voters = voters.map(|voter| contender(voter, self.rank_of_voter(ctx, now, voter)));
+        let probation = PROBATION_TIMEOUTS * self.config.election_timeout;
         let learners = leading.progress.iter().filter_map(|(member, progress)| {
             let is_willing = !configuration.is_voter(member)
                 && self.is_willing(ctx, member)
                 && self.is_reachable(ctx, now, member)
                 && self.could_vote(progress);
             let since = progress.caught_up_since.filter(|_| is_willing)?;
-            let is_proven = now.since(since) >= self.probation(ctx, member);
-            Some(Contender {
-                member: *member,
-                rank: if is_proven {
-                    Rank::Learner
-                } else {
-                    Rank::OnProbation
-                },
-                is_reachable: true,
+            let is_proven = now.since(since) >= probation || self.demotions(ctx, member) == 0;
+            Some(match is_proven {
+                true => contender(member, Rank::Learner),
+                false => contender(member, Rank::OnProbation),
             })
         });
         let mut all: Vec<Contender> = voters.chain(learners).collect();
@@ -287,6 +293,13 @@ impl Raft {
             Rank::Voter
         };
         self.failure(ctx, now, voter).unwrap_or(healthy)
+    }
+
+    /// Returns whether the removal of `voter` is recorded as a demotion. A graceful stop is not a
+    /// failure, but a rolled-back voter is trusted again only after a recorded demotion.
+    fn counts_as_failure(&self, ctx: &Context, now: Instant, voter: &Member) -> bool {
+        self.failure(ctx, now, voter).is_some()
+            && (self.intent_of(ctx, voter) != Intent::Stopping || self.is_rolled_back(voter))
     }
 
     /// Returns the rank of a voter that has failed or is unfit, or `None` if it is healthy.
@@ -341,7 +354,11 @@ impl Raft {
         if *member == self.me {
             return self.intent;
         }
-        ctx.peer(member).map_or(Intent::Running, |it| it.intent)
+        match ctx.last_known(member).map(|it| it.intent) {
+            // A member that was leaving when it disconnected has not deleted its data.
+            Some(intent) if intent == Intent::Stopping || ctx.is_connected(member) => intent,
+            _ => Intent::Running,
+        }
     }
 
     /// Returns whether `member` has announced that it does not want to vote.
@@ -358,19 +375,6 @@ impl Raft {
         let peers = ctx.names.predecessors(member.peer).chain([member.peer]);
         let counts = peers.map(|peer| configuration.demotions_of(&peer));
         counts.fold(0, u32::saturating_add)
-    }
-
-    /// Returns how long the learner `member` must stay caught up before the voter set grows to
-    /// include it. The time is zero if the member was never demoted. It is four election timeouts
-    /// after the first demotion, and doubles with each further one, up to a limit (schedule H16).
-    fn probation(&self, ctx: &Context, member: &Member) -> Duration {
-        let timeout = self.config.election_timeout;
-        match self.demotions(ctx, member) {
-            0 => Duration::ZERO,
-            demotions => timeout
-                .saturating_mul(2 << demotions.min(16))
-                .min(PROBATION_MAX.max(2 * timeout)),
-        }
     }
 
     // ---- Members that start, stop or leave ----
@@ -395,7 +399,10 @@ impl Raft {
                 }
                 Intent::Starting if votes => is_stable,
                 Intent::Starting => {
-                    let is_spare = self.is_spare(&member) && is_settled;
+                    // The group tolerates fewer failures until the probations have ended.
+                    let is_delayed =
+                        self.is_change_ahead(ctx, now) && !mutant!(self.config, ReadyOnProbation);
+                    let is_spare = self.is_spare(&member) && is_settled && !is_delayed;
                     awaits_replies |= !is_spare;
                     is_spare || mutant!(self.config, ReadyBeforeVoting)
                 }

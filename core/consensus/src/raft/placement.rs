@@ -164,7 +164,8 @@ impl Raft {
         let is_due = (surveys >= TARGET_SURVEYS
             || mutant!(self.config, PlacementWithoutHysteresis))
             && survey.may_move
-            && (reason == MoveReason::Distance || survey.leads_too_many);
+            && (reason == MoveReason::Distance
+                || (survey.leads_too_many && self.config.balance_leaders));
         if is_due && self.transfer(ctx, now, Some(target.peer), false).is_ok() {
             // A survey alone does not wake a quiescent leader.
             self.record_input(ctx, now, true);

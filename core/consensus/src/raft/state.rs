@@ -18,9 +18,9 @@ use super::log::Log;
 use super::placement::Placement;
 use crate::common::access;
 use crate::{
-    Config, Configuration, Entry, Envelope, Event, Generation, Genesis, HardState, Index, Intent,
-    LeadershipPreference, Manifest, Member, Message, Output, Payload, Position, Recovered, Run,
-    Runs, Seal, Seals, Term, WriteId,
+    Config, Configuration, Deletions, Entry, Envelope, Event, Generation, Genesis, HardState,
+    Index, Intent, LeadershipPreference, Manifest, Member, Message, Output, Payload, Position,
+    Recovered, Run, Runs, Seal, Seals, Term, WriteId, Zone,
 };
 
 /// The election timeout multiplier of a voter that has become an observer. Such a voter only
@@ -51,6 +51,9 @@ pub(crate) struct Raft {
     pub(super) config: Config,
     pub(super) preference: LeadershipPreference,
     pub(super) intent: Intent,
+    pub(super) zone: Option<Zone>,
+    /// See [`Hello::is_standby`](crate::Hello::is_standby).
+    pub(super) is_standby: bool,
     /// Whether a leader has confirmed that the voter changes that `intent` requires are complete.
     pub(super) is_cleared: bool,
     /// Whether the member has write access. If not, it neither votes nor leads, regardless of the
@@ -66,6 +69,7 @@ pub(crate) struct Raft {
     runs: Runs,
     /// The seals of the generations that the member has left.
     seals: Seals,
+    deletions: Deletions,
     /// The generation, or `None` while the group is forming. The member then has no leader or log.
     pub(super) generation: Option<Generation>,
     /// The last log index at the start of this run.
@@ -157,6 +161,7 @@ impl Raft {
         if let Some(hard_state) = hard_state {
             raft.runs = hard_state.runs;
             raft.seals = hard_state.seals;
+            raft.deletions = hard_state.deletions;
             raft.generation = hard_state.generation;
             raft.term = hard_state.term;
             raft.vote = hard_state.vote;
@@ -188,8 +193,11 @@ impl Raft {
         let mut next = Self {
             may_write: self.may_write,
             intent: self.intent,
+            zone: self.zone,
+            is_standby: self.is_standby,
             runs: self.runs,
             seals: self.seals,
+            deletions: self.deletions,
             is_suspended: self.is_suspended && snapshot.is_none(),
             ..Self::new(self.config.clone(), self.preference, me, self.run, log)
         };
@@ -215,6 +223,8 @@ impl Raft {
             config,
             preference,
             intent: Intent::Running,
+            zone: None,
+            is_standby: false,
             is_cleared: false,
             may_write: true,
             lacks_events: false,
@@ -223,6 +233,7 @@ impl Raft {
             run,
             runs: Runs::NONE,
             seals: Seals::default(),
+            deletions: Deletions::NONE,
             generation: None,
             recovered: Index::ZERO,
             term: log.base().term,
@@ -249,6 +260,16 @@ impl Raft {
     pub(crate) const fn set_read_only(&mut self) {
         self.may_write = false;
         self.preference = LeadershipPreference::Observer;
+    }
+
+    pub(crate) const fn set_zone(&mut self, zone: Option<Zone>) {
+        self.zone = zone;
+    }
+
+    /// Sets whether the member is on standby. Returns whether that has changed.
+    pub(crate) fn set_standby(&mut self, is_standby: bool) -> bool {
+        self.review_soon();
+        std::mem::replace(&mut self.is_standby, is_standby) != is_standby
     }
 
     pub(crate) const fn set_lacks_events(&mut self, lacks_events: bool) {
@@ -286,6 +307,18 @@ impl Raft {
 
     pub(crate) const fn intent(&self) -> Intent {
         self.intent
+    }
+
+    pub(crate) const fn zone(&self) -> Option<Zone> {
+        self.zone
+    }
+
+    pub(crate) const fn is_standby(&self) -> bool {
+        self.is_standby
+    }
+
+    pub(crate) const fn deletions(&self) -> &Deletions {
+        &self.deletions
     }
 
     pub(crate) const fn is_cleared(&self) -> bool {
@@ -429,6 +462,27 @@ impl Raft {
     pub(crate) fn record_left(&mut self, seal: Seal) {
         self.seals.rotate_right(1);
         self.seals[0] = Some(seal);
+    }
+
+    /// Adds deleted generations to the hard state. Returns whether any of them was unknown.
+    pub(crate) fn record_deletions(&mut self, ctx: &mut Context, deletions: &Deletions) -> bool {
+        let has_changed = self.deletions.merge(deletions);
+        if has_changed {
+            self.persist_hard_state(ctx);
+        }
+        has_changed
+    }
+
+    /// Replaces the stored state of a member that stops with the record of the deletions, in one
+    /// write. The node's next start uses `incarnation`, because this member's votes are erased.
+    pub(crate) fn erase(&self, ctx: &mut Context, incarnation: Incarnation) {
+        let erased = Self {
+            is_suspended: false,
+            ..self.next(incarnation, None)
+        };
+        ctx.disk.reset();
+        erased.persist_hard_state(ctx);
+        ctx.disk.flush(&mut ctx.outputs);
     }
 
     /// Returns the seal of `generation`, if this node has left it because it was sealed.
@@ -632,6 +686,10 @@ impl Raft {
             vote: self.vote,
             seals: self.seals,
             is_suspended: self.is_suspended,
+            deletions: match mutant!(self.config, DeletionNotRecorded) {
+                true => Deletions::NONE,
+                false => self.deletions,
+            },
         };
         ctx.disk.hard_state(hard_state);
     }

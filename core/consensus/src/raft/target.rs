@@ -1,11 +1,11 @@
 //! Computes the set of voters that a leader wants.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use smalti_base::mutant;
 
 use crate::common::is_majority;
-use crate::{Config, Member, StorageClass};
+use crate::{Config, Member, StorageClass, Zone};
 
 /// A member's priority for a *seat*, which is a position in the voter set. Lower ranks get the
 /// seats first.
@@ -17,7 +17,7 @@ pub(super) enum Rank {
     Learner,
     /// A learner that is caught up, but was demoted recently.
     OnProbation,
-    /// A durable voter that is shutting down.
+    /// A durable voter that is shutting down, or has shut down.
     Stopping,
     /// A voter that has been unreachable for a long time, or whose node has a new incarnation.
     Failed,
@@ -33,6 +33,8 @@ pub(super) struct Contender {
     pub(super) member: Member,
     pub(super) rank: Rank,
     pub(super) is_reachable: bool,
+    pub(super) zone: Option<Zone>,
+    pub(super) is_standby: bool,
 }
 
 /// Returns the voters that the group should have, or `None` if a majority of them would be
@@ -46,8 +48,7 @@ pub(super) fn target(config: &Config, mut contenders: Vec<Contender>) -> Option<
     let size = size(config, &contenders);
     let reachable = contenders.iter().filter(|it| it.is_reachable);
     let reachable: BTreeSet<Member> = reachable.map(|it| it.member).collect();
-    let seated = contenders.iter().take(size).map(|it| it.member);
-    let mut target: BTreeSet<Member> = seated.collect();
+    let mut target = assign_seats(contenders, size);
     if !is_majority(target.iter(), |it| reachable.contains(it)) {
         // An in-memory member cannot be kept from shutting down, even if the group would lose its
         // quorum. If a voter is leaving, the target therefore shrinks to its reachable members. A
@@ -58,6 +59,30 @@ pub(super) fn target(config: &Config, mut contenders: Vec<Contender>) -> Option<
         target.retain(|it| reachable.contains(it));
     }
     (!target.is_empty()).then_some(target)
+}
+
+/// Fills the seats one at a time from `contenders`, which are sorted by rank.
+///
+/// Voters and learners are equally healthy. Among them, the next seat goes to a zone with the
+/// fewest seats, and only then to a member that is not on standby. Voters win the remaining ties,
+/// so the result is stable.
+fn assign_seats(mut contenders: Vec<Contender>, size: usize) -> BTreeSet<Member> {
+    let mut seats_of_zone: BTreeMap<Option<Zone>, usize> = BTreeMap::new();
+    let mut seated = BTreeSet::new();
+    while seated.len() < size {
+        let priority = |(_, it): &(usize, &Contender)| {
+            let is_absent = it.rank > Rank::Learner && !it.is_reachable;
+            let seats = seats_of_zone.get(&it.zone).copied().unwrap_or(0);
+            (it.rank.max(Rank::Learner), is_absent, seats, it.is_standby)
+        };
+        let Some((index, _)) = contenders.iter().enumerate().min_by_key(priority) else {
+            break;
+        };
+        let next = contenders.remove(index);
+        *seats_of_zone.entry(next.zone).or_default() += 1;
+        seated.insert(next.member);
+    }
+    seated
 }
 
 /// Returns the number of seats.
@@ -75,10 +100,10 @@ fn size(config: &Config, contenders: &[Contender]) -> usize {
     // Probation keeps members that fail repeatedly from enlarging the quorum (schedule H16).
     let filled = healthy(Rank::Learner).max(healthy(Rank::OnProbation).min(3));
     let grown = odd(filled.min(max));
-    // Seats are removed in pairs, once two voters have failed. Failures never shrink a group below
-    // three voters. Shrinking to two would gain nothing, because a majority would still be two, and
-    // the third voter may return (schedule H15).
-    let needed = (up_to(Rank::Stopping) | 1).max(3);
+    // Seats are removed in pairs, once two voters have failed or stopped. That never shrinks a
+    // group below three voters. Shrinking to two would gain nothing, because a majority would still
+    // be two, and the third voter may return (schedule H15).
+    let needed = (up_to(Rank::OnProbation) | 1).max(3);
     let mut size = voters.min(needed).min(max).min(up_to(Rank::Unfit));
     if mutant!(config, ThreeDemotedToTwo) {
         size = size.min(up_to(Rank::Stopping));
@@ -99,10 +124,20 @@ mod tests {
     /// Returns the seated contenders. Each letter is the initial of a rank (`G` for leaving, `P`
     /// for probation), in lower case if the member is unreachable.
     fn seated(storage: StorageClass, letters: &str) -> Option<String> {
-        let contender = |(n, letter): (u8, char)| Contender {
+        let config = Config {
+            storage,
+            ..Config::default()
+        };
+        let contenders = (0..).zip(letters.chars()).map(contender).collect();
+        let letter = |it: &Member| char::from(letters.as_bytes()[number(it)]);
+        Some(target(&config, contenders)?.iter().map(letter).collect())
+    }
+
+    fn contender((number, letter): (u8, char)) -> Contender {
+        Contender {
             member: Member {
-                peer: PeerId::from_bytes([n; 32]),
-                incarnation: Incarnation::from_bytes([n; 16]),
+                peer: PeerId::from_bytes([number; 32]),
+                incarnation: Incarnation::from_bytes([number; 16]),
             },
             rank: match letter.to_ascii_uppercase() {
                 'V' => Rank::Voter,
@@ -114,14 +149,38 @@ mod tests {
                 _ => Rank::Leaving,
             },
             is_reachable: letter.is_uppercase(),
-        };
-        let config = Config {
-            storage,
-            ..Config::default()
-        };
-        let contenders = (0..).zip(letters.chars()).map(contender).collect();
-        let letter = |it: &Member| char::from(letters.as_bytes()[it.peer.as_bytes()[0] as usize]);
-        Some(target(&config, contenders)?.iter().map(letter).collect())
+            zone: None,
+            is_standby: false,
+        }
+    }
+
+    fn number(member: &Member) -> usize {
+        member.peer.as_bytes()[0].into()
+    }
+
+    /// Each word is a rank and a zone, followed by `-` if the member is on standby.
+    #[test]
+    fn health_comes_first_then_zones_then_use() {
+        for (words, expected) in [
+            ("Va Va Vb Lc", "Va Vb Lc"),
+            ("Va Va Va Vb Vb Lb Lc Lc", "Va Va Vb Vb Lc"),
+            ("Va Va Vb Vb Vc La Lb Lc Lc", "Va Va Vb Vb Vc"),
+            ("Va Va Vb Pc", "Va Va Vb"),
+            ("Va Vb fc La", "Va Vb La"),
+            ("Va- Va Va La", "Va Va La"),
+            ("Va Vb Vc- La", "Va Vb Vc-"),
+            ("Va Va- Va-", "Va Va- Va-"),
+        ] {
+            let all: Vec<&str> = words.split(' ').collect();
+            let parse = |(number, word): (u8, &&str)| Contender {
+                zone: Some(Zone::of(&word[1..2])),
+                is_standby: word.ends_with('-'),
+                ..contender((number, char::from(word.as_bytes()[0])))
+            };
+            let seated = target(&Config::default(), (0..).zip(&all).map(parse).collect());
+            let seated: Vec<&str> = seated.iter().flatten().map(|it| all[number(it)]).collect();
+            assert_eq!(seated.join(" "), expected, "{words}");
+        }
     }
 
     #[test]
@@ -141,7 +200,9 @@ mod tests {
             ("VVVVf", "VVVVf"),
             ("VVVff", "VVV"),
             ("VVVffL", "VVVfL"),
-            ("VVVSS", "VVVSS"),
+            ("VVVVS", "VVVVS"),
+            ("VVVSS", "VVV"),
+            ("VVVsS", "VVV"),
             ("SSSLLL", "LLL"),
             ("VSS", "VSS"),
             ("VVG", "VV"),

@@ -27,6 +27,7 @@ pub(crate) fn hard_state(boot: u64) -> HardState {
         term: Term(boot),
         vote: None,
         seals: [None; SEALS],
+        deletions: crate::Deletions::NONE,
     }
 }
 
@@ -84,6 +85,7 @@ pub(super) fn member(entries: &[Entry]) -> (Context, Raft) {
         rng: ChaCha8Rng::seed_from_u64(1),
         disk: DiskWriter::new(false, Index::ZERO),
         peers: BTreeMap::new(),
+        absent_voters: BTreeMap::new(),
         relayed: BTreeMap::new(),
         outputs: VecDeque::new(),
         departed: BTreeSet::new(),

@@ -17,6 +17,7 @@ const TRANSFER_PAUSE: u32 = 2;
 /// A voter that the leader can reach, and that accepts the leadership.
 struct Successor {
     member: Member,
+    is_standby: bool,
     reluctance: (u8, u32),
     /// The end of the voter's log, or `None` if the voter is lagging.
     matched: Option<u64>,
@@ -24,8 +25,13 @@ struct Successor {
 
 /// Returns the most preferred successor with the longest log, unless it is lagging.
 fn best(successors: impl Iterator<Item = Successor>) -> Option<Member> {
-    let best = successors.max_by_key(|it| (Reverse(it.reluctance), it.matched, it.member))?;
+    let preference = |it: &Successor| Reverse((it.is_standby, it.reluctance));
+    let best = successors.max_by_key(|it| (preference(it), it.matched, it.member))?;
     best.matched.and(Some(best.member))
+}
+
+fn is_standby(ctx: &Context, member: &Member) -> bool {
+    ctx.peer(member).is_some_and(|peer| peer.is_standby)
 }
 
 impl Raft {
@@ -66,6 +72,17 @@ impl Raft {
             let successors = self.successors(ctx, now);
             let with_space = successors.filter(|it| !self.is_disk_full(ctx, &it.member));
             if let Some(target) = best(with_space.filter(|it| it.matched.is_some())) {
+                self.start_transfer(ctx, now, target, false);
+            }
+        }
+    }
+
+    /// Starts a transfer if this leader is on standby and another voter is not. Applications run
+    /// their own logic on the leader, and only an active leader fires timers and seals generations.
+    pub(super) fn leave_standby(&mut self, ctx: &mut Context, now: Instant) {
+        if self.is_standby && self.may_transfer(now) {
+            let is_used = |it: &Successor| !it.is_standby && it.matched.is_some();
+            if let Some(target) = best(self.successors(ctx, now).filter(is_used)) {
                 self.start_transfer(ctx, now, target, false);
             }
         }
@@ -131,14 +148,14 @@ impl Raft {
 
     /// Returns whether the leader can reach `voter`, and the voter accepts the leadership.
     pub(super) fn may_succeed(&self, ctx: &Context, now: Instant, voter: &Member) -> bool {
+        // A leader that has a full disk or is on standby would return the leadership.
+        let would_return = (self.is_disk_full(ctx, voter) && !self.is_disk_full(ctx, &self.me))
+            || (is_standby(ctx, voter) && !self.is_standby && self.is_voter());
         self.is_reachable(ctx, now, voter)
             && self.is_willing(ctx, voter)
             // Messages about elections are not relayed.
             && !ctx.relayed.contains_key(&voter.peer)
-            // A leader with a full disk would return the leadership.
-            && (!self.is_disk_full(ctx, voter)
-                || self.is_disk_full(ctx, &self.me)
-                || !self.is_willing(ctx, &self.me))
+            && (!would_return || !self.is_willing(ctx, &self.me))
     }
 
     fn successors(&self, ctx: &Context, now: Instant) -> impl Iterator<Item = Successor> {
@@ -152,6 +169,7 @@ impl Raft {
             };
             self.may_succeed(ctx, now, voter).then(|| Successor {
                 member: *voter,
+                is_standby: is_standby(ctx, voter),
                 reluctance: preference.reluctance(),
                 matched: progress.is_caught_up().then_some(progress.matched.0),
             })

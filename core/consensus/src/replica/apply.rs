@@ -364,7 +364,7 @@ impl Replica {
             Payload::EventsLost(offsets) => self.effects.erase_events(offsets),
             Payload::Confirmed => self.conflict_state.confirm(),
             Payload::Rules(rules) => self.rules = *rules,
-            Payload::Blank | Payload::SnapshotPoint => {}
+            Payload::Blank | Payload::SnapshotPoint | Payload::Deleted => {}
         }
         self.applied = entry.position();
         self.effects.end_entry(entry.index);

@@ -250,6 +250,7 @@ impl GenerationHistory {
             | Payload::Open(_)
             | Payload::SnapshotPoint
             | Payload::EventsLost(_)
+            | Payload::Deleted
             | Payload::Tick(..)
             | Payload::Rules(_) => {}
         }

@@ -237,7 +237,11 @@ impl Harness {
             }
             Output::Claim(claim) => node.claim = claim.clone(),
             Output::Events(status, _) => self.events.record_retention(status.first),
-            Output::Send(..) | Output::Event(_) | Output::Job(..) | Output::AccessViolation(_) => {}
+            Output::Send(..)
+            | Output::Event(_)
+            | Output::Job(..)
+            | Output::AccessViolation(_)
+            | Output::Deleted(_) => {}
         }
     }
 
@@ -320,10 +324,8 @@ fn stop(node: &mut Node, ledger: &mut Ledger, members: MemberBehavior, reason: &
                 ledger.record_left(me);
             }
         }
-        StopReason::Deleted => {
-            node.disk.erase();
-            node.events = super::EventDisk::default();
-        }
+        // The member's last write replaces its log with the record of the deletion.
+        StopReason::Deleted => node.events = super::EventDisk::default(),
         StopReason::ShutDown => {}
         StopReason::Storage(error) => assert!(
             node.disk.has_failed(),

@@ -55,6 +55,8 @@ pub(crate) const fn kind(message: &Message) -> &'static str {
         },
         Message::Cleared(_) => "cleared",
         Message::Leave => "farewell",
+        Message::Delete => "delete",
+        Message::Deleted(_) => "deleted",
         Message::RequestStop => "may I stop",
         Message::MayStop => "you may stop",
         Message::Quiesce { .. } => "sleep",
@@ -62,7 +64,8 @@ pub(crate) const fn kind(message: &Message) -> &'static str {
 }
 
 /// The message kinds that the command parser accepts.
-pub(crate) const KINDS: [&str; 34] = [
+pub(crate) const KINDS: [&str; 35] = [
+    "deleted",
     "fetchevents",
     "lose",
     "events",
@@ -214,6 +217,8 @@ impl Names {
             | Message::AppVersion { .. }
             | Message::StateDigest { .. }
             | Message::Leave
+            | Message::Delete
+            | Message::Deleted(_)
             | Message::RequestStop
             | Message::MayStop
             | Message::Quiesce { .. }
@@ -352,6 +357,7 @@ impl Names {
             }
             Payload::Confirmed => "confirmed".to_owned(),
             Payload::Blank => "blank".to_owned(),
+            Payload::Deleted => "deleted".to_owned(),
             Payload::Configuration(configuration) => {
                 format!("voters {}", self.voters(configuration))
             }

@@ -39,8 +39,9 @@ pub enum Operation {
     /// Creates an empty group without a bootstrap quorum. See
     /// [`Groups::create`](crate::groups::Groups::create).
     Create,
-    /// Deletes the group on all nodes, and waits for the bootstrap quorum. See
-    /// [`delete`](crate::groups::GroupAdmin::delete).
+    /// Deletes the group on all nodes. Unlike [`delete`](crate::groups::GroupAdmin::delete), the
+    /// command needs no quorum of the voters. It waits until a quorum of the bootstrap peers has
+    /// stored a tombstone, which they forward to the members.
     Delete,
 }
 
@@ -107,6 +108,10 @@ pub enum OperationRefused {
         "no quorum of the bootstrap peers has confirmed the deletion in time; the group may still be deleted"
     )]
     Unconfirmed,
+    /// The command requires the state machine, and the node is a
+    /// [passive](crate::groups::GroupStatus::is_passive) member.
+    #[error("the node is a passive member; use a node whose application has opened the group")]
+    Passive,
     /// The group is a log, or has a custom state machine, whose state has no schema.
     #[error("the group has no entries to show, because it is a log or a custom state machine")]
     NotACollection,

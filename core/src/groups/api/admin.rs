@@ -52,7 +52,7 @@ pub struct GroupAdmin {
 impl GroupAdmin {
     pub(in crate::groups) fn new(membership: Arc<Membership>) -> Self {
         Self {
-            may_write: membership.creation.is_some(),
+            may_write: membership.has_write_access,
             membership,
         }
     }
@@ -322,10 +322,10 @@ impl GroupAdmin {
 
     /// Deletes the group and its data on all nodes. This cannot be undone.
     ///
-    /// The group does not need a quorum of its voters. The deletion is stored on a quorum of the
-    /// bootstrap peers, which forward it to the members. Each member stops with
-    /// [`Stopped::Deleted`](crate::groups::Stopped::Deleted) and removes its stored state; a member
-    /// that is down does so when it returns. Joining the group again creates an empty group.
+    /// The deletion is committed like a command, so it requires a quorum of the voters. Each member
+    /// stops with [`Stopped::Deleted`](crate::groups::Stopped::Deleted) and erases its data, and a
+    /// member that is down does so when it returns. Joining the group again creates an empty group.
+    /// Without a quorum, an operator can use [`Operation::Delete`](crate::groups::Operation::Delete).
     ///
     /// # Errors
     /// [`DeleteError::ReadOnly`] if the handle is read-only, and
@@ -333,7 +333,8 @@ impl GroupAdmin {
     /// the group may or may not be deleted.
     ///
     /// # Cancel safety
-    /// The deletion continues if the future is dropped.
+    /// If the future is dropped, the node continues to request the deletion until the command
+    /// timeout expires.
     ///
     /// # Examples
     /// ```

@@ -16,6 +16,7 @@ use tokio::io::AsyncWrite;
 
 use super::registry::Groups;
 use crate::groups::admin::backup::{Backup, BackupEncoder, BackupError, BackupInfo, BackupRecord};
+use crate::groups::admin::operation::OperationRefused;
 use crate::groups::error::{CommandError, QueryError, Stopped};
 use crate::groups::worker::calls::Outcomes;
 use crate::groups::worker::inbox::Event;
@@ -312,6 +313,11 @@ impl Groups {
         consistency: Consistency,
         read: impl FnOnce(QueryState<'_>) -> Result<R, BackupError> + Send + 'static,
     ) -> Result<(Arc<str>, R), BackupError> {
+        if self.is_passive(group) {
+            return Err(BackupError::Unavailable(
+                OperationRefused::Passive.to_string(),
+            ));
+        }
         let (reply, answer) = oneshot::channel();
         let query = Box::new(move |state: Result<QueryState<'_>, QueryError>| {
             // The caller may have dropped its future.
@@ -457,9 +463,9 @@ fn outcome(outcomes: Outcomes) -> Result<Version, BackupError> {
             Some(Err(Outcome::Cancelled)) => {
                 Err(BackupError::Unavailable("the command timed out".to_owned()))
             }
-            Some(Err(Outcome::Rejected(it @ (Rejection::Conflict(_) | Rejection::DiskFull)))) => {
-                Err(BackupError::Unavailable(it.to_string()))
-            }
+            Some(Err(Outcome::Rejected(
+                it @ (Rejection::Conflict(_) | Rejection::DiskFull | Rejection::NotEnoughReplicas),
+            ))) => Err(BackupError::Unavailable(it.to_string())),
             Some(Err(Outcome::Rejected(_) | Outcome::Discarded { .. })) => {
                 Err(BackupError::Interrupted)
             }

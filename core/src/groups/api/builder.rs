@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use smalti_base::id::GroupId;
 use smalti_base::time::Duration;
 use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteAccess, WriteKey, WriteVerifier};
-use smalti_consensus::{Config, LeadershipPreference, Position, ReplicatedState};
+use smalti_consensus::{Config, Position};
 
 use super::handle::Group;
-use super::join::{JoinOptions, LocalReplica, Storage};
+use super::join::{JoinOptions, Joiner, LocalReplica, Storage};
 use super::registry::Groups;
 use crate::groups::GroupCredentials;
 use crate::groups::Retention;
@@ -71,6 +72,8 @@ impl Groups {
                 key,
                 write_key: None,
                 write_verifier: None,
+                persists_write_key: false,
+                joiner: Joiner::Application,
                 config: self.default_config().clone(),
                 storage: Storage::InMemory,
                 retention: Retention::default(),
@@ -171,6 +174,29 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// ```
     pub fn with_write_key(mut self, key: WriteKey) -> Self {
         self.options.write_key = Some(key);
+        self
+    }
+
+    /// Stores the [write key](Self::with_write_key) of a durable group in the data directory,
+    /// unencrypted. By default, only the group key is stored.
+    ///
+    /// After a restart, the node then votes as a
+    /// [passive](crate::groups::GroupStatus::is_passive) member until the application joins the
+    /// group. Without the stored key, the node only follows the log as a reader until then.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::groups::{GroupKey, JoinError, Storage, WriteKey};
+    /// use smalti::{Group, Network};
+    ///
+    /// async fn join(network: &Network, key: WriteKey) -> Result<Group, JoinError> {
+    ///     let group = network.groups().with_key(GroupKey::named("ledger"));
+    ///     let group = group.with_storage(Storage::Durable).with_write_key(key);
+    ///     group.persist_write_key().join().await
+    /// }
+    /// ```
+    pub const fn persist_write_key(mut self) -> Self {
+        self.options.persists_write_key = true;
         self
     }
 
@@ -330,6 +356,7 @@ impl<M: StateMachine> GroupBuilder<M> {
         let replica = LocalReplica {
             preference: self.machine.leadership_preference(),
             version: M::VERSION,
+            shared: None,
             state: Box::new(Adapter::new(self.machine, self.options.config.clone())),
         };
         self.options.join(replica).await.map(Group::new)
@@ -337,21 +364,20 @@ impl<M: StateMachine> GroupBuilder<M> {
 }
 
 impl GroupBuilder<NoOp> {
-    /// Joins the group with one of Smalti's own states, and announces the application's `version`.
-    ///
-    /// The handle must not be passed to the application. Use it with [`Group::execute_with`] and
-    /// [`Group::read_state`] instead of `execute` and `query`.
-    pub(crate) async fn join_with(
-        self,
-        state: Box<dyn ReplicatedState>,
-        preference: LeadershipPreference,
-        version: u32,
-    ) -> Result<Group, JoinError> {
-        let replica = LocalReplica {
-            state,
-            preference,
-            version,
-        };
+    /// Joins the group with a state that handles its own encoding, such as a collection.
+    pub(crate) async fn join_with(self, replica: LocalReplica) -> Result<Group, JoinError> {
         self.options.join(replica).await.map(Group::new)
+    }
+
+    /// Makes the node stay in the group without a handle. The join then never creates the group.
+    pub(crate) const fn hosted(mut self) -> Self {
+        self.options.joiner = Joiner::Host;
+        self.join_only()
+    }
+
+    /// Validates the options as a join would, and returns the id of the group.
+    pub(crate) fn group_id(mut self) -> Result<GroupId, JoinError> {
+        let access = self.options.validate()?;
+        Ok(self.options.key.group_id(access.verifier().as_ref()))
     }
 }

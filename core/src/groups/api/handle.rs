@@ -435,7 +435,13 @@ impl<M: StateMachine> Group<M> {
     /// a new join waits for those tasks to drop their handles, instead of failing because the group
     /// is already joined.
     pub(crate) fn release_guard(&self) -> DropGuard {
-        self.membership.departure.released.clone().drop_guard()
+        self.membership.usage.released.clone().drop_guard()
+    }
+
+    /// Returns the state that was shared by the join that
+    /// started the member, which may be an earlier one.
+    pub(crate) fn shared<T: Send + Sync + 'static>(&self) -> Option<Arc<T>> {
+        self.membership.shared.clone()?.downcast().ok()
     }
 
     /// Waits until the group has ended on this node, after which the node may join it again.

@@ -1,5 +1,6 @@
 //! The steps of joining a group, independent of the state machine type.
 
+use std::any::{Any, TypeId};
 use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
@@ -14,11 +15,12 @@ use smalti_consensus::{
     NodeName, Position, Recovered, ReplicatedState, RestoreError, StorageClass,
 };
 use tokio::sync::{Semaphore, broadcast, mpsc};
-use tokio_util::sync::CancellationToken;
 
 use super::backlog::CommandBacklog;
-use super::membership::{BUDGET, Departure, Membership};
+use super::membership::{BUDGET, LocalMember, MemberControls, Membership, Usage};
 use super::registry::{Groups, JoinedGroup};
+use super::reopening::{MemberSettings, RunningMember, Vacancy};
+use super::stored::GroupDescriptor;
 use crate::groups::Retention;
 use crate::groups::admin::authorization::Keyring;
 use crate::groups::error::JoinError;
@@ -55,6 +57,16 @@ pub enum Storage {
     Durable,
 }
 
+/// The party on whose behalf a node joins a group.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Joiner {
+    Application,
+    /// The application has declared that the node [hosts](crate::Network::host) the group.
+    Host,
+    /// The node stores the group, and runs it as a passive member.
+    Store,
+}
+
 /// The options for joining a group, except for the state machine.
 pub(in crate::groups) struct JoinOptions {
     pub(in crate::groups) groups: Groups,
@@ -63,6 +75,8 @@ pub(in crate::groups) struct JoinOptions {
     pub(in crate::groups) key: GroupKey,
     pub(in crate::groups) write_key: Option<WriteKey>,
     pub(super) write_verifier: Option<WriteVerifier>,
+    pub(super) persists_write_key: bool,
+    pub(super) joiner: Joiner,
     pub(in crate::groups) config: Config,
     pub(in crate::groups) storage: Storage,
     pub(in crate::groups) retention: Retention,
@@ -75,11 +89,14 @@ pub(in crate::groups) struct JoinOptions {
 }
 
 /// This node's initial replica of a group.
-pub(in crate::groups) struct LocalReplica {
-    pub(in crate::groups) state: Box<dyn ReplicatedState>,
-    pub(in crate::groups) preference: LeadershipPreference,
+pub(crate) struct LocalReplica {
+    pub(crate) state: Box<dyn ReplicatedState>,
+    pub(crate) preference: LeadershipPreference,
     /// The application version that this node announces.
-    pub(in crate::groups) version: u32,
+    pub(crate) version: u32,
+    /// The type of the contents, and the state that the handles share with `state`. If this is set,
+    /// the join may reuse a running member with the same type instead of `state`.
+    pub(crate) shared: Option<(TypeId, Arc<dyn Any + Send + Sync>)>,
 }
 
 impl JoinOptions {
@@ -97,20 +114,31 @@ impl JoinOptions {
     async fn run(mut self, replica: LocalReplica) -> Result<Arc<Membership>, JoinError> {
         let access = self.validate()?;
         let group = self.key.group_id(access.verifier().as_ref());
-        if !self.groups.wait_until_vacant(group).await {
-            return Err(JoinError::AlreadyJoined(group));
-        }
-        if self.groups.shutdown().is_cancelled() {
-            return Err(JoinError::ShuttingDown);
-        }
+        let settings = MemberSettings::new(&self, &access, &replica);
         let (events, queue) = mpsc::unbounded_channel();
-        let registration = self.register(group, &access, events)?;
+        let registration = loop {
+            match self.groups.vacate(group, &self, settings.as_ref()).await {
+                Vacancy::Reused(membership) => return Ok(membership),
+                Vacancy::InUse => return Err(JoinError::AlreadyJoined(group)),
+                _ if self.groups.shutdown().is_cancelled() => return Err(JoinError::ShuttingDown),
+                // Another task may have joined the group in the meantime.
+                Vacancy::Vacant => match self.register(group, &access, events.clone()) {
+                    Some(registration) => break registration,
+                    None => continue,
+                },
+            }
+        };
+        // The application's own join waits for this one, instead of failing.
+        let is_background = self.joiner != Joiner::Application;
+        let _joining = is_background.then(|| registration.controls.requests.running());
         let gate = registration.gate.clone();
         self.join_creation(&registration, &access);
 
         let queued = Arc::new(MessageBytes::default());
         let mailbox = Arc::new(Mailbox::new(registration.events.clone(), queued.clone()));
         let (store, recovered) = self.open_store(group, mailbox.clone()).await?;
+        let descriptor = GroupDescriptor::new(&self, &registration.name, &access, &replica);
+        let shared = replica.shared.clone().map(|(_, shared)| shared);
         let machine = self
             .build_machine(group, &access, replica, recovered)
             .await?;
@@ -118,7 +146,7 @@ impl JoinOptions {
         let node = &self.groups.0;
         if machine.status().is_suspended {
             // An empty group would replace the damaged data without an operator's consent.
-            node.creation.send(group, GroupInput::JoinOnly);
+            node.creation.send(group, GroupInput::JoinOnly(true));
         }
         let disk = node.skipped.disk().await;
 
@@ -130,6 +158,9 @@ impl JoinOptions {
         let (key, multiplexer) = (self.key.clone(), node.multiplexer.clone());
         multiplexer.join(group, key, access.clone(), gate.clone(), mailbox);
 
+        if let Some(store) = store.as_ref().filter(|_| self.joiner != Joiner::Store) {
+            self.groups.remember(store, group, descriptor);
+        }
         let event_disk = disk.clone().filter(|_| self.storage == Storage::Durable);
         let name = (group, registration.name.clone());
         let worker = registration.events.downgrade();
@@ -164,19 +195,25 @@ impl JoinOptions {
             generation_changes: Arc::default(),
             budget: Arc::new(Semaphore::new(BUDGET)),
             announcement,
-            closing: registration.closing.clone(),
+            closing: registration.controls.closing.clone(),
             shutdown: self.groups.shutdown().clone(),
             departure_window: node.departure_window,
             command_timeout: self.command_timeout,
             after_leaving: Incarnation::from_rng(&mut self.groups.rng()),
         };
-        let membership = self.membership(&registration, &parts, &access, event_store);
+        let member = Arc::new(self.member(&registration, &parts, &access, (event_store, shared)));
+        let running = RunningMember {
+            member: member.clone(),
+            settings,
+        };
+        self.groups.set_running(group, running);
         self.spawn_worker(parts, access, registration.guard);
-        Ok(Arc::new(membership))
+        let usage = registration.usage;
+        Ok(Arc::new(Membership { member, usage }))
     }
 
     /// Completes and validates the options, and returns this node's access to the group.
-    fn validate(&mut self) -> Result<WriteAccess, JoinError> {
+    pub(super) fn validate(&mut self) -> Result<WriteAccess, JoinError> {
         let variation = self.groups.0.tasks.runtime().variation();
         variation.apply_to(&mut self.config);
         self.config.storage = match self.storage {
@@ -186,6 +223,9 @@ impl JoinOptions {
         self.config.validate()?;
         if self.key.is_empty() || self.write_key.as_ref().is_some_and(WriteKey::is_empty) {
             return Err(JoinError::EmptyKey);
+        }
+        if self.storage == Storage::Durable && self.groups.0.resources.store.is_none() {
+            return Err(JoinError::NoDataDir);
         }
         let access = WriteAccess::new(self.write_key.take(), self.write_verifier)?;
         Ok(access)
@@ -197,17 +237,23 @@ impl JoinOptions {
         group: GroupId,
         access: &WriteAccess,
         events: mpsc::UnboundedSender<Event>,
-    ) -> Result<Registration, JoinError> {
+    ) -> Option<Registration> {
         let name = self.name.clone().unwrap_or_else(|| group.short().into());
         let status = watch::Sender::new(GroupStatus::new());
         let meter = Arc::new(GroupMeter::default());
         let (ended_sender, ended) = watch::channel(false);
         let gate = (self.groups.0.gates).open(name.clone(), self.validators.clone());
-        let closing = self.groups.shutdown().child_token();
-        let departure = Departure {
-            released: closing.child_token(),
-            requests: Tasks::new(self.groups.0.tasks.runtime().clone()),
+        let runtime = self.groups.0.tasks.runtime();
+        let controls = MemberControls {
+            closing: self.groups.shutdown().child_token(),
+            requests: Tasks::new(runtime.clone()),
+            ended,
+            is_hosted: Arc::new(AtomicBool::new(self.joiner == Joiner::Host)),
         };
+        let usage = Usage::new();
+        if self.joiner != Joiner::Application {
+            usage.released.cancel();
+        }
         let joined = JoinedGroup {
             name: name.clone(),
             keyring: Keyring {
@@ -219,31 +265,33 @@ impl JoinOptions {
             is_advertised: None,
             status: status.clone(),
             meter: meter.clone(),
-            departure: departure.clone(),
-            ended: ended.clone(),
+            controls: controls.clone(),
+            usage: usage.clone(),
+            running: None,
+            is_passive: self.joiner == Joiner::Store,
+            joined_at: runtime.now(),
             is_durable: self.storage == Storage::Durable,
             has_failed: false,
             outputs: None,
             attachment: None,
         };
         if !self.groups.register(group, joined) {
-            return Err(JoinError::AlreadyJoined(group));
+            return None;
         }
         let guard = RegistryGuard {
             groups: self.groups.clone(),
             group,
             ended: ended_sender,
         };
-        Ok(Registration {
+        Some(Registration {
             group,
             name,
             gate,
             events,
             status,
             meter,
-            closing,
-            departure,
-            ended,
+            controls,
+            usage,
             guard,
         })
     }
@@ -296,6 +344,8 @@ impl JoinOptions {
             checks_readiness: true,
             holds_events: true,
             max_events: self.retention.messages,
+            is_passive: self.joiner == Joiner::Store,
+            zone: node.zone,
             ..MemberOptions::default()
         };
         let snapshot = recovered
@@ -319,14 +369,14 @@ impl JoinOptions {
     }
 
     /// Returns the state that the group's handles share with the worker.
-    fn membership(
+    fn member(
         &self,
         registration: &Registration,
         parts: &GroupWorkerParts,
         access: &WriteAccess,
-        outputs: Arc<EventStore>,
-    ) -> Membership {
-        Membership {
+        (outputs, shared): (Arc<EventStore>, Option<Arc<dyn Any + Send + Sync>>),
+    ) -> LocalMember {
+        LocalMember {
             groups: self.groups.clone(),
             outputs,
             group: registration.group,
@@ -340,10 +390,9 @@ impl JoinOptions {
             notices: parts.notices.downgrade(),
             generation_changes: parts.generation_changes.clone(),
             multiplexer: parts.multiplexer.clone(),
-            closing: parts.closing.clone(),
-            departure: registration.departure.clone(),
-            ended: registration.ended.clone(),
-            creation: access.may_write().then(|| parts.creation.clone()),
+            controls: registration.controls.clone(),
+            shared,
+            has_write_access: access.may_write(),
             gate: registration.gate.clone(),
             local: self.groups.0.local,
             tasks: parts.tasks.clone(),
@@ -361,12 +410,13 @@ impl JoinOptions {
         let (key, worker) = (self.key, GroupWorker::new(parts));
         self.groups.0.tasks.spawn("group", async move {
             let WorkerExit {
-                store_to_delete: to_forget,
+                store,
+                is_deleted,
                 events_removal,
                 mut departed,
             } = worker.run().await;
-            if let Some(store) = to_forget
-                && let Err(error) = store.forget().await
+            if let Some(store) = store
+                && let Err(error) = guard.groups.erase(store, group, is_deleted).await
             {
                 tracing::error!(
                     group = %name,
@@ -409,11 +459,10 @@ impl JoinOptions {
         mailbox: Arc<Mailbox>,
     ) -> Result<(Option<GroupStore>, Option<Recovered>), JoinError> {
         let is_durable = self.storage == Storage::Durable;
-        let store = match &self.groups.0.resources.store {
-            Some(store) => store,
-            None if is_durable => return Err(JoinError::NoDataDir),
-            None => return Ok((None, None)),
+        let Some(store) = &self.groups.0.resources.store else {
+            return Ok((None, None));
         };
+        self.groups.protect_record(group);
         let open = || {
             let mailbox = mailbox.clone();
             store.open(group, Box::new(move |result| mailbox.stored(result)))
@@ -422,8 +471,12 @@ impl JoinOptions {
             Ok((store, recovered)) if is_durable => Ok((Some(store), recovered)),
             // Refuse to run a stored group in memory. The node would forget its votes and the
             // entries that it has acknowledged.
-            Ok((_, Some(_))) => Err(JoinError::StorageMismatch(group)),
-            Ok((_, None)) => Ok((None, None)),
+            Ok((_, Some(stored)))
+                if stored.hard_state.generation.is_some() || stored.is_suspended() =>
+            {
+                Err(JoinError::StorageMismatch(group))
+            }
+            Ok(_) => Ok((None, None)),
             Err(error) => Err(JoinError::Storage { group, error }),
         }
     }
@@ -438,9 +491,8 @@ struct Registration {
     events: mpsc::UnboundedSender<Event>,
     status: watch::Sender<GroupStatus>,
     meter: Arc<GroupMeter>,
-    closing: CancellationToken,
-    departure: Departure,
-    ended: watch::Receiver<bool>,
+    controls: MemberControls,
+    usage: Usage,
     guard: RegistryGuard,
 }
 
@@ -456,5 +508,6 @@ impl Drop for RegistryGuard {
         self.groups.0.creation.leave(self.group);
         self.groups.unregister(self.group);
         self.ended.send_replace(true);
+        self.groups.0.stored.changed.notify_one();
     }
 }

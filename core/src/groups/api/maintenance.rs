@@ -27,7 +27,9 @@ impl Groups {
     pub(super) fn start_maintenance(&self) {
         let tasks = &self.0.tasks;
         tasks.spawn("distribute memory", self.clone().announce_share());
+        tasks.spawn("review groups", self.clone().review_groups());
         if let Some(store) = &self.0.resources.store {
+            tasks.spawn("resume stored groups", self.clone().resume_stored_groups());
             tasks.spawn(
                 "announce free space",
                 self.clone().announce_space(store.clone()),
@@ -116,7 +118,7 @@ impl Groups {
         }
     }
 
-    async fn sleep(&self, duration: Duration, name: &'static str) {
+    pub(super) async fn sleep(&self, duration: Duration, name: &'static str) {
         let runtime = self.0.tasks.runtime();
         runtime.sleep_until(runtime.now() + duration, name).await;
     }

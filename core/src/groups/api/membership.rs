@@ -1,5 +1,7 @@
 //! The state that all handles of a group share, independent of the state machine type.
 
+use std::any::Any;
+use std::ops::Deref;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -15,7 +17,6 @@ use tokio_util::sync::CancellationToken;
 use super::backlog::CommandBacklog;
 use super::registry::Groups;
 use crate::groups::bonds::multiplexer::BondMultiplexer;
-use crate::groups::creation::{AfterDelete, Creation};
 use crate::groups::error::{CommandError, DeleteError, LeaveError, Stopped};
 use crate::groups::status::GroupStatus;
 use crate::groups::status::event::GroupEvent;
@@ -43,8 +44,55 @@ pub(in crate::groups) enum SendMode {
     CancelSafe,
 }
 
-/// The handles' side of a joined group. Dropping it stops the worker.
+/// The application's use of a group, which all of its handles share.
+///
+/// When it is dropped, the node leaves the group, unless the group is durable or hosted.
 pub(in crate::groups) struct Membership {
+    pub(super) member: Arc<LocalMember>,
+    pub(super) usage: Usage,
+}
+
+/// The end of one [`Membership`].
+#[derive(Clone)]
+pub(in crate::groups) struct Usage {
+    /// Cancelled when the application has no handle left.
+    pub(in crate::groups) released: CancellationToken,
+    /// Cancelled when the background tasks of those handles have ended too.
+    pub(super) dropped: CancellationToken,
+}
+
+impl Usage {
+    pub(super) fn new() -> Self {
+        let dropped = CancellationToken::new();
+        Self {
+            released: dropped.child_token(),
+            dropped,
+        }
+    }
+}
+
+impl Deref for Membership {
+    type Target = LocalMember;
+
+    fn deref(&self) -> &LocalMember {
+        &self.member
+    }
+}
+
+impl Drop for Membership {
+    fn drop(&mut self) {
+        let is_hosted = self.controls.is_hosted.load(Ordering::Relaxed);
+        if is_hosted || self.config.storage == StorageClass::Durable {
+            self.send_event(Event::Released { is_hosted });
+        } else {
+            self.controls.closing.cancel();
+        }
+        self.usage.dropped.cancel();
+    }
+}
+
+/// The handles' side of a running member.
+pub(in crate::groups) struct LocalMember {
     pub(in crate::groups) group: GroupId,
     /// The group's name in logs and metrics.
     pub(in crate::groups) name: Arc<str>,
@@ -59,11 +107,11 @@ pub(in crate::groups) struct Membership {
     pub(in crate::groups) notices: broadcast::WeakSender<GroupEvent>,
     pub(in crate::groups) generation_changes: Arc<GenerationChanges>,
     pub(in crate::groups) multiplexer: BondMultiplexer,
-    pub(in crate::groups) closing: CancellationToken,
-    pub(in crate::groups) departure: Departure,
-    pub(in crate::groups) ended: watch::Receiver<bool>,
-    /// `None` if this node may only read.
-    pub(in crate::groups) creation: Option<Creation>,
+    pub(super) controls: MemberControls,
+    /// The state that a higher layer shares between its handles and its state machine.
+    pub(in crate::groups) shared: Option<Arc<dyn Any + Send + Sync>>,
+    /// Whether this node has the write key, or the group has none.
+    pub(in crate::groups) has_write_access: bool,
     /// The ticket gate, if the group requires tickets.
     pub(in crate::groups) gate: Option<Gate>,
     pub(in crate::groups) local: PeerId,
@@ -74,22 +122,19 @@ pub(in crate::groups) struct Membership {
     pub(super) knows_voters: AtomicBool,
 }
 
-/// The state from which a new join determines whether an existing membership is about to end.
+/// The state of a member that its handles share with the node's registry.
 #[derive(Clone)]
-pub(in crate::groups) struct Departure {
-    /// Cancelled when the application has no handle left, or the node shuts down.
-    pub(in crate::groups) released: CancellationToken,
-    /// Counts the requests to leave that are undecided.
-    pub(in crate::groups) requests: Tasks,
+pub(super) struct MemberControls {
+    /// Cancelled to stop the member gracefully.
+    pub(super) closing: CancellationToken,
+    /// Counts the undecided requests to leave, and a join that no application waits for.
+    pub(super) requests: Tasks,
+    pub(super) ended: watch::Receiver<bool>,
+    /// Whether the node [hosts](crate::Network::host) the group.
+    pub(super) is_hosted: Arc<AtomicBool>,
 }
 
-impl Drop for Membership {
-    fn drop(&mut self) {
-        self.closing.cancel();
-    }
-}
-
-impl Membership {
+impl LocalMember {
     /// Sends an event to the worker. Returns `false` if the group has stopped.
     pub(in crate::groups) fn send_event(&self, event: Event) -> bool {
         self.events.send(event).is_ok()
@@ -183,10 +228,13 @@ impl Membership {
     /// See [`leave`](crate::groups::GroupAdmin::leave).
     pub(in crate::groups) async fn leave(&self) -> Result<(), LeaveError> {
         let (sender, refusal) = oneshot::channel();
+        if self.controls.is_hosted.load(Ordering::Relaxed) {
+            self.groups.stop_hosting(self.group);
+        }
         // A worker that ends drops the sender.
         self.send_event(Event::Leave(LeaveRequest {
             refusal: sender,
-            _pending: self.departure.requests.running(),
+            _pending: self.controls.requests.running(),
         }));
         match refusal.await {
             Ok(LeaveRefusal::LastCopy) => return Err(LeaveError::LastCopy),
@@ -202,43 +250,31 @@ impl Membership {
 
     /// Waits until the group has ended on this node, after which the node may join it again.
     pub(in crate::groups) async fn ended(&self) {
-        let mut ended = self.ended.clone();
+        let mut ended = self.controls.ended.clone();
         // An error means that the worker has ended.
         let _ = ended.wait_for(|ended| *ended).await;
     }
 
     /// See [`delete`](crate::groups::GroupAdmin::delete).
     pub(in crate::groups) async fn delete(&self) -> Result<(), DeleteError> {
-        let creation = self.creation.as_ref().ok_or(DeleteError::ReadOnly)?;
-        // A handle of a stopped group deletes nothing. The node may have joined the group again
-        // since, and an old handle must not delete that group.
-        if self.status.get().stopped.is_none() {
-            // Check this node's own ticket, because the other members ignore a deletion from a node
-            // without a valid one.
-            if let Some(gate) = &self.gate
-                && !gate.authorize(&self.local, None).await
-            {
-                return Err(DeleteError::MissingTicket);
-            }
-            let stored = creation.delete(self.group, AfterDelete::Stop);
-            match self
-                .tasks
-                .timeout(self.command_timeout, "delete group", stored)
-                .await
-            {
-                None => return Err(DeleteError::TimedOut),
-                Some(Ok(())) => {
-                    self.ended().await;
-                    return Ok(());
-                }
-                Some(Err(_)) => {}
-            }
+        if !self.has_write_access {
+            return Err(DeleteError::ReadOnly);
         }
+        // Without a ticket, the request could only time out, because no member accepts this node.
+        if self.status.get().stopped.is_none()
+            && let Some(gate) = &self.gate
+            && !gate.authorize(&self.local, None).await
+        {
+            return Err(DeleteError::MissingTicket);
+        }
+        // The worker of a stopped group ignores the request, so an old handle cannot delete a group
+        // that the node has joined again.
+        self.send_event(Event::Delete);
+        let (limit, ended) = (self.command_timeout, self.ended());
+        let in_time = self.tasks.timeout(limit, "delete group", ended).await;
+        in_time.ok_or(DeleteError::TimedOut)?;
         match self.stop_reason() {
-            Stopped::Deleted => {
-                self.ended().await;
-                Ok(())
-            }
+            Stopped::Deleted => Ok(()),
             other => Err(DeleteError::Stopped(other)),
         }
     }

@@ -4,11 +4,14 @@
 //! | --- | --- |
 //! | `registry` | The node's groups, their catalog state and their shutdown |
 //! | `builder`, `join` | The options of a group, and the steps of joining it |
+//! | `reopening` | Joining a group whose member is already running |
+//! | `stored` | Running the stored groups that the application has not opened |
 //! | `handle` | The public handle |
 //! | `membership` | The state that the handles of a group share with its worker |
 //! | `pending`, `backlog` | Commands, from submission to result |
 //! | `conditions` | Futures that wait for the status |
 //! | `admin`, `backups`, `credentials` | The operations of administrators |
+//! | `readiness` | The readiness of the node, and the redundancy of its groups |
 //! | `placement` | The measurements for leader placement |
 
 pub(super) mod admin;
@@ -23,4 +26,7 @@ mod maintenance;
 pub(super) mod membership;
 pub(super) mod pending;
 pub(super) mod placement;
+mod readiness;
 pub(super) mod registry;
+mod reopening;
+mod stored;

@@ -121,6 +121,7 @@ fn error(group: &Membership, outcome: Outcome) -> CommandError<()> {
             Rejection::TooLong { len, .. } => CommandError::TooLong { command: (), len },
             Rejection::Busy { .. } => CommandError::Busy(()),
             Rejection::DiskFull => CommandError::DiskFull(()),
+            Rejection::NotEnoughReplicas => CommandError::NotEnoughReplicas(()),
             Rejection::NotLeader => CommandError::NotLeader(()),
             Rejection::ReadOnly => CommandError::ReadOnly(()),
             Rejection::Conflict(conflict) => CommandError::Conflict {

@@ -5,23 +5,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use bytes::Bytes;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{GroupId, PeerId, SecretKey};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_consensus::creation::{GroupInput, Waiting};
-use smalti_consensus::{Generation, Position, bonds};
+use smalti_consensus::{Generation, Position, Zone, bonds};
 use smalti_discovery::{Catalog, PeerEntry, Selection};
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::builder::COMMAND_TIMEOUT;
-use super::membership::Departure;
+use super::membership::{MemberControls, Usage};
 use super::placement;
+use super::readiness::Startup;
+use super::reopening::RunningMember;
+use super::stored::StoredGroups;
 use crate::connections::{Connections, Listener};
 use crate::discovery::Discovery;
-use crate::groups::Stopped;
 use crate::groups::admin::authorization::Keyring;
 use crate::groups::admin::operation::{Operation, OperationRefused};
 use crate::groups::admin::skipped::SkippedEntries;
@@ -29,10 +32,9 @@ use crate::groups::bonds::links;
 use crate::groups::bonds::multiplexer::BondMultiplexer;
 use crate::groups::creation::{self, AfterDelete, Creation};
 use crate::groups::status::GroupStatus;
-use crate::groups::status::health::Unavailable;
-use crate::groups::status::metrics::GroupMetrics;
 use crate::groups::worker::inbox::Event;
 use crate::groups::worker::resources::{CACHE_BYTES, NodeResources};
+use crate::groups::{LeaveError, Stopped};
 use crate::meters::GroupMeter;
 use crate::runtime::oneshot;
 use crate::store::Store;
@@ -44,6 +46,9 @@ use crate::watch;
 
 /// How long a node that shuts down waits until its bootstrap peers have its leave messages.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The interval at which a request to leave checks whether a member has started.
+const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The entry point for joining and managing a node's Raft groups.
 ///
@@ -77,7 +82,12 @@ pub(in crate::groups) struct GroupsShared {
     pub(in crate::groups) skipped: SkippedEntries,
     pub(in crate::groups) departure_window: Duration,
     pub(in crate::groups) default_config: smalti_consensus::Config,
+    pub(super) zone: Option<Zone>,
     pub(super) started_at: Instant,
+    pub(super) startup: Startup,
+    pub(super) stored: StoredGroups,
+    /// The hosted groups that the application has left.
+    pub(super) unhosted: Mutex<BTreeSet<GroupId>>,
     members: Mutex<BTreeMap<GroupId, JoinedGroup>>,
     /// Notified when a group is added.
     added: Notify,
@@ -96,8 +106,12 @@ pub(in crate::groups) struct JoinedGroup {
     pub(super) is_advertised: Option<bool>,
     pub(in crate::groups) status: watch::Sender<GroupStatus>,
     pub(in crate::groups) meter: Arc<GroupMeter>,
-    pub(in crate::groups) departure: Departure,
-    pub(in crate::groups) ended: watch::Receiver<bool>,
+    pub(super) controls: MemberControls,
+    /// The application's latest use of the member.
+    pub(super) usage: Usage,
+    pub(super) running: Option<RunningMember>,
+    pub(super) is_passive: bool,
+    pub(super) joined_at: Instant,
     /// Whether the node stores the group on disk.
     pub(in crate::groups) is_durable: bool,
     /// Whether the group has failed on this node, which may then join it again. The entry is
@@ -120,7 +134,10 @@ pub(crate) struct GroupsSetup<'a> {
     pub(crate) listener: Listener<links::BondProtocol>,
     pub(crate) streams: Streams,
     pub(crate) creation: creation::Setup,
+    pub(crate) zone: Option<Zone>,
     pub(crate) store: Option<Store>,
+    /// The descriptors of the groups in the store.
+    pub(crate) descriptors: Vec<(GroupId, Bytes)>,
     pub(crate) cache_bytes: Option<u64>,
     pub(crate) skipped: SkippedEntries,
     pub(crate) departure_window: Duration,
@@ -157,7 +174,11 @@ pub(crate) fn start(setup: GroupsSetup<'_>) -> Groups {
         skipped: setup.skipped,
         default_config: setup.consensus,
         departure_window: setup.departure_window,
+        zone: setup.zone,
         started_at: tasks.runtime().now(),
+        startup: Startup::default(),
+        stored: StoredGroups::new(setup.descriptors),
+        unhosted: Mutex::default(),
         members: Mutex::default(),
         added: Notify::new(),
         shutdown: CancellationToken::new(),
@@ -170,12 +191,16 @@ pub(crate) fn start(setup: GroupsSetup<'_>) -> Groups {
 }
 
 impl Groups {
-    /// Returns the ids of the groups that this node has joined, in ascending order.
+    /// Returns the ids of the groups that this node has joined, in ascending order. This includes
+    /// the durable and hosted groups of which the application has no handle.
     #[must_use]
     pub fn joined(&self) -> Vec<GroupId> {
+        let stored = self.groups_to_resume().into_iter().map(|(group, _)| group);
+        let mut joined: BTreeSet<GroupId> = stored.collect();
         let members = self.members();
-        let joined = members.iter().filter(|(_, joined)| !joined.has_failed);
-        joined.map(|(group, _)| *group).collect()
+        let running = members.iter().filter(|(_, joined)| !joined.has_failed);
+        joined.extend(running.map(|(group, _)| *group));
+        joined.into_iter().collect()
     }
 
     /// Returns the bootstrap peers that this node cannot reach, each with its name, address or id
@@ -227,6 +252,7 @@ impl Groups {
             return Err(OperationRefused::ReadOnly);
         }
         match status.waiting {
+            _ if status.is_passive => Err(OperationRefused::Passive),
             _ if status.generation.is_some() => Err(OperationRefused::Exists),
             Some(Waiting::Members { members, .. }) if !members.is_empty() => {
                 Err(OperationRefused::Exists)
@@ -242,29 +268,59 @@ impl Groups {
         }
     }
 
-    /// Returns the status and the metrics of each group.
-    pub(crate) fn metrics(&self) -> Vec<GroupMetrics> {
-        let stall = self.0.resources.store.as_ref().and_then(Store::stall);
-        let members = self.members();
-        let metrics = members.iter().map(|(group, joined)| {
-            let status = joined.status.get();
-            let read_stall = joined
-                .outputs
-                .as_ref()
-                .and_then(|store| store.reads.stall());
-            let stall = stall.max(read_stall);
-            GroupMetrics {
-                group: *group,
-                name: joined.name.clone(),
-                unavailable: Unavailable::of(&status, stall.filter(|_| joined.is_durable)),
-                status,
-                commands: joined.meter.commands.read(),
-                applies: joined.meter.applies.read(),
-                strong_reads: joined.meter.strong_reads.read(),
-                elections: joined.meter.elections.read(),
+    /// Leaves a group permanently, and deletes this node's copy of its data.
+    ///
+    /// This is [`GroupAdmin::leave`](crate::groups::GroupAdmin::leave) for a group of which the
+    /// application may have no handle. It succeeds if the node is not a member. A node that
+    /// [hosts](crate::Network::host) the group does not join it again until the node restarts.
+    ///
+    /// # Errors
+    /// Fails if this node has the last durable copy, or if the remaining voters would lack a
+    /// reachable majority. Nothing has been deleted in that case.
+    ///
+    /// # Cancel safety
+    /// The request continues if the future is dropped after its first poll.
+    ///
+    /// # Examples
+    /// ```
+    /// async fn retire(network: smalti::Network) -> Result<(), smalti::groups::LeaveError> {
+    ///     for group in network.groups().joined() {
+    ///         network.groups().leave(group).await?;
+    ///     }
+    ///     network.shutdown().await;
+    ///     Ok(())
+    /// }
+    /// ```
+    pub async fn leave(&self, group: GroupId) -> Result<(), LeaveError> {
+        loop {
+            let state = self.members().get(&group).map(|joined| {
+                let running = joined.running.as_ref().map(|it| it.member.clone());
+                (running, joined.status.get().stopped)
+            });
+            match state {
+                Some((Some(member), _)) => return member.leave().await,
+                Some((None, Some(reason))) => return Err(LeaveError::Stopped(reason)),
+                None if self.groups_to_resume().iter().all(|it| it.0 != group) => return Ok(()),
+                _ if self.0.shutdown.is_cancelled() => {
+                    return Err(LeaveError::Stopped(Stopped::ShutDown));
+                }
+                // The member is starting.
+                _ => self.sleep(START_POLL_INTERVAL, "leave a group").await,
             }
-        });
-        metrics.collect()
+        }
+    }
+
+    /// Returns the id and the name of each group that this node has joined.
+    pub(crate) fn names(&self) -> Vec<(GroupId, Arc<str>)> {
+        let members = self.members();
+        members
+            .iter()
+            .map(|(id, it)| (*id, it.name.clone()))
+            .collect()
+    }
+
+    pub(crate) fn is_passive(&self, group: GroupId) -> bool {
+        self.members().get(&group).is_some_and(|it| it.is_passive)
     }
 
     /// Returns the status of each group.
@@ -384,6 +440,9 @@ impl Groups {
             Operation::TransferLeadership | Operation::Remove(_) => {
                 return Err(OperationRefused::NotLeader);
             }
+            Operation::Recover | Operation::Skip(_) if joined.is_passive => {
+                return Err(OperationRefused::Passive);
+            }
             Operation::Recover if status.quorum_lost.is_some() => Event::Recover,
             Operation::Recover => return Err(OperationRefused::HasQuorum),
             Operation::Resolve(keep) => {
@@ -459,27 +518,6 @@ impl Groups {
         &self.0.shutdown
     }
 
-    /// Waits until this node's previous membership in `group` has ended, if it is about to end.
-    /// Returns `false` if the application still uses that membership.
-    pub(super) async fn wait_until_vacant(&self, group: GroupId) -> bool {
-        let previous = self.members().get(&group).map(|joined| {
-            let status = joined.status.clone();
-            (joined.departure.clone(), status, joined.ended.clone())
-        });
-        let Some((departure, status, mut ended)) = previous else {
-            return true;
-        };
-        // The status is up to date after this wait, because a worker that ends publishes its status
-        // before it drops the requests to leave.
-        departure.requests.ended().await;
-        if !departure.released.is_cancelled() && status.get().stopped.is_none() {
-            return false;
-        }
-        // An error means that the worker has ended.
-        let _ = ended.wait_for(|ended| *ended).await;
-        true
-    }
-
     /// Registers a group. Returns `false` if the node has already joined it.
     pub(super) fn register(&self, group: GroupId, joined: JoinedGroup) -> bool {
         let mut members = self.members();
@@ -501,7 +539,7 @@ impl Groups {
             None | Some(Stopped::Left | Stopped::ShutDown | Stopped::Deleted) => {
                 members.remove(&group);
             }
-            Some(_) => joined.has_failed = true,
+            Some(_) => (joined.has_failed, joined.running) = (true, None),
         }
     }
 
@@ -511,7 +549,11 @@ impl Groups {
         if let Some(store) = &self.0.resources.store {
             store.stop_retrying();
         }
-        let ended: Vec<_> = self.members().values().map(|it| it.ended.clone()).collect();
+        let ended: Vec<_> = self
+            .members()
+            .values()
+            .map(|it| it.controls.ended.clone())
+            .collect();
         for mut ended in ended {
             // An error means that the worker has ended.
             let _ = ended.wait_for(|ended| *ended).await;
@@ -577,7 +619,7 @@ impl Groups {
         }
     }
 
-    fn members(&self) -> MutexGuard<'_, BTreeMap<GroupId, JoinedGroup>> {
+    pub(super) fn members(&self) -> MutexGuard<'_, BTreeMap<GroupId, JoinedGroup>> {
         self.0.members.lock().ignore_poison()
     }
 }

@@ -1,33 +1,30 @@
 //! Checks the tickets of nodes that delete a group.
 
-use smalti_base::id::PeerId;
-use smalti_consensus::Generation;
-use smalti_consensus::creation::GroupOutput;
+use smalti_base::id::{GroupId, PeerId};
+use smalti_consensus::Deletions;
+use smalti_consensus::creation::GroupInput;
 
-use super::OutputSink;
+use super::Creation;
 use crate::task::{Tasks, warn_limited};
 use crate::tickets::Gate;
 
-/// Forwards each deletion to the group's `worker` once `gate` has admitted its author.
+/// Reports the claims of each tombstone as verified once `gate` has admitted its author.
 ///
-/// The bootstrap peers that store a deletion verify only the group's keys, not its tickets. Without
+/// The bootstrap peers that store a tombstone verify only the group's keys, not its tickets. Without
 /// this check, a peer without a valid ticket could destroy the data of all members. If the author
-/// is unreachable, its ticket cannot be checked. The deletion then stays pending, and the member
-/// retains its data.
+/// is unreachable, its ticket cannot be checked, and the tombstone has no effect until it returns.
 pub(super) async fn authorize(
-    mut pending: Vec<(PeerId, Generation)>,
-    gate: Gate,
+    mut pending: Vec<(PeerId, Deletions)>,
+    (group, gate): (GroupId, Gate),
     tasks: Tasks,
-    worker: OutputSink,
+    creation: Creation,
 ) {
     let mut decisions = gate.decisions();
-    let mut authorized = Vec::new();
     while !pending.is_empty() {
-        let before = authorized.len();
-        pending.retain(|&(author, generation)| {
+        pending.retain(|&(author, deletions)| {
             match gate.decision(&author) {
                 None => return true,
-                Some(true) => authorized.push((author, generation)),
+                Some(true) => creation.send(group, GroupInput::Verified(Box::new(deletions))),
                 Some(false) => warn_limited!(
                     tasks,
                     group = %gate.name(),
@@ -37,9 +34,6 @@ pub(super) async fn authorize(
             }
             false
         });
-        if authorized.len() > before {
-            worker(GroupOutput::Deleted(authorized.clone()));
-        }
         if decisions.changed().await.is_err() {
             return;
         }

@@ -180,13 +180,21 @@ impl CreationHost {
         });
     }
 
-    fn notify(&mut self, group: GroupId, output: GroupOutput) {
-        let Some(group) = self.groups.get_mut(&group) else {
+    fn notify(&mut self, id: GroupId, output: GroupOutput) {
+        let Some(group) = self.groups.get_mut(&id) else {
             return;
         };
-        if let (GroupOutput::Deleted(pending), Some(gate)) = (&output, &group.gate) {
-            let (tasks, worker) = (self.tasks.clone(), group.worker.clone());
-            let check = deletions::authorize(pending.clone(), gate.clone(), tasks, worker);
+        if let GroupOutput::Tombstones(claims) = output {
+            let Some(gate) = group.gate.clone() else {
+                // The signature of a writer suffices in a group without tickets.
+                for (_, deletions) in claims {
+                    self.creation
+                        .send(id, GroupInput::Verified(Box::new(deletions)));
+                }
+                return;
+            };
+            let (tasks, creation) = (self.tasks.clone(), self.creation.clone());
+            let check = deletions::authorize(claims, (id, gate), tasks, creation);
             let cancel = CancellationToken::new();
             group.checking = Some(cancel.clone().drop_guard());
             self.tasks.spawn("authorize deletion", async move {
@@ -259,7 +267,7 @@ impl driver::MachineHost for CreationHost {
                 joined.stops |= after == AfterDelete::Stop;
                 joined.deletions.retain(|it| !it.is_closed());
                 joined.deletions.push(done);
-                Some(Input::Group(group, GroupInput::Delete))
+                Some(Input::Group(group, GroupInput::ForceDelete))
             }
             Event::Opened(link, role) => self.opened(*link, role),
             Event::Message(id, message, _permit) if self.is_current(id) => {

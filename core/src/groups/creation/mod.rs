@@ -166,8 +166,8 @@ impl Creation {
         self.input(Input::Leave(group));
     }
 
-    /// Deletes a group. The receiver completes when a quorum has stored the tombstone, and fails if
-    /// the node leaves the group first.
+    /// Deletes a group without a quorum of its voters. The receiver completes when a quorum of the
+    /// bootstrap peers has stored the tombstone, and fails if the node leaves the group first.
     pub(super) fn delete(&self, group: GroupId, after: AfterDelete) -> oneshot::ReplyReceiver<()> {
         let (done, receiver) = oneshot::channel();
         self.push(Event::Delete(group, after, done));

@@ -159,7 +159,9 @@ async fn resolve(
         let status = store.status();
         // Each further read from a stalled disk would block another thread.
         let is_stalled = store.reads.stall().is_some();
-        if status.generation.is_none() || is_stalled || is_sealed(groups, store, request) {
+        // A passive member lacks the events after its snapshot.
+        let is_absent = status.generation.is_none() || groups.is_passive(request.group);
+        if is_absent || is_stalled || is_sealed(groups, store, request) {
             return Err(EventRefusal::Unavailable);
         }
         match (status.lineage.resolve(start, status.first), start) {

@@ -14,7 +14,8 @@ use super::GroupStatus;
 
 /// The reason why a group cannot serve on a node.
 ///
-/// `/readyz`, the metrics and `smalti inspect` all report this value. `Display` describes the
+/// The metrics and `smalti inspect` report this value, and so does `/readyz` if the reason
+/// [affects readiness](crate::monitoring::MetricsSnapshot::not_ready). `Display` describes the
 /// condition, and [`remedy`](Self::remedy) describes what an operator can do about it.
 ///
 /// # Examples
@@ -60,6 +61,24 @@ pub enum Unavailable {
     DiskFull,
     /// A [restore](GroupStatus::is_restoring) is running or was interrupted.
     Restoring,
+    /// The node is a [passive](GroupStatus::is_passive) member, and needs the state machine to
+    /// recover the group, to switch to another generation or to compact its log.
+    Passive,
+}
+
+/// The time for which a starting node waits for the leader of a group that its application has not
+/// opened.
+pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The circumstances that determine whether a group affects the readiness of its node.
+#[derive(Clone, Copy)]
+pub(in crate::groups) struct ReadinessScope {
+    /// Whether the node has not been ready yet.
+    pub(in crate::groups) is_starting: bool,
+    /// Whether the application has a handle of the group.
+    pub(in crate::groups) is_open: bool,
+    /// The time since the node joined the group.
+    pub(in crate::groups) age: Duration,
 }
 
 impl Unavailable {
@@ -74,6 +93,9 @@ impl Unavailable {
         }
         if let Some(duration) = disk_stall {
             return Some(Self::DiskStalled(duration));
+        }
+        if status.needs_state_machine {
+            return Some(Self::Passive);
         }
         if status.is_suspended && !status.is_online {
             return Some(Self::Suspended);
@@ -108,6 +130,48 @@ impl Unavailable {
         (!status.is_online).then_some(Self::CatchingUp)
     }
 
+    /// Returns whether this reason makes the whole node unready.
+    ///
+    /// A starting node waits for its groups, so that an orchestrator does not stop the next node too
+    /// early. Afterwards, only a fault of this node counts. A fault of the whole group would remove
+    /// all nodes from the load balancer, although their other groups work.
+    pub(in crate::groups) fn blocks_readiness(
+        &self,
+        status: &GroupStatus,
+        scope: ReadinessScope,
+    ) -> bool {
+        match self {
+            Self::DiskStalled(_) => true,
+            _ if scope.is_open && scope.is_starting => true,
+            // A group that the application does not use must not block a rollout indefinitely.
+            _ if !scope.is_open => {
+                scope.is_starting
+                    && match self {
+                        Self::CatchingUp | Self::AwaitingVote => true,
+                        Self::Suspended if status.leader.is_some() => true,
+                        Self::Forming(_) | Self::NoLeader | Self::Suspended => {
+                            scope.age < LEADER_TIMEOUT
+                        }
+                        _ => false,
+                    }
+            }
+            Self::Stopped(_)
+            | Self::Conflict(_)
+            | Self::UndecodableValues(_)
+            | Self::MissingEvents(_)
+            | Self::Suspended
+            | Self::DiskFull => true,
+            // The other members are ahead, so this node has been slow or disconnected.
+            Self::CatchingUp => status.has_been_online && status.is_catching_up,
+            Self::AwaitingVote => status.has_been_online,
+            Self::Forming(_)
+            | Self::QuorumLost(_)
+            | Self::NoLeader
+            | Self::Restoring
+            | Self::Passive => false,
+        }
+    }
+
     /// Returns a stable identifier of the variant, such as `quorum_lost`. It is the `reason` label
     /// of the metric `smalti_group_unavailable`.
     #[must_use]
@@ -126,6 +190,7 @@ impl Unavailable {
             Self::Suspended => "suspended",
             Self::DiskFull => "disk_full",
             Self::Restoring => "restoring",
+            Self::Passive => "passive",
         }
     }
 
@@ -156,6 +221,7 @@ impl Unavailable {
             }
             Self::DiskFull => "free up space on this node, or enlarge its volume",
             Self::Restoring => "if the restore has failed, repeat it or delete the group",
+            Self::Passive => "open or host the group on this node, or delete the group",
             Self::CatchingUp | Self::AwaitingVote => {
                 "wait, and do not stop another node until this one is ready"
             }
@@ -185,6 +251,7 @@ impl fmt::Display for Unavailable {
             Self::Suspended => f.write_str("suspended: the stored data is damaged"),
             Self::DiskFull => f.write_str("disk full"),
             Self::Restoring => f.write_str("restoring a backup"),
+            Self::Passive => f.write_str("passive: the state machine is required"),
             Self::NoLeader => f.write_str("no leader"),
             Self::CatchingUp => f.write_str("catching up"),
             Self::AwaitingVote => f.write_str("waiting to become a voter"),

@@ -22,6 +22,11 @@ pub struct GroupMetrics {
     pub status: GroupStatus,
     /// Why the group cannot serve on this node, or `None` if it can.
     pub unavailable: Option<Unavailable>,
+    /// Whether that reason makes the node [unready](crate::monitoring::MetricsSnapshot::not_ready).
+    pub blocks_readiness: bool,
+    /// Whether the group is durable and has [lost a replica](GroupStatus::has_lost_replica), or has
+    /// a single replica although the network has other nodes.
+    pub is_under_replicated: bool,
     /// The latency of this node's commands, from submission until they are applied locally.
     pub commands: HistogramSnapshot,
     /// The latency of this node's strong reads.

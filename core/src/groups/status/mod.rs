@@ -12,7 +12,9 @@ use smalti_base::id::PeerId;
 use smalti_consensus::bonds::{BondInfo, BondState};
 use smalti_consensus::creation::Waiting;
 use smalti_consensus::events::EventRange;
-use smalti_consensus::{Conflict, Generation, Index, Position, Role, Status, Term, Version};
+use smalti_consensus::{
+    Conflict, Generation, Index, Position, Redundancy, Role, Status, Term, Version,
+};
 
 use super::admin::operation::OperationRefused;
 use super::error::Stopped;
@@ -83,10 +85,25 @@ pub struct GroupStatus {
     /// Whether the node's disk is so full that it has stopped to replicate new data, while the
     /// other voters continue.
     pub(crate) is_left_behind: bool,
-    /// Whether the node is caught up, but not online yet because the group may need it as a voter.
-    /// Commands and queries already work. This usually lasts a few round trips, or up to 5 s if a
-    /// voter is unreachable.
+    /// Whether the node is caught up, and the group may need it as a voter. A node that has just
+    /// joined is not online until then, although commands and queries already work. This usually
+    /// lasts a few round trips, up to 5 s if a voter is unreachable, and 8 s if this node has lost
+    /// its vote because it had failed.
     pub awaits_vote: bool,
+    /// Whether the node is fetching entries or a snapshot, because it lags far behind.
+    pub(crate) is_catching_up: bool,
+    /// Whether the node has been online at any time since it joined.
+    pub(crate) has_been_online: bool,
+    /// Whether the node runs the group from its data directory, because the application has not
+    /// opened the group since the node started. A passive member votes and stores the log, but
+    /// applies no entries.
+    pub is_passive: bool,
+    /// Whether the node is passive, and cannot follow the group until the application opens it.
+    pub(crate) needs_state_machine: bool,
+    /// The number of reachable nodes that store the log and may write, including this node.
+    pub replicas: u32,
+    /// Whether a voter is unreachable, or has failed and was removed without a replacement.
+    pub has_lost_replica: bool,
     /// The number of [generation changes](crate::groups::Group::take_generation_changes) since the
     /// node joined, which is also the sequence number of the latest change.
     pub generation_changes: u64,
@@ -133,6 +150,12 @@ impl GroupStatus {
             is_online: false,
             is_ready: false,
             awaits_vote: false,
+            is_catching_up: false,
+            has_been_online: false,
+            is_passive: false,
+            needs_state_machine: false,
+            replicas: 0,
+            has_lost_replica: false,
             generation_changes: 0,
             release: 0,
             quorum_lost: None,
@@ -144,7 +167,12 @@ impl GroupStatus {
     }
 
     /// Returns the status that follows this one.
-    pub(in crate::groups) fn updated(&self, status: &Status<'_>, waiting: Option<Waiting>) -> Self {
+    pub(in crate::groups) fn updated(
+        &self,
+        status: &Status<'_>,
+        redundancy: Redundancy,
+        waiting: Option<Waiting>,
+    ) -> Self {
         let leader = status.leader.map(|leader| leader.peer);
         let voters = || status.configuration.old_voters().map(|voter| voter.peer);
         let voters = if voters().eq(self.voters.iter().copied()) {
@@ -176,6 +204,12 @@ impl GroupStatus {
             is_restoring: status.is_restoring,
             is_left_behind: status.is_left_behind,
             awaits_vote: status.awaits_vote,
+            is_catching_up: status.is_catching_up,
+            has_been_online: self.has_been_online || status.is_ready,
+            is_passive: status.is_passive,
+            needs_state_machine: status.needs_state_machine,
+            replicas: redundancy.replicas,
+            has_lost_replica: redundancy.has_lost_replica,
             generation_changes: self.generation_changes,
             release: status.release,
             quorum_lost: (status.quorum_loss)

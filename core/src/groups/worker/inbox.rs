@@ -82,6 +82,20 @@ pub(in crate::groups) enum Event {
     Leave(LeaveRequest),
     /// Requests the leader's permission to stop this node.
     RequestStop,
+    /// Deletes the group, if a quorum commits the deletion within the command timeout.
+    Delete,
+    /// The application has dropped its last handle of a group that the node does not leave.
+    Released {
+        is_hosted: bool,
+    },
+    /// The application has opened the group again.
+    Reopened {
+        join_only: bool,
+    },
+    /// Stops the member immediately, so that the node can start it with other options.
+    Restart,
+    /// Ends the member if it stores no data.
+    Abandon,
 }
 
 /// A request to leave the group. The worker holds the request until it is refused or the worker

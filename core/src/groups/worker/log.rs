@@ -19,6 +19,10 @@ pub(in crate::groups) struct GroupLog {
     /// The voters that were logged as unreachable.
     unreachable: BTreeSet<PeerId>,
     is_quorum_lost: bool,
+    /// Whether the member stops only to start again with other options.
+    pub(super) is_restarting: bool,
+    /// Whether the member runs only to load the record of an earlier deletion.
+    is_record: bool,
     /// `Some` during a catch-up, with whether its start was logged.
     catch_up: Option<bool>,
     /// Rate-limits the log lines about catching up, because an overloaded follower can fall behind
@@ -38,10 +42,12 @@ fn leadership(status: &GroupStatus) -> Option<(PeerId, Term)> {
 }
 
 impl GroupLog {
-    pub(in crate::groups) fn new(group: Arc<str>, preference: LeadershipPreference) -> Self {
+    pub(in crate::groups) fn new(group: Arc<str>, status: &Status<'_>) -> Self {
         Self {
             group,
-            preference,
+            preference: status.preference,
+            is_restarting: false,
+            is_record: status.is_passive && status.generation.is_none(),
             unreachable: BTreeSet::new(),
             is_quorum_lost: false,
             catch_up: None,
@@ -83,11 +89,17 @@ impl GroupLog {
     pub(in crate::groups) fn status(&mut self, before: &GroupStatus, after: &GroupStatus) {
         let group = &self.group;
         match (before.generation, after.generation) {
+            (None, Some(generation)) if after.is_passive => {
+                tracing::info!(%group, %generation, "joined group as a passive member");
+            }
             (None, Some(generation)) if after.is_leader() => {
                 tracing::info!(%group, %generation, "group created");
             }
             (None, Some(generation)) => tracing::info!(%group, %generation, "joined group"),
             _ => {}
+        }
+        if after.needs_state_machine && !before.needs_state_machine {
+            tracing::warn!(%group, "a passive member needs the state machine; open the group");
         }
         match (before.missing_events.first(), after.missing_events.first()) {
             (None, Some(offsets)) => {
@@ -190,6 +202,8 @@ impl GroupLog {
     pub(in crate::groups) fn stopped(&self, reason: &Stopped) {
         let group = &self.group;
         match reason {
+            Stopped::ShutDown if self.is_restarting => tracing::debug!(%group, "group restarts"),
+            Stopped::Left | Stopped::Deleted if self.is_record => {}
             Stopped::Left => tracing::info!(%group, "left group"),
             Stopped::ShutDown => tracing::info!(%group, "group shut down"),
             Stopped::Deleted => tracing::info!(%group, "group deleted"),

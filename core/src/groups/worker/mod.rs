@@ -105,9 +105,11 @@ pub(super) struct GroupWorkerParts {
 /// The cleanup work for a group that has ended on this node.
 #[derive(Default)]
 pub(super) struct WorkerExit {
-    /// The store to delete, if the node has left permanently.
-    pub(super) store_to_delete: Option<GroupStore>,
-    /// Removes the event files, after the store has been deleted.
+    /// The store, if the node has left permanently or the group was deleted.
+    pub(super) store: Option<GroupStore>,
+    /// Whether the group was deleted. The store then retains the record of the deletion.
+    pub(super) is_deleted: bool,
+    /// Removes the event files, after the log has been erased.
     pub(super) events_removal: Option<BoxFuture<'static, Result<(), StorageError>>>,
     /// Responds to the other members on behalf of this node, if the node will never return as the
     /// same member. It must not be used until the store is deleted.
@@ -176,7 +178,7 @@ impl GroupWorker {
             wait: WaitTracker::default(),
             published: GroupStatus::new(),
             leader: ElectionTimer::default(),
-            log: GroupLog::new(parts.name.clone(), parts.machine.status().preference),
+            log: GroupLog::new(parts.name.clone(), &parts.machine.status()),
             transfers: Transfers::default(),
             written: WriteId::default(),
             events: Vec::new(),
@@ -375,11 +377,26 @@ impl GroupWorker {
                 })
             }
             Event::Creation(GroupOutput::Confirm(generation)) => Input::Confirm(generation),
-            Event::Creation(GroupOutput::Deleted(deletions)) => {
-                Input::Deleted(deletions.into_iter().map(|(_, it)| it).collect())
-            }
+            Event::Creation(GroupOutput::Deleted(deletions)) => Input::Deleted(deletions),
+            // The host of group creation verifies tombstones itself.
+            Event::Creation(GroupOutput::Tombstones(_)) => return,
             Event::Creation(GroupOutput::Waiting(reason)) => return self.wait.reported = reason,
-            Event::Creation(GroupOutput::DeleteCommitted) => Input::Delete,
+            Event::Creation(GroupOutput::DeleteCommitted) => Input::ForceDelete,
+            Event::Delete => Input::DeleteBy(now + self.parts.command_timeout),
+            Event::Released { is_hosted } => {
+                // Only an application that uses a group creates it.
+                self.set_join_only(true);
+                Input::Standby(!is_hosted)
+            }
+            Event::Reopened { join_only } => {
+                self.set_join_only(join_only || self.published.is_suspended);
+                Input::Standby(false)
+            }
+            Event::Restart => {
+                self.log.is_restarting = true;
+                Input::Restart
+            }
+            Event::Abandon => Input::Abandon,
             Event::TransferLeadership(target, reply) => {
                 if !self.transfers.request(target, reply) {
                     return;
@@ -500,6 +517,13 @@ impl GroupWorker {
             .send(self.parts.group, GroupInput::Claim(claim));
     }
 
+    fn set_join_only(&self, join_only: bool) {
+        let GroupWorkerParts {
+            creation, group, ..
+        } = &self.parts;
+        creation.send(*group, GroupInput::JoinOnly(join_only));
+    }
+
     fn shut_down(&mut self) {
         let now = self.now();
         let deadline = now + self.parts.departure_window;
@@ -550,9 +574,11 @@ impl GroupWorker {
         }
         let is_forming = status.generation.is_none();
         let waiting = self.wait.update(now, &self.parts.name, is_forming);
-        let is_current = status.is_current && self.undecodable_values == 0;
+        let is_current = status.is_current && self.undecodable_values == 0 && !status.is_passive;
         self.parts.outputs.set_current(is_current);
-        let mut status = self.published.updated(&status, waiting);
+        let mut status = self
+            .published
+            .updated(&status, self.parts.machine.redundancy(), waiting);
         self.report_undecodable_values(&mut status);
         if status != self.published {
             let (leader, meter) = (&mut self.leader, &self.parts.meter);
@@ -631,6 +657,12 @@ impl GroupWorker {
                 }
             }
             Output::Claim(claim) => self.claim(claim),
+            Output::Deleted(deletions) => {
+                let GroupWorkerParts {
+                    creation, group, ..
+                } = &self.parts;
+                creation.send(*group, GroupInput::Deleted(deletions));
+            }
             Output::Event(event) => self.event(event),
             // Removing the bond also discards the peer's queued messages.
             Output::AccessViolation(peer) => {

@@ -61,12 +61,14 @@ impl GroupWorker {
         }
         self.notice(GroupEvent::Stopped(reason));
         let status = self.parts.machine.status();
-        let (is_permanent, must_delete) = (status.ends_permanently, status.must_delete_store);
+        let (is_permanent, is_deleted) = (status.ends_permanently, status.is_deleted);
+        let must_delete = status.must_delete_store || is_deleted;
         let departed = || self.parts.machine.departed_member(self.parts.after_leaving);
         WorkerExit {
             events_removal: must_delete.then(|| self.parts.outputs.removal()),
             departed: is_permanent.then(departed).flatten(),
-            store_to_delete: self.parts.store.take().filter(|_| must_delete),
+            is_deleted,
+            store: self.parts.store.take().filter(|_| must_delete),
         }
     }
 }

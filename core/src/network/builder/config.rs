@@ -38,6 +38,7 @@ impl NetworkBuilder {
         if self.addresses.is_empty() {
             self.addresses = config.listen;
         }
+        self.zone = self.zone.or(config.zone);
         self.data_dir = self.data_dir.or(config.data_dir);
         self.bootstrap_wait = self.bootstrap_wait.or(config.bootstrap_wait);
         self.bootstrap_expect = self.bootstrap_expect.or(config.bootstrap_expect);

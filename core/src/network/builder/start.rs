@@ -3,8 +3,10 @@
 use std::io;
 use std::sync::Arc;
 
-use smalti_base::id::{Digest, Incarnation, NetworkId, SecretKey};
+use bytes::Bytes;
+use smalti_base::id::{Digest, GroupId, Incarnation, NetworkId, SecretKey};
 use smalti_base::wire::NetworkSecret;
+use smalti_consensus::Zone;
 use smalti_discovery::{BootstrapPeer, Config, Identity};
 use tokio::sync::mpsc;
 
@@ -30,6 +32,8 @@ struct LocalState {
     /// Whether no earlier run of the node has used this key.
     is_key_new: bool,
     store: Option<Store>,
+    /// The descriptors of the groups in the store.
+    descriptors: Vec<(GroupId, Bytes)>,
     disk: Option<Arc<dyn Disk>>,
 }
 
@@ -172,7 +176,13 @@ impl NetworkBuilder {
             listener: listeners.bonds,
             streams: streams.clone(),
             creation,
+            zone: self
+                .zone
+                .as_deref()
+                .filter(|it| !it.is_empty())
+                .map(Zone::of),
             store: state.store.clone(),
+            descriptors: state.descriptors,
             cache_bytes: self.cache_bytes.or(self.config.cache_bytes),
             skipped,
             departure_window,
@@ -238,17 +248,20 @@ impl NetworkBuilder {
                 secret_key: configured_key.unwrap_or_else(generate),
                 is_key_new,
                 store: None,
+                descriptors: Vec::new(),
                 disk: None,
             });
         };
         let open = || runtime.open_store(directory.clone(), self.network, configured_key.clone());
         let opened = crate::store::retry_reading(tasks, open).await?;
+        let descriptors = opened.storage.descriptors();
         let store = Store::new(tasks, opened.storage);
         config.remembered = known_peers::read(&**runtime, opened.disk.clone()).await;
         Ok(LocalState {
             secret_key: opened.secret_key,
             is_key_new: is_key_new && opened.is_new,
             store: Some(store),
+            descriptors,
             disk: Some(opened.disk),
         })
     }

@@ -3,7 +3,7 @@
 //! The files are overwritten in place and sequentially, so a crash or a damaged block leaves one of
 //! them intact.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::io;
 
 use bytes::Bytes;
@@ -37,7 +37,8 @@ struct IdentityRecord {
     network: NetworkId,
     secret_key: [u8; 32],
     newest_segment: u64,
-    groups: BTreeSet<GroupId>,
+    /// The groups that have data in the log, each with its descriptor, which may be empty.
+    groups: BTreeMap<GroupId, Bytes>,
 }
 
 /// The identity of a data directory.
@@ -135,7 +136,7 @@ impl StoredIdentity {
             network,
             secret_key: *secret_key.as_bytes(),
             newest_segment: 0,
-            groups: BTreeSet::new(),
+            groups: BTreeMap::new(),
         };
         Self {
             record,
@@ -176,7 +177,7 @@ impl StoredIdentity {
     }
 
     /// Returns the groups that may have acknowledged writes.
-    pub(super) const fn groups(&self) -> &BTreeSet<GroupId> {
+    pub(super) const fn groups(&self) -> &BTreeMap<GroupId, Bytes> {
         &self.record.groups
     }
 
@@ -185,7 +186,7 @@ impl StoredIdentity {
         &mut self,
         disk: &dyn Disk,
         newest_segment: u64,
-        groups: BTreeSet<GroupId>,
+        groups: BTreeMap<GroupId, Bytes>,
     ) -> io::Result<()> {
         // An interrupted update may have torn one file, so the other one must not change yet.
         self.save(disk)?;

@@ -14,7 +14,7 @@
 //! | Module | Contents |
 //! | --- | --- |
 //! | `format` | Records and commit markers |
-//! | `identity` | The node's key, and the list of its segments and groups |
+//! | `identity` | The node's key, the list of its segments, and the descriptors of its groups |
 //! | `scan` | Recovery, and the detection of damage |
 //! | `segments` | The files and their usage |
 //! | `group` | The state and the records of one group |
@@ -102,6 +102,8 @@ pub struct Wal {
     /// The number of damaged segments that opening has found, until a verification reports them.
     unreported_damage: u64,
     groups: BTreeMap<GroupId, StoredGroup>,
+    /// The descriptors that the next update of the identity stores.
+    descriptors: BTreeMap<GroupId, Bytes>,
     /// The groups whose heads the next commit writes.
     changed: BTreeSet<GroupId>,
     /// Whether the identity may lack the active segment, or list other groups.
@@ -176,7 +178,7 @@ impl Wal {
         }
         let mut segments = Segments::open(disk.clone(), segment_len, ends, newest, recorded)?;
         let mut groups = BTreeMap::new();
-        for (id, head, records) in scan.into_groups(identity.groups()) {
+        for (id, head, records) in scan.into_groups(&identity.groups().keys().copied().collect()) {
             for location in records.values() {
                 segments.retain(*location);
             }
@@ -197,6 +199,7 @@ impl Wal {
         }
         Ok(Self {
             disk,
+            descriptors: identity.groups().clone(),
             identity,
             is_new: false,
             segments,
@@ -246,7 +249,8 @@ impl Wal {
         // heads are all damaged would look as if the node had never joined it.
         if self.is_identity_outdated && end.offset > format::START {
             self.segments.sync_marker()?;
-            let groups = self.groups.keys().copied().collect();
+            let descriptor = |id| self.descriptors.get(id).cloned().unwrap_or_default();
+            let groups = self.groups.keys().map(|id| (*id, descriptor(id))).collect();
             self.identity.update(&*self.disk, end.segment, groups)?;
             self.is_identity_outdated = false;
         }
@@ -311,6 +315,16 @@ impl Storage for Wal {
         let group = self.groups.get_mut(id);
         let loaded = group.map(|group| group.load(&mut self.segments, &self.files));
         loaded.transpose()
+    }
+
+    fn set_descriptor(&mut self, id: &GroupId, descriptor: Bytes) {
+        let previous = self.descriptors.insert(*id, descriptor.clone());
+        self.is_identity_outdated |= previous != Some(descriptor);
+    }
+
+    fn descriptors(&self) -> Vec<(GroupId, Bytes)> {
+        let descriptor = |id: &GroupId| Some((*id, self.descriptors.get(id)?.clone()));
+        self.groups.keys().filter_map(descriptor).collect()
     }
 
     /// The group must have been loaded since the store was opened.
@@ -419,6 +433,7 @@ impl Storage for Wal {
     fn forget(&mut self, id: &GroupId) -> Result<(), StorageError> {
         self.check_open()?;
         self.files.discard_downloads(id);
+        self.descriptors.remove(id);
         if let Some(mut group) = self.groups.remove(id) {
             group.clear(&mut self.segments, &mut self.files);
             self.changed.insert(*id);

@@ -17,6 +17,7 @@ use crate::cluster::{AppResult, Cause, Control, Simulation, SimulationError};
 /// Returns a write whose hard state contains `boot`.
 fn write(boot: u64) -> Write {
     let hard_state = HardState {
+        deletions: smalti_consensus::Deletions::NONE,
         is_suspended: false,
         incarnation: Incarnation::from_bytes([7; 16]),
         boot,

@@ -43,6 +43,9 @@ impl GroupMachine {
             return;
         };
         self.count_backlog();
+        if self.group.is_passive {
+            return;
+        }
         let config = &self.group.config;
         let is_inline = !config.blocking_apply
             && self.backlog.len
@@ -69,6 +72,7 @@ impl GroupMachine {
                 return;
             }
             let is_cheap = match &entry.payload {
+                Payload::Deleted => break,
                 Payload::Commands(batch) => is_inline && !RestoreStep::is_restore(&batch.commands),
                 Payload::Tick(..) => is_inline,
                 _ => true,
@@ -101,7 +105,9 @@ impl GroupMachine {
         let entries = entries.take_while(|entry| {
             let has_room = left > 0;
             left = left.saturating_sub(entry.size() as u64);
-            has_room && self.group.capabilities.difference_from(entry).is_none()
+            has_room
+                && !matches!(entry.payload, Payload::Deleted)
+                && self.group.capabilities.difference_from(entry).is_none()
         });
         Some(entries.cloned().collect())
     }
@@ -136,8 +142,16 @@ impl GroupMachine {
     }
 
     /// Returns whether the member must apply entries before it accepts more.
-    pub(super) const fn is_backlogged(&self) -> bool {
-        self.backlog.len > BACKLOG_MAX
+    pub(super) fn is_backlogged(&self) -> bool {
+        // A passive member depends on the snapshots of others, which save one only after the log
+        // has grown by the size of the previous one.
+        let allowance = 2 * u64::from(self.group.is_passive) * self.encoder.last_len();
+        self.backlog.len > BACKLOG_MAX + allowance
+    }
+
+    /// Returns the size in bytes of the committed entries that are not applied.
+    pub(super) const fn backlog_len(&self) -> u64 {
+        self.backlog.len
     }
 
     fn count_backlog(&mut self) {

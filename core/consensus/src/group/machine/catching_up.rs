@@ -108,6 +108,9 @@ impl GroupMachine {
             let leader = leader.unwrap_or_else(|| catch_up.leader());
             catch_up.sources_changed(now, &sources, leader);
         }
+        if let Some(download) = &mut self.refresh.download {
+            download.sources_changed(now, &sources, download.leader());
+        }
     }
 
     /// Stores the entries and snapshots that the catch-up has fetched, and sends its next requests.
@@ -132,6 +135,7 @@ impl GroupMachine {
                 CatchUpOutput::Snapshot(snapshot) => self.begin_install(now, snapshot),
             }
         }
+        self.advance_refresh(now);
         self.write_download();
         let Some(catch_up) = &mut self.catch_up else {
             return;
@@ -144,7 +148,7 @@ impl GroupMachine {
         }
     }
 
-    fn begin_install(&mut self, now: Instant, snapshot: Snapshot) {
+    pub(super) fn begin_install(&mut self, now: Instant, snapshot: Snapshot) {
         if !self.is_switching()
             && let Some(downloaded) = self.check_download(snapshot)
         {
@@ -156,10 +160,11 @@ impl GroupMachine {
         }
     }
 
-    /// Returns the catch-up in this generation and the catch-up of a generation switch.
+    /// Returns the catch-up in this generation, and the downloads of a switch and of a refresh.
     pub(super) fn catch_ups(&mut self) -> impl Iterator<Item = &mut CatchUp> {
         let switch = self.switch.as_mut().map(|switch| &mut switch.catch_up);
-        self.catch_up.iter_mut().chain(switch)
+        let refresh = self.refresh.download.as_mut();
+        self.catch_up.iter_mut().chain(switch).chain(refresh)
     }
 
     /// Returns the number of downloaded bytes above which they are written to the store.
@@ -181,7 +186,7 @@ impl GroupMachine {
             .find_map(|catch_up| catch_up.unwritten_part());
         if part.is_some() && self.group.ctx.limits.disk.level == DiskLevel::Exhausted {
             // The store deletes the abandoned download, and the next gap starts another one.
-            (self.catch_up, self.switch) = (None, None);
+            (self.catch_up, self.switch, self.refresh.download) = (None, None, None);
         } else if let Some(part) = part {
             self.start_job(JobPurpose::WriteDownload, Job::WriteDownload(part));
         }

@@ -119,6 +119,10 @@ impl GroupMachine {
 
     /// Returns when this member must append the next tick.
     pub(super) fn tick_due_at(&self) -> Option<Instant> {
+        // The timers of a passive member are those of its snapshot.
+        if self.group.is_passive {
+            return None;
+        }
         let (clock, effects) = (&self.clock, self.replica.effects());
         let timer = effects.with_state(crate::EffectsState::next_deadline);
         let (limits, expiry) = self.event_limits();

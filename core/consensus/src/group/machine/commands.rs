@@ -3,12 +3,17 @@
 use std::collections::BTreeSet;
 
 use smalti_base::mutant;
+use smalti_base::time::Instant;
 
 use super::GroupMachine;
 use crate::{Batch, CallId, Commands, Member, Message, Outcome, Output, Rejection, Term};
 
 /// The size of commands, in bytes, that may take a noticeable time to cross a slow link.
 const BULK_BYTES: usize = 32 << 10;
+
+/// The number of election timeouts for which commands wait for the minimum number of replicas. The
+/// wait covers a reconnection, and the time in which other nodes join a new group.
+const REPLICA_WAIT_TIMEOUTS: u32 = 2;
 
 /// The pending calls that are bound to a term. They may be appended only while this member leads
 /// that term.
@@ -63,6 +68,25 @@ impl GroupMachine {
         } else {
             self.expect_leader_response();
         }
+    }
+
+    /// Returns whether commands must wait, because too few replicas are reachable. Rejects the
+    /// commands that were not sent once the wait has expired.
+    pub(super) fn waits_for_replicas(&mut self, now: Instant) -> bool {
+        let config = &self.group.config;
+        let required = config.min_replicas as usize;
+        let has_leader = self.group.raft.leader().is_some();
+        if required <= 1 || !has_leader || self.group.replicas() >= required {
+            self.replica_wait = None;
+            return false;
+        }
+        let deadline = now + REPLICA_WAIT_TIMEOUTS * config.election_timeout;
+        if now < *self.replica_wait.get_or_insert(deadline) {
+            return true;
+        }
+        self.client.reject_queued(Rejection::NotEnoughReplicas);
+        self.complete_calls();
+        false
     }
 
     /// Starts to wait for a quiescent leader, which wakes when the new commands arrive.

@@ -84,6 +84,10 @@ impl GroupMachine {
         if self.group.ctx.limits.disk.level == DiskLevel::Exhausted {
             self.events.trim_to_target();
         }
+        // Safety: nothing is erased before the record of the deletion is durable.
+        if self.events.is_deleting() && !self.group.is_generation_stored() {
+            return;
+        }
         if let Some(write) = self.events.poll_write(self.group.raft.generation()) {
             self.start_job(JobPurpose::WriteEvents, Job::WriteEvents(Box::new(write)));
         }
@@ -125,7 +129,11 @@ impl GroupMachine {
     /// Performs the work on events at the end of a turn.
     pub(super) fn advance_events(&mut self, now: Instant) {
         // A switch can be undone until it is durable, and the old events are needed in that case.
-        if self.transition.is_none() && self.group.is_generation_stored() && self.has_current_log()
+        // A passive member does not know the lineage of its newest events.
+        if self.transition.is_none()
+            && self.group.is_generation_stored()
+            && !self.group.is_passive
+            && self.has_current_log()
         {
             self.events.set_foreign_aside();
         }
@@ -183,6 +191,10 @@ impl GroupMachine {
             && let Some((peer, request)) = fetch.poll_request(now, wanted, &sources, leader)
         {
             group.send(peer, request);
+        } else if group.is_passive && fetch.are_trimmed() {
+            self.events.waive_wanted();
+            self.event_fetch = None;
+            self.report_missing_events();
         }
     }
 

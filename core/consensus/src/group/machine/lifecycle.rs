@@ -1,12 +1,11 @@
-//! The lifecycle of a member as its application sees it: readiness, events and deletion.
+//! The lifecycle of a member as its application sees it: readiness, events and use.
 
 use smalti_base::mutant;
 use smalti_base::time::Instant;
 
 use super::GroupMachine;
-use super::stages::Goal;
 use crate::group::readiness::Leadership;
-use crate::{Event, Generation, Index, Output, StopReason, WriteId};
+use crate::{Event, Output, StopReason, WriteId};
 
 impl GroupMachine {
     // ---- Readiness ----
@@ -20,7 +19,9 @@ impl GroupMachine {
         // A new leader may not know yet which writes its predecessors have acknowledged.
         let is_confirmed =
             readiness.is_confirmed(leadership) || mutant!(self.group.config, OnlineBeforeCaughtUp);
-        is_confirmed && self.replica.conflict_state().is_confirmed()
+        is_confirmed
+            && (self.replica.conflict_state().is_confirmed()
+                || (self.group.is_passive && self.group.is_confirmation_logged()))
     }
 
     /// Starts the strong read of the readiness check if one is due, and returns whether it did.
@@ -82,42 +83,30 @@ impl GroupMachine {
         }
     }
 
-    // ---- Deletion ----
+    // ---- Use by the application ----
 
-    /// Discards this member's generation if it is one of the deleted `generations`.
-    pub(super) fn deleted(&mut self, now: Instant, generations: Vec<Generation>) {
-        let ours = self.group.raft.generation();
-        self.group.deleted = generations;
-        // A member that is leaving its generation repeats this check in the next one.
-        if self.is_replacing_state() || !ours.is_some_and(|ours| self.group.deleted.contains(&ours))
-        {
+    pub(super) fn set_standby(&mut self, now: Instant, is_standby: bool) {
+        let is_standby = is_standby || self.group.is_passive;
+        if self.group.raft.set_standby(is_standby) {
+            self.group.broadcast_new_hello(now);
+        }
+    }
+
+    /// Stops like a crash, which requires no change of the voters and no reply from any member.
+    pub(super) fn stop_for_restart(&mut self) {
+        self.group.stop(StopReason::ShutDown);
+        self.write_last_events();
+    }
+
+    /// Ends a member that stores no data. The record of any deletions remains.
+    pub(super) fn abandon(&mut self) {
+        let raft = &self.group.raft;
+        if raft.generation().is_some() || raft.is_suspended() {
             return;
         }
-        // A member may have missed the deletion while it was down. If it has not served the old
-        // state since its restart, it continues as if it had started without stored state.
-        let is_initial = self.replica.applied().index == Index::ZERO
-            && !self.replica.is_lent()
-            && self.unrestored.is_none();
-        match self.initial_state.take() {
-            Some(initial) if !is_initial => self.begin_transition(now, Goal::Reset(initial)),
-            _ => self.leave_deleted(now, is_initial),
+        match raft.deletions().is_empty() {
+            true => self.group.depart(),
+            false => self.erase(),
         }
-    }
-
-    /// Leaves a deleted generation if the state is the initial one, and otherwise stops.
-    pub(super) fn leave_deleted(&mut self, now: Instant, is_initial: bool) {
-        if is_initial {
-            self.group.leave_generation(now);
-            self.group.raft.end_suspension(&mut self.group.ctx);
-            self.handle_left_generation();
-            self.events.delete();
-        } else {
-            self.delete();
-        }
-    }
-
-    pub(super) fn delete(&mut self) {
-        self.is_deleted = true;
-        self.group.stop(StopReason::Deleted);
     }
 }

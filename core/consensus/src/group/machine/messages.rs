@@ -55,6 +55,10 @@ impl GroupMachine {
             peer: id,
             incarnation: envelope.from,
         };
+        if self.handle_deletions(id, &envelope) {
+            return;
+        }
+        let group = &mut self.group;
         if let Message::Hello(hello) = &envelope.message {
             if !group.check_compatibility(now, id, envelope.generation, hello) {
                 return;
@@ -88,6 +92,30 @@ impl GroupMachine {
         if is_ours || fetches_state || is_ignored {
             self.member_message(now, from, envelope.message);
             self.group.reset_recovery_if_led(now);
+        }
+    }
+
+    /// Exchanges the record of deletions with a writer or reader that may have missed one. Returns
+    /// whether the message needs no further handling.
+    fn handle_deletions(&mut self, peer: PeerId, envelope: &Envelope) -> bool {
+        let theirs = envelope.generation;
+        let other = theirs.filter(|_| theirs != self.group.raft.generation());
+        match (&envelope.message, other) {
+            (Message::Deleted(deletions), _) => {
+                self.record_deletions(deletions);
+                true
+            }
+            (Message::Hello(_), Some(_)) => {
+                self.send_deletions(peer);
+                false
+            }
+            // Safety: an answer would prove that this member has ended, and could let the sender
+            // recover the deleted data.
+            (Message::Recovery(_), Some(other)) => {
+                self.send_deletions(peer);
+                self.group.raft.deletions().contains(&other)
+            }
+            _ => false,
         }
     }
 
@@ -245,21 +273,12 @@ impl GroupMachine {
                     catch_up.entries_unavailable(now, from.peer, first, first_retained, commit);
                 }
             }
-            Message::Manifest(manifest) => {
-                if let Some(catch_up) = &mut self.catch_up {
-                    catch_up.manifest(now, from.peer, manifest.map(|manifest| *manifest));
-                }
+            Message::Manifest(_) | Message::Chunk { .. } => {
+                self.on_snapshot_part(now, from.peer, message);
             }
-            Message::Chunk {
-                position,
-                number,
-                bytes,
-            } => {
-                if let Some(catch_up) = &mut self.catch_up {
-                    catch_up.chunk(now, from.peer, position, number, bytes);
-                }
-            }
+            Message::Delete => self.append_deletion(),
             Message::Hello(_)
+            | Message::Deleted(_)
             | Message::AppVersion(_)
             | Message::StateDigest { .. }
             | Message::Merge(_)
@@ -273,6 +292,8 @@ impl GroupMachine {
     /// Handles a message about merging with the generation of `from`.
     fn on_merge(&mut self, now: Instant, from: Member, merge: Merge) {
         match merge {
+            // The other leader retries with another member.
+            Merge::Request { .. } if self.group.is_passive => {}
             Merge::Request { round } => {
                 // The response requires a strong read, which proves that this generation has a live
                 // quorum and can accept the other generation's members.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use smalti_base::mutant;
 use smalti_base::time::Instant;
 
 use super::GroupMachine;
@@ -28,6 +29,13 @@ impl GroupMachine {
         let Some(parent) = self.group.raft.generation() else {
             return;
         };
+        // Safety: a deletion above the commit index may have been acknowledged, like any command.
+        let raft = &self.group.raft;
+        if self.has_deletion(raft.commit(), raft.last().index)
+            && !mutant!(self.group.config, DeletionLostInRecovery)
+        {
+            return self.record_own_deletion();
+        }
         let genesis = self.group.recovery_genesis(parent);
         let raft = &self.group.raft;
         let start = RecoveryStart {

@@ -98,7 +98,10 @@ impl GroupMachine {
             return false;
         };
         // The leader repeats its append until the backup can include all committed entries.
-        if !self.replica.is_lent() && self.replica.applied().index == raft.commit() {
+        if self.group.is_passive {
+            // The files remain, and the member writes the backup once it has the state machine.
+            self.group.stop(StopReason::HistoryConflict(index));
+        } else if !self.replica.is_lent() && self.replica.applied().index == raft.commit() {
             // The files remain even if the state cannot be encoded.
             self.replica.back_up();
             let replaced = self.replica.take_replaced();

@@ -271,7 +271,7 @@ impl GroupMachine {
     }
 
     /// Sends a message to any incarnation of `peer`.
-    fn send_unaddressed(&mut self, peer: PeerId, message: Message) {
+    pub(super) fn send_unaddressed(&mut self, peer: PeerId, message: Message) {
         let raft = &self.group.raft;
         let envelope = Envelope {
             from: raft.me().incarnation,

@@ -50,8 +50,8 @@ impl GroupMachine {
         let (group, replica) = (&self.group, &self.replica);
         let is_pending = self.encoder.requested_point.index > replica.applied().index
             && group.raft.log().has(self.encoder.requested_point);
-        if !group.accepts_commands() || is_pending || replica.is_lent() || self.unrestored.is_some()
-        {
+        let has_state = !replica.is_lent() && self.unrestored.is_none() && !group.is_passive;
+        if !group.accepts_commands() || is_pending || !has_state {
             return;
         }
         let latest = replica.latest_point();
@@ -73,7 +73,9 @@ impl GroupMachine {
     fn usable_point(&self) -> Option<&Arc<Frozen>> {
         let points = [self.replica.latest_point(), self.encoder.base.as_ref()];
         points.into_iter().flatten().find(|point| {
-            !self.encoder.has_failed(point) && self.is_continued_by_log(point.position)
+            !self.group.is_passive
+                && !self.encoder.has_failed(point)
+                && self.is_continued_by_log(point.position)
         })
     }
 
@@ -234,6 +236,8 @@ impl GroupMachine {
             return;
         }
         let lowest = match above {
+            // A passive member has only its stored snapshot, and may not know of a seal.
+            _ if self.group.is_passive => above.is_none().then_some(Position::ZERO),
             // Any snapshot of this generation suffices.
             None => self.replica.ensure_point().map(|_| Position::ZERO),
             Some(_) if mutant!(self.group.config, LeavesWithLosingState) => {

@@ -209,6 +209,7 @@ impl GroupMachine {
                 let generation = downloaded.snapshot.manifest.generation;
                 // An older snapshot would undo entries that are already committed locally.
                 let is_newer = downloaded.position().index > group.raft.commit()
+                    || self.is_refresh(downloaded.position().index)
                     || mutant!(group.config, SnapshotOverNewerLog);
                 // After its promise, the member must not accept further entries of this generation.
                 group.raft.generation() == Some(generation)
@@ -258,7 +259,9 @@ impl GroupMachine {
     fn install(&mut self, now: Instant, downloaded: DownloadedSnapshot) {
         let DownloadedSnapshot { snapshot, header } = &downloaded;
         let group = &mut self.group;
-        let keeps_log = group.raft.install(&mut group.ctx, now, &snapshot.manifest);
+        // A passive member compacts its log only once the snapshot is durable.
+        let is_refresh = group.is_passive && downloaded.position().index <= group.raft.commit();
+        let keeps_log = is_refresh || group.raft.install(&mut group.ctx, now, &snapshot.manifest);
         // The member must know of a seal in the compacted entries before it could lead.
         group.rules = Some(header.rules);
         let progress = (snapshot.manifest.position.index, header.commands);
@@ -406,6 +409,5 @@ impl GroupMachine {
             Goal::Recover(start) => self.finish_recovery(now, &start, snapshot, left.0),
             Goal::Install(_) | Goal::Reset(_) => unreachable!("the goal enters no generation"),
         }
-        self.deleted(now, self.group.deleted.clone());
     }
 }

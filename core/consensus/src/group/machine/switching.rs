@@ -28,10 +28,6 @@ pub(crate) struct GenerationSwitch {
 }
 
 impl GenerationSwitch {
-    pub(crate) fn handle_timeout(&mut self, now: Instant) {
-        self.catch_up.handle_timeout(now);
-    }
-
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         self.catch_up.poll_timeout()
     }
@@ -97,7 +93,7 @@ impl GroupMachine {
     /// Selects a target generation, downloads its snapshot, and switches once the download is
     /// complete.
     pub(crate) fn advance_generation_switch(&mut self, now: Instant) {
-        if self.is_switching() {
+        if self.is_switching() || self.group.keeps_generation() {
             return;
         }
         let group = &self.group;
@@ -149,12 +145,9 @@ impl GroupMachine {
             is_canonical: self.replica.is_canonical(),
             buffer_len: self.download_buffer_len(),
         };
-        // Pretend that the source has compacted its log, so that the catch-up requests a snapshot
-        // and no entries.
-        let first_retained = Index(2);
         let sources = [(source, gap.target)];
         let config = &self.group.config;
-        let catch_up = CatchUp::new(now, config, &gap, &sources, source.peer, first_retained);
+        let catch_up = CatchUp::of_snapshot(now, config, &gap, &sources, source.peer);
         GenerationSwitch { target, catch_up }
     }
 

@@ -33,6 +33,7 @@ impl GroupMachine {
         self.group.expire_relayed_paths(now);
         self.handle_left_generation();
         self.group.log_confirmation();
+        self.group.advance_search(now);
         self.advance_recovery(now);
     }
 
@@ -44,6 +45,7 @@ impl GroupMachine {
             let last = self.group.raft.last();
             self.request_snapshot_point(now);
             self.tick(now);
+            self.submit_deletion(now);
             self.group.advance_stop_request(now);
             self.group.raft.review_voters(&mut self.group.ctx, now);
             if self.group.is_stopped() {
@@ -55,6 +57,7 @@ impl GroupMachine {
                 break;
             }
         }
+        self.group.track_failed_voters();
         self.group.advance_start(now);
         self.group.send_due_hellos(now);
         self.group.update_claim();
@@ -63,7 +66,9 @@ impl GroupMachine {
         self.group
             .raft
             .replicate(&mut self.group.ctx, now, may_quiesce);
-        self.group.raft.confirm_reads(&mut self.group.ctx);
+        if !self.group.is_searching() {
+            self.group.raft.confirm_reads(&mut self.group.ctx);
+        }
         self.complete_reads(now);
         self.advance_compaction(now);
         self.advance_repairs();
@@ -110,7 +115,7 @@ impl GroupMachine {
     /// Returns whether the leader has no work outside Raft that prevents quiescence.
     fn may_quiesce(&self) -> bool {
         self.group.accepts_commands()
-            && self.replica.applied().index == self.group.raft.commit()
+            && (self.replica.applied().index == self.group.raft.commit() || self.group.is_passive)
             && self.group.raft.intent().stays()
     }
 

@@ -213,6 +213,8 @@ fn hello() -> Hello {
         succeeds: None,
         winner: None,
         name: None,
+        zone: None,
+        is_standby: false,
         commit: Index::ZERO,
     }
 }

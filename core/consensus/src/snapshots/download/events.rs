@@ -36,6 +36,8 @@ pub(crate) struct EventFetch {
     retry_interval: Duration,
     /// Whether the last round of requests has shown that no source can ever send the wanted events.
     is_exhausted: bool,
+    /// Whether that round has also shown that the group no longer retains any of those events.
+    are_trimmed: bool,
     /// Whether a source may yet turn out to have events, because it was behind or is asked again.
     is_undecided: bool,
 }
@@ -49,6 +51,7 @@ impl EventFetch {
             retry_at: None,
             retry_interval: config.election_timeout,
             is_exhausted: false,
+            are_trimmed: false,
             is_undecided: false,
         }
     }
@@ -61,6 +64,11 @@ impl EventFetch {
     /// should have it while no other source has it.
     pub(crate) const fn is_exhausted(&self) -> bool {
         self.is_exhausted
+    }
+
+    /// Returns whether each wanted event was removed by retention, or was declared lost.
+    pub(crate) const fn are_trimmed(&self) -> bool {
+        self.is_exhausted && self.are_trimmed
     }
 
     /// Returns whether the fetch can only wait for a source to apply the wanted events.
@@ -90,7 +98,7 @@ impl EventFetch {
         if self.sources.is_pending(|_| true) {
             return None;
         }
-        let mut is_exhausted = true;
+        let (mut is_exhausted, mut are_trimmed) = (true, true);
         for mut rest in wanted.iter().copied() {
             while rest.first < rest.end {
                 let may_have = |peer, _: &Source| self.refusal(peer, &rest).is_none();
@@ -113,12 +121,13 @@ impl EventFetch {
                     // A source that is behind proves nothing, because the members that have the
                     // events may merely be disconnected.
                     is_exhausted &= has(RefusalReason::Missing).is_some();
+                    are_trimmed = false;
                     let ends = refusals.iter().map(|refusal| refusal.range.end);
                     rest.first = ends.min().unwrap_or(rest.end);
                 }
             }
         }
-        self.is_exhausted = is_exhausted;
+        (self.is_exhausted, self.are_trimmed) = (is_exhausted, are_trimmed);
         let mut refusals = self.refusals.values().flatten();
         self.is_undecided = refusals.any(|refusal| refusal.reason == RefusalReason::Behind);
         self.retry_at.get_or_insert(now + self.retry_interval);

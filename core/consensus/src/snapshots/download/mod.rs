@@ -85,6 +85,30 @@ impl CatchUp {
         leader: PeerId,
         first_retained: Index,
     ) -> Self {
+        let mut catch_up = Self::idle(config, gap, sources, leader);
+        catch_up.update_leader(now, gap.target, first_retained);
+        catch_up
+    }
+
+    /// Starts to download a snapshot that is newer than `gap.have`, without fetching any entries.
+    pub(crate) fn of_snapshot(
+        now: Instant,
+        config: &Config,
+        gap: &Gap,
+        sources: &[(Member, Index)],
+        leader: PeerId,
+    ) -> Self {
+        let mut catch_up = Self::idle(config, gap, sources, leader);
+        // Treat the entries as compacted on every source.
+        for (source, _) in sources {
+            let first_retained = gap.target.next();
+            (catch_up.sources).record_bounds(source.peer, first_retained, gap.target);
+        }
+        catch_up.pump(now);
+        catch_up
+    }
+
+    fn idle(config: &Config, gap: &Gap, sources: &[(Member, Index)], leader: PeerId) -> Self {
         let mut catch_up = Self {
             generation: gap.generation,
             target: gap.target,
@@ -95,7 +119,6 @@ impl CatchUp {
             messages: VecDeque::new(),
         };
         catch_up.sources.set(sources, leader);
-        catch_up.update_leader(now, gap.target, first_retained);
         catch_up
     }
 
@@ -322,6 +345,7 @@ impl CatchUp {
                 | Payload::Open(_)
                 | Payload::SnapshotPoint
                 | Payload::EventsLost(_)
+                | Payload::Deleted
                 | Payload::Tick(..)
                 | Payload::Rules(_)
                 | Payload::Sealed { .. }

@@ -57,7 +57,7 @@ impl Hooks for Trace {
         self.names.register(member);
         let me = self.names.member(&member);
         let (detail, line) = match output {
-            Output::Send(..) | Output::Claim(_) | Output::Events(..) => return,
+            Output::Send(..) | Output::Claim(_) | Output::Events(..) | Output::Deleted(_) => return,
             Output::Ended(..) => {
                 for (call, outcome) in output.completions() {
                     if let Outcome::Applied(version, _) = &outcome {

@@ -1,0 +1,162 @@
+//! The readiness of a node, and the redundancy of its groups.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use smalti_base::id::GroupId;
+use smalti_base::time::Duration;
+
+use super::registry::Groups;
+use crate::groups::status::health::{ReadinessScope, Unavailable};
+use crate::groups::status::metrics::GroupMetrics;
+use crate::groups::worker::inbox::Event;
+use crate::store::Store;
+
+/// The uptime after which a node's startup ends even if its application has opened no group.
+const STARTUP_MAX: Duration = Duration::from_secs(60);
+
+/// The interval at which the node reviews its groups.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The number of consecutive reviews that must find a problem before it is logged. A restart of
+/// another node usually takes less time.
+const REVIEWS_BEFORE_WARNING: u32 = 3;
+
+/// The progress of a node's startup, which ends when the node first reports that it is ready.
+#[derive(Default)]
+pub(super) struct Startup {
+    has_ended: AtomicBool,
+    /// Whether the application has declared that the node hosts groups.
+    is_hosting: AtomicBool,
+    /// Each clone is held by a task that is looking for groups to host.
+    searches: Arc<()>,
+}
+
+/// The metrics of a node's groups.
+pub(crate) struct GroupsMetrics {
+    pub(crate) groups: Vec<GroupMetrics>,
+    /// Whether the node is starting, and has yet to join groups that it stores or hosts.
+    pub(crate) is_joining: bool,
+}
+
+impl Groups {
+    /// Returns a guard that keeps a starting node unready while it looks for groups to host.
+    pub(crate) fn delay_startup(&self) -> Arc<()> {
+        self.0.startup.is_hosting.store(true, Ordering::Relaxed);
+        self.0.startup.searches.clone()
+    }
+
+    /// Returns the status and the metrics of each group, and ends the startup if the node is ready.
+    ///
+    /// The startup ends only when readiness is reported. It would otherwise end between two groups
+    /// that the application opens one after the other.
+    pub(crate) fn report_metrics(&self) -> GroupsMetrics {
+        let startup = &self.0.startup;
+        let is_starting = !startup.has_ended.load(Ordering::Relaxed);
+        let is_joining = is_starting
+            && (Arc::strong_count(&startup.searches) > 1 || !self.groups_to_resume().is_empty());
+        let groups = self.metrics();
+        if is_starting && !is_joining && !groups.iter().any(|it| it.blocks_readiness) {
+            let uptime = self.0.tasks.runtime().now().since(self.0.started_at);
+            let has_groups = startup.is_hosting.load(Ordering::Relaxed)
+                || (self.members().values()).any(|it| !it.usage.released.is_cancelled());
+            (startup.has_ended).fetch_or(has_groups || uptime >= STARTUP_MAX, Ordering::Relaxed);
+        }
+        GroupsMetrics { groups, is_joining }
+    }
+
+    /// Returns the status and the metrics of each group.
+    pub(crate) fn metrics(&self) -> Vec<GroupMetrics> {
+        let stall = self.0.resources.store.as_ref().and_then(Store::stall);
+        let is_starting = !self.0.startup.has_ended.load(Ordering::Relaxed);
+        let is_alone = self.0.discovery.catalog().peers_count() == 0;
+        let now = self.0.tasks.runtime().now();
+        let members = self.members();
+        let metrics = members.iter().map(|(group, joined)| {
+            let status = joined.status.get();
+            let read_stall = joined
+                .outputs
+                .as_ref()
+                .and_then(|store| store.reads.stall());
+            let stall = stall.max(read_stall).filter(|_| joined.is_durable);
+            let unavailable = Unavailable::of(&status, stall);
+            let scope = ReadinessScope {
+                is_starting,
+                is_open: !joined.usage.released.is_cancelled(),
+                age: now.since(joined.joined_at),
+            };
+            let blocks = |reason: &Unavailable| reason.blocks_readiness(&status, scope);
+            let lacks_copies = status.has_lost_replica || (status.replicas == 1 && !is_alone);
+            GroupMetrics {
+                group: *group,
+                name: joined.name.clone(),
+                blocks_readiness: unavailable.as_ref().is_some_and(blocks),
+                unavailable,
+                is_under_replicated: joined.is_durable && status.stopped.is_none() && lacks_copies,
+                status,
+                commands: joined.meter.commands.read(),
+                applies: joined.meter.applies.read(),
+                strong_reads: joined.meter.strong_reads.read(),
+                elections: joined.meter.elections.read(),
+            }
+        });
+        metrics.collect()
+    }
+
+    /// Logs lasting problems that do not affect readiness, and ends the members that are unused.
+    pub(super) async fn review_groups(self) {
+        let (mut under_replicated, mut leaderless) = (Streaks::default(), Streaks::default());
+        loop {
+            self.sleep(REVIEW_INTERVAL, "review groups").await;
+            self.abandon_unused_groups();
+            let groups = self.metrics();
+            for group in under_replicated.update(&groups, |it| it.is_under_replicated) {
+                let (replicas, voters) = (group.status.replicas, group.status.voters.len());
+                tracing::warn!(group = %group.name, replicas, voters, "group is under-replicated");
+            }
+            let lacks_leader = |it: &GroupMetrics| {
+                it.status.leader.is_none() && it.status.stopped.is_none() && !it.blocks_readiness
+            };
+            for group in leaderless.update(&groups, lacks_leader) {
+                tracing::warn!(group = %group.name, "group has no leader, but the node is ready");
+            }
+        }
+    }
+
+    /// Ends each member that has neither a handle nor a generation, unless it can join one.
+    fn abandon_unused_groups(&self) {
+        for joined in self.members().values() {
+            let is_unused =
+                joined.usage.dropped.is_cancelled() && joined.is_advertised == Some(false);
+            if is_unused && joined.status.get().generation.is_none() {
+                // Sending fails only if the member has ended.
+                let _ = joined.events.send(Event::Abandon);
+            }
+        }
+    }
+}
+
+/// The number of consecutive reviews in which each group has had a problem.
+#[derive(Default)]
+struct Streaks(BTreeMap<GroupId, u32>);
+
+impl Streaks {
+    /// Records a review, and returns the groups whose problem must be logged now.
+    fn update<'a>(
+        &mut self,
+        groups: &'a [GroupMetrics],
+        has_problem: impl Fn(&GroupMetrics) -> bool,
+    ) -> Vec<&'a GroupMetrics> {
+        let before = std::mem::take(&mut self.0);
+        let mut due = Vec::new();
+        for group in groups.iter().filter(|it| has_problem(it)) {
+            let streak = before
+                .get(&group.group)
+                .map_or(1, |it| it.saturating_add(1));
+            self.0.insert(group.group, streak);
+            due.extend((streak == REVIEWS_BEFORE_WARNING).then_some(group));
+        }
+        due
+    }
+}

@@ -1,0 +1,203 @@
+//! Joins a group whose member is already running on this node.
+//!
+//! A durable or hosted member outlives the application's handles. If the application opens it again
+//! with the same type and settings, the new handles share the running member. Otherwise, the member
+//! is restarted, and loads its state from the disk as it would after a crash.
+
+use std::any::TypeId;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use smalti_base::id::GroupId;
+use smalti_base::sync::IgnorePoison;
+use smalti_base::time::Duration;
+use smalti_consensus::keys::WriteAccess;
+use smalti_consensus::{Config, LeadershipPreference};
+
+use super::join::{JoinOptions, Joiner, LocalReplica};
+use super::membership::{LocalMember, Membership, Usage};
+use super::registry::{Groups, JoinedGroup};
+use crate::groups::Retention;
+use crate::groups::worker::inbox::Event;
+use crate::tickets::Validators;
+
+/// The settings of a member that cannot change while it runs.
+#[derive(Clone, PartialEq)]
+pub(super) struct MemberSettings {
+    contents: TypeId,
+    version: u32,
+    config: Config,
+    retention: Retention,
+    command_timeout: Duration,
+    validators: Validators,
+    may_write: bool,
+    persists_write_key: bool,
+    preference: LeadershipPreference,
+}
+
+impl MemberSettings {
+    /// Returns the settings of a join, or `None` if its state machine cannot be shared.
+    pub(super) fn new(
+        options: &JoinOptions,
+        access: &WriteAccess,
+        replica: &LocalReplica,
+    ) -> Option<Self> {
+        Some(Self {
+            contents: replica.shared.as_ref()?.0,
+            version: replica.version,
+            config: options.config.clone(),
+            retention: options.retention,
+            command_timeout: options.command_timeout,
+            validators: options.validators.clone(),
+            may_write: access.may_write(),
+            persists_write_key: options.persists_write_key,
+            preference: replica.preference,
+        })
+    }
+}
+
+/// A member whose worker has started.
+pub(super) struct RunningMember {
+    pub(super) member: Arc<LocalMember>,
+    pub(super) settings: Option<MemberSettings>,
+}
+
+/// The result of preparing a join.
+pub(super) enum Vacancy {
+    /// The node has no running member.
+    Vacant,
+    /// The join shares the running member.
+    Reused(Arc<Membership>),
+    /// The running member must not be replaced.
+    InUse,
+}
+
+impl Groups {
+    /// Waits until the node's previous member of `group` has ended, unless the join can share that
+    /// member or must not replace it.
+    pub(super) async fn vacate(
+        &self,
+        group: GroupId,
+        options: &JoinOptions,
+        settings: Option<&MemberSettings>,
+    ) -> Vacancy {
+        loop {
+            let previous = self
+                .members()
+                .get(&group)
+                .map(|it| (it.controls.clone(), it.usage.clone()));
+            let Some((mut controls, usage)) = previous else {
+                return Vacancy::Vacant;
+            };
+            // The status is up to date after this wait, because a worker that ends publishes its
+            // status before it drops the requests to leave.
+            controls.requests.ended().await;
+            if usage.released.is_cancelled() {
+                // A join that has failed never creates the `Membership` that cancels the token.
+                crate::select! {
+                    () = usage.dropped.cancelled() => {},
+                    _ = controls.ended.wait_for(|ended| *ended) => {},
+                }
+            }
+            let decided = match self.members().get_mut(&group) {
+                None => Some(Vacancy::Vacant),
+                Some(joined) if joined.has_failed => Some(Vacancy::Vacant),
+                // Another join has taken the place of the member for which this one has waited.
+                Some(joined) if joined.is_changing_hands() => continue,
+                Some(joined) => {
+                    controls = joined.controls.clone();
+                    joined.yield_to(options, settings)
+                }
+            };
+            if let Some(vacancy) = decided {
+                return vacancy;
+            }
+            // An error means that the worker has ended.
+            let _ = controls.ended.wait_for(|ended| *ended).await;
+        }
+    }
+
+    pub(super) fn set_running(&self, group: GroupId, running: RunningMember) {
+        if let Some(joined) = self.members().get_mut(&group) {
+            joined.running = Some(running);
+        }
+    }
+
+    /// Makes the node stay in `group` without a handle, if it is a member. Returns whether the node
+    /// must join the group to host it.
+    pub(crate) fn keep_hosted(&self, group: GroupId) -> bool {
+        if self.0.unhosted.lock().ignore_poison().contains(&group) {
+            return false;
+        }
+        let members = self.members();
+        let Some(joined) = members.get(&group) else {
+            return true;
+        };
+        let was_hosted = joined.controls.is_hosted.swap(true, Ordering::Relaxed);
+        if !was_hosted && joined.usage.dropped.is_cancelled() {
+            // The member may have stopped, in which case its end causes another check.
+            let _ = joined.events.send(Event::Released { is_hosted: true });
+        }
+        !joined.has_failed && joined.is_passive
+    }
+
+    /// Prevents the node from joining the hosted `group` again after the application has left it.
+    pub(super) fn stop_hosting(&self, group: GroupId) {
+        self.0.unhosted.lock().ignore_poison().insert(group);
+    }
+}
+
+impl JoinedGroup {
+    /// Returns whether the member runs on, but is about to lose its last handle.
+    fn is_changing_hands(&self) -> bool {
+        self.usage.released.is_cancelled() && !self.usage.dropped.is_cancelled()
+    }
+
+    /// Decides a join of this member's group. Returns `None` if the join must wait for the member's
+    /// end.
+    fn yield_to(
+        &mut self,
+        options: &JoinOptions,
+        settings: Option<&MemberSettings>,
+    ) -> Option<Vacancy> {
+        if self.controls.closing.is_cancelled() || self.status.get().stopped.is_some() {
+            return None;
+        }
+        let may_replace = match options.joiner {
+            Joiner::Application => self.usage.dropped.is_cancelled(),
+            Joiner::Host => self.is_passive,
+            Joiner::Store => false,
+        };
+        let Some(running) = self.running.as_ref().filter(|_| may_replace) else {
+            return Some(Vacancy::InUse);
+        };
+        let is_hosted = self.controls.is_hosted.load(Ordering::Relaxed);
+        let is_equal = |(own, wanted): (&MemberSettings, &MemberSettings)| {
+            // A host stays a voter even if its application only reads.
+            let preference = if is_hosted { own } else { wanted }.preference;
+            *own == MemberSettings {
+                preference,
+                ..wanted.clone()
+            }
+        };
+        if let Some((own, _)) = running
+            .settings
+            .as_ref()
+            .zip(settings)
+            .filter(|it| is_equal(*it))
+        {
+            let member = running.member.clone();
+            member.send_event(Event::SetPreference(own.preference));
+            let join_only = options.join_only;
+            member.send_event(Event::Reopened { join_only });
+            self.usage = Usage::new();
+            let usage = self.usage.clone();
+            return Some(Vacancy::Reused(Arc::new(Membership { member, usage })));
+        }
+        match self.is_durable {
+            true => _ = running.member.send_event(Event::Restart),
+            false => self.controls.closing.cancel(),
+        }
+        None
+    }
+}

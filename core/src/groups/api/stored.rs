@@ -1,0 +1,219 @@
+//! Runs the durable groups that the node stores, but that its application has not opened.
+//!
+//! Such a group still counts this node as a voter. If the node stayed away, a rollback to a version
+//! of the application that lacks the group would cost the group its quorum.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Mutex;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use smalti_base::id::{GroupId, UniqueId};
+use smalti_base::sync::IgnorePoison;
+use smalti_base::time::Duration;
+use smalti_base::wire;
+use smalti_consensus::keys::{GroupKey, WriteAccess, WriteKey, WriteVerifier};
+use smalti_consensus::{LeadershipPreference, StorageError};
+use tokio::sync::Notify;
+
+use super::builder::COMMAND_TIMEOUT;
+use super::join::{JoinOptions, Joiner, LocalReplica, Storage};
+use super::registry::Groups;
+use crate::groups::state::passive::PassiveState;
+use crate::groups::{JoinError, Retention};
+use crate::store::{GroupStore, retry_reading};
+use crate::tickets::Validators;
+
+/// The time that the application has to open a group before the node starts a passive member.
+/// Without the delay, the node would load most groups twice.
+const PASSIVE_DELAY: Duration = Duration::from_millis(500);
+
+/// The number of deleted groups whose record the node retains. The bootstrap peers retain the
+/// tombstones of the others.
+const DELETED_MAX: usize = 64;
+
+/// The keys and settings that a passive member requires. The store retains them with the group.
+#[derive(Serialize, Deserialize)]
+pub(super) struct GroupDescriptor {
+    name: String,
+    key: [u8; 32],
+    write_verifier: Option<[u8; 32]>,
+    write_key: Option<[u8; 32]>,
+    signature: UniqueId,
+    preference: LeadershipPreference,
+    max_voters: u32,
+    min_replicas: u32,
+}
+
+impl GroupDescriptor {
+    /// Returns the descriptor of a member, or `None` if the group requires tickets. Only the
+    /// application can validate them, and a member must not serve peers without that check.
+    pub(super) fn new(
+        options: &JoinOptions,
+        name: &str,
+        access: &WriteAccess,
+        replica: &LocalReplica,
+    ) -> Option<Self> {
+        let write_key = match access {
+            WriteAccess::Writer(key) if options.persists_write_key => Some(*key.as_bytes()),
+            _ => None,
+        };
+        (options.validators == Validators::default()).then(|| Self {
+            name: name.to_owned(),
+            key: *options.key.as_bytes(),
+            write_verifier: access.verifier().map(|it| *it.as_bytes()),
+            write_key,
+            signature: replica.state.signature(),
+            preference: replica.preference,
+            max_voters: options.config.max_voters,
+            min_replicas: options.config.min_replicas,
+        })
+    }
+
+    async fn join(self, groups: &Groups) -> Result<(), JoinError> {
+        let config = groups.default_config().clone();
+        let options = JoinOptions {
+            groups: groups.clone(),
+            name: Some(self.name.into()),
+            key: GroupKey::from_bytes(self.key),
+            write_key: self.write_key.map(WriteKey::from_bytes),
+            write_verifier: self.write_verifier.map(WriteVerifier::from_bytes),
+            persists_write_key: self.write_key.is_some(),
+            joiner: Joiner::Store,
+            config: config
+                .with_max_voters(self.max_voters)
+                .with_min_replicas(self.min_replicas),
+            storage: Storage::Durable,
+            retention: Retention::default(),
+            join_only: true,
+            command_timeout: COMMAND_TIMEOUT,
+            validators: Validators::default(),
+            skipped: BTreeSet::new(),
+        };
+        let signature = self.signature;
+        let replica = LocalReplica {
+            state: Box::new(PassiveState { signature }),
+            preference: self.preference,
+            version: 0,
+            shared: None,
+        };
+        options.join(replica).await.map(drop)
+    }
+}
+
+/// The groups in the node's store.
+pub(super) struct StoredGroups {
+    /// The encoded descriptors of the groups that must have a running member.
+    descriptors: Mutex<BTreeMap<GroupId, Bytes>>,
+    /// The groups of which the store holds only the record of a deletion, the oldest first.
+    deleted: Mutex<VecDeque<GroupId>>,
+    /// Notified when a member has ended.
+    pub(super) changed: Notify,
+}
+
+impl StoredGroups {
+    pub(super) fn new(descriptors: Vec<(GroupId, Bytes)>) -> Self {
+        let usable = descriptors.into_iter().filter(|(_, it)| !it.is_empty());
+        Self {
+            descriptors: Mutex::new(usable.collect()),
+            deleted: Mutex::default(),
+            changed: Notify::new(),
+        }
+    }
+}
+
+impl Groups {
+    /// Prevents the removal of the stored record of `group`, which is about to be opened.
+    pub(super) fn protect_record(&self, group: GroupId) {
+        self.0
+            .stored
+            .deleted
+            .lock()
+            .ignore_poison()
+            .retain(|it| *it != group);
+    }
+
+    /// Stores the descriptor of a durable group that is about to start.
+    pub(super) fn remember(
+        &self,
+        store: &GroupStore,
+        group: GroupId,
+        descriptor: Option<GroupDescriptor>,
+    ) {
+        let encode = |it| Bytes::from(wire::encode(&it).expect("keys and numbers can be encoded"));
+        let encoded = descriptor.map(encode);
+        store.set_descriptor(encoded.clone().unwrap_or_default());
+        let mut descriptors = self.0.stored.descriptors.lock().ignore_poison();
+        match encoded {
+            Some(encoded) => descriptors.insert(group, encoded),
+            None => descriptors.remove(&group),
+        };
+    }
+
+    /// Returns the stored groups that have no member yet.
+    pub(super) fn groups_to_resume(&self) -> Vec<(GroupId, Bytes)> {
+        let mut stored = self.0.stored.descriptors.lock().ignore_poison().clone();
+        let members = self.members();
+        stored.retain(|group, _| !members.contains_key(group));
+        stored.into_iter().collect()
+    }
+
+    /// Starts a passive member for each stored group that has no member. Apart from the start of
+    /// the node, this is necessary if a join has stopped a member and has then failed.
+    pub(super) async fn resume_stored_groups(self) {
+        loop {
+            self.sleep(PASSIVE_DELAY, "resume stored groups").await;
+            for (group, encoded) in self.groups_to_resume() {
+                let joined = match wire::decode::<GroupDescriptor>(&encoded) {
+                    Ok(descriptor) => descriptor.join(&self).await,
+                    Err(error) => Err(JoinError::Restore {
+                        group,
+                        reason: error.to_string(),
+                    }),
+                };
+                match joined {
+                    Ok(()) | Err(JoinError::AlreadyJoined(_)) => {}
+                    Err(JoinError::ShuttingDown) => return,
+                    Err(error) => {
+                        tracing::error!(group = %group.short(), %error, "failed to start a stored group");
+                        self.0
+                            .stored
+                            .descriptors
+                            .lock()
+                            .ignore_poison()
+                            .remove(&group);
+                    }
+                }
+            }
+            self.0.stored.changed.notified().await;
+        }
+    }
+
+    /// Waits until the data of a member that has ended permanently is erased.
+    pub(super) async fn erase(
+        &self,
+        store: GroupStore,
+        group: GroupId,
+        is_deleted: bool,
+    ) -> Result<(), StorageError> {
+        self.0
+            .stored
+            .descriptors
+            .lock()
+            .ignore_poison()
+            .remove(&group);
+        if !is_deleted {
+            return store.forget().await;
+        }
+        retry_reading(&self.0.tasks, || store.sync()).await?;
+        let mut deleted = self.0.stored.deleted.lock().ignore_poison();
+        deleted.push_back(group);
+        // The lock orders the removal before any join, which first takes its group off the list.
+        if deleted.len() > DELETED_MAX
+            && let Some((oldest, store)) = deleted.pop_front().zip(self.0.resources.store.as_ref())
+        {
+            store.forget(oldest);
+        }
+        Ok(())
+    }
+}

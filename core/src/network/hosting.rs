@@ -1,0 +1,361 @@
+//! Joins the collections and logs that other nodes create at run time.
+//!
+//! The catalog lists the ids of each node's groups, but a join requires the group's key, which is
+//! derived from its name. A host therefore requests the name of each unknown group from a member.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use smalti_base::id::{GroupId, PeerId, StoreId};
+use smalti_base::time::Duration;
+use smalti_collections::Collection;
+use smalti_discovery::Catalog;
+
+use super::Network;
+use crate::admin::inspection::{ListedGroup, NAME_LEN_MAX, inspect};
+use crate::collections::{CollectionConfig, CollectionType, LOG_KIND};
+use crate::connections::Connections;
+use crate::discovery::Discovery;
+use crate::groups::{GroupBuilder, Groups, JoinError, LEADER_TIMEOUT, NoOp, Retention};
+use crate::task::future_set::FutureSet;
+use crate::task::timer::Timer;
+use crate::task::warn_limited;
+
+/// The timeout of a request for names, and the pause before a failed request or join is repeated.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The number of members that must report an unsuitable name before a host ignores their group. A
+/// single member could use another name for the group.
+const REFUTATIONS_MAX: usize = 3;
+
+/// The names that a peer has reported for groups.
+type Names = BTreeMap<GroupId, Box<str>>;
+
+impl Network {
+    /// Makes this node a member of every collection of type `C` whose name starts with `prefix`.
+    ///
+    /// Use this method for collections that the application opens on demand, such as one for each
+    /// tenant. Without it, such a collection is stored only on the nodes that have opened it. Call
+    /// it once on every node, immediately after the node has started.
+    ///
+    /// The node joins the existing collections before it becomes
+    /// [ready](crate::monitoring::MetricsSnapshot::not_ready), and joins further ones when another
+    /// node creates them. It never creates a collection itself. It ignores a collection of another
+    /// kind, or with other secrets than those in `config`. Names longer than 100 bytes are not
+    /// supported.
+    ///
+    /// The application opens a hosted collection as usual. With the same type and `config`, the
+    /// handle shares the running replica, so opening it again is cheap.
+    ///
+    /// # Errors
+    /// Fails if `config` is invalid, or is durable although the node has no data directory.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::collections::{CollectionConfig, Map};
+    /// use smalti::groups::Storage;
+    ///
+    /// type Settings = Map<String, String>;
+    /// let config = CollectionConfig::default().with_storage(Storage::Durable);
+    /// network.host::<Settings>("tenant/", config.clone())?;
+    ///
+    /// // Later, when a request arrives:
+    /// let settings = Settings::builder(&network, "tenant/acme").with_config(config);
+    /// let settings = settings.online_writer().await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn host<C: Collection>(
+        &self,
+        prefix: impl Into<String>,
+        config: CollectionConfig,
+    ) -> Result<(), JoinError> {
+        let contents = HostedType::Collection(CollectionType::of::<C>());
+        self.start_hosting(prefix.into(), contents, config)
+    }
+
+    /// Makes this node a member of every [log](crate::logs::Log) whose name starts with `prefix`.
+    ///
+    /// The behaviour is that of [`host`](Self::host). The logs may have any message type.
+    ///
+    /// # Errors
+    /// Fails if `config` is invalid, or is durable although the node has no data directory.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(network: smalti::Network) -> Result<(), smalti::groups::JoinError> {
+    /// use smalti::collections::CollectionConfig;
+    /// use smalti::groups::{Retention, Storage};
+    ///
+    /// let config = CollectionConfig::default().with_storage(Storage::Durable);
+    /// network.host_logs("audit/", config, Retention::default().max_messages(1_000_000))?;
+    /// # Ok(()) }
+    /// ```
+    pub fn host_logs(
+        &self,
+        prefix: impl Into<String>,
+        config: CollectionConfig,
+        retention: Retention,
+    ) -> Result<(), JoinError> {
+        self.start_hosting(prefix.into(), HostedType::Log(retention), config)
+    }
+
+    /// Returns the groups that the nodes in the catalog store, including those of collections and
+    /// logs, in the order of their ids.
+    ///
+    /// The names of the groups that this node has not joined are requested from their members. The
+    /// call waits at most 3 s for each unreachable member that it tries. The result is eventually
+    /// consistent, and lacks a group whose members have all stopped.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) {
+    /// let names = network.list_groups().await.into_iter().filter_map(|group| group.name);
+    /// let tenants: Vec<_> = names.filter(|name| name.starts_with("tenant/")).collect();
+    /// # }
+    /// ```
+    pub async fn list_groups(&self) -> Vec<ListedGroup> {
+        let groups = self.groups();
+        let members = members_by_group(&self.discovery().catalog());
+        let own = groups.names().into_iter();
+        let mut names: Names = own
+            .map(|(group, name)| (group, Box::from(&*name)))
+            .collect();
+        for attempt in 0..REFUTATIONS_MAX {
+            let mut requests: BTreeMap<PeerId, Vec<GroupId>> = BTreeMap::new();
+            for (group, peers) in members.iter().filter(|it| !names.contains_key(it.0)) {
+                if let Some(peer) = peers.get(attempt) {
+                    requests.entry(*peer).or_default().push(*group);
+                }
+            }
+            let request = |(peer, wanted)| request_names(groups, &self.0.connections, peer, wanted);
+            let answers = join_all(requests.into_iter().map(request)).await;
+            names.extend(answers.into_iter().flatten().flatten());
+        }
+        let listed = |(group, members)| ListedGroup {
+            group,
+            name: names.remove(&group),
+            members,
+        };
+        members.into_iter().map(listed).collect()
+    }
+
+    fn start_hosting(
+        &self,
+        prefix: String,
+        contents: HostedType,
+        config: CollectionConfig,
+    ) -> Result<(), JoinError> {
+        let host = GroupHost {
+            groups: self.groups().clone(),
+            connections: self.0.connections.clone(),
+            prefix,
+            contents,
+            config,
+            hosted: BTreeMap::new(),
+            refutations: BTreeMap::new(),
+            asked: BTreeSet::new(),
+        };
+        host.builder(StoreId::named(""))?.group_id()?;
+        let startup = host.groups.delay_startup();
+        let running = host.run(self.discovery().clone(), startup);
+        self.groups().tasks().spawn("host groups", running);
+        Ok(())
+    }
+}
+
+/// Returns the nodes that store the log of each group, including the local node.
+fn members_by_group(catalog: &Catalog) -> BTreeMap<GroupId, Vec<PeerId>> {
+    let mut members: BTreeMap<GroupId, Vec<PeerId>> = BTreeMap::new();
+    for entry in catalog.iter() {
+        for (group, _) in entry.groups().iter().filter(|it| it.1.generation.is_some()) {
+            members.entry(*group).or_default().push(*entry.id());
+        }
+    }
+    members
+}
+
+/// Requests the names of the `wanted` groups from `peer`. Returns `None` if it does not answer.
+async fn request_names(
+    groups: &Groups,
+    connections: &Connections,
+    peer: PeerId,
+    wanted: Vec<GroupId>,
+) -> Option<Names> {
+    let request = inspect(connections, peer, Some(wanted));
+    let answer = groups
+        .tasks()
+        .timeout(REQUEST_TIMEOUT, "names of groups", request);
+    let reports = answer.await?.ok()?.groups.into_iter();
+    Some(reports.map(|report| (report.group, report.name)).collect())
+}
+
+#[derive(Clone, Copy)]
+enum HostedType {
+    Collection(CollectionType),
+    Log(Retention),
+}
+
+/// The task that carries out one declaration.
+struct GroupHost {
+    groups: Groups,
+    connections: Connections,
+    prefix: String,
+    contents: HostedType,
+    config: CollectionConfig,
+    /// The groups that the declaration covers.
+    hosted: BTreeMap<GroupId, StoreId>,
+    /// The other groups, each with the members that have reported an unsuitable name.
+    refutations: BTreeMap<GroupId, BTreeSet<PeerId>>,
+    /// The peers with a pending request.
+    asked: BTreeSet<PeerId>,
+}
+
+impl GroupHost {
+    async fn run(mut self, discovery: Discovery, startup: Arc<()>) {
+        let runtime = self.groups.tasks().runtime().clone();
+        let (mut watch, mut timer) = (discovery.catalog_watch(), Timer::new(runtime.clone()));
+        let (mut requests, mut startup) = (FutureSet::default(), Some(startup));
+        let (mut uncertainty, mut deadline) = ((false, false), runtime.now());
+        loop {
+            startup.get_or_insert_with(|| self.groups.delay_startup());
+            let catalog = watch.current();
+            let members = members_by_group(&catalog);
+            self.learn_local_names(discovery.local_id(), &members);
+            self.request_names(discovery.local_id(), &members, &mut requests);
+            let has_failed = !self.join_all().await;
+
+            // The node cannot tell whether groups exist until it has a catalog and their names.
+            let is_unknown =
+                |it| !self.hosted.contains_key(it) && !self.refutations.contains_key(it);
+            let current = (catalog.peers_count() == 0, members.keys().any(is_unknown));
+            let now = runtime.now();
+            if std::mem::replace(&mut uncertainty, current) != current {
+                deadline = now + LEADER_TIMEOUT;
+            }
+            startup.take_if(|_| current == (false, false) || now >= deadline);
+            let retry_at = has_failed.then(|| now + REQUEST_TIMEOUT);
+            let wake_at = retry_at.or(startup.is_some().then_some(deadline));
+            crate::select! {
+                (peer, names) = requests.next() => {
+                    self.asked.remove(&peer);
+                    for (group, name) in names {
+                        self.learn(peer, group, &name);
+                    }
+                },
+                // Fails only if the node shuts down.
+                changed = watch.changed() => if changed.is_err() { return },
+                _ = timer.until(wake_at.map(|at| (at, "host groups"))) => {},
+            }
+        }
+    }
+
+    fn builder(&self, id: StoreId) -> Result<GroupBuilder<NoOp>, JoinError> {
+        let kind = match self.contents {
+            HostedType::Collection(collection) => collection.kind,
+            HostedType::Log(_) => LOG_KIND,
+        };
+        Ok(self.config.group(&self.groups, kind, id)?.hosted())
+    }
+
+    /// Records that `peer` reports `name` for `group`.
+    fn learn(&mut self, peer: PeerId, group: GroupId, name: &str) {
+        // Any node can report any name. The id of a group is a hash of its keys, so an equal id
+        // proves that the group has this name, the declared kind and the declared secrets.
+        let id_of = |name| self.builder(StoreId::named(name))?.group_id();
+        if name.len() <= NAME_LEN_MAX && name.starts_with(&self.prefix) && id_of(name) == Ok(group)
+        {
+            self.hosted.insert(group, StoreId::from(name));
+        } else {
+            self.refutations.entry(group).or_default().insert(peer);
+        }
+    }
+
+    /// Learns the names of this node's own groups, and forgets the groups that have disappeared.
+    fn learn_local_names(&mut self, local: PeerId, members: &BTreeMap<GroupId, Vec<PeerId>>) {
+        let own: BTreeMap<_, _> = self.groups.names().into_iter().collect();
+        let exists = |group: &GroupId| own.contains_key(group) || members.contains_key(group);
+        self.hosted.retain(|group, _| exists(group));
+        self.refutations.retain(|group, _| exists(group));
+        for (group, name) in &own {
+            if self.wants_name(group, &local) {
+                self.learn(local, *group, name);
+            }
+        }
+    }
+
+    fn wants_name(&self, group: &GroupId, peer: &PeerId) -> bool {
+        let is_refuted =
+            |peers: &BTreeSet<_>| peers.contains(peer) || peers.len() >= REFUTATIONS_MAX;
+        !self.hosted.contains_key(group) && !self.refutations.get(group).is_some_and(is_refuted)
+    }
+
+    fn request_names(
+        &mut self,
+        local: PeerId,
+        members: &BTreeMap<GroupId, Vec<PeerId>>,
+        requests: &mut FutureSet<(PeerId, Names)>,
+    ) {
+        let mut wanted: BTreeMap<PeerId, Vec<GroupId>> = BTreeMap::new();
+        for (group, peers) in members {
+            let may_ask = |peer: &&PeerId| **peer != local && !self.asked.contains(peer);
+            for peer in peers
+                .iter()
+                .filter(may_ask)
+                .filter(|it| self.wants_name(group, it))
+            {
+                wanted.entry(*peer).or_default().push(*group);
+            }
+        }
+        for (peer, wanted) in wanted {
+            self.asked.insert(peer);
+            let (groups, connections) = (self.groups.clone(), self.connections.clone());
+            requests.push(Box::pin(async move {
+                let runtime = groups.tasks().runtime();
+                let retry_at = runtime.now() + REQUEST_TIMEOUT;
+                let names = request_names(&groups, &connections, peer, wanted.clone()).await;
+                let mut names = names.unwrap_or_default();
+                names.retain(|group, _| wanted.contains(group));
+                if names.is_empty() {
+                    runtime.sleep_until(retry_at, "names of groups").await;
+                }
+                (peer, names)
+            }));
+        }
+    }
+
+    /// Joins the hosted groups of which this node is not an active member. Returns `false` if a join
+    /// has failed.
+    async fn join_all(&self) -> bool {
+        let mut has_succeeded = true;
+        for (group, id) in &self.hosted {
+            if !self.groups.keep_hosted(*group) {
+                continue;
+            }
+            match self.join(*id).await {
+                Ok(()) | Err(JoinError::AlreadyJoined(_) | JoinError::ShuttingDown) => {}
+                Err(error) => {
+                    let (tasks, group) = (self.groups.tasks(), id.label());
+                    warn_limited!(tasks, %group, %error, "failed to host a group; retrying");
+                    has_succeeded = false;
+                }
+            }
+        }
+        has_succeeded
+    }
+
+    async fn join(&self, id: StoreId) -> Result<(), JoinError> {
+        let (group, config) = (self.builder(id)?, &self.config);
+        match self.contents {
+            HostedType::Collection(collection) => collection.host(group, config).await,
+            HostedType::Log(retention) => {
+                let joined = crate::logs::join(&self.groups, group, config, retention);
+                joined.await.map(drop)
+            }
+        }
+    }
+}
