@@ -276,7 +276,6 @@ exchanges!([T: Value] Once<T> {
 
 #[cfg(test)]
 mod tests {
-    use std::future::pending;
     use std::pin::pin;
     use std::sync::Arc;
 
@@ -291,10 +290,10 @@ mod tests {
     fn await_value_yields_after_a_snapshot_without_a_value() {
         let runtime = Arc::new(IsolatedRuntime::default());
         let network = runtime.node();
-        let open = || {
+        let open = |log_window| {
             let consensus = ConsensusConfig::default()
                 .with_snapshot_interval(16)
-                .with_log_window(4);
+                .with_log_window(log_window);
             let config = CollectionConfig::default().with_storage(Storage::Durable);
             let config = config.with_consensus_config(consensus);
             let id = StoreId::from("once");
@@ -303,14 +302,13 @@ mod tests {
                 .online_writer();
             runtime.run(opened).unwrap()
         };
-        let once = open();
+        let once = open(4);
         for _ in 0..100 {
             runtime.run(once.commit(once.batch())).unwrap();
         }
         drop(once);
-        // Run until the collection has closed.
-        assert!(runtime.run_without("", pending::<()>()).is_none());
-        let once = open();
+        // Other settings make the member restart from its disk.
+        let once = open(5);
         let first = runtime.run(once.changes(None).next());
         assert!(
             matches!(first, Some(Err(_))),

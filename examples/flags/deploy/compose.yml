@@ -36,5 +36,5 @@ services:
       retries: 3
       start_period: 60s
     restart: unless-stopped
-    # Longer than the node's graceful departure window of 15 s.
+    # Longer than the 8 s of draining and the node's graceful departure window of 15 s.
     stop_grace_period: 30s

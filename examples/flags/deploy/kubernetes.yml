@@ -1,9 +1,9 @@
-# The flags service on Kubernetes. This manifest has not been run on a cluster.
+# The flags service on Kubernetes.
 #
 #   kubectl create secret generic flags --from-literal=network-secret=$(smalti secret)
 #   kubectl apply -f kubernetes.yml
 
-# Resolves to all pods. Pods must find each other before they are ready.
+# Gives each pod a DNS name. Pods must find each other before they are ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -49,7 +49,7 @@ spec:
     metadata:
       labels: { app: flags }
     spec:
-      # Longer than the node's graceful departure window of 15 s.
+      # Longer than the 8 s of draining and the node's graceful departure window of 15 s.
       terminationGracePeriodSeconds: 30
       securityContext: { runAsNonRoot: true, fsGroup: 65532 }
       topologySpreadConstraints:
@@ -58,18 +58,27 @@ spec:
           whenUnsatisfiable: DoNotSchedule
           labelSelector:
             matchLabels: { app: flags }
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: { app: flags }
       containers:
         - name: flags
           image: registry.example.com/smalti-flags:1
           env:
             - { name: SMALTI_NETWORK, value: flags }
             - { name: SMALTI_DATA_DIR, value: /data }
-            - { name: SMALTI_BOOTSTRAP, value: "flags-peers:4433" }
-            - { name: SMALTI_BOOTSTRAP_EXPECT, value: "3" }
+            - name: SMALTI_BOOTSTRAP
+              value: flags-0.flags-peers:4433 flags-1.flags-peers:4433 flags-2.flags-peers:4433
+            # Remove this variable if you run more than three replicas.
             - { name: SMALTI_BOOTSTRAP_WAIT, value: "0" }
             - name: SMALTI_NAME
               valueFrom:
                 fieldRef: { fieldPath: metadata.name }
+            - name: SMALTI_ZONE
+              valueFrom:
+                fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" }
             - name: SMALTI_NETWORK_SECRET
               valueFrom:
                 secretKeyRef: { name: flags, key: network-secret }

@@ -13,6 +13,8 @@
 //! may take a few milliseconds to become visible on the others. With `?strong=true`, a read is
 //! linearizable and observes every previously acknowledged write.
 
+pub mod node;
+
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 
@@ -60,18 +62,22 @@ struct ReadParams {
 /// Returns [`OpenError`] if the map cannot be opened, for example because the node has no data
 /// directory.
 pub async fn service(network: &Network) -> Result<Router, OpenError> {
-    let flags = Flags::online_writer(network).await?;
+    Ok(routes(network, Flags::online_writer(network).await?))
+}
+
+/// Returns the routes of the service for a map that is already open.
+pub fn routes(network: &Network, flags: MapWriter<String, Flag>) -> Router {
     let metrics = network.metrics().clone();
     let readiness = async move || match metrics.read().not_ready() {
         None => (StatusCode::OK, "ok".to_owned()),
         Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, reason),
     };
-    Ok(Router::new()
+    Router::new()
         .route("/readyz", get(readiness))
         .route("/flags", get(list))
         .route("/flags/{name}", get(read).put(set).delete(remove))
         .route("/changes", get(changes))
-        .with_state(flags))
+        .with_state(flags)
 }
 
 type Writer = MapWriter<String, Flag>;

@@ -1,19 +1,14 @@
 //! Runs three nodes of the service in one process, or one node of a deployment.
 
-mod node;
-
-use std::error::Error;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+use flags::node::{self, BoxError};
 use smalti::Network;
 use smalti::discovery::{Config, PeerAddr};
 use tokio::net::TcpListener;
-use tracing_subscriber::EnvFilter;
-
-type BoxError = Box<dyn Error + Send + Sync>;
 
 /// Run three nodes of a feature-flag service until Ctrl-C.
 ///
@@ -47,8 +42,7 @@ async fn main() -> ExitCode {
     let result = match options.command {
         None => run(&options).await,
         Some(Command::Node(options)) => {
-            start_logging();
-            node::run(options).await
+            node::run(options, async |network| Ok(flags::service(network).await?)).await
         }
         Some(Command::Ready(http)) => node::check_ready(&http),
     };
@@ -59,15 +53,6 @@ async fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
-}
-
-fn start_logging() {
-    let filter = EnvFilter::try_from_env("SMALTI_LOG").unwrap_or_else(|_| EnvFilter::new("info"));
-    tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(std::io::stderr)
-        .with_ansi(false)
-        .init();
 }
 
 async fn run(options: &Options) -> Result<(), BoxError> {

@@ -1,37 +1,59 @@
 //! `flags node` runs one node of the service, and `flags ready` is its health check.
 
+use std::error::Error;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 use std::time::Duration;
 
+use axum::Router;
+use axum::extract::Request;
+use axum::http::StatusCode;
+use axum::middleware::map_request;
 use clap::Args;
 use smalti::env::FromEnv;
 use smalti::network::Config;
 use smalti::{Network, NetworkBuilder, PeerId};
 use tokio::net::TcpListener;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::watch;
+use tracing_subscriber::EnvFilter;
 
-use crate::BoxError;
+/// Any error that ends the process.
+pub type BoxError = Box<dyn Error + Send + Sync>;
+
+/// The time for which a stopping node waits for open requests. A stream of changes never ends.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The settings of one node, in addition to the `SMALTI_*` variables of `smalti node`.
 #[derive(Args)]
-pub(crate) struct NodeOptions {
+pub struct NodeOptions {
     /// The id of the only operator who may run `smalti group` [default: any writer].
     #[arg(long, env = "SMALTI_OPERATOR", value_name = "ID")]
     operator: Option<PeerId>,
+    /// The seconds for which the node still accepts requests after SIGTERM.
+    #[arg(long, env = "FLAGS_DRAIN_SECONDS", default_value_t = 3)]
+    drain_seconds: u64,
     #[command(flatten)]
     http: HttpOptions,
 }
 
+/// The settings of the HTTP server.
 #[derive(Args)]
-pub(crate) struct HttpOptions {
+pub struct HttpOptions {
     /// The HTTP port of the service, on all interfaces.
     #[arg(long, env = "FLAGS_HTTP_PORT", default_value_t = 8_080)]
     port: u16,
 }
 
-/// Runs the node until Ctrl-C or SIGTERM.
-pub(crate) async fn run(options: NodeOptions) -> Result<(), BoxError> {
+/// Runs the node until Ctrl-C or SIGTERM, and serves the routes that `open` returns.
+///
+/// # Errors
+/// Fails if the configuration is invalid, if a port is in use, or if `open` fails.
+pub async fn run(
+    options: NodeOptions,
+    open: impl AsyncFnOnce(&Network) -> Result<Router, BoxError>,
+) -> Result<(), BoxError> {
+    start_logging();
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut defaults = Config::default();
@@ -43,11 +65,14 @@ pub(crate) async fn run(options: NodeOptions) -> Result<(), BoxError> {
     }
     let network = builder.build().await?;
 
-    let mut server = tokio::spawn(serve(network.clone(), options.http.port));
     let result = smalti::select! {
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),
-        ended = &mut server => ended?,
+        // The port is closed until the node has caught up.
+        routes = open(&network) => match routes {
+            Ok(routes) => serve(routes, &options, terminate, interrupt).await,
+            Err(error) => Err(error),
+        },
     };
     // Shut down gracefully, which transfers this node's roles as leader and voter to other nodes.
     // Otherwise, they would see the stop as a crash.
@@ -55,17 +80,59 @@ pub(crate) async fn run(options: NodeOptions) -> Result<(), BoxError> {
     result
 }
 
-/// Opens the flags and then serves them, so the port is closed until the node has caught up.
-async fn serve(network: Network, port: u16) -> Result<(), BoxError> {
-    let service = flags::service(&network).await?;
+fn start_logging() {
+    let filter = EnvFilter::try_from_env("SMALTI_LOG").unwrap_or_else(|_| EnvFilter::new("info"));
+    tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(std::io::stderr)
+        .with_ansi(false)
+        .init();
+}
+
+/// Serves `routes` until a signal arrives, and then drains the requests.
+async fn serve(
+    routes: Router,
+    options: &NodeOptions,
+    mut terminate: Signal,
+    mut interrupt: Signal,
+) -> Result<(), BoxError> {
+    let port = options.http.port;
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await;
     let listener = listener.map_err(|error| format!("failed to bind port {port}: {error}"))?;
-    Ok(axum::serve(listener, service).await?)
+    let (start_draining, is_draining) = watch::channel(false);
+    let routes = routes.layer(map_request(move |request: Request| {
+        let is_refused = *is_draining.borrow() && request.uri().path() == "/readyz";
+        std::future::ready(match is_refused {
+            true => Err((StatusCode::SERVICE_UNAVAILABLE, "the node is shutting down")),
+            false => Ok(request),
+        })
+    }));
+    let (close, closed) = tokio::sync::oneshot::channel::<()>();
+    let server = axum::serve(listener, routes).with_graceful_shutdown(async { _ = closed.await });
+    let stopping = async {
+        smalti::select! {
+            // A load balancer sends requests until it notices that the node is stopping.
+            _ = terminate.recv() => {
+                start_draining.send_replace(true);
+                tokio::time::sleep(Duration::from_secs(options.drain_seconds)).await;
+            },
+            _ = interrupt.recv() => {},
+        }
+        drop(close);
+        tokio::time::sleep(REQUEST_TIMEOUT).await;
+    };
+    smalti::select! {
+        ended = server.into_future() => Ok(ended?),
+        () = stopping => Ok(()),
+    }
 }
 
 /// Succeeds if the node on this machine is ready. The binary does this check itself, because the
 /// container image has no HTTP client such as `curl`.
-pub(crate) fn check_ready(http: &HttpOptions) -> Result<(), BoxError> {
+///
+/// # Errors
+/// Fails with the reason why the node is not ready.
+pub fn check_ready(http: &HttpOptions) -> Result<(), BoxError> {
     let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, http.port))
         .map_err(|error| format!("the service is not listening: {error}"))?;
     stream.set_read_timeout(Some(Duration::from_secs(2)))?;

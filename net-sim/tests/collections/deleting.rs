@@ -152,22 +152,6 @@ fn a_member_that_missed_the_deletion_does_not_revive_the_data() {
     });
 }
 
-#[test]
-fn a_collection_can_be_deleted_without_a_quorum_while_its_bootstrap_peer_restarts() {
-    run(|control: Control, hosts: Hosts| async move {
-        hosts.fill(&control).await;
-        ["b", "c", "seed"]
-            .into_iter()
-            .for_each(|name| hosts.crash(&control, name));
-        let restart = async {
-            control.sleep(seconds(5)).await;
-            control.restart("seed");
-        };
-        futures_util::future::join(hosts.delete(&control, "a"), restart).await;
-        hosts.open_with(&control, &["a", "d", "e"], 0).await;
-    });
-}
-
 /// Crashes all members permanently, and waits until new nodes report that an operator must
 /// intervene.
 async fn lose_all_disks(control: &Control, hosts: &Hosts) {

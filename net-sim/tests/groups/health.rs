@@ -22,6 +22,7 @@ struct ObservedHealth {
     holds_lease: bool,
     /// The code of the reason for which the map is unavailable.
     reason: Option<&'static str>,
+    remedy: &'static str,
     readyz: Option<String>,
 }
 
@@ -53,6 +54,8 @@ async fn node(network: Network, me: usize, nodes: ClusterHealth) -> AppResult {
             observed.is_leader = map.status().is_leader();
             observed.holds_lease = lease.is_held();
             observed.reason = group.and_then(|it| Some(it.unavailable.as_ref()?.code()));
+            let unavailable = group.and_then(|it| it.unavailable.as_ref());
+            observed.remedy = unavailable.map_or("", |it| it.remedy());
             observed.readyz = reading.not_ready();
         }
     };
@@ -118,8 +121,12 @@ fn a_lost_quorum_is_reported_with_its_remedy_until_a_voter_returns() {
         control.crash(["b", "c"]);
         let reason = || nodes.borrow()[0].reason;
         control.wait_until(|| reason() == Some("quorum_lost")).await;
-        let readyz = nodes.borrow()[0].readyz.clone().unwrap_or_default();
-        assert!(readyz.contains("smalti group recover"), "{readyz}");
+        let observed = nodes.borrow()[0].clone();
+        assert!(
+            observed.remedy.contains("smalti group recover"),
+            "{observed:?}"
+        );
+        assert_eq!(observed.readyz, None, "the node itself has no fault");
         control.restart("b");
         control.wait_until(|| reason().is_none()).await;
     });

@@ -23,6 +23,7 @@ mod leaving;
 mod logging;
 mod logs;
 mod many;
+mod membership;
 mod operators;
 mod overload;
 mod partitions;

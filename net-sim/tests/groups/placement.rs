@@ -97,7 +97,7 @@ fn the_application_outranks_distance() {
 fn leaders_spread_at_a_limited_rate_and_the_groups_quiesce_again() {
     with_groups(
         90,
-        &ConsensusConfig::default(),
+        &ConsensusConfig::default().with_balance_leaders(true),
         |control, hosts| async move {
             let traffic = async || {
                 let sent = || HOSTS.map(|it| control.bytes_sent(it)).iter().sum::<u64>();
@@ -132,6 +132,18 @@ fn distance_outranks_spreading() {
             set_latency_of_a(&control, 75);
             control.sleep(2 * MOVE_TIME).await;
             assert_eq!((hosts.led()[0], hosts.elections()), (0, 30));
+        },
+    );
+}
+
+#[test]
+fn leaders_are_not_balanced_by_default() {
+    with_groups(
+        30,
+        &ConsensusConfig::default(),
+        |control, hosts| async move {
+            control.sleep(MOVE_TIME).await;
+            assert_eq!(hosts.elections(), 0);
         },
     );
 }

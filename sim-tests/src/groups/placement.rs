@@ -83,7 +83,9 @@ impl Scenario for Placement {
         let mut simulation = Simulation::new(seed)
             .without_tokio_timers()
             .duration(2 * (SETTLING + SETTLED));
-        let config = ConsensusConfig::default().with_mutant(options.mutant);
+        let config = ConsensusConfig::default()
+            .with_balance_leaders(true)
+            .with_mutant(options.mutant);
         for host in 0..hosts {
             let (config, board) = (config.clone(), board.clone());
             simulation = simulation.service(&name(host), move |network| {

@@ -1,18 +1,20 @@
 //! The loss and the unavailability that the injected faults permit.
 //!
 //! The contract knows only what an operator knows: the faults, the processes that have ended, and
-//! the results of readiness probes. It never consults the voters or the recoveries of a group,
-//! because a defect in those would then excuse its own consequences. The rules come from
+//! the results of readiness probes and alerts. It never consults the voters or the recoveries of a
+//! group, because a defect in those would then excuse its own consequences. The rules come from
 //! `guarantees.md` and from the table of tolerated failures in `deployment.md`:
 //!
-//! - A server has *failed* from the start of a fault until it is ready after that fault.
+//! - A server is *healthy* if it is ready and reports no group as unavailable.
+//! - A server has *failed* from the start of a fault until it is healthy after that fault.
 //! - A server has *lost its copy* if its disk is lost, or if its process ends and the groups are in
-//!   memory. It has a copy again once it is ready.
+//!   memory. It has a copy again once it is healthy.
 //! - Acknowledged writes may be lost only if more servers have failed than the table tolerates, and
 //!   the servers that have lost their copy can be a majority of the voters.
 //! - A server whose files are damaged has failed until it has repaired them. Damage on a majority
 //!   may require an operator, but only the operator's command permits a loss.
-//! - Writes must succeed while no more servers have failed than the table tolerates.
+//! - Writes must succeed while no more servers have failed than the table tolerates, or while all
+//!   failed servers are in one of three zones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,8 +22,7 @@ use std::time::Duration;
 use smalti_sim::faults::{Fault, LinkFaults};
 use smalti_sim::{NodeIndex, reached};
 
-use super::SECOND;
-use super::exclusions::Exclusion;
+use super::{SECOND, ZONES, zone_of};
 
 /// The age of a readiness probe that may have run before the end of a fault.
 const PROBE_LAG: Duration = Duration::from_secs(2);
@@ -38,7 +39,8 @@ const DEGRADED_OUTAGE_MAX: Duration = Duration::from_secs(30);
 
 const LOSS_PERMITTED: &str = "the faults permitted the loss of writes";
 const FAILURE_TOLERATED: &str = "writes had to succeed although a server had failed";
-pub(super) const COVERAGE: &[&str] = &[LOSS_PERMITTED, FAILURE_TOLERATED];
+const ZONE_TOLERATED: &str = "only the zones made the failures tolerable";
+pub(super) const COVERAGE: &[&str] = &[LOSS_PERMITTED, FAILURE_TOLERATED, ZONE_TOLERATED];
 
 /// A period in which no acknowledged write may be lost. Epochs are numbered from zero.
 pub(super) type Epoch = u32;
@@ -48,11 +50,13 @@ pub(super) type Epoch = u32;
 pub(super) struct Probed {
     pub(super) host: NodeIndex,
     pub(super) is_ready: bool,
+    /// Whether the server is ready, and all groups that the contract covers can serve on it.
+    pub(super) is_healthy: bool,
 }
 
 #[derive(Default)]
 struct Server {
-    /// Whether the server has ever been ready.
+    /// Whether the server has ever been healthy.
     has_joined: bool,
     is_ready: bool,
     is_running: bool,
@@ -65,7 +69,7 @@ struct Server {
     has_failing_disk: bool,
     /// Whether a file was damaged, and no audit has found the files intact since.
     is_damaged: bool,
-    /// The server counts as failed until it is ready at or after this time.
+    /// The server counts as failed until it is healthy at or after this time.
     failed_until: Option<Duration>,
     has_lost_copy: bool,
     /// Whether the process has run with its copy, and without a pause, since the latest permitted
@@ -98,6 +102,7 @@ impl Server {
 
 pub(super) struct Contract {
     is_durable: bool,
+    has_zones: bool,
     /// The slowdown of a healthy disk.
     disk_slowdown: u32,
     now: Duration,
@@ -107,12 +112,8 @@ pub(super) struct Contract {
     links: LinkFaults,
     /// The latest time at which a server was paused, slow, partitioned or had crashed.
     disturbed_at: Option<Duration>,
-    /// The latest time at which a server had failed or was not ready.
+    /// The latest time at which a server had failed or was not healthy.
     unhealthy_at: Duration,
-    /// The number of servers that have failed, without those that were removed cleanly.
-    faulty: usize,
-    /// Whether a failure of two or more servers has ended.
-    had_double_failure: bool,
     /// The number of times that the faults have permitted a loss.
     losses: u32,
     is_loss_permitted: bool,
@@ -126,9 +127,10 @@ pub(super) struct Contract {
 }
 
 impl Contract {
-    pub(super) fn new(is_durable: bool, disk_slowdown: u32) -> Self {
+    pub(super) fn new(is_durable: bool, has_zones: bool, disk_slowdown: u32) -> Self {
         Self {
             is_durable,
+            has_zones,
             disk_slowdown,
             now: Duration::ZERO,
             servers: BTreeMap::new(),
@@ -136,8 +138,6 @@ impl Contract {
             links: LinkFaults::default(),
             disturbed_at: None,
             unhealthy_at: Duration::ZERO,
-            faulty: 0,
-            had_double_failure: false,
             losses: 0,
             is_loss_permitted: false,
             may_need_operator: false,
@@ -177,6 +177,19 @@ impl Contract {
         if let Some(server) = self.servers.get_mut(&host) {
             server.has_failing_disk = is_failing;
         }
+    }
+
+    /// Returns whether a copy is lost or damaged, or is about to be lost.
+    pub(super) fn lacks_copy(&self) -> bool {
+        let is_leaving = |server: &Server| server.is_stopping && !self.is_durable;
+        let mut servers = self.servers.values();
+        servers.any(|server| server.has_lost_copy || server.is_damaged || is_leaving(server))
+    }
+
+    /// Returns whether `host` is ready and has not failed.
+    pub(super) fn can_write(&self, host: NodeIndex) -> bool {
+        let server = self.servers.get(&host);
+        server.is_some_and(|server| server.is_ready && !server.has_failed())
     }
 
     /// Returns whether a process has run without interruption since the latest permitted loss.
@@ -280,14 +293,11 @@ impl Contract {
             servers.filter(|server| is_counted(server)).count()
         };
         let members = count(|server| server.has_joined);
-        let failed = count(Server::has_failed);
         let lost = count(|server| server.has_lost_copy);
         let damaged = count(|server| server.is_damaged && !server.has_lost_copy);
         let faulty = count(|server| server.has_failed() && !server.has_retired_cleanly());
         let abruptly_lost = count(|server| server.has_lost_copy && !server.has_retired_cleanly());
-        self.had_double_failure |= faulty < 2 && self.faulty >= 2;
-        self.faulty = faulty;
-        let is_exceeded = faulty > 0 && self.exceeds_tolerance(members, failed, faulty);
+        let is_exceeded = faulty > 0 && self.exceeds_tolerance();
         // One or two members have a single voter. Otherwise, a majority has at least two voters.
         let majority = if members < 3 { 1 } else { 2 };
         self.was_majority_damaged |= is_exceeded && damaged > 0 && lost + damaged >= majority;
@@ -295,7 +305,7 @@ impl Contract {
         if is_exceeded && abruptly_lost > 0 && lost + damaged >= majority {
             self.permit_loss();
         }
-        if faulty > 0 || current.iter().any(|server| !server.is_ready) {
+        if faulty > 0 || current.iter().any(|server| !server.is_healthy) {
             self.unhealthy_at = now;
         }
         self.is_loss_permitted &= now < self.unhealthy_at + SETTLING;
@@ -312,9 +322,9 @@ impl Contract {
         for probed in current {
             let server = self.servers.entry(probed.host).or_default();
             server.is_ready = probed.is_ready;
-            server.has_joined |= probed.is_ready;
+            server.has_joined |= probed.is_healthy;
             server.retired_at = None;
-            if probed.is_ready && server.failed_until.is_some_and(|until| until <= now) {
+            if probed.is_healthy && server.failed_until.is_some_and(|until| until <= now) {
                 server.failed_until = None;
                 server.has_lost_copy = false;
             }
@@ -367,29 +377,33 @@ impl Contract {
             server.has_lost_copy = true;
             server.failed_until = Some(now);
             let retired_at = server.retired_at.get_or_insert(now);
-            if current.iter().any(|probed| !probed.is_ready) || self.disturbed_at == Some(now) {
+            if current.iter().any(|probed| !probed.is_healthy) || self.disturbed_at == Some(now) {
                 *retired_at = now;
             }
             now < *retired_at + RETIREMENT
         });
     }
 
-    /// Returns whether the `failed` of `members` servers may leave a group without a quorum. Only
-    /// `faulty` of them have failed because of a fault, and the others were removed cleanly.
-    fn exceeds_tolerance(&self, members: usize, failed: usize, faulty: usize) -> bool {
-        let tolerance = |members: usize| (members.saturating_sub(1) / 2).min(2);
-        if faulty > tolerance(members - (failed - faulty).min(members)) {
-            return true;
+    /// Returns whether the failed servers may leave a group without a quorum. The servers that were
+    /// removed cleanly do not count.
+    fn exceeds_tolerance(&self) -> bool {
+        let (mut members, mut failed) = ([0; ZONES], [0; ZONES]);
+        for (host, server) in self.servers.iter().filter(|it| !it.1.has_retired_cleanly()) {
+            members[zone_of(*host)] += usize::from(server.has_joined);
+            failed[zone_of(*host)] += usize::from(server.has_failed());
         }
-        if failed > tolerance(members) {
-            Exclusion::StoppedVotersCount.apply();
-            return true;
+        let tolerated = (members.iter().sum::<usize>().saturating_sub(1) / 2).min(2);
+        if failed.iter().sum::<usize>() <= tolerated {
+            return false;
         }
-        let is_on_probation = self.had_double_failure && failed > 1;
-        if is_on_probation {
-            Exclusion::ProbationShrinksVoters.apply();
+        // A zone may fail if the voters can be chosen so that no zone has a majority of them.
+        let seats: usize = members.iter().map(|count| tolerated.min(*count)).sum();
+        let failed_zones = failed.iter().filter(|count| **count > 0).count();
+        let is_tolerated = self.has_zones && failed_zones == 1 && seats > 2 * tolerated;
+        if is_tolerated {
+            reached(ZONE_TOLERATED);
         }
-        is_on_probation
+        !is_tolerated
     }
 
     pub(super) fn permit_loss(&mut self) {
@@ -447,9 +461,10 @@ mod tests {
             let probe = |host| Probed {
                 host: NodeIndex(host),
                 is_ready: false,
+                is_healthy: false,
             };
             let mut servers = Self {
-                contract: Contract::new(is_durable, 1),
+                contract: Contract::new(is_durable, false, 1),
                 probes: (0..count).map(probe).collect(),
                 now: Duration::ZERO,
             };
@@ -473,6 +488,9 @@ mod tests {
         fn wait(&mut self, seconds: u32) -> Result<(), String> {
             for _ in 0..seconds {
                 self.now += SECOND;
+                self.probes
+                    .iter_mut()
+                    .for_each(|it| it.is_healthy = it.is_ready);
                 self.contract.advance(self.now, &self.probes)?;
             }
             Ok(())
@@ -565,6 +583,21 @@ mod tests {
             }
             servers.wait(10).unwrap();
             assert_eq!(servers.wait(1).is_ok(), is_excused, "{crashed} crashed");
+        }
+    }
+
+    #[test]
+    fn the_failure_of_one_zone_excuses_no_outage() {
+        for (has_zones, crashed, is_excused) in [
+            (true, [0, 3, 6], false),
+            (true, [0, 3, 4], true),
+            (false, [0, 3, 6], true),
+        ] {
+            let mut servers = Servers::new(7, true);
+            servers.contract.has_zones = has_zones;
+            servers.contract.require_progress("map");
+            crashed.into_iter().for_each(|host| servers.crash(host));
+            assert_eq!(servers.wait(11).is_ok(), is_excused, "{crashed:?}");
         }
     }
 

@@ -130,6 +130,9 @@ impl DiskWorkload {
         if let Some(reasons) = network.metrics().read().not_ready() {
             return Err(reasons);
         }
+        if !server_index(replica.name()).is_some_and(|host| self.run.dynamic.serves_all(host)) {
+            return Err("a group is unavailable".to_owned());
+        }
         let copy = self.run.control().disk(replica.name()).duplicate();
         let copy: Arc<dyn Disk> = copy.mount_directory("data").expect("the copy is new");
         let _quiet = tracing::subscriber::set_default(tracing::subscriber::NoSubscriber::new());

@@ -4,12 +4,6 @@
 /// A known defect that the contract tolerates.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Exclusion {
-    /// After a scale-down or a replacement, a durable group counts the stopped replicas as failed
-    /// voters for several seconds, although all current replicas are ready.
-    StoppedVotersCount,
-    /// After two of five replicas have failed, they can be ready for minutes while they are on
-    /// probation. The group then has three voters, and tolerates only one failure.
-    ProbationShrinksVoters,
     /// An in-memory group can wait for an operator although its failed voters have restarted under
     /// their names. This happens if every node that has met those voters restarts too before the
     /// group has recovered, or is paused while they restart.
@@ -22,8 +16,6 @@ impl Exclusion {
     /// Returns the description, which names the issue that covers the defect, if there is one.
     const fn description(self) -> &'static str {
         match self {
-            Self::StoppedVotersCount => "exclusion: stopped replicas count as voters (issue 72)",
-            Self::ProbationShrinksVoters => "exclusion: probation shrinks the voters (issue 72)",
             Self::SuccessorsAreUnknown => {
                 "exclusion: restarts under the same names need an operator"
             }

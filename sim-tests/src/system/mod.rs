@@ -6,6 +6,7 @@
 //! | `setup` | The cluster, the settings and the workloads that a seed selects |
 //! | `run` | The state that the workloads of a run share |
 //! | `contract` | The loss and the unavailability that the injected faults permit |
+//! | `dynamic` | The groups that are created at run time, and when the contract covers them |
 //! | `exclusions` | The outcomes that the contract accepts although a user would not |
 //! | `operations` | Updates, scaling, crash loops and lost disks, and the operator |
 //! | `disks` | Damaged files and failing disks, and the audit of each server's files |
@@ -18,6 +19,7 @@
 
 mod contract;
 mod disks;
+mod dynamic;
 mod exclusions;
 mod feed;
 mod operations;
@@ -30,10 +32,10 @@ use std::time::Duration;
 
 use smalti_core::Network;
 use smalti_sim::campaign::run_simulation;
-use smalti_sim::{AppResult, Deployment, Replica, Simulation};
+use smalti_sim::{AppResult, Deployment, NodeIndex, Replica, Simulation};
 
 use self::operations::DeploymentOperations;
-use self::run::SystemRun;
+use self::run::{SystemRun, server_index};
 use self::setup::SystemSetup;
 use crate::values::seed_hash_order;
 use crate::{Nodes, Options, Outcome, Scenario};
@@ -47,8 +49,14 @@ const READERS: &str = "reader";
 const SECOND: Duration = Duration::from_secs(1);
 /// The length of the fault phase, unless an operation outlasts it.
 const FAULTS_FOR: Duration = Duration::from_secs(30);
-/// The number of hosts that three surge updates of five replicas require, with room for scaling.
-const HOSTS_MAX: usize = 24;
+/// The number of hosts that three surge updates of seven replicas require, with room for scaling.
+const HOSTS_MAX: usize = 32;
+const ZONES: usize = 3;
+
+/// Returns the zone of a server, if the deployment has zones.
+const fn zone_of(host: NodeIndex) -> usize {
+    host.0 as usize % ZONES
+}
 
 /// The scenario `system`.
 pub struct System;
@@ -66,7 +74,7 @@ impl Scenario for System {
         Nodes {
             default: 3,
             min: 3,
-            max: 5,
+            max: 7,
         }
     }
 
@@ -92,7 +100,7 @@ fn simulation(run: &SystemRun) -> Simulation {
         .faults(setup.fault_plan())
         .faults_for(FAULTS_FOR)
         .duration(1_200 * SECOND)
-        .coverage_points(contract::COVERAGE.iter().chain(disks::COVERAGE).copied())
+        .coverage_points([contract::COVERAGE, disks::COVERAGE, dynamic::COVERAGE].concat())
         .deployment(deployment(run, SERVERS, setup.replicas).max_hosts(HOSTS_MAX));
     if setup.has_reader {
         simulation = simulation.deployment(deployment(run, READERS, 1).max_hosts(1));
@@ -115,17 +123,31 @@ fn simulation(run: &SystemRun) -> Simulation {
 fn deployment(run: &SystemRun, name: &str, replicas: usize) -> Deployment {
     let shared = run.clone();
     let main = move |network, replica| main(shared.clone(), network, replica);
-    let skips_wait = run.setup.skips_bootstrap_wait;
-    let deployment = Deployment::new(name, main)
+    let setup = run.setup.clone();
+    let bootstrap = match setup.lists_servers {
+        true => [0, 1, setup.replicas - 1]
+            .map(|it| format!("{SERVERS}-{it}"))
+            .into(),
+        false => vec![SERVERS.to_owned()],
+    };
+    let mut deployment = Deployment::new(name, main)
         .replicas(replicas)
-        .bootstrap(SERVERS)
-        .configure(move |builder, _| {
-            match skips_wait {
-                true => builder.with_bootstrap_wait(Duration::ZERO),
-                false => builder,
+        .bootstrap(bootstrap)
+        .configure(move |mut builder, replica| {
+            if setup.skips_bootstrap_wait {
+                builder = builder.with_bootstrap_wait(Duration::ZERO);
             }
-            .with_bootstrap_expect(3)
+            if !setup.lists_servers {
+                builder = builder.with_bootstrap_expect(3);
+            }
+            if let Some(host) = server_index(replica.name()).filter(|_| setup.has_zones) {
+                builder = builder.with_zone(format!("zone-{}", zone_of(host)));
+            }
+            builder
         });
+    if run.setup.shares_dns_cache {
+        deployment = deployment.with_shared_dns_cache();
+    }
     match run.setup.has_disks {
         true => deployment.with_disks(),
         false => deployment,
@@ -138,6 +160,7 @@ async fn main(run: SystemRun, network: Network, replica: Replica) -> AppResult {
     smalti_core::select! {
         () = replica.terminated() => {},
         never = operations::run_operator(&run, &network) => match never {},
+        never = run.scrape_metrics(&network, &replica) => match never {},
     }
     process.begin_shutdown();
     network.shutdown().await;

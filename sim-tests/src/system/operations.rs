@@ -14,11 +14,12 @@ use smalti_sim::{
     wait_for_phase,
 };
 
+use super::dynamic::Stage;
 use super::exclusions::Exclusion;
 use super::run::{SystemRun, server_index};
-use super::setup::pick;
+use super::setup::{SystemSetup, pick};
 use super::workloads::MACHINE;
-use super::{SECOND, SERVERS};
+use super::{SECOND, SERVERS, zone_of};
 
 const OPERATIONS_MAX: u64 = 3;
 /// The time for which the operator waits for an automatic recovery. It exceeds the DNS TTL.
@@ -27,10 +28,17 @@ const OPERATOR_DELAY: Duration = Duration::from_secs(40);
 /// An operation on the servers. A `Duration` is the downtime.
 #[derive(Debug)]
 enum ServerOperation {
-    RollingUpdate,
+    /// This many rolling updates. Each one undoes the previous one's change of the groups.
+    RollingUpdates(u32),
+    /// Runs the next version on one server for some time, and then rolls it back.
+    Canary(String, Duration),
     SurgeUpdate,
     BlueGreenUpdate,
     Scale(usize),
+    /// Scales to each size in turn, without waiting for the servers to become ready.
+    Autoscale([usize; 3], Duration),
+    /// Kills the servers of a zone.
+    ZoneOutage(Vec<String>, Duration),
     Evict(Vec<String>, Duration),
     CrashLoop(String, Duration),
     /// Kills all servers immediately after a write has been acknowledged. This is repeated if the
@@ -42,16 +50,27 @@ enum ServerOperation {
 }
 
 impl ServerOperation {
-    fn random(rng: &mut ChaCha8Rng, mut servers: Vec<String>) -> Self {
+    fn random(rng: &mut ChaCha8Rng, setup: &SystemSetup, mut servers: Vec<String>) -> Self {
         let downtime = between(rng, Duration::ZERO, 6 * SECOND);
         let one = servers.remove(below(rng, servers.len() as u64) as usize);
         let mut victims = vec![one.clone()];
         if chance(rng, 250_000) {
             victims.push(pick(rng, &servers));
         }
-        match below(rng, 16) {
+        match below(rng, 20) {
             _ if chance(rng, 80_000) => Self::HangEventReads(one, 4 * downtime),
-            0..=4 => Self::RollingUpdate,
+            _ if setup.has_zones && chance(rng, 400_000) => {
+                let zone = |name: &String| server_index(name).map(zone_of);
+                servers.retain(|name| zone(name) == zone(&one));
+                servers.push(one);
+                Self::ZoneOutage(servers, 3 * downtime)
+            }
+            0..=3 => Self::RollingUpdates(1),
+            4 | 16 => Self::RollingUpdates(pick(rng, &[2, 3])),
+            17 | 18 => Self::Canary(one, 2 * downtime),
+            19 => Self::Autoscale([(); 3].map(|()| pick(rng, &[3, 4, 5, 6])), downtime),
+            // New servers could not find each other if all listed servers were replaced.
+            5..=7 if setup.lists_servers => Self::Scale(3),
             5 | 6 => Self::SurgeUpdate,
             7 => Self::BlueGreenUpdate,
             8 | 9 => Self::Scale(pick(rng, &[3, 3, 4, 5, 5])),
@@ -62,17 +81,22 @@ impl ServerOperation {
         }
     }
 
-    const fn is_update(&self) -> bool {
-        matches!(
-            self,
-            Self::RollingUpdate | Self::SurgeUpdate | Self::BlueGreenUpdate
-        )
+    const fn updates(&self) -> u32 {
+        match self {
+            Self::RollingUpdates(count) => *count,
+            Self::SurgeUpdate | Self::BlueGreenUpdate => 1,
+            _ => 0,
+        }
     }
 
     const fn changes_hosts(&self) -> bool {
         matches!(
             self,
-            Self::SurgeUpdate | Self::BlueGreenUpdate | Self::Scale(_) | Self::LoseDisks(..)
+            Self::SurgeUpdate
+                | Self::BlueGreenUpdate
+                | Self::Scale(_)
+                | Self::Autoscale(..)
+                | Self::LoseDisks(..)
         )
     }
 }
@@ -86,10 +110,32 @@ impl DeploymentOperations {
         if operation.changes_hosts() {
             run.has_new_hosts.set(true);
         }
-        let is_update = operation.is_update();
+        let updates = operation.updates();
         let servers = &control.deployment(SERVERS);
         match operation {
-            ServerOperation::RollingUpdate => servers.rolling_update().await?,
+            ServerOperation::RollingUpdates(count) => {
+                for _ in 0..count {
+                    servers.rolling_update().await?;
+                }
+            }
+            ServerOperation::Canary(server, duration) => {
+                run.canary.replace(Some(server.clone()));
+                servers.evict(server.as_str(), Duration::ZERO).await;
+                control.sleep(duration).await;
+                run.canary.take();
+                servers.evict(server.as_str(), Duration::ZERO).await;
+            }
+            ServerOperation::Autoscale(sizes, interval) => {
+                for size in sizes {
+                    servers.scale_to(size).await;
+                    control.sleep(interval).await;
+                }
+            }
+            ServerOperation::ZoneOutage(victims, downtime) => {
+                servers.kill(victims.clone());
+                control.sleep(downtime).await;
+                servers.start(victims);
+            }
             ServerOperation::SurgeUpdate => servers.surge_update().await?,
             ServerOperation::BlueGreenUpdate => servers.blue_green_update().await?,
             ServerOperation::Scale(count) => servers.scale_to(count).await,
@@ -117,7 +163,7 @@ impl DeploymentOperations {
                 servers.lose_disks(victims, downtime).await;
             }
         }
-        run.revision.set(run.revision.get() + u32::from(is_update));
+        run.revision.set(run.revision.get() + updates);
         Ok(())
     }
 
@@ -154,7 +200,7 @@ impl Workload for DeploymentOperations {
             control
                 .sleep(between(rng, Duration::ZERO, 12 * SECOND))
                 .await;
-            let operation = ServerOperation::random(rng, servers.replicas());
+            let operation = ServerOperation::random(rng, &self.0.setup, servers.replicas());
             if control.elapsed() >= until || !operation_enabled(format_args!("{operation:?}")) {
                 continue;
             }
@@ -178,13 +224,13 @@ impl Workload for DeploymentOperations {
             control.deployment(super::READERS).ready().await?;
         }
         // A node verifies its files once a minute, and may need the operator afterwards.
-        let deadline =
-            control.elapsed() + if run.setup.has_disk_faults { 180 } else { 60 } * SECOND;
+        let is_slow = run.setup.has_disk_faults || self.may_need_operator();
+        let deadline = control.elapsed() + if is_slow { 240 } else { 60 } * SECOND;
         let is_over = || run.contract().is_settled() || control.elapsed() >= deadline;
         control.wait_until(is_over).await;
         match run.contract().is_settled() {
             true => Ok(()),
-            false => Err("the servers do not stay ready".into()),
+            false => Err(format!("the servers do not stay healthy: {:?}", run.dynamic).into()),
         }
     }
 }
@@ -193,7 +239,7 @@ impl Workload for DeploymentOperations {
 pub(super) struct OperatorCommand(PeerId, GroupCredentials, Operation);
 
 /// Acts as the operator, if the faults are among those that require one. The operator applies the
-/// remedy that the readiness probe of a node names.
+/// remedy that the metrics of a node name, and deletes the abandoned groups that are unavailable.
 pub(super) async fn run_operator(run: &SystemRun, network: &Network) -> Infallible {
     wait_for_phase(Phase::Healed).await;
     let local = network.local().id();
@@ -214,8 +260,11 @@ pub(super) async fn run_operator(run: &SystemRun, network: &Network) -> Infallib
             }
         }
         let may_be_needed = run.epoch().is_none() || run.contract().was_majority_damaged();
-        if run.has_operator.get() && may_be_needed && run.roll(10) == 0 {
-            let remedies = remedies(network).filter(|command| is_justified(run, command));
+        if run.has_operator.get() && run.roll(10) == 0 {
+            let is_allowed = |command: &OperatorCommand| {
+                command.2 == Operation::Delete || (may_be_needed && is_justified(run, command))
+            };
+            let remedies = remedies(run, network).filter(is_allowed);
             run.remedies.borrow_mut().extend(remedies);
         }
     }
@@ -236,10 +285,13 @@ fn is_justified(run: &SystemRun, OperatorCommand(_, _, operation): &OperatorComm
     is_excluded
 }
 
-fn remedies(network: &Network) -> impl Iterator<Item = OperatorCommand> {
+fn remedies(run: &SystemRun, network: &Network) -> impl Iterator<Item = OperatorCommand> {
     let groups = network.metrics().read().groups.into_iter();
     groups.filter_map(|group| {
+        let stage = run.dynamic.stage(&group.name);
         let operation = match group.unavailable? {
+            _ if stage == Some(Stage::Abandoned) => Operation::Delete,
+            _ if stage.is_some() => return None,
             Unavailable::QuorumLost(_) => Operation::Recover,
             Unavailable::Conflict(conflict) => Operation::Resolve(conflict.active),
             Unavailable::Forming(_) => Operation::Create,

@@ -10,12 +10,14 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use rand_chacha::ChaCha8Rng;
+use smalti_core::Network;
 use smalti_sim::rng::{Streams, below, between};
 use smalti_sim::time::SimTime;
 use smalti_sim::{AppResult, Control, NodeIndex, Phase, Replica, phase, sleep};
 use tokio::task::coop::unconstrained;
 
 use super::contract::{Contract, Epoch, Probed};
+use super::dynamic::DynamicGroups;
 use super::operations::OperatorCommand;
 use super::setup::SystemSetup;
 use super::{SECOND, SERVERS};
@@ -35,6 +37,7 @@ pub(super) struct SystemRun(Rc<SharedRun>);
 pub(super) struct SharedRun {
     pub(super) setup: SystemSetup,
     contract: RefCell<Contract>,
+    pub(super) dynamic: DynamicGroups,
     /// The source of the time, which is available before the first process starts.
     control: OnceCell<Control>,
     /// The source of the random choices of all processes.
@@ -51,6 +54,8 @@ pub(super) struct SharedRun {
     pub(super) has_new_hosts: Cell<bool>,
     /// The revision of the latest update that has completed.
     pub(super) revision: Cell<u32>,
+    /// The server that runs the next version of the application ahead of the others.
+    pub(super) canary: RefCell<Option<String>>,
 }
 
 impl Deref for SystemRun {
@@ -90,6 +95,7 @@ impl Drop for ProcessGuard {
     fn drop(&mut self) {
         if let Some(host) = self.server {
             self.run.contract().record_exit(host, self.has_shut_down);
+            self.run.dynamic.forget_report(host);
         }
     }
 }
@@ -97,7 +103,13 @@ impl Drop for ProcessGuard {
 impl SystemRun {
     pub(super) fn new(setup: SystemSetup) -> Self {
         Self(Rc::new(SharedRun {
-            contract: RefCell::new(Contract::new(setup.is_durable(), setup.disk_slowdown)),
+            contract: RefCell::new(Contract::new(
+                setup.is_durable(),
+                setup.has_zones,
+                setup.disk_slowdown,
+            )),
+            dynamic: DynamicGroups::default(),
+            canary: RefCell::default(),
             control: OnceCell::new(),
             remedies: RefCell::default(),
             rng: RefCell::new(Streams::new(setup.seed).stream("processes")),
@@ -209,6 +221,16 @@ impl SystemRun {
         }
     }
 
+    /// Records once a second which groups can serve on `replica`, as a monitoring system would.
+    pub(super) async fn scrape_metrics(&self, network: &Network, replica: &Replica) -> Infallible {
+        loop {
+            sleep(SECOND).await;
+            if let Some(host) = server_index(replica.name()) {
+                self.dynamic.report(host, &network.metrics().read().groups);
+            }
+        }
+    }
+
     /// Reports the faults and the probes to the contract in every step, until the system has
     /// recovered.
     pub(super) async fn enforce_contract(self, control: Control) {
@@ -218,7 +240,11 @@ impl SystemRun {
         let has_ended = || {
             let probe = |name: &String| {
                 let is_ready = servers.is_ready(name);
-                server_index(name).map(|host| Probed { host, is_ready })
+                server_index(name).map(|host| Probed {
+                    host,
+                    is_ready,
+                    is_healthy: is_ready && self.dynamic.serves_all(host),
+                })
             };
             let current: Vec<_> = servers.replicas().iter().filter_map(probe).collect();
             let mut contract = self.contract();
@@ -226,6 +252,7 @@ impl SystemRun {
                 contract.record_fault(&event.fault);
                 faults += 1;
             }
+            self.dynamic.review(&mut contract, &current);
             if let Err(violation) = contract.advance(control.elapsed(), &current) {
                 panic!("{violation}");
             }

@@ -26,6 +26,11 @@ pub(super) struct SystemSetup {
     /// The factor by which the disks of all initial servers are slower than the default. With fast
     /// disks, a write is synced before its acknowledgement arrives, even if no node waits for that.
     pub(super) disk_slowdown: u32,
+    pub(super) has_zones: bool,
+    /// Whether the bootstrap list names three servers instead of the deployment. If there are more
+    /// than three, a scale-down can remove a listed server permanently.
+    pub(super) lists_servers: bool,
+    pub(super) shares_dns_cache: bool,
     pub(super) skips_bootstrap_wait: bool,
     /// Whether all timeouts, sizes and intervals have their default values.
     pub(super) has_shipped_settings: bool,
@@ -52,14 +57,22 @@ impl SystemSetup {
         while features.is_empty() {
             features.extend(Feature::ALL.into_iter().filter(|_| chance(rng, 300_000)));
         }
+        let (has_zones, lists_servers) = (chance(rng, 200_000), chance(rng, 400_000));
+        let replicas = replicas.unwrap_or(match has_zones {
+            true => pick(rng, &[3, 4, 6, 7, 7]),
+            false => pick(rng, &[3, 3, 3, 3, 4, 5]),
+        });
         Self {
             seed,
-            replicas: replicas.unwrap_or(pick(rng, &[3, 3, 3, 3, 4, 5])),
+            replicas,
+            has_zones,
+            lists_servers,
+            shares_dns_cache: chance(rng, 500_000),
             has_reader: chance(rng, 250_000),
             storage,
             has_disks: chance(rng, 250_000) || storage == Storage::Durable,
             disk_slowdown: pick(rng, &[1, 1, 10, 150]),
-            skips_bootstrap_wait: chance(rng, 800_000),
+            skips_bootstrap_wait: chance(rng, 800_000) && (!lists_servers || replicas == 3),
             has_shipped_settings,
             command_timeout: (!has_shipped_settings).then_some(command_timeout),
             pace: between(rng, SECOND / 2, 2 * SECOND),

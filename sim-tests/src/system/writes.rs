@@ -65,6 +65,10 @@ struct LedgerEntries {
 }
 
 impl WriteLedger {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.borrow().confirmed.is_empty()
+    }
+
     pub(super) fn confirm(&self, id: u64, confirmation: Confirmation) {
         self.observe(id);
         self.0.borrow_mut().confirmed.insert(id, confirmation);

@@ -447,7 +447,8 @@ fn all_nodes_of_an_in_memory_group_restart() {
 fn one_node_stays_away_after_a_full_restart() {
     let expected = [
         within(START + seconds(61)).losing(Loss::All),
-        within(START + seconds(3)),
+        // The two voters first look for a newer generation, for 3 s.
+        within(START + seconds(6)),
     ];
     for (setup, expected) in both().into_iter().zip(expected) {
         let setup = DeploymentSetup {

@@ -139,12 +139,10 @@ impl Raft {
             self.step_down(ctx, now);
         }
         self.leave_full_disk(ctx, now);
-        if is_settled {
-            self.leave_standby(ctx, now);
-        }
+        let awaits_transfer = is_settled && self.leave_standby(ctx, now);
         let awaits_replies = self.notify_members(ctx, now, is_settled);
         if let Some(leading) = self.leader_state_mut() {
-            leading.is_review_due = !is_settled || awaits_replies;
+            leading.is_review_due = !is_settled || awaits_replies || awaits_transfer;
         }
     }
 

@@ -79,13 +79,22 @@ impl Raft {
 
     /// Starts a transfer if this leader is on standby and another voter is not. Applications run
     /// their own logic on the leader, and only an active leader fires timers and seals generations.
-    pub(super) fn leave_standby(&mut self, ctx: &mut Context, now: Instant) {
-        if self.is_standby && self.may_transfer(now) {
-            let is_used = |it: &Successor| !it.is_standby && it.matched.is_some();
-            if let Some(target) = best(self.successors(ctx, now).filter(is_used)) {
-                self.start_transfer(ctx, now, target, false);
-            }
+    ///
+    /// Returns whether such a voter exists, in which case the leader must check again.
+    pub(super) fn leave_standby(&mut self, ctx: &mut Context, now: Instant) -> bool {
+        if !self.is_standby {
+            return false;
         }
+        let used: Vec<_> = self
+            .successors(ctx, now)
+            .filter(|it| !it.is_standby)
+            .collect();
+        let has_successor = !used.is_empty();
+        let caught_up = used.into_iter().filter(|it| it.matched.is_some());
+        if let Some(target) = best(caught_up).filter(|_| self.may_transfer(now)) {
+            self.start_transfer(ctx, now, target, false);
+        }
+        has_successor
     }
 
     /// Returns whether `member` is known to use the reserve of its disk.

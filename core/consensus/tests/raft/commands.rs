@@ -17,7 +17,7 @@ use smalti_consensus::testing::{
 };
 use smalti_consensus::{
     CallId, CommandsBuilder, Config, Index, Input, LeadershipPreference, LocalName, NodeName,
-    RULES_RELEASE, ReadId, Role, StorageClass, Term,
+    RULES_RELEASE, ReadId, Role, StorageClass, Term, Zone,
 };
 
 use self::trace::{Detail, Trace};
@@ -147,11 +147,12 @@ impl Interpreter {
             "transfer" => self.transfer(&words),
             "prefer" => self.prefer(&words),
             "interm" => self.execute_in_term(&words),
-            "leave" | "depart" | "recover" | "stop?" => {
+            "leave" | "depart" | "recover" | "delete" | "stop?" => {
                 let deadline = self.cluster.now + SHUTDOWN_TIMEOUT;
                 let input = || match name {
                     "recover" => Input::Recover,
                     "depart" => Input::Depart,
+                    "delete" => Input::DeleteBy(deadline),
                     "stop?" => Input::RequestStop,
                     _ => Input::LeaveBy(deadline),
                 };
@@ -232,6 +233,7 @@ impl Interpreter {
                 "snapshot_ttl" => config.snapshot_ttl = time(value)?,
                 "query_timeout" => config.query_timeout = time(value)?,
                 "max_voters" => config.max_voters = count()? as u32,
+                "min_replicas" => config.min_replicas = count()? as u32,
                 "snapshot_interval" => config.snapshot_interval = count()?,
                 "log_window" => config.log_window = count()?,
                 "sessions_max" => config.sessions_max = count()? as u32,
@@ -257,11 +259,21 @@ impl Interpreter {
     /// Starts members from their disks, and bonds them with all running members unless `apart` is
     /// set. The words `reader` and `posing` select the [`Access`]. A `probed` member performs the
     /// readiness check. A `named` member has a node name. For such a member, `as=N` selects the
-    /// name of node `nN`, and `uptime=S` sets the uptime in seconds.
+    /// name of node `nN`, and `uptime=S` sets the uptime in seconds. A `passive` member applies no
+    /// entries, and `zone=N` sets the zone.
     fn start(&mut self, words: &[&str]) -> CommandResult {
-        let kinds = ["apart", "observer", "reader", "posing", "probed", "named"];
-        let [apart, observes, reads, poses, is_probed, is_named] =
-            kinds.map(|it| words.contains(&it));
+        let kinds = [
+            "apart", "observer", "reader", "posing", "probed", "named", "passive",
+        ];
+        let [
+            apart,
+            observes,
+            reads,
+            poses,
+            is_probed,
+            is_named,
+            is_passive,
+        ] = kinds.map(|it| words.contains(&it));
         let (alias, uptime) = (value(words, "as")?, value(words, "uptime")?.unwrap_or(0));
         for word in words
             .iter()
@@ -281,6 +293,8 @@ impl Interpreter {
             boot.options.supported_release = self.supported_release;
             boot.options.max_events = self.max_events;
             boot.options.checks_readiness = is_probed;
+            boot.options.is_passive = is_passive;
+            boot.options.zone = value(words, "zone")?.map(|zone| Zone::of(&zone.to_string()));
             boot.identity.name = is_named.then(|| LocalName {
                 name: NodeName::of(&alias.unwrap_or(node + 1).to_string()),
                 since: self.cluster.now - Duration::from_secs(uptime as u64),
@@ -597,7 +611,7 @@ impl Interpreter {
         match subject {
             "status" => names.status(&status),
             "state" => format!("{node} {}", list(machine)),
-            "ready" if status.is_ready => format!("{node} is ready"),
+            "ready" if status.is_ready && !status.awaits_vote => format!("{node} is ready"),
             "ready" => format!("{node} is not ready"),
             "voters" => {
                 let voters = names.voters(status.configuration);

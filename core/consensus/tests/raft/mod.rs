@@ -53,6 +53,11 @@ scripts! {
         with_a_snapshot
         with_entries_from_several_members
     }
+    deletion {
+        a_recovery_does_not_undo_a_deletion
+        an_absent_member_learns_of_a_deletion
+        only_a_committed_deletion_erases_data
+    }
     election {
         a_crashed_leader_is_replaced
         a_full_restart_elects_a_leader_without_a_timeout
@@ -117,6 +122,9 @@ scripts! {
         a_switch_waits_for_its_backup
     }
     membership {
+        voters_spread_over_the_zones
+        five_become_three_before_two_have_stopped
+        a_member_on_probation_is_not_ready
         a_successor_by_name_replaces_a_voter
         a_change_on_only_one_member_waits_for_its_quorum
         a_crash_loop_does_not_stop_the_group
@@ -188,6 +196,11 @@ scripts! {
         three_generations_become_one
         two_generations_become_one
     }
+    passive {
+        a_recovery_waits_for_an_active_member
+        compaction_waits_for_the_events
+        passive_voters_keep_the_quorum
+    }
     reads {
         a_new_leader_serves_no_read_before_its_first_commit
         a_partitioned_leader_serves_no_read
@@ -196,6 +209,7 @@ scripts! {
         at_the_leader_and_at_a_follower
     }
     recovery {
+        returning_voters_look_for_a_newer_generation
         a_name_proves_nothing_in_a_durable_group
         a_name_proves_nothing_about_a_reachable_member
         a_shared_name_proves_nothing
@@ -249,6 +263,7 @@ scripts! {
         the_last_voter_is_verified_before_another_leaves
     }
     replication {
+        commands_wait_for_the_minimum_of_replicas
         a_flapping_bond_loses_nothing
         an_acknowledgement_is_durable
         an_acknowledgement_of_an_earlier_incarnation_is_not_counted

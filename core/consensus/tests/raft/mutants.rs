@@ -11,6 +11,38 @@ use crate::raft::script;
 /// injection.
 const CAUGHT: &[(Mutant, &str)] = &[
     (
+        Mutant::PassiveCompactsWithoutEvents,
+        "passive/compaction_waits_for_the_events",
+    ),
+    (
+        Mutant::PassiveRecovers,
+        "passive/a_recovery_waits_for_an_active_member",
+    ),
+    (
+        Mutant::DeletedBeforeCommit,
+        "deletion/only_a_committed_deletion_erases_data",
+    ),
+    (
+        Mutant::DeletionNotRecorded,
+        "deletion/an_absent_member_learns_of_a_deletion",
+    ),
+    (
+        Mutant::DeletionLostInRecovery,
+        "deletion/a_recovery_does_not_undo_a_deletion",
+    ),
+    (
+        Mutant::MinReplicasIgnored,
+        "replication/commands_wait_for_the_minimum_of_replicas",
+    ),
+    (
+        Mutant::NewerGenerationNotSought,
+        "recovery/returning_voters_look_for_a_newer_generation",
+    ),
+    (
+        Mutant::ReadyOnProbation,
+        "membership/a_member_on_probation_is_not_ready",
+    ),
+    (
         Mutant::SuspendedMemberVotes,
         "repair/a_damaged_voter_returns_as_a_new_member",
     ),

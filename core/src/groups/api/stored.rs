@@ -202,6 +202,7 @@ impl Groups {
             .lock()
             .ignore_poison()
             .remove(&group);
+        self.0.resources.set_damaged(group, false);
         if !is_deleted {
             return store.forget().await;
         }

@@ -185,7 +185,7 @@ impl GroupWorker {
             leavers: Vec::new(),
             stopped: None,
             has_ended: false,
-            is_damaged: false,
+            is_damaged: parts.resources.is_damaged(parts.group),
             undecodable_values: 0,
             demand: 0,
             next_report: Index::ZERO,
@@ -604,10 +604,9 @@ impl GroupWorker {
     fn count_damage(&mut self, status: &GroupStatus) {
         let is_damaged = status.is_damaged() || (self.is_damaged && !status.is_ready);
         if std::mem::replace(&mut self.is_damaged, is_damaged) != is_damaged {
-            self.parts.resources.with_disk(|disk| match is_damaged {
-                true => disk.damage_found += 1,
-                false => disk.repairs += 1,
-            });
+            self.parts
+                .resources
+                .set_damaged(self.parts.group, is_damaged);
         }
     }
 

@@ -1,6 +1,6 @@
 //! The disk and the memory that the groups of a node share.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 
 use smalti_base::id::GroupId;
@@ -25,6 +25,8 @@ pub(in crate::groups) struct NodeResources {
     /// The number of bytes that any one group may cache.
     pub(in crate::groups) cache_share: watch::Sender<u64>,
     disk: Mutex<DiskMetrics>,
+    /// The groups with unrepaired damage. A member can restart before it has repaired its damage.
+    damaged: Mutex<BTreeSet<GroupId>>,
 }
 
 impl NodeResources {
@@ -36,6 +38,7 @@ impl NodeResources {
             demands: Mutex::default(),
             cache_share: watch::Sender::new(cache_bytes),
             disk: Mutex::default(),
+            damaged: Mutex::default(),
         }
     }
 
@@ -79,6 +82,19 @@ impl NodeResources {
             disk.repairs += repaired;
         });
         verified.is_ok()
+    }
+
+    pub(super) fn is_damaged(&self, group: GroupId) -> bool {
+        self.damaged.lock().ignore_poison().contains(&group)
+    }
+
+    /// Counts the start or the end of damage to the data of `group`.
+    pub(in crate::groups) fn set_damaged(&self, group: GroupId, is_damaged: bool) {
+        let mut damaged = self.damaged.lock().ignore_poison();
+        self.with_disk(|disk| match is_damaged {
+            true => disk.damage_found += u64::from(damaged.insert(group)),
+            false => disk.repairs += u64::from(damaged.remove(&group)),
+        });
     }
 
     /// Passes the metrics of the disk to `access`, which may change them.

@@ -160,7 +160,9 @@ impl Plan {
                 let survivors = survivors.filter(|it| it.role != "stopped");
                 // The member with the most up-to-date log takes over, regardless of which member
                 // receives the command.
-                let recipients = survivors.clone().min_by_key(|it| (it.behind, it.peer));
+                let recipients = survivors
+                    .clone()
+                    .min_by_key(|it| (it.passive, it.behind, it.peer));
                 let recipients =
                     recipients.ok_or_else(|| format!("group {name} has no voter left"))?;
                 let survivors: Vec<PeerId> = survivors.map(|it| it.peer).collect();
@@ -383,6 +385,7 @@ mod tests {
         };
         let member = |byte: u8| Member {
             stranded: false,
+            passive: false,
             conflict: None,
             peer: peer(byte),
             role: "follower",
@@ -401,6 +404,8 @@ mod tests {
             collection: None,
             next_offset: 0,
             tolerates: 0,
+            replicas: 3,
+            under_replicated: false,
             leases: None,
             members: vec![member(1), member(2)],
         };

@@ -339,6 +339,7 @@ no problems
         });
         let member = |byte, role, behind, online| Member {
             stranded: false,
+            passive: false,
             conflict: None,
             peer: peer(byte),
             role,
@@ -357,6 +358,8 @@ no problems
             collection: None,
             next_offset: 0,
             tolerates: 0,
+            replicas: 3,
+            under_replicated: false,
             leases: None,
             members: vec![
                 member(1, "follower", 2, false),

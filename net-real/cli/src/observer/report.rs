@@ -118,6 +118,10 @@ pub(crate) struct Group {
     pub(crate) next_offset: u64,
     /// The number of further voters that can fail before the group loses its quorum.
     pub(crate) tolerates: usize,
+    /// The number of replicas that the most up-to-date member can reach.
+    pub(crate) replicas: u32,
+    /// Whether the group is durable, and has lost a replica or has only one although it has peers.
+    pub(crate) under_replicated: bool,
     /// The leases, if the group holds leases and the command has tried to read them.
     pub(crate) leases: Option<Leases>,
     pub(crate) members: Vec<Member>,
@@ -147,6 +151,8 @@ pub(crate) struct Member {
     pub(crate) role: &'static str,
     /// Whether the member serves commands and queries.
     pub(crate) online: bool,
+    /// Whether the member stores the group without its state machine, and so applies no entries.
+    pub(crate) passive: bool,
     /// The number of committed entries that the member has not applied. An entry counts as
     /// committed if any member reported it as committed in the first of the two inspection rounds.
     pub(crate) behind: u64,
@@ -167,7 +173,8 @@ impl Member {
 
     /// Returns the text of the `STATE` column.
     pub(crate) fn state(&self) -> String {
-        let code = self.unavailable.as_ref().map_or("online", |it| it.code);
+        let available = if self.passive { "passive" } else { "online" };
+        let code = self.unavailable.as_ref().map_or(available, |it| it.code);
         code.replace('_', " ")
     }
 }
@@ -353,7 +360,14 @@ impl Group {
             .iter()
             .map(|lost| format!("group {name}: {lost}; {}", lost.remedy()));
         let of_members = self.members.iter().filter_map(of_member);
-        of_group.chain(of_members).collect()
+        let redundancy = (self.under_replicated && lost.is_none()).then(|| {
+            format!(
+                "group {name}: under-replicated, with {} of its replicas reachable; start the \
+                 missing nodes, or open or host the group on more nodes",
+                self.replicas
+            )
+        });
+        of_group.chain(redundancy).chain(of_members).collect()
     }
 }
 
@@ -390,7 +404,15 @@ fn groups(answers: &InspectionResponses<'_>) -> Vec<Group> {
             peer: *peer,
             role: role(it.role),
             online: it.is_online,
-            behind: before.saturating_sub(it.applied.0),
+            passive: it.is_passive,
+            behind: before.saturating_sub(
+                if it.is_passive {
+                    it.committed
+                } else {
+                    it.applied
+                }
+                .0,
+            ),
             stranded: latest.is_online
                 && latest.missing.is_none()
                 && it.missing.is_some()
@@ -409,6 +431,10 @@ fn groups(answers: &InspectionResponses<'_>) -> Vec<Group> {
             collection: latest.collection,
             next_offset: latest.next_offset,
             tolerates: healthy.saturating_sub(latest.voters.len() / 2 + 1),
+            replicas: latest.replicas,
+            // The node counts this observer as a peer, which could not store a replica.
+            under_replicated: latest.is_under_replicated
+                && (answers.second.len() > 1 || latest.voters.len() > 1),
             leases: None,
             members: members.collect(),
         })

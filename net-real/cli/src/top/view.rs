@@ -313,9 +313,12 @@ mod tests {
             collection: None,
             next_offset: 0,
             tolerates: 0,
+            replicas: 3,
+            under_replicated: false,
             leases: None,
             members: vec![Member {
                 stranded: false,
+                passive: false,
                 conflict: None,
                 peer: PeerId::from_bytes([1; 32]),
                 role: "leader",

@@ -1,5 +1,6 @@
 //! The DNS server of a run, and the caches of the replicas.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use crate::NodeIndex;
 use crate::cluster::state::{BootId, RunState};
 use crate::time::SimTime;
 
-/// The maximum time for which an empty answer is cached.
+/// The maximum time for which a process caches an empty answer.
 const NEGATIVE_TTL: Duration = Duration::from_secs(5);
 
 /// A cached answer.
@@ -19,8 +20,7 @@ pub(super) struct Answer {
 /// Resolves `name` for a host. Only replicas have a cache.
 pub(in crate::cluster) fn resolve(state: &mut RunState, boot: BootId, name: &str) -> Vec<IpAddr> {
     let now = state.sim_time(boot);
-    let replica = state.host(boot.node).replica.as_ref();
-    let cached = replica.and_then(|replica| replica.process.dns_cache.get(name));
+    let cached = cache_of(state, boot.node).and_then(|cache| cache.get(name));
     if let Some(answer) = cached.filter(|answer| now < answer.expires) {
         return answer.addresses.clone();
     }
@@ -33,8 +33,8 @@ pub(in crate::cluster) fn resolve(state: &mut RunState, boot: BootId, name: &str
         let own = state.addresses.address_of(boot.node);
         addresses.sort_by_key(|address| *address != own);
     }
-    if let Some(replica) = &mut state.host_mut(boot.node).replica {
-        let ttl = match addresses.is_empty() {
+    if let Some(replica) = &state.host(boot.node).replica {
+        let ttl = match addresses.is_empty() && !replica.settings.shares_dns_cache {
             true => replica.settings.dns_cache.min(NEGATIVE_TTL),
             false => replica.settings.dns_cache,
         };
@@ -42,9 +42,18 @@ pub(in crate::cluster) fn resolve(state: &mut RunState, boot: BootId, name: &str
             expires: now + ttl,
             addresses: addresses.clone(),
         };
-        replica.process.dns_cache.insert(name.to_owned(), answer);
+        let cache = cache_of(state, boot.node).expect("a replica has a cache");
+        cache.insert(name.to_owned(), answer);
     }
     addresses
+}
+
+fn cache_of(state: &mut RunState, node: NodeIndex) -> Option<&mut BTreeMap<String, Answer>> {
+    let settings = state.host(node).replica.as_ref()?.settings.clone();
+    Some(match settings.shares_dns_cache {
+        true => &mut state.fleets.get_mut(&settings.name)?.dns_cache,
+        false => &mut state.replica_mut(node).process.dns_cache,
+    })
 }
 
 fn look_up(state: &RunState, name: &str) -> Vec<IpAddr> {

@@ -85,6 +85,7 @@ pub(super) struct Settings {
     has_fixed_addresses: bool,
     publishes_only_ready: bool,
     dns_cache: Duration,
+    shares_dns_cache: bool,
     start_delay: Duration,
     probe_period: Duration,
     grace_period: Duration,
@@ -118,6 +119,7 @@ impl Deployment {
                 has_fixed_addresses: false,
                 publishes_only_ready: false,
                 dns_cache: Duration::from_secs(30),
+                shares_dns_cache: false,
                 start_delay: Duration::from_millis(500),
                 probe_period: Duration::from_secs(1),
                 grace_period: Duration::from_secs(30),
@@ -205,6 +207,15 @@ impl Deployment {
     /// An empty answer is cached for at most 5 s.
     pub const fn dns_cache(mut self, ttl: Duration) -> Self {
         self.settings.dns_cache = ttl;
+        self
+    }
+
+    /// Makes all replicas share one DNS cache, like the DNS server of a Kubernetes cluster.
+    ///
+    /// A new process then receives the stale answers that other processes have caused, and an empty
+    /// answer is cached for as long as any other.
+    pub const fn with_shared_dns_cache(mut self) -> Self {
+        self.settings.shares_dns_cache = true;
         self
     }
 

@@ -30,6 +30,8 @@ pub(in crate::cluster) struct Fleet {
     /// The hosts that were freed by scaling down. Scaling up reuses them, starting with the last.
     pub(super) freed: Vec<NodeIndex>,
     pub(super) unused: VecDeque<NodeIndex>,
+    /// The cache that all replicas use, if they share one.
+    pub(super) dns_cache: BTreeMap<String, Answer>,
     pub(super) revision: u32,
 }
 
@@ -109,6 +111,7 @@ impl RunState {
             current: Vec::new(),
             freed: Vec::new(),
             unused: VecDeque::new(),
+            dns_cache: BTreeMap::new(),
             revision: 0,
         });
         if fleet.current.len() < settings.replicas {

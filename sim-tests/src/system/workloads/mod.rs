@@ -1,6 +1,7 @@
 //! One workload for each feature.
 
 mod calls;
+mod dynamic;
 mod leases;
 mod log;
 mod machine;
@@ -11,8 +12,10 @@ mod streams;
 use smalti_core::collections::{PriorityQueue, Set, Vec};
 use smalti_sim::Simulation;
 
+use self::dynamic::DynamicWorkload;
 pub(super) use self::machine::MACHINE;
 use self::queues::QueueWorkload;
+use super::dynamic::{SEGMENTS, TENANTS};
 use super::run::SystemRun;
 use crate::values::Payload;
 
@@ -25,10 +28,12 @@ pub(super) enum Feature {
     Leases,
     Calls,
     Streams,
+    Tenants,
+    Versions,
 }
 
 impl Feature {
-    pub(super) const ALL: [Self; 7] = [
+    pub(super) const ALL: [Self; 9] = [
         Self::Map,
         Self::Queue,
         Self::Log,
@@ -36,6 +41,8 @@ impl Feature {
         Self::Leases,
         Self::Calls,
         Self::Streams,
+        Self::Tenants,
+        Self::Versions,
     ];
 
     pub(super) fn add_to(self, simulation: Simulation, run: SystemRun) -> Simulation {
@@ -53,6 +60,8 @@ impl Feature {
             Self::Leases => simulation.workload(leases::LeaseWorkload::new(run)),
             Self::Calls => simulation.workload(calls::CallWorkload::new(run)),
             Self::Streams => simulation.workload(streams::StreamWorkload::new(run)),
+            Self::Tenants => simulation.workload(DynamicWorkload::new(run, TENANTS)),
+            Self::Versions => simulation.workload(DynamicWorkload::new(run, SEGMENTS)),
         }
     }
 }

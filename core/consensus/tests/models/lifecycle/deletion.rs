@@ -1,41 +1,59 @@
-//! Durable registrations, and the tombstones that `delete` leaves for absent members.
+//! Durable registrations, the record of a deletion, and the tombstones for absent members.
 //!
-//! Every member and bootstrap peer stores one record. A record replaces one with a lower epoch, and
-//! a tombstone replaces the registration of the same epoch. Creation is one step here, because the
-//! `creation` and `confirmation` models cover its races.
+//! Creation is one step here, because the `creation` and `confirmation` models cover its races. So
+//! is the commit of a deletion, because the Raft scripts cover it. Generations are numbered in the
+//! order of their creation, which is also the order of their epochs.
 
 use super::{Set, Steps, bit, breaks, gets_stuck, holds, is_large};
 use crate::models::search::{Model, Step};
 
-const DISCARDED: &str = "a member discards a generation that no operator has deleted";
+const DISCARDED: &str = "a member discards a generation that was not deleted";
 const RECREATED: &str = "a group is created although it has not been deleted";
 
 const MEMBERS: usize = 2;
-/// The quorums of the three bootstrap peers, as indexes into [`DeletionState::records`]. The
-/// members come first in that array.
-const QUORUMS: [[usize; 2]; 3] = [[2, 3], [2, 4], [3, 4]];
+const REGISTRARS: usize = 3;
+const QUORUMS: [[usize; 2]; 3] = [[0, 1], [0, 2], [1, 2]];
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-struct Record {
-    epoch: u8,
-    is_tombstone: bool,
-    generation: u8,
+/// A member or a registrar.
+#[derive(Clone, Copy, Debug, Default, Hash)]
+struct DeletionNode {
+    /// The generation that a member holds, or that a registrar has registered.
+    generation: Option<usize>,
+    /// The deletions that a member has recorded, or those in a registrar's valid tombstones.
+    deleted: Set,
 }
 
 #[derive(Clone, Copy, Debug, Default, Hash)]
 struct DeletionState {
-    /// A member whose record is a registration holds the data of that generation.
-    records: [Option<Record>; MEMBERS + 3],
-    created: u8,
+    members: [DeletionNode; MEMBERS],
+    registrars: [DeletionNode; REGISTRARS],
+    /// The generations in the tombstones of a writer without a ticket. All registrars store them.
+    forged: Set,
+    created: usize,
     deleted: Set,
     broken: Option<&'static str>,
 }
 
 impl DeletionState {
-    /// Returns the generation that `node` holds or knows, unless an operator has deleted it.
-    fn live(&self, node: usize) -> Option<u8> {
-        let record = self.records[node].filter(|record| !record.is_tombstone)?;
-        (self.deleted & bit(record.generation.into()) == 0).then_some(record.generation)
+    /// Returns the generation that `member` holds, unless its deletion is committed.
+    fn live(&self, member: usize) -> Option<usize> {
+        let held = self.members[member].generation;
+        held.filter(|generation| self.deleted & bit(*generation) == 0)
+    }
+
+    /// Records `deleted` on `member`, which then erases its generation if that is among them.
+    fn learn(&mut self, member: usize, deleted: Set) {
+        let was_live = self.live(member).is_some();
+        let node = &mut self.members[member];
+        node.deleted |= deleted;
+        if node
+            .generation
+            .take_if(|it| deleted & bit(*it) != 0)
+            .is_some()
+            && was_live
+        {
+            self.broken = Some(DISCARDED);
+        }
     }
 }
 
@@ -45,15 +63,18 @@ type DeletionAction = (&'static str, usize, usize);
 #[derive(Clone, Copy)]
 struct Deletion {
     deletions: u32,
-    leaves_tombstone: bool,
-    raises_epoch: bool,
+    records_deletion: bool,
+    members_verify: bool,
+    /// Whether a registration stops blocking creations once any tombstone names it.
+    registrars_trust: bool,
     registrations_expire: bool,
 }
 
 const DESIGN: Deletion = Deletion {
     deletions: 2,
-    leaves_tombstone: true,
-    raises_epoch: true,
+    records_deletion: true,
+    members_verify: true,
+    registrars_trust: false,
     registrations_expire: false,
 };
 
@@ -61,40 +82,42 @@ impl Deletion {
     fn create(
         &self,
         member: usize,
-        [p, q]: [usize; 2],
+        quorum: [usize; 2],
         steps: &mut Steps<'_, DeletionState, DeletionAction>,
     ) {
         let from = steps.from;
-        let known = [member, p, q].map(|node| from.records[node]);
-        let latest = known.into_iter().max().flatten();
-        if latest.is_some_and(|record| !record.is_tombstone) {
+        let blocks = |registrar: &usize| {
+            let DeletionNode {
+                generation,
+                deleted,
+            } = from.registrars[*registrar];
+            let trusted = if self.registrars_trust {
+                deleted | from.forged
+            } else {
+                0
+            };
+            generation.is_some_and(|it| (from.members[member].deleted | trusted) & bit(it) == 0)
+        };
+        if from.members[member].generation.is_some() || quorum.iter().any(blocks) {
             return;
         }
-        let record = Record {
-            epoch: latest.map_or(0, |it| it.epoch + u8::from(self.raises_epoch)),
-            is_tombstone: false,
-            generation: from.created,
-        };
-        steps.fair(("create", member, p), |next| {
-            if u32::from(from.created) > from.deleted.count_ones() {
+        steps.fair(("create", member, quorum[0]), |next| {
+            if from.created > from.deleted.count_ones() as usize {
                 next.broken = Some(RECREATED);
             }
-            next.created += 1;
-            for node in [member, p, q] {
-                next.records[node] = Some(record);
+            next.members[member].generation = Some(from.created);
+            for registrar in quorum {
+                next.registrars[registrar].generation = Some(from.created);
             }
+            next.created += 1;
         });
     }
 
-    fn delete(&self, member: usize, next: &mut DeletionState) {
-        let Some(record) = &mut next.records[member] else {
-            return;
-        };
-        next.deleted |= bit(record.generation.into());
-        record.is_tombstone = true;
-        if !self.leaves_tombstone {
-            next.records[member] = None;
-            next.records[MEMBERS..].fill(None);
+    fn delete(&self, member: usize, generation: usize, next: &mut DeletionState) {
+        next.deleted |= bit(generation);
+        next.members[member].generation = None;
+        if self.records_deletion {
+            next.learn(member, bit(generation));
         }
     }
 }
@@ -109,27 +132,39 @@ impl Model for Deletion {
 
     fn steps(&self, from: &DeletionState, found: &mut Vec<Step<DeletionState, DeletionAction>>) {
         let steps = &mut Steps { from, found };
-        for member in 0..MEMBERS {
-            QUORUMS
-                .iter()
-                .for_each(|quorum| self.create(member, *quorum, steps));
-            if from.live(member).is_some() && from.deleted.count_ones() < self.deletions {
-                steps.fault(("delete", member, member), |next| self.delete(member, next));
+        for (member, own) in from.members.iter().enumerate() {
+            for quorum in QUORUMS {
+                self.create(member, quorum, steps);
+            }
+            if let Some(generation) = from.live(member) {
+                steps.fault(("forge", member, member), |next| {
+                    next.forged |= bit(generation)
+                });
+                if from.deleted.count_ones() < self.deletions {
+                    let delete = |next: &mut _| self.delete(member, generation, next);
+                    steps.fault(("delete", member, member), delete);
+                }
+            }
+            let other = 1 - member;
+            steps.fair(("hello", member, other), |next| {
+                let theirs = from.members[other];
+                next.learn(member, theirs.deleted);
+                let joined = theirs.generation.filter(|it| own.deleted & bit(*it) == 0);
+                next.members[member].generation = next.members[member].generation.or(joined);
+            });
+            for (registrar, stored) in from.registrars.iter().enumerate() {
+                steps.fair(("statement", member, registrar), |next| {
+                    next.registrars[registrar].deleted |= own.deleted;
+                    next.registrars[registrar].generation = stored.generation.max(own.generation);
+                });
+                let forged = if self.members_verify { 0 } else { from.forged };
+                let learn = |next: &mut DeletionState| next.learn(member, stored.deleted | forged);
+                steps.fair(("view", member, registrar), learn);
             }
         }
-        for (node, own) in from.records.iter().enumerate() {
-            let records = from.records.iter().enumerate();
-            for (source, record) in records.filter(|(_, record)| *record > own) {
-                steps.fair(("learn", node, source), |next| {
-                    if node < MEMBERS && from.live(node).is_some() {
-                        next.broken = Some(DISCARDED);
-                    }
-                    next.records[node] = *record;
-                });
-            }
-            if node >= MEMBERS && self.registrations_expire {
-                steps.fault(("expire", node, node), |next| next.records[node] = None);
-            }
+        for registrar in (0..REGISTRARS).filter(|_| self.registrations_expire) {
+            let expire = |next: &mut DeletionState| next.registrars[registrar].generation = None;
+            steps.fault(("expire", registrar, registrar), expire);
         }
     }
 
@@ -147,30 +182,33 @@ fn absent_members_discard_exactly_the_deleted_generations() {
     holds(DESIGN);
     if is_large() {
         holds(Deletion {
-            deletions: 6,
+            deletions: 3,
             ..DESIGN
         });
     }
 }
 
 #[test]
-fn without_a_tombstone_an_absent_member_brings_the_group_back() {
+fn without_a_record_an_absent_member_brings_the_group_back() {
     gets_stuck(Deletion {
-        leaves_tombstone: false,
+        records_deletion: false,
         deletions: 1,
         ..DESIGN
     });
 }
 
 #[test]
-fn an_old_tombstone_hides_a_later_group_unless_its_epoch_is_higher() {
-    breaks(
-        RECREATED,
-        Deletion {
-            raises_epoch: false,
-            ..DESIGN
-        },
-    );
+fn an_unverified_tombstone_must_erase_nothing_and_end_no_registration() {
+    let model = Deletion {
+        members_verify: false,
+        ..DESIGN
+    };
+    breaks(DISCARDED, model);
+    let model = Deletion {
+        registrars_trust: true,
+        ..DESIGN
+    };
+    breaks(RECREATED, model);
 }
 
 #[test]

@@ -1,0 +1,86 @@
+//! Only the voters or an operator can delete a group.
+
+use futures_util::future::join_all;
+use smalti_core::groups::{DeleteError, Operation, Stopped};
+use smalti_sim::timeout;
+
+use super::{HOSTS, Numbers, SHOP, ShopSetup, Staff, durable, run, seconds};
+
+#[test]
+fn only_an_operator_can_delete_a_collection_without_a_quorum() {
+    run(
+        ShopSetup {
+            replicas: 5,
+            ..SHOP
+        },
+        async |shop| {
+            let members = ["shop-0", "shop-3", "shop-4"];
+            let maps = join_all(members.map(|host| shop.open(host, "tenant", durable()))).await;
+            maps[0].insert(1, 1).await.unwrap();
+            shop.sleep(5).await;
+            shop.pods.kill(["shop-3", "shop-4"]);
+            shop.sleep(10).await;
+            assert_eq!(maps[0].delete().await, Err(DeleteError::TimedOut));
+            assert_eq!(maps[0].len(), 1);
+
+            let group = shop.group("shop-0", "tenant").unwrap().group;
+            let credentials = durable().credentials("tenant", group);
+            let (operator, member) = (shop.node("shop-1"), shop.node("shop-0").local().id());
+            operator
+                .operate(member, &credentials, Operation::Delete)
+                .await
+                .unwrap();
+            shop.sleep(1).await;
+            assert_eq!(maps[0].status().stopped, Some(Stopped::Deleted));
+
+            // The other two members form a quorum, but must not revive the data.
+            shop.pods.start(["shop-3", "shop-4"]);
+            shop.sleep(10).await;
+            assert!(shop.open("shop-3", "tenant", durable()).await.is_empty());
+        },
+    );
+}
+
+#[test]
+fn a_writer_without_a_ticket_cannot_make_a_later_node_replace_the_collection() {
+    run(
+        ShopSetup {
+            replicas: 7,
+            ..SHOP
+        },
+        async |shop| {
+            let config = || durable().require_ticket(Staff);
+            let members = ["shop-3", "shop-4", "shop-5"];
+            members
+                .iter()
+                .chain(&HOSTS[1..])
+                .for_each(|host| shop.add_ticket(host));
+            let maps = join_all(members.map(|host| shop.open(host, "accounts", config()))).await;
+            maps[0].insert(1, 1).await.unwrap();
+
+            // This node has the keys, and omits the check of its own ticket.
+            let intruder = shop.node("shop-6");
+            let builder = Numbers::builder(&intruder, "accounts").with_config(durable());
+            let _waiting = builder.writer().await.unwrap();
+            shop.sleep(5).await;
+            let group = shop.group("shop-6", "accounts").unwrap().group;
+            let credentials = durable().credentials("accounts", group);
+            let accomplice = shop.node("shop-0");
+            let delete = accomplice.operate(intruder.local().id(), &credentials, Operation::Delete);
+            delete.await.unwrap();
+            shop.pods.stop("shop-6").await;
+
+            shop.control.partition("shop-1", members);
+            let late = shop.node("shop-1");
+            let late = Numbers::builder(&late, "accounts")
+                .with_config(config())
+                .writer()
+                .await
+                .unwrap();
+            assert!(timeout(seconds(20), late.online()).await.is_none());
+            shop.control.repair_all();
+            late.online().await.unwrap();
+            assert!(maps.iter().chain([&late]).all(|map| map.len() == 1));
+        },
+    );
+}

@@ -1,0 +1,132 @@
+//! Nodes host the collections and logs whose names have a prefix.
+
+use smalti_core::collections::{CollectionConfig, Set};
+use smalti_core::groups::{GroupKey, Retention, Stopped};
+use smalti_core::logs::Log;
+
+use super::{HOSTS, Numbers, ORDERS, SHOP, ShopSetup, durable, run};
+
+const ACME: &str = "tenant/acme";
+
+const HOSTING: ShopSetup = ShopSetup {
+    bootstrap: &["shop"],
+    on_start: |network, _| {
+        network.host::<Numbers>("tenant/", durable()).unwrap();
+        network
+            .host::<Numbers>("cache/", CollectionConfig::default())
+            .unwrap();
+        network
+            .host_logs("audit/", durable(), Retention::default())
+            .unwrap();
+        None
+    },
+    ..SHOP
+};
+
+#[test]
+fn unopened_collections_and_logs_survive_the_replacement_of_all_machines() {
+    run(HOSTING, async |shop| {
+        let audit = async |host| {
+            let node = shop.node(host);
+            let builder = Log::<u32>::builder(&node, "audit/acme");
+            builder.with_config(durable()).open().await.unwrap()
+        };
+        let maps = [
+            (ACME, durable()),
+            ("cache/acme", CollectionConfig::default()),
+        ];
+        for (name, config) in maps.clone() {
+            shop.open("shop-0", name, config)
+                .await
+                .insert(1, 1)
+                .await
+                .unwrap();
+        }
+        audit("shop-1").await.append(7).await.unwrap();
+        shop.pods.rolling_update().await.unwrap();
+        shop.pods.surge_update().await.unwrap();
+
+        for (name, config) in maps {
+            assert_eq!(shop.open("shop-4", name, config).await.get(&1), Some(1));
+        }
+        assert_eq!(audit("shop-5").await.read(0).await.unwrap(), 7);
+    });
+}
+
+#[test]
+fn a_host_ignores_other_names_kinds_and_secrets_but_lists_them() {
+    run(HOSTING, async |shop| {
+        let secret = durable().with_secret(GroupKey::from_bytes([1; 32]));
+        let _secret = shop.open("shop-0", "tenant/secret", secret).await;
+        let _other = shop.open("shop-0", "other", durable()).await;
+        let node = shop.node("shop-0");
+        let set = Set::<u32>::builder(&node, "tenant/set").with_config(durable());
+        let _set = set.online_writer().await.unwrap();
+        let _acme = shop.open("shop-0", ACME, durable()).await;
+        shop.sleep(5).await;
+
+        let listed = shop.node("shop-1").list_groups().await;
+        let mut listed: Vec<_> = listed
+            .iter()
+            .map(|it| (it.name.as_deref().unwrap(), it.members.len()))
+            .collect();
+        listed.sort_unstable();
+        let expected = [
+            (ORDERS, 3),
+            ("other", 1),
+            (ACME, 3),
+            ("tenant/secret", 1),
+            ("tenant/set", 1),
+        ];
+        assert_eq!(listed, expected);
+    });
+}
+
+#[test]
+fn hosts_do_not_create_a_deleted_collection_again() {
+    run(HOSTING, async |shop| {
+        let map = shop.open("shop-0", ACME, durable()).await;
+        map.insert(1, 1).await.unwrap();
+        shop.sleep(5).await;
+        shop.pods.kill("shop-2");
+        map.delete().await.unwrap();
+        assert_eq!(map.status().stopped, Some(Stopped::Deleted));
+        shop.pods.start("shop-2");
+        shop.sleep(90).await;
+        assert!(HOSTS.iter().all(|host| shop.group(host, ACME).is_none()));
+
+        drop(map);
+        assert!(shop.open("shop-2", ACME, durable()).await.is_empty());
+        shop.sleep(5).await;
+        assert_eq!(shop.group("shop-0", ACME).unwrap().status.replicas, 3);
+    });
+}
+
+#[test]
+fn a_hosted_collection_without_a_leader_delays_a_start_only_briefly() {
+    run(
+        ShopSetup {
+            bootstrap: &HOSTS,
+            ..HOSTING
+        },
+        async |shop| {
+            shop.open("shop-0", ACME, durable())
+                .await
+                .insert(1, 1)
+                .await
+                .unwrap();
+            shop.sleep(5).await;
+            shop.pods
+                .lose_disks(["shop-1", "shop-2"], super::seconds(1))
+                .await;
+            shop.sleep(40).await;
+            // The process waits for the orders, because it has opened them.
+            let blocks = |name| {
+                shop.group("shop-1", name)
+                    .map(|it| (it.unavailable.is_some(), it.blocks_readiness))
+            };
+            assert_eq!(blocks(ORDERS), Some((true, true)));
+            assert_eq!(blocks(ACME), Some((true, false)));
+        },
+    );
+}

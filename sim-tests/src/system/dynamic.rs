@@ -1,0 +1,200 @@
+//! The groups that are created at run time, and when the contract covers them.
+//!
+//! The contract counts the failures among all servers, so it covers a group only once every server
+//! is one of its replicas. A group is abandoned if it may have lost one of fewer replicas.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::rc::Rc;
+
+use smalti_core::monitoring::GroupMetrics;
+use smalti_sim::{NodeIndex, reached};
+
+use super::contract::{Contract, Probed};
+use super::writes::WriteLedger;
+
+/// The prefix of the maps that are opened on demand, and that every server hosts.
+pub(super) const TENANTS: &str = "tenant/";
+/// The prefix of the map that every other version of the application opens. No server hosts it.
+pub(super) const SEGMENTS: &str = "segments/";
+
+const PASSIVE: &str = "a server was a passive member";
+pub(super) const DELETED: &str = "a tenant was deleted";
+pub(super) const COVERAGE: &[&str] = &[PASSIVE, DELETED];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Stage {
+    /// The group has not been available on all servers yet.
+    New,
+    Established,
+    /// Nothing is required of the group any more.
+    Abandoned,
+    Deleting,
+    /// A deletion has succeeded, so the group must disappear from all servers.
+    Deleted,
+}
+
+pub(super) struct DynamicGroup {
+    pub(super) prefix: &'static str,
+    pub(super) name: String,
+    pub(super) stage: Cell<Stage>,
+    pub(super) writes: WriteLedger,
+    /// The servers that have opened the group and are using it.
+    pub(super) users: RefCell<BTreeSet<NodeIndex>>,
+    /// The servers at the time when the group became established.
+    replicas: RefCell<Vec<NodeIndex>>,
+}
+
+impl DynamicGroup {
+    pub(super) fn is(&self, stage: Stage) -> bool {
+        self.stage.get() == stage
+    }
+}
+
+/// The reason why each group of a server cannot serve, if it cannot.
+type Report = BTreeMap<String, Option<String>>;
+
+#[derive(Default)]
+pub(super) struct DynamicGroups {
+    groups: RefCell<Vec<Rc<DynamicGroup>>>,
+    reports: RefCell<BTreeMap<NodeIndex, Report>>,
+}
+
+impl DynamicGroups {
+    /// Adds a group that no server has opened yet, unless it would be abandoned immediately.
+    pub(super) fn add(
+        &self,
+        prefix: &'static str,
+        contract: &Contract,
+    ) -> Option<Rc<DynamicGroup>> {
+        if contract.lacks_copy() || contract.epoch().is_none() {
+            return None;
+        }
+        let mut groups = self.groups.borrow_mut();
+        let group = Rc::new(DynamicGroup {
+            prefix,
+            name: format!("{prefix}{}", groups.len()),
+            stage: Cell::new(Stage::New),
+            writes: WriteLedger::default(),
+            users: RefCell::default(),
+            replicas: RefCell::default(),
+        });
+        groups.push(group.clone());
+        Some(group)
+    }
+
+    /// Returns the groups with this prefix that are in one of the `stages`.
+    pub(super) fn find(&self, prefix: &str, stages: &[Stage]) -> Vec<Rc<DynamicGroup>> {
+        let is_wanted =
+            |it: &&Rc<DynamicGroup>| it.prefix == prefix && stages.contains(&it.stage.get());
+        self.groups
+            .borrow()
+            .iter()
+            .filter(is_wanted)
+            .cloned()
+            .collect()
+    }
+
+    /// Returns the stage of a group, or `None` if every server opens it at its start.
+    pub(super) fn stage(&self, name: &str) -> Option<Stage> {
+        let groups = self.groups.borrow();
+        groups
+            .iter()
+            .find(|it| it.name == name)
+            .map(|it| it.stage.get())
+    }
+
+    pub(super) fn report(&self, host: NodeIndex, groups: &[GroupMetrics]) {
+        if groups.iter().any(|it| it.status.is_passive) {
+            reached(PASSIVE);
+        }
+        let reason = |it: &GroupMetrics| it.unavailable.as_ref().map(ToString::to_string);
+        let report = groups.iter().map(|it| (it.name.to_string(), reason(it)));
+        self.reports.borrow_mut().insert(host, report.collect());
+    }
+
+    pub(super) fn forget_report(&self, host: NodeIndex) {
+        self.reports.borrow_mut().remove(&host);
+    }
+
+    /// Returns whether any running server is a member of the group `name`.
+    pub(super) fn has_member(&self, name: &str) -> bool {
+        self.reports
+            .borrow()
+            .values()
+            .any(|it| it.contains_key(name))
+    }
+
+    fn serves(&self, host: NodeIndex, name: &str) -> bool {
+        let reports = self.reports.borrow();
+        reports.get(&host).and_then(|it| it.get(name)) == Some(&None)
+    }
+
+    /// Returns whether all groups that the contract covers can serve on `host`.
+    pub(super) fn serves_all(&self, host: NodeIndex) -> bool {
+        let may_fail = |name: &str| self.stage(name).is_some_and(|it| it != Stage::Established);
+        let is_intact = |report: &Report| report.iter().all(|it| it.1.is_none() || may_fail(it.0));
+        let is_missing =
+            |it: &Rc<DynamicGroup>| it.is(Stage::Established) && !self.serves(host, &it.name);
+        self.reports.borrow().get(&host).is_some_and(is_intact)
+            && !self.groups.borrow().iter().any(is_missing)
+    }
+
+    /// Advances the stages, and excuses the outages of the groups that no server needs.
+    pub(super) fn review(&self, contract: &mut Contract, current: &[Probed]) {
+        let hosts = || current.iter().map(|it| it.host);
+        let mut needed = BTreeSet::new();
+        for group in &*self.groups.borrow() {
+            // A new server does not join a group that it neither opens nor hosts.
+            let may_lack_replicas = || {
+                let has_other_hosts = !hosts().eq(group.replicas.borrow().iter().copied());
+                group.prefix == SEGMENTS && (contract.lacks_copy() || has_other_hosts)
+            };
+            let is_everywhere = || hosts().all(|host| self.serves(host, &group.name));
+            let stage = match group.stage.get() {
+                _ if contract.epoch().is_none() => Stage::Abandoned,
+                Stage::New if contract.lacks_copy() => Stage::Abandoned,
+                Stage::New if contract.is_settled() && is_everywhere() => {
+                    group.replicas.replace(hosts().collect());
+                    Stage::Established
+                }
+                Stage::Established if may_lack_replicas() => Stage::Abandoned,
+                stage => stage,
+            };
+            if group.stage.replace(stage) != stage {
+                tracing::info!(
+                    group = group.name,
+                    ?stage,
+                    "a dynamic group has a new stage"
+                );
+            }
+            let has_writer = || {
+                group
+                    .users
+                    .borrow()
+                    .iter()
+                    .any(|host| contract.can_write(*host))
+            };
+            if stage == Stage::Established && (group.prefix == TENANTS || has_writer()) {
+                needed.insert(group.prefix);
+            }
+        }
+        for prefix in [TENANTS, SEGMENTS] {
+            if !needed.contains(prefix) {
+                contract.require_progress(prefix);
+            }
+        }
+    }
+}
+
+impl fmt::Debug for DynamicGroups {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let groups = self.groups.borrow();
+        let stages = groups.iter().map(|it| (&it.name, it.stage.get()));
+        f.debug_map()
+            .entries(stages)
+            .entries(&*self.reports.borrow())
+            .finish()
+    }
+}
