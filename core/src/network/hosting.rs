@@ -10,7 +10,6 @@ use futures_util::future::join_all;
 use smalti_base::id::{GroupId, PeerId, StoreId};
 use smalti_base::time::Duration;
 use smalti_collections::Collection;
-use smalti_discovery::Catalog;
 
 use super::Network;
 use crate::admin::inspection::{ListedGroup, NAME_LEN_MAX, inspect};
@@ -120,7 +119,7 @@ impl Network {
     /// ```
     pub async fn list_groups(&self) -> Vec<ListedGroup> {
         let groups = self.groups();
-        let members = members_by_group(&self.discovery().catalog());
+        let members = groups.members_by_group(&self.discovery().catalog());
         let own = groups.names().into_iter();
         let mut names: Names = own
             .map(|(group, name)| (group, Box::from(&*name)))
@@ -168,17 +167,6 @@ impl Network {
     }
 }
 
-/// Returns the nodes that store the log of each group, including the local node.
-fn members_by_group(catalog: &Catalog) -> BTreeMap<GroupId, Vec<PeerId>> {
-    let mut members: BTreeMap<GroupId, Vec<PeerId>> = BTreeMap::new();
-    for entry in catalog.iter() {
-        for (group, _) in entry.groups().iter().filter(|it| it.1.generation.is_some()) {
-            members.entry(*group).or_default().push(*entry.id());
-        }
-    }
-    members
-}
-
 /// Requests the names of the `wanted` groups from `peer`. Returns `None` if it does not answer.
 async fn request_names(
     groups: &Groups,
@@ -224,7 +212,7 @@ impl GroupHost {
         loop {
             startup.get_or_insert_with(|| self.groups.delay_startup());
             let catalog = watch.current();
-            let members = members_by_group(&catalog);
+            let members = self.groups.members_by_group(&catalog);
             self.learn_local_names(discovery.local_id(), &members);
             self.request_names(discovery.local_id(), &members, &mut requests);
             let has_failed = !self.join_all().await;

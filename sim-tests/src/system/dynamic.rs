@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::rc::Rc;
 
+use smalti_core::groups::Waiting;
 use smalti_core::monitoring::GroupMetrics;
 use smalti_sim::{NodeIndex, reached};
 
@@ -59,6 +60,10 @@ type Report = BTreeMap<String, Option<String>>;
 pub(super) struct DynamicGroups {
     groups: RefCell<Vec<Rc<DynamicGroup>>>,
     reports: RefCell<BTreeMap<NodeIndex, Report>>,
+    /// Whether a server on the bootstrap list has been removed from the deployment.
+    pub(super) lacks_listed_server: Cell<bool>,
+    /// Whether no group can be created until an operator has corrected the bootstrap list (W2).
+    pub(super) is_creation_blocked: Cell<bool>,
 }
 
 impl DynamicGroups {
@@ -68,7 +73,7 @@ impl DynamicGroups {
         prefix: &'static str,
         contract: &Contract,
     ) -> Option<Rc<DynamicGroup>> {
-        if contract.lacks_copy() || contract.epoch().is_none() {
+        if contract.lacks_copy() || contract.epoch().is_none() || self.is_creation_blocked.get() {
             return None;
         }
         let mut groups = self.groups.borrow_mut();
@@ -108,6 +113,12 @@ impl DynamicGroups {
     pub(super) fn report(&self, host: NodeIndex, groups: &[GroupMetrics]) {
         if groups.iter().any(|it| it.status.is_passive) {
             reached(PASSIVE);
+        }
+        let awaits_sync =
+            |it: &GroupMetrics| matches!(it.status.waiting, Some(Waiting::FirstSync { .. }));
+        if self.lacks_listed_server.get() && groups.iter().any(awaits_sync) {
+            reached("a listed server was removed before another one's first sync");
+            self.is_creation_blocked.set(true);
         }
         let reason = |it: &GroupMetrics| it.unavailable.as_ref().map(ToString::to_string);
         let report = groups.iter().map(|it| (it.name.to_string(), reason(it)));
@@ -154,7 +165,9 @@ impl DynamicGroups {
             let is_everywhere = || hosts().all(|host| self.serves(host, &group.name));
             let stage = match group.stage.get() {
                 _ if contract.epoch().is_none() => Stage::Abandoned,
-                Stage::New if contract.lacks_copy() => Stage::Abandoned,
+                Stage::New if contract.lacks_copy() || self.is_creation_blocked.get() => {
+                    Stage::Abandoned
+                }
                 Stage::New if contract.is_settled() && is_everywhere() => {
                     group.replicas.replace(hosts().collect());
                     Stage::Established

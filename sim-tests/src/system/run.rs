@@ -252,6 +252,10 @@ impl SystemRun {
                 contract.record_fault(&event.fault);
                 faults += 1;
             }
+            let last_listed = NodeIndex(self.setup.replicas as u32 - 1);
+            let is_removed =
+                self.setup.lists_servers && current.iter().all(|it| it.host != last_listed);
+            self.dynamic.lacks_listed_server.set(is_removed);
             self.dynamic.review(&mut contract, &current);
             if let Err(violation) = contract.advance(control.elapsed(), &current) {
                 panic!("{violation}");

@@ -1,5 +1,6 @@
 //! The readiness of a node, and the redundancy of its groups.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -126,10 +127,12 @@ impl Groups {
 
     /// Ends each member that has neither a handle nor a generation, unless it can join one.
     fn abandon_unused_groups(&self) {
-        for joined in self.members().values() {
-            let is_unused =
-                joined.usage.dropped.is_cancelled() && joined.is_advertised == Some(false);
-            if is_unused && joined.status.get().generation.is_none() {
+        let existing = LazyCell::new(|| self.members_by_group(&self.0.discovery.catalog()));
+        for (group, joined) in &*self.members() {
+            if joined.usage.dropped.is_cancelled()
+                && joined.status.get().generation.is_none()
+                && !existing.contains_key(group)
+            {
                 // Sending fails only if the member has ended.
                 let _ = joined.events.send(Event::Abandon);
             }

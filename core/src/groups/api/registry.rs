@@ -319,6 +319,25 @@ impl Groups {
             .collect()
     }
 
+    /// Returns the nodes that store the log of each group, including the local node. The entry of a
+    /// failed node can still list a generation that was deleted, which is omitted.
+    pub(crate) fn members_by_group(&self, catalog: &Catalog) -> BTreeMap<GroupId, Vec<PeerId>> {
+        let deletions = self.0.resources.deletions();
+        let mut members: BTreeMap<GroupId, Vec<PeerId>> = BTreeMap::new();
+        for entry in catalog.iter() {
+            for (group, info) in entry.groups() {
+                let is_deleted = |it| deletions.get(group).is_some_and(|all| all.contains(&it));
+                if info
+                    .generation
+                    .is_some_and(|it| !is_deleted(Generation(it)))
+                {
+                    members.entry(*group).or_default().push(*entry.id());
+                }
+            }
+        }
+        members
+    }
+
     pub(crate) fn is_passive(&self, group: GroupId) -> bool {
         self.members().get(&group).is_some_and(|it| it.is_passive)
     }
@@ -390,13 +409,17 @@ impl Groups {
             if !self.has_tickets(gate.as_ref(), self.0.local).await {
                 return Err(OperationRefused::NotAMember);
             }
-            // The operator can send the command to any node. If this node has no generation and is
+            // The operator can send the command to any node. If this node has no data and is
             // only waiting for the group, it must keep waiting after the deletion, like the other
             // waiting nodes.
-            let generation = self
+            let has_data = |status: GroupStatus| status.generation.is_some() || status.is_suspended;
+            let after = match self
                 .status_and_access(group)
-                .and_then(|(it, _)| it.generation);
-            let after = generation.map_or(AfterDelete::KeepWaiting, |_| AfterDelete::Stop);
+                .is_some_and(|it| has_data(it.0))
+            {
+                true => AfterDelete::Stop,
+                false => AfterDelete::KeepWaiting,
+            };
             let stored = self.0.creation.delete(group, after);
             let stored = self
                 .0

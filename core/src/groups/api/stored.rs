@@ -20,6 +20,7 @@ use super::builder::COMMAND_TIMEOUT;
 use super::join::{JoinOptions, Joiner, LocalReplica, Storage};
 use super::registry::Groups;
 use crate::groups::state::passive::PassiveState;
+use crate::groups::worker::inbox::Event;
 use crate::groups::{JoinError, Retention};
 use crate::store::{GroupStore, retry_reading};
 use crate::tickets::Validators;
@@ -43,6 +44,8 @@ pub(super) struct GroupDescriptor {
     preference: LeadershipPreference,
     max_voters: u32,
     min_replicas: u32,
+    /// Whether the store holds only the record of a deletion.
+    is_deleted: bool,
 }
 
 impl GroupDescriptor {
@@ -67,6 +70,7 @@ impl GroupDescriptor {
             preference: replica.preference,
             max_voters: options.config.max_voters,
             min_replicas: options.config.min_replicas,
+            is_deleted: false,
         })
     }
 
@@ -97,7 +101,17 @@ impl GroupDescriptor {
             version: 0,
             shared: None,
         };
-        options.join(replica).await.map(drop)
+        let membership = options.join(replica).await?;
+        if self.is_deleted {
+            membership.send_event(Event::RewriteRecord);
+        }
+        Ok(())
+    }
+
+    fn encode(&self) -> Bytes {
+        wire::encode(self)
+            .expect("keys and numbers can be encoded")
+            .into()
     }
 }
 
@@ -140,8 +154,7 @@ impl Groups {
         group: GroupId,
         descriptor: Option<GroupDescriptor>,
     ) {
-        let encode = |it| Bytes::from(wire::encode(&it).expect("keys and numbers can be encoded"));
-        let encoded = descriptor.map(encode);
+        let encoded = descriptor.as_ref().map(GroupDescriptor::encode);
         store.set_descriptor(encoded.clone().unwrap_or_default());
         let mut descriptors = self.0.stored.descriptors.lock().ignore_poison();
         match encoded {
@@ -196,7 +209,8 @@ impl Groups {
         group: GroupId,
         is_deleted: bool,
     ) -> Result<(), StorageError> {
-        self.0
+        let encoded = self
+            .0
             .stored
             .descriptors
             .lock()
@@ -205,6 +219,10 @@ impl Groups {
         self.0.resources.set_damaged(group, false);
         if !is_deleted {
             return store.forget().await;
+        }
+        if let Some(Ok(mut descriptor)) = encoded.map(|it| wire::decode::<GroupDescriptor>(&it)) {
+            descriptor.is_deleted = true;
+            store.set_descriptor(descriptor.encode());
         }
         retry_reading(&self.0.tasks, || store.sync()).await?;
         let mut deleted = self.0.stored.deleted.lock().ignore_poison();

@@ -96,6 +96,8 @@ pub(in crate::groups) enum Event {
     Restart,
     /// Ends the member if it stores no data.
     Abandon,
+    /// Ends a member that should store only the record of a deletion, even if that is damaged.
+    RewriteRecord,
 }
 
 /// A request to leave the group. The worker holds the request until it is refused or the worker

@@ -397,6 +397,8 @@ impl GroupWorker {
                 Input::Restart
             }
             Event::Abandon => Input::Abandon,
+            Event::RewriteRecord if self.parts.machine.status().generation.is_some() => return,
+            Event::RewriteRecord => Input::ForceDelete,
             Event::TransferLeadership(target, reply) => {
                 if !self.transfers.request(target, reply) {
                     return;
@@ -660,6 +662,7 @@ impl GroupWorker {
                 let GroupWorkerParts {
                     creation, group, ..
                 } = &self.parts;
+                self.parts.resources.record_deletions(*group, *deletions);
                 creation.send(*group, GroupInput::Deleted(deletions));
             }
             Output::Event(event) => self.event(event),

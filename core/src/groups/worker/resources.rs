@@ -1,16 +1,19 @@
 //! The disk and the memory that the groups of a node share.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Mutex;
 
 use smalti_base::id::GroupId;
 use smalti_base::sync::IgnorePoison;
-use smalti_consensus::{DiskLimits, NodeLimits};
+use smalti_consensus::{Deletions, DiskLimits, NodeLimits};
 
 use crate::groups::status::metrics::DiskMetrics;
 use crate::store::Store;
 use crate::store::events::budget::EventBudget;
 use crate::watch;
+
+/// The number of deleted groups that a running node remembers.
+const DELETIONS_MAX: usize = 256;
 
 /// The default memory budget in bytes.
 pub(crate) const CACHE_BYTES: u64 = 32 << 20;
@@ -27,6 +30,8 @@ pub(in crate::groups) struct NodeResources {
     disk: Mutex<DiskMetrics>,
     /// The groups with unrepaired damage. A member can restart before it has repaired its damage.
     damaged: Mutex<BTreeSet<GroupId>>,
+    /// The deletions that the node has learned of, the oldest first.
+    deletions: Mutex<VecDeque<(GroupId, Deletions)>>,
 }
 
 impl NodeResources {
@@ -39,6 +44,7 @@ impl NodeResources {
             cache_share: watch::Sender::new(cache_bytes),
             disk: Mutex::default(),
             damaged: Mutex::default(),
+            deletions: Mutex::default(),
         }
     }
 
@@ -82,6 +88,25 @@ impl NodeResources {
             disk.repairs += repaired;
         });
         verified.is_ok()
+    }
+
+    pub(super) fn record_deletions(&self, group: GroupId, deletions: Deletions) {
+        let mut known = self.deletions.lock().ignore_poison();
+        known.retain(|(other, _)| *other != group);
+        if known.len() == DELETIONS_MAX {
+            known.pop_front();
+        }
+        known.push_back((group, deletions));
+    }
+
+    /// Returns the groups that were deleted recently, each with its deleted generations.
+    pub(in crate::groups) fn deletions(&self) -> BTreeMap<GroupId, Deletions> {
+        self.deletions
+            .lock()
+            .ignore_poison()
+            .iter()
+            .copied()
+            .collect()
     }
 
     pub(super) fn is_damaged(&self, group: GroupId) -> bool {

@@ -257,7 +257,10 @@ impl Workload for DynamicWorkload {
             return Ok(());
         }
         let groups = &self.run.dynamic;
-        let is_done = || groups.find(TENANTS, &[Stage::Established]).len() == TENANTS_MAX;
+        let is_done = || {
+            groups.find(TENANTS, &[Stage::Established]).len() == TENANTS_MAX
+                || groups.is_creation_blocked.get()
+        };
         let goal = "all servers host all tenants";
         self.run.eventually(control, goal, is_done, || groups).await
     }
