@@ -207,6 +207,7 @@ impl GroupHost {
     async fn run(mut self, discovery: Discovery, startup: Arc<()>) {
         let runtime = self.groups.tasks().runtime().clone();
         let (mut watch, mut timer) = (discovery.catalog_watch(), Timer::new(runtime.clone()));
+        let mut ended = self.groups.watch_ended_members();
         let (mut requests, mut startup) = (FutureSet::default(), Some(startup));
         let (mut uncertainty, mut deadline) = ((false, false), runtime.now());
         loop {
@@ -228,6 +229,14 @@ impl GroupHost {
             startup.take_if(|_| current == (false, false) || now >= deadline);
             let retry_at = has_failed.then(|| now + REQUEST_TIMEOUT);
             let wake_at = retry_at.or(startup.is_some().then_some(deadline));
+            // The application can cancel a join that the host has relied on. The host's own failed
+            // join must wait for the timer.
+            let member_ended = async {
+                match has_failed {
+                    true => std::future::pending().await,
+                    false => ended.changed().await,
+                }
+            };
             crate::select! {
                 (peer, names) = requests.next() => {
                     self.asked.remove(&peer);
@@ -237,6 +246,7 @@ impl GroupHost {
                 },
                 // Fails only if the node shuts down.
                 changed = watch.changed() => if changed.is_err() { return },
+                _ = member_ended => {},
                 _ = timer.until(wake_at.map(|at| (at, "host groups"))) => {},
             }
         }
@@ -257,6 +267,7 @@ impl GroupHost {
         let id_of = |name| self.builder(StoreId::named(name))?.group_id();
         if name.len() <= NAME_LEN_MAX && name.starts_with(&self.prefix) && id_of(name) == Ok(group)
         {
+            tracing::debug!(group = name, "found a group to host");
             self.hosted.insert(group, StoreId::from(name));
         } else {
             self.refutations.entry(group).or_default().insert(peer);

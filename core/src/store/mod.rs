@@ -47,26 +47,26 @@ use crate::watch;
 pub(crate) const RETRY_DELAYS: Backoff =
     Backoff::exponential(Duration::from_millis(50), Duration::from_secs(1));
 
-/// The number of attempts to open stored data, which take about ten seconds.
-const OPEN_ATTEMPTS: u32 = 15;
+/// The number of attempts of [`retry_briefly`], which take about ten seconds.
+const BRIEF_ATTEMPTS: u32 = 15;
 
-/// Runs `open`, and repeats it for a limited time while the disk fails.
-pub(crate) async fn retry_reading<T, F: Future<Output = Result<T, StorageError>>>(
+/// Runs `attempt`, and repeats it for a limited time while the disk fails.
+pub(crate) async fn retry_briefly<T, F: Future<Output = Result<T, StorageError>>>(
     tasks: &Tasks,
-    mut open: impl FnMut() -> F,
+    mut attempt: impl FnMut() -> F,
 ) -> Result<T, StorageError> {
     let runtime = tasks.runtime();
-    for retries in 0..OPEN_ATTEMPTS - 1 {
-        match open().await {
+    for retries in 0..BRIEF_ATTEMPTS - 1 {
+        match attempt().await {
             Err(error) if is_transient(&error) => {
-                warn_limited!(tasks, %error, "failed to open stored data; retrying");
+                warn_limited!(tasks, %error, "failed to access stored data; retrying");
             }
             result => return result,
         }
         let due = runtime.now() + RETRY_DELAYS.nth(retries);
-        runtime.sleep_until(due, "open stored data").await;
+        runtime.sleep_until(due, "retry a disk operation").await;
     }
-    open().await
+    attempt().await
 }
 
 /// A callback that receives the id of a group's last durable write after each sync. All earlier

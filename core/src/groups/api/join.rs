@@ -32,7 +32,7 @@ use crate::groups::worker::{GroupWorker, GroupWorkerParts, WorkerExit};
 use crate::meters::GroupMeter;
 use crate::runtime::{BoxFuture, run_blocking};
 use crate::store::events::reader::EventStore;
-use crate::store::{GroupStore, retry_reading};
+use crate::store::{GroupStore, retry_briefly};
 use crate::task::Tasks;
 use crate::task::events::BACKLOG;
 use crate::tickets::{Gate, Validators};
@@ -467,7 +467,7 @@ impl JoinOptions {
             let mailbox = mailbox.clone();
             store.open(group, Box::new(move |result| mailbox.stored(result)))
         };
-        match retry_reading(&self.groups.0.tasks, open).await {
+        match retry_briefly(&self.groups.0.tasks, open).await {
             Ok((store, recovered)) if is_durable => Ok((Some(store), recovered)),
             // Refuse to run a stored group in memory. The node would forget its votes and the
             // entries that it has acknowledged.
@@ -508,6 +508,6 @@ impl Drop for RegistryGuard {
         self.groups.0.creation.leave(self.group);
         self.groups.unregister(self.group);
         self.ended.send_replace(true);
-        self.groups.0.stored.changed.notify_one();
+        self.groups.0.member_ended.send_replace(());
     }
 }

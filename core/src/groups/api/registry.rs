@@ -91,6 +91,7 @@ pub(in crate::groups) struct GroupsShared {
     members: Mutex<BTreeMap<GroupId, JoinedGroup>>,
     /// Notified when a group is added.
     added: Notify,
+    pub(super) member_ended: watch::Sender<()>,
     shutdown: CancellationToken,
 }
 
@@ -181,6 +182,7 @@ pub(crate) fn start(setup: GroupsSetup<'_>) -> Groups {
         unhosted: Mutex::default(),
         members: Mutex::default(),
         added: Notify::new(),
+        member_ended: watch::Sender::new(()),
         shutdown: CancellationToken::new(),
     }));
     tasks.spawn("surroundings of groups", groups.clone().watch_catalog());
@@ -336,6 +338,11 @@ impl Groups {
             }
         }
         members
+    }
+
+    /// Returns a receiver that changes whenever a member has ended or a join has failed.
+    pub(crate) fn watch_ended_members(&self) -> watch::Receiver<()> {
+        self.0.member_ended.subscribe()
     }
 
     pub(crate) fn is_passive(&self, group: GroupId) -> bool {

@@ -14,7 +14,6 @@ use smalti_base::time::Duration;
 use smalti_base::wire;
 use smalti_consensus::keys::{GroupKey, WriteAccess, WriteKey, WriteVerifier};
 use smalti_consensus::{LeadershipPreference, StorageError};
-use tokio::sync::Notify;
 
 use super::builder::COMMAND_TIMEOUT;
 use super::join::{JoinOptions, Joiner, LocalReplica, Storage};
@@ -22,7 +21,7 @@ use super::registry::Groups;
 use crate::groups::state::passive::PassiveState;
 use crate::groups::worker::inbox::Event;
 use crate::groups::{JoinError, Retention};
-use crate::store::{GroupStore, retry_reading};
+use crate::store::{GroupStore, retry_briefly};
 use crate::tickets::Validators;
 
 /// The time that the application has to open a group before the node starts a passive member.
@@ -121,8 +120,6 @@ pub(super) struct StoredGroups {
     descriptors: Mutex<BTreeMap<GroupId, Bytes>>,
     /// The groups of which the store holds only the record of a deletion, the oldest first.
     deleted: Mutex<VecDeque<GroupId>>,
-    /// Notified when a member has ended.
-    pub(super) changed: Notify,
 }
 
 impl StoredGroups {
@@ -131,7 +128,6 @@ impl StoredGroups {
         Self {
             descriptors: Mutex::new(usable.collect()),
             deleted: Mutex::default(),
-            changed: Notify::new(),
         }
     }
 }
@@ -174,6 +170,7 @@ impl Groups {
     /// Starts a passive member for each stored group that has no member. Apart from the start of
     /// the node, this is necessary if a join has stopped a member and has then failed.
     pub(super) async fn resume_stored_groups(self) {
+        let mut ended = self.watch_ended_members();
         loop {
             self.sleep(PASSIVE_DELAY, "resume stored groups").await;
             for (group, encoded) in self.groups_to_resume() {
@@ -198,7 +195,8 @@ impl Groups {
                     }
                 }
             }
-            self.0.stored.changed.notified().await;
+            // This task owns the sender too, so the call cannot fail.
+            let _ = ended.changed().await;
         }
     }
 
@@ -224,7 +222,7 @@ impl Groups {
             descriptor.is_deleted = true;
             store.set_descriptor(descriptor.encode());
         }
-        retry_reading(&self.0.tasks, || store.sync()).await?;
+        retry_briefly(&self.0.tasks, || store.sync()).await?;
         let mut deleted = self.0.stored.deleted.lock().ignore_poison();
         deleted.push_back(group);
         // The lock orders the removal before any join, which first takes its group off the list.

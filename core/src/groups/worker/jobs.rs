@@ -1,7 +1,7 @@
 //! Runs the jobs of a group's state machine. The state machine decides when each job starts.
 
 use std::io;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use smalti_base::Machine;
 use smalti_base::sync::IgnorePoison;
@@ -14,7 +14,7 @@ use crate::groups::error::Stopped;
 use crate::groups::state::guarded::GuardedState;
 use crate::runtime::{BoxFuture, run_blocking};
 use crate::store::verification::Verification;
-use crate::store::{RETRY_DELAYS, files};
+use crate::store::{RETRY_DELAYS, files, retry_briefly};
 use crate::task::future_set::FutureSet;
 use crate::task::warn_limited;
 
@@ -156,10 +156,10 @@ impl GroupWorker {
         let (runtime, disk) = (parts.tasks.runtime(), parts.data_dir.clone());
         let group = (parts.group, &*parts.name);
         let info = BackupInfo::new(group, self.signature, runtime.wall(), &replaced, 0..0);
-        let write = move || {
-            let disk = disk.ok_or(io::ErrorKind::NotFound)?;
+        let write = Arc::new(move || {
+            let disk = disk.as_ref().ok_or(io::ErrorKind::NotFound)?;
             let file = info.file_name();
-            files::replace(&*disk, &file, &info.encode_with(replaced.state))?;
+            files::replace(&**disk, &file, &info.encode_with(replaced.state.clone()))?;
             let (group, directory) = (info.name(), disk.describe());
             tracing::warn!(
                 %group,
@@ -168,10 +168,18 @@ impl GroupWorker {
                 "backed up state before replacing it"
             );
             io::Result::Ok(())
-        };
-        run_blocking(&**runtime, "write a backup", move || match write() {
-            Ok(()) => JobResult::BackupWritten,
-            Err(error) => JobResult::Failed(files::disk_error(&error, "writing a backup")),
+        });
+        let tasks = parts.tasks.clone();
+        Box::pin(async move {
+            let attempt = || {
+                let write = write.clone();
+                let write =
+                    move || write().map_err(|it| files::disk_error(&it, "writing a backup"));
+                let written = run_blocking(&**tasks.runtime(), "write a backup", write);
+                async { written.await.unwrap_or(Err(StorageError::Closed)) }
+            };
+            let written = retry_briefly(&tasks, attempt).await;
+            Some(written.map_or_else(JobResult::Failed, |()| JobResult::BackupWritten))
         })
     }
 

@@ -253,7 +253,7 @@ impl NetworkBuilder {
             });
         };
         let open = || runtime.open_store(directory.clone(), self.network, configured_key.clone());
-        let opened = crate::store::retry_reading(tasks, open).await?;
+        let opened = crate::store::retry_briefly(tasks, open).await?;
         let descriptors = opened.storage.descriptors();
         let store = Store::new(tasks, opened.storage);
         config.remembered = known_peers::read(&**runtime, opened.disk.clone()).await;
