@@ -39,7 +39,7 @@ fn act(cluster: &mut CreationCluster, script: &mut Script<'_>) {
             cluster.nodes[node].settings.storage = storage;
             cluster.open(node, Claim::Candidate);
         }
-        3 => cluster.group_input(node, GroupInput::ForceDelete),
+        3 => cluster.group_input(node, GroupInput::ForceDelete(None)),
         4 => cluster.leave(node),
         5 if script.below(2) == 0 => cluster.input(node, Input::Disconnected(peer)),
         5 => cluster.input(node, Input::SessionClosed(peer)),

@@ -291,7 +291,7 @@ fn remedies(run: &SystemRun, network: &Network) -> impl Iterator<Item = Operator
         let stage = run.dynamic.stage(&group.name);
         let operation = match group.unavailable? {
             _ if stage == Some(Stage::Abandoned) => Operation::Delete,
-            _ if stage.is_some() => return None,
+            _ if stage.is_some_and(|it| it != Stage::Established) => return None,
             Unavailable::QuorumLost(_) => Operation::Recover,
             Unavailable::Conflict(conflict) => Operation::Resolve(conflict.active),
             Unavailable::Forming(_) => Operation::Create,

@@ -75,8 +75,7 @@ impl SystemSetup {
             skips_bootstrap_wait: chance(rng, 800_000) && (!lists_servers || replicas == 3),
             has_shipped_settings,
             command_timeout: (!has_shipped_settings).then_some(command_timeout),
-            // The slowest disks can sustain the writes of five servers.
-            pace: between(rng, SECOND / 2, 2 * SECOND) * replicas.max(5) as u32 / 5,
+            pace: between(rng, SECOND / 2, 2 * SECOND),
             has_blocking_apply: chance(rng, 250_000),
             has_disk_faults: chance(rng, 600_000) && storage == Storage::Durable,
             features,

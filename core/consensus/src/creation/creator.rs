@@ -50,7 +50,7 @@ enum ForcedCreation {
 /// An operator's deletion, which needs no quorum of the voters.
 #[derive(Debug)]
 enum Deletion {
-    Requested,
+    Requested(Option<Generation>),
     Sent(Box<Tombstone>),
 }
 
@@ -183,7 +183,9 @@ impl Creator {
             }
             GroupInput::Force { .. } => {}
             GroupInput::Restored => self.forced = self.forced.map(|_| ForcedCreation::Complete),
-            GroupInput::ForceDelete => drop(self.deletion.get_or_insert(Deletion::Requested)),
+            GroupInput::ForceDelete(own) => {
+                self.deletion.get_or_insert(Deletion::Requested(own));
+            }
             GroupInput::Deleted(deletions) => self.publish(now, &deletions),
             GroupInput::Verified(deletions) => self.accept(now, &deletions),
         }
@@ -429,8 +431,9 @@ impl Creator {
     }
 
     fn tombstone(&self) -> Option<Tombstone> {
-        let (epoch, generations) = match &self.claim {
-            Claim::Member(own) => (own.epoch, [&[own.generation], &own.replaces[..]].concat()),
+        let (epoch, generations) = match (&self.claim, &self.deletion) {
+            (Claim::Member(own), _) => (own.epoch, [&[own.generation], &own.replaces[..]].concat()),
+            (Claim::None, Some(Deletion::Requested(Some(own)))) => (0, vec![*own]),
             _ => self
                 .registered()
                 .map(|(epoch, generations)| (epoch, generations.to_vec()))?,

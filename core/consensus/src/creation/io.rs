@@ -158,8 +158,9 @@ pub enum GroupInput {
     },
     /// The restore of a forced creation has succeeded.
     Restored,
-    /// An operator deletes the group without a quorum of its voters.
-    ForceDelete,
+    /// An operator deletes the group without a quorum of its voters. The argument is the node's
+    /// generation, which it does not claim if it has lost its log.
+    ForceDelete(Option<Generation>),
     /// The group's state machine knows of these deletions. The node publishes a tombstone for any
     /// that it has not learned from a tombstone.
     Deleted(Box<Deletions>),

@@ -498,7 +498,7 @@ fn a_tombstone_reaches_absent_members_and_stale_peers() {
     cluster.make_durable();
     create(&mut cluster, 3);
     cluster.partition(&[2], &[3]);
-    cluster.group_input(3, GroupInput::ForceDelete);
+    cluster.group_input(3, GroupInput::ForceDelete(None));
     cluster.run(1.0);
     assert!(
         cluster.nodes[3]
@@ -525,7 +525,7 @@ fn an_unverified_tombstone_ends_no_registration() {
         cluster.make_durable();
         cluster.nodes[4].distrusts_tombstones = true;
         create(&mut cluster, 3);
-        cluster.group_input(3, GroupInput::ForceDelete);
+        cluster.group_input(3, GroupInput::ForceDelete(None));
         cluster.run(1.0);
         cluster.leave(3);
         cluster.open(4, Claim::Candidate);

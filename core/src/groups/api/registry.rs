@@ -419,13 +419,11 @@ impl Groups {
             // The operator can send the command to any node. If this node has no data and is
             // only waiting for the group, it must keep waiting after the deletion, like the other
             // waiting nodes.
-            let has_data = |status: GroupStatus| status.generation.is_some() || status.is_suspended;
-            let after = match self
-                .status_and_access(group)
-                .is_some_and(|it| has_data(it.0))
-            {
-                true => AfterDelete::Stop,
-                false => AfterDelete::KeepWaiting,
+            let after = match self.status_and_access(group) {
+                Some((it, _)) if it.generation.is_some() || it.is_suspended => {
+                    AfterDelete::Stop(it.generation)
+                }
+                _ => AfterDelete::KeepWaiting,
             };
             let stored = self.0.creation.delete(group, after);
             let stored = self

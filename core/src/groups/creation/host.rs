@@ -264,10 +264,14 @@ impl driver::MachineHost for CreationHost {
             }
             Event::Delete(group, after, done) => {
                 let joined = self.groups.get_mut(&group)?;
-                joined.stops |= after == AfterDelete::Stop;
+                let generation = match after {
+                    AfterDelete::Stop(generation) => generation,
+                    AfterDelete::KeepWaiting => None,
+                };
+                joined.stops |= after != AfterDelete::KeepWaiting;
                 joined.deletions.retain(|it| !it.is_closed());
                 joined.deletions.push(done);
-                Some(Input::Group(group, GroupInput::ForceDelete))
+                Some(Input::Group(group, GroupInput::ForceDelete(generation)))
             }
             Event::Opened(link, role) => self.opened(*link, role),
             Event::Message(id, message, _permit) if self.is_current(id) => {

@@ -79,8 +79,8 @@ impl Setup {
 /// The behaviour of this node once the deletion that it has requested is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AfterDelete {
-    /// The group stops on this node.
-    Stop,
+    /// The group stops on this node, which has this generation unless its data is damaged.
+    Stop(Option<smalti_consensus::Generation>),
     /// The node continues to wait for the group, which can now be created again.
     KeepWaiting,
 }

@@ -21,6 +21,10 @@ use crate::store::snapshots::{SnapshotFiles, StagedSnapshot, StoredSnapshot};
 /// The number of bytes after which a step of a verification ends, so that writes can continue.
 const VERIFY_LEN: u64 = 256 << 10;
 
+/// The maximum number of entries in one step of a verification. Each entry is a separate read, and
+/// the writes of all groups wait for the step.
+const VERIFY_ENTRIES: usize = 32;
+
 /// The parts of a damaged group that were loaded.
 struct Salvage {
     hard_state: HardState,
@@ -337,8 +341,9 @@ impl StoredGroup {
             ..Verified::default()
         };
         let indexes = self.head.log.iter();
-        for index in indexes.flat_map(|(first, last)| from.max(*first).0..=last.0) {
-            if verified.len >= VERIFY_LEN {
+        let indexes = indexes.flat_map(|(first, last)| from.max(*first).0..=last.0);
+        for (count, index) in indexes.enumerate() {
+            if verified.len >= VERIFY_LEN || count == VERIFY_ENTRIES {
                 verified.next = Some(VerifyCursor::Entries(Index(index)));
                 break;
             }
