@@ -31,8 +31,8 @@ pub enum JoinError {
     /// The group id does not depend on the state machine, so this error also occurs if two state
     /// machines use the same key.
     #[error(
-        "this node is in group {} already; clone its handle or leave it first. The group id does \
-         not depend on the state machine, so use a separate key for each state machine",
+        "this node is in group {} already; clone its handle instead of opening it again, or use \
+         a separate key for each state machine",
         .0.short()
     )]
     AlreadyJoined(GroupId),

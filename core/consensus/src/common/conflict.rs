@@ -30,6 +30,8 @@ pub struct LastWrite {
     pub generation: Generation,
     /// The position of the entry.
     pub at: Position,
+    /// The last write of an earlier term in the same log, or [`Position::ZERO`] if it is unknown.
+    pub earlier: Position,
 }
 
 /// The properties of a generation that decide a conflict, at one position of its log.
@@ -90,6 +92,7 @@ impl Summary {
         let own = LastWrite {
             generation: self.generation,
             at: self.last_write,
+            earlier: Position::ZERO,
         };
         Some(own)
             .filter(|it| it.at != Position::ZERO)
@@ -109,11 +112,12 @@ impl Summary {
         // Otherwise, both generations must have inherited their writes from the same ancestor.
         // Comparing the indexes of their last inherited writes is not enough, because an inherited
         // entry may never have been committed. The terms must be equal too, which proves that the
-        // logs are identical up to the lower index.
+        // logs are identical up to the lower index. A survivor that was the last leader often has
+        // uncommitted writes of a later term, so its preceding term is compared too.
         self.inherited.is_some_and(|ours| {
-            let is_prefix = theirs.at.term == ours.at.term && theirs.at.index <= ours.at.index;
+            let covers = |it: Position| theirs.at.term == it.term && theirs.at.index <= it.index;
             ours.generation == theirs.generation
-                && (is_prefix || mutant!(config, LateWritesIgnored))
+                && (covers(ours.at) || covers(ours.earlier) || mutant!(config, LateWritesIgnored))
         })
     }
 
@@ -324,6 +328,20 @@ mod tests {
         ] {
             assert_eq!(decisions(created(1, last_write), child), (decision, Stay));
         }
+    }
+
+    #[test]
+    fn a_parent_yields_to_a_recovery_that_has_uncommitted_writes_of_a_later_term() {
+        let mut child = recovered(created(1, at(3, 9)), at(4, 12));
+        child.inherited = child.inherited.map(|it| LastWrite {
+            earlier: at(2, 7),
+            ..it
+        });
+        assert_eq!(decisions(created(1, at(2, 7)), child), (Switch, Stay));
+        assert_eq!(
+            decisions(created(1, at(2, 8)), child),
+            (AwaitOperator, Stay)
+        );
     }
 
     #[test]

@@ -254,17 +254,14 @@ impl Raft {
         };
         let voters = configuration.voters.iter();
         let voters = voters.map(|voter| contender(voter, self.rank_of_voter(ctx, now, voter)));
-        let probation = PROBATION_TIMEOUTS * self.config.election_timeout;
         let learners = leading.progress.iter().filter_map(|(member, progress)| {
             let is_willing = !configuration.is_voter(member)
                 && self.is_willing(ctx, member)
                 && self.is_reachable(ctx, now, member)
                 && self.could_vote(progress);
-            let since = progress.caught_up_since.filter(|_| is_willing)?;
-            let is_proven = now.since(since) >= probation || self.demotions(ctx, member) == 0;
-            Some(match is_proven {
-                true => contender(member, Rank::Learner),
-                false => contender(member, Rank::OnProbation),
+            is_willing.then(|| match self.is_on_probation(ctx, now, member) {
+                true => contender(member, Rank::OnProbation),
+                false => contender(member, Rank::Learner),
             })
         });
         let mut all: Vec<Contender> = voters.chain(learners).collect();
@@ -375,6 +372,14 @@ impl Raft {
         counts.fold(0, u32::saturating_add)
     }
 
+    /// Returns whether the learner `member` was demoted, and has not stayed caught up for long.
+    fn is_on_probation(&self, ctx: &Context, now: Instant, member: &Member) -> bool {
+        let progress = self.leader_state().and_then(|it| it.progress.get(member));
+        let probation = PROBATION_TIMEOUTS * self.config.election_timeout;
+        let since = progress.and_then(|it| it.caught_up_since);
+        self.demotions(ctx, member) > 0 && since.is_none_or(|it| now.since(it) < probation)
+    }
+
     // ---- Members that start, stop or leave ----
 
     /// Notifies each starting, stopping or leaving member once the voter changes that it waits for
@@ -397,9 +402,8 @@ impl Raft {
                 }
                 Intent::Starting if votes => is_stable,
                 Intent::Starting => {
-                    // The group tolerates fewer failures until the probations have ended.
-                    let is_delayed =
-                        self.is_change_ahead(ctx, now) && !mutant!(self.config, ReadyOnProbation);
+                    let is_delayed = self.awaits_probation(ctx, now, &member)
+                        && !mutant!(self.config, ReadyOnProbation);
                     let is_spare = self.is_spare(&member) && is_settled && !is_delayed;
                     awaits_replies |= !is_spare;
                     is_spare || mutant!(self.config, ReadyBeforeVoting)
@@ -429,6 +433,15 @@ impl Raft {
             }
         }
         awaits_replies
+    }
+
+    /// Returns whether `learner` is on probation, and the group may tolerate more failures once the
+    /// probation has ended.
+    fn awaits_probation(&self, ctx: &Context, now: Instant, learner: &Member) -> bool {
+        let has_free_seats =
+            self.configuration().voters.len() + 2 <= self.config.max_voters as usize;
+        self.is_on_probation(ctx, now, learner)
+            && (has_free_seats || self.is_change_ahead(ctx, now))
     }
 
     /// Returns whether a majority of the voters has all retained events. Otherwise, a member that

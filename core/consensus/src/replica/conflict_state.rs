@@ -30,6 +30,8 @@ pub(crate) struct ConflictState {
     is_confirmed: bool,
     is_established: bool,
     last_write: Position,
+    /// The last write of an earlier term than `last_write`.
+    earlier_write: Position,
     inherited: Option<LastWrite>,
     overrules: Option<Generation>,
     shared_names: SharedNames,
@@ -96,6 +98,9 @@ impl ConflictState {
 
     /// Records that the entry at `position` has changed the application's state.
     pub(crate) const fn record_write(&mut self, position: Position) {
+        if position.term.0 != self.last_write.term.0 {
+            self.earlier_write = self.last_write;
+        }
         self.last_write = position;
     }
 
@@ -105,13 +110,22 @@ impl ConflictState {
     /// to the winner. An unresolved conflict is carried over, because only `resolve` may choose
     /// between two sets of durable writes.
     pub(crate) fn recovered(&self, config: &Config, ancestor: Ancestor, by_operator: bool) -> Self {
+        let own = LastWrite {
+            generation: ancestor.generation,
+            at: self.last_write,
+            earlier: self.earlier_write,
+        };
+        let inherited = Some(own)
+            .filter(|it| it.at != Position::ZERO)
+            .or(self.inherited);
         let mut state = Self {
             seal: None,
             winner: self
                 .winner
                 .filter(|_| !mutant!(config, ConflictEndsWithRecovery)),
             last_write: Position::ZERO,
-            inherited: self.summary(ancestor.generation).latest_write(),
+            earlier_write: Position::ZERO,
+            inherited,
             ..self.clone()
         };
         if by_operator && state.is_open() {
@@ -361,6 +375,7 @@ mod tests {
         let inherited = LastWrite {
             generation: generation(1),
             at: at(3),
+            earlier: Position::ZERO,
         };
         assert_eq!(state.summary(OURS).latest_write(), Some(inherited));
         assert!(state.is_valid() && state.is_established());

@@ -19,7 +19,7 @@ use tokio::sync::{Semaphore, broadcast, mpsc};
 use super::backlog::CommandBacklog;
 use super::membership::{BUDGET, LocalMember, MemberControls, Membership, Usage};
 use super::registry::{Groups, JoinedGroup};
-use super::reopening::{MemberSettings, RunningMember, Vacancy};
+use super::reopening::{MemberSettings, OpenReservation, RunningMember, Vacancy};
 use super::stored::GroupDescriptor;
 use crate::groups::Retention;
 use crate::groups::admin::authorization::Keyring;
@@ -116,6 +116,8 @@ impl JoinOptions {
         let group = self.key.group_id(access.verifier().as_ref());
         let settings = MemberSettings::new(&self, &access, &replica);
         let (events, queue) = mpsc::unbounded_channel();
+        let is_background = self.joiner != Joiner::Application;
+        let reservation = (!is_background).then(|| OpenReservation::new(&self.groups, group));
         let registration = loop {
             match self.groups.vacate(group, &self, settings.as_ref()).await {
                 Vacancy::Reused(membership) => return Ok(membership),
@@ -128,8 +130,8 @@ impl JoinOptions {
                 },
             }
         };
+        drop(reservation);
         // The application's own join waits for this one, instead of failing.
-        let is_background = self.joiner != Joiner::Application;
         let _joining = is_background.then(|| registration.controls.requests.running());
         let gate = registration.gate.clone();
         self.join_creation(&registration, &access);

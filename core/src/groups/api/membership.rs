@@ -228,8 +228,10 @@ impl LocalMember {
     /// See [`leave`](crate::groups::GroupAdmin::leave).
     pub(in crate::groups) async fn leave(&self) -> Result<(), LeaveError> {
         let (sender, refusal) = oneshot::channel();
-        if self.controls.is_hosted.load(Ordering::Relaxed) {
-            self.groups.stop_hosting(self.group);
+        if self.controls.is_hosted.load(Ordering::Relaxed)
+            && let Some(generation) = self.status.get().generation
+        {
+            self.groups.stop_hosting(self.group, generation);
         }
         // A worker that ends drops the sender.
         self.send_event(Event::Leave(LeaveRequest {

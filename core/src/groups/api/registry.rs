@@ -86,8 +86,10 @@ pub(in crate::groups) struct GroupsShared {
     pub(super) started_at: Instant,
     pub(super) startup: Startup,
     pub(super) stored: StoredGroups,
-    /// The hosted groups that the application has left.
-    pub(super) unhosted: Mutex<BTreeSet<GroupId>>,
+    /// The hosted groups that the application has left, each with its generation at that time.
+    pub(super) unhosted: Mutex<BTreeMap<GroupId, Generation>>,
+    /// The group of each join by the application that has not registered its member yet.
+    pub(super) reserved: Mutex<Vec<GroupId>>,
     members: Mutex<BTreeMap<GroupId, JoinedGroup>>,
     /// Notified when a group is added.
     added: Notify,
@@ -180,6 +182,7 @@ pub(crate) fn start(setup: GroupsSetup<'_>) -> Groups {
         startup: Startup::default(),
         stored: StoredGroups::new(setup.descriptors),
         unhosted: Mutex::default(),
+        reserved: Mutex::default(),
         members: Mutex::default(),
         added: Notify::new(),
         member_ended: watch::Sender::new(()),
@@ -274,7 +277,8 @@ impl Groups {
     ///
     /// This is [`GroupAdmin::leave`](crate::groups::GroupAdmin::leave) for a group of which the
     /// application may have no handle. It succeeds if the node is not a member. A node that
-    /// [hosts](crate::Network::host) the group does not join it again until the node restarts.
+    /// [hosts](crate::Network::host) the group joins it again only after a restart, or once the
+    /// group has a new generation.
     ///
     /// # Errors
     /// Fails if this node has the last durable copy, or if the remaining voters would lack a

@@ -12,7 +12,7 @@ use smalti_base::id::GroupId;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
 use smalti_consensus::keys::WriteAccess;
-use smalti_consensus::{Config, LeadershipPreference};
+use smalti_consensus::{Config, Generation, LeadershipPreference};
 
 use super::join::{JoinOptions, Joiner, LocalReplica};
 use super::membership::{LocalMember, Membership, Usage};
@@ -72,6 +72,31 @@ pub(super) enum Vacancy {
     InUse,
 }
 
+/// Keeps a host from joining a group while the application waits for the previous member's end. The
+/// two joins would otherwise replace each other's member indefinitely.
+pub(super) struct OpenReservation(Groups, GroupId);
+
+impl OpenReservation {
+    pub(super) fn new(groups: &Groups, group: GroupId) -> Self {
+        groups.0.reserved.lock().ignore_poison().push(group);
+        Self(groups.clone(), group)
+    }
+}
+
+impl Drop for OpenReservation {
+    fn drop(&mut self) {
+        let mut reserved = self.0.0.reserved.lock().ignore_poison();
+        if let Some(index) = reserved.iter().position(|group| *group == self.1) {
+            reserved.swap_remove(index);
+        }
+        drop(reserved);
+        // The join may have been cancelled after it has stopped the previous member.
+        if !self.0.members().contains_key(&self.1) {
+            self.0.0.member_ended.send_replace(());
+        }
+    }
+}
+
 impl Groups {
     /// Waits until the node's previous member of `group` has ended, unless the join can share that
     /// member or must not replace it.
@@ -126,24 +151,42 @@ impl Groups {
     /// Makes the node stay in `group` without a handle, if it is a member. Returns whether the node
     /// must join the group to host it.
     pub(crate) fn keep_hosted(&self, group: GroupId) -> bool {
-        if self.0.unhosted.lock().ignore_poison().contains(&group) {
+        if self.has_left_hosted(group) {
             return false;
         }
+        let is_reserved = self.0.reserved.lock().ignore_poison().contains(&group);
         let members = self.members();
         let Some(joined) = members.get(&group) else {
-            return true;
+            return !is_reserved;
         };
         let was_hosted = joined.controls.is_hosted.swap(true, Ordering::Relaxed);
         if !was_hosted && joined.usage.dropped.is_cancelled() {
             // The member may have stopped, in which case its end causes another check.
             let _ = joined.events.send(Event::Released { is_hosted: true });
         }
-        !joined.has_failed && joined.is_passive
+        !joined.has_failed && joined.is_passive && !is_reserved
     }
 
-    /// Prevents the node from joining the hosted `group` again after the application has left it.
-    pub(super) fn stop_hosting(&self, group: GroupId) {
-        self.0.unhosted.lock().ignore_poison().insert(group);
+    /// Prevents the node from joining this generation of the hosted `group` again, because the
+    /// application leaves it.
+    pub(super) fn stop_hosting(&self, group: GroupId, generation: Generation) {
+        self.0
+            .unhosted
+            .lock()
+            .ignore_poison()
+            .insert(group, generation);
+    }
+
+    /// Returns whether the application has left the only generation of `group` that is announced.
+    fn has_left_hosted(&self, group: GroupId) -> bool {
+        let Some(left) = self.0.unhosted.lock().ignore_poison().get(&group).copied() else {
+            return false;
+        };
+        let catalog = self.0.discovery.catalog();
+        let mut announced = catalog
+            .iter()
+            .filter_map(|entry| entry.groups().get(&group)?.generation);
+        announced.all(|generation| generation == left.0)
     }
 }
 

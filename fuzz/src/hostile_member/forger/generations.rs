@@ -16,6 +16,7 @@ impl Forger<'_, '_, '_> {
             inherited: self.chance(4).then(|| LastWrite {
                 generation: self.known_generation(),
                 at: self.position(),
+                earlier: smalti_consensus::Position::ZERO,
             }),
             overrules: self.chance(4).then(|| self.known_generation()),
             ..Summary::empty(self.known_generation())

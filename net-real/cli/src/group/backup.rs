@@ -86,23 +86,46 @@ pub(super) async fn create(
             "{shown} already exists and is not overwritten; choose another file name"
         )));
     }
-    let mut sources = Vec::new();
+    let (mut sources, mut skipped) = (Vec::new(), Vec::new());
     for target in targets(observer, options).await? {
         let report = target.observe(observer).await;
         let group = find(&report, target.group()).map_err(Failure::Impossible)?;
-        let (name, peer) = (
+        let (name, leader) = (
             group.name.clone(),
             leader(group).map_err(Failure::Impossible)?,
         );
+        // A passive member has no state to back up.
+        let active = group.members.iter().filter(|it| it.online && !it.passive);
+        let active = active.map(|it| it.peer).max_by_key(|peer| *peer == leader);
+        let is_passive = group
+            .members
+            .iter()
+            .any(|it| it.peer == leader && it.passive);
+        let Some(peer) = active.or((!is_passive).then_some(leader)) else {
+            skipped.push(name);
+            continue;
+        };
         let short = peer.short();
         options.print_line(&format!(
             "requesting a backup of group {name} from peer {short}, to be written to {shown}"
         ))?;
         sources.push(Source { target, name, peer });
     }
+    let incomplete = (!skipped.is_empty()).then(|| {
+        Failure::Impossible(format!(
+            "not backed up, because all members are passive: {}; open each of these groups on a \
+             node, or delete it",
+            skipped.join(", ")
+        ))
+    });
+    if sources.is_empty()
+        && let Some(failure) = incomplete
+    {
+        return Err(failure);
+    }
     if options.dry_run {
         options.print_line("dry run: nothing was written")?;
-        return Ok(true);
+        return incomplete.map_or(Ok(true), Err);
     }
     let len = if options.is_piped() {
         write_all(observer, options, &sources, &mut tokio::io::stdout()).await?
@@ -116,7 +139,7 @@ pub(super) async fn create(
         len
     };
     options.print_line(&format!("done: wrote {len} bytes"))?;
-    Ok(true)
+    incomplete.map_or(Ok(true), Err)
 }
 
 /// Returns the named group, or all groups that the credentials permit.

@@ -2,9 +2,20 @@
 
 use futures_util::future::join_all;
 use smalti_core::groups::{DeleteError, Operation, Stopped};
-use smalti_sim::timeout;
 
-use super::{HOSTS, Numbers, SHOP, ShopSetup, Staff, durable, run, seconds};
+use super::{HOSTS, Numbers, SHOP, Shop, ShopSetup, Staff, durable, run};
+
+/// Sends the operator's command to `member`, from a node that has not opened the collection.
+async fn force_delete(shop: &Shop, member: &str, name: &str) {
+    let credentials = durable().credentials(name, shop.group(member, name).unwrap().group);
+    let (operator, member) = (shop.node("shop-2"), shop.node(member).local().id());
+    let delete = async move {
+        operator
+            .operate(member, &credentials, Operation::Delete)
+            .await
+    };
+    shop.on("shop-2", delete).await.unwrap();
+}
 
 #[test]
 fn only_an_operator_can_delete_a_collection_without_a_quorum() {
@@ -20,16 +31,13 @@ fn only_an_operator_can_delete_a_collection_without_a_quorum() {
             shop.sleep(5).await;
             shop.pods.kill(["shop-3", "shop-4"]);
             shop.sleep(10).await;
-            assert_eq!(maps[0].delete().await, Err(DeleteError::TimedOut));
+            assert_eq!(
+                shop.delete("shop-0", &maps[0]).await,
+                Err(DeleteError::TimedOut)
+            );
             assert_eq!(maps[0].len(), 1);
 
-            let group = shop.group("shop-0", "tenant").unwrap().group;
-            let credentials = durable().credentials("tenant", group);
-            let (operator, member) = (shop.node("shop-1"), shop.node("shop-0").local().id());
-            operator
-                .operate(member, &credentials, Operation::Delete)
-                .await
-                .unwrap();
+            force_delete(shop, "shop-0", "tenant").await;
             shop.sleep(1).await;
             assert_eq!(maps[0].status().stopped, Some(Stopped::Deleted));
 
@@ -63,11 +71,7 @@ fn a_writer_without_a_ticket_cannot_make_a_later_node_replace_the_collection() {
             let builder = Numbers::builder(&intruder, "accounts").with_config(durable());
             let _waiting = builder.writer().await.unwrap();
             shop.sleep(5).await;
-            let group = shop.group("shop-6", "accounts").unwrap().group;
-            let credentials = durable().credentials("accounts", group);
-            let accomplice = shop.node("shop-0");
-            let delete = accomplice.operate(intruder.local().id(), &credentials, Operation::Delete);
-            delete.await.unwrap();
+            force_delete(shop, "shop-6", "accounts").await;
             shop.pods.stop("shop-6").await;
 
             shop.control.partition("shop-1", members);
@@ -77,7 +81,8 @@ fn a_writer_without_a_ticket_cannot_make_a_later_node_replace_the_collection() {
                 .writer()
                 .await
                 .unwrap();
-            assert!(timeout(seconds(20), late.online()).await.is_none());
+            shop.sleep(20).await;
+            assert_eq!(late.status().generation, None);
             shop.control.repair_all();
             late.online().await.unwrap();
             assert!(maps.iter().chain([&late]).all(|map| map.len() == 1));

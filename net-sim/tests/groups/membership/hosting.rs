@@ -65,7 +65,10 @@ fn a_host_ignores_other_names_kinds_and_secrets_but_lists_them() {
         let _acme = shop.open("shop-0", ACME, durable()).await;
         shop.sleep(5).await;
 
-        let listed = shop.node("shop-1").list_groups().await;
+        let node = shop.node("shop-1");
+        let listed = shop
+            .on("shop-1", async move { node.list_groups().await })
+            .await;
         let mut listed: Vec<_> = listed
             .iter()
             .map(|it| (it.name.as_deref().unwrap(), it.members.len()))
@@ -89,16 +92,45 @@ fn hosts_do_not_create_a_deleted_collection_again() {
         map.insert(1, 1).await.unwrap();
         shop.sleep(5).await;
         shop.pods.kill("shop-2");
-        map.delete().await.unwrap();
+        shop.delete("shop-0", &map).await.unwrap();
         assert_eq!(map.status().stopped, Some(Stopped::Deleted));
         shop.pods.start("shop-2");
         shop.sleep(90).await;
         assert!(HOSTS.iter().all(|host| shop.group(host, ACME).is_none()));
 
+        // Leaving the deleted generation must not keep the node out of the next one.
+        map.leave().await.unwrap();
         drop(map);
         assert!(shop.open("shop-2", ACME, durable()).await.is_empty());
         shop.sleep(5).await;
         assert_eq!(shop.group("shop-0", ACME).unwrap().status.replicas, 3);
+    });
+}
+
+#[test]
+fn the_application_opens_a_hosted_collection_with_other_settings() {
+    run(HOSTING, async |shop| {
+        shop.open("shop-0", ACME, durable())
+            .await
+            .insert(1, 1)
+            .await
+            .unwrap();
+        shop.sleep(5).await;
+        let node = shop.node("shop-1");
+        let open = async move {
+            let in_memory = Numbers::builder(&node, ACME).writer().await;
+            assert!(in_memory.is_err());
+            let config = durable().with_command_timeout(super::seconds(5));
+            let map = Numbers::builder(&node, ACME)
+                .with_config(config)
+                .online_writer();
+            smalti_sim::timeout(super::seconds(5), map)
+                .await
+                .unwrap()
+                .unwrap()
+                .len()
+        };
+        assert_eq!(shop.on("shop-1", open).await, 1);
     });
 }
 

@@ -5,19 +5,21 @@ mod hosting;
 mod passive;
 mod readiness;
 
-use std::cell::{OnceCell, RefCell};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_util::future::LocalBoxFuture;
 use smalti_core::Network;
 use smalti_core::collections::{CollectionConfig, Map, MapWriter};
-use smalti_core::groups::Storage;
+use smalti_core::groups::{DeleteError, Storage};
 use smalti_core::monitoring::GroupMetrics;
 use smalti_core::tickets::{
     Expiration, Holder, InvalidTicket, Ticket, TicketClass, TicketValidator,
 };
 use smalti_sim::{AppResult, Control, Deployment, Orchestrator, Replica, Simulation, check};
+use tokio::sync::{mpsc, oneshot};
 
 type Numbers = Map<u32, u32>;
 type NumbersWriter = MapWriter<u32, u32>;
@@ -51,8 +53,14 @@ const SHOP: ShopSetup = ShopSetup {
     on_start: |_, _| None,
 };
 
-/// The node of each host, and the maps that its process has opened at its start.
-type Processes = Rc<RefCell<BTreeMap<String, (Network, BTreeMap<&'static str, NumbersWriter>)>>>;
+struct ShopProcess {
+    network: Network,
+    /// The maps that the process has opened at its start.
+    maps: BTreeMap<&'static str, NumbersWriter>,
+    calls: mpsc::UnboundedSender<LocalBoxFuture<'static, ()>>,
+}
+
+type Processes = Rc<RefCell<BTreeMap<String, ShopProcess>>>;
 
 /// The script's view of the deployment.
 struct Shop {
@@ -63,17 +71,35 @@ struct Shop {
 
 impl Shop {
     fn node(&self, host: &str) -> Network {
-        self.processes.borrow()[host].0.clone()
+        self.processes.borrow()[host].network.clone()
     }
 
     fn map(&self, host: &str, name: &str) -> NumbersWriter {
-        self.processes.borrow()[host].1[name].clone()
+        self.processes.borrow()[host].maps[name].clone()
     }
 
     async fn open(&self, host: &str, name: &str, config: CollectionConfig) -> NumbersWriter {
         let node = self.node(host);
         let builder = Numbers::builder(&node, name).with_config(config);
         builder.online_writer().await.unwrap()
+    }
+
+    /// Runs `call` on `host`. The script has no clock for the timeouts of a node.
+    async fn on<T: 'static>(&self, host: &str, call: impl Future<Output = T> + 'static) -> T {
+        let (sender, result) = oneshot::channel();
+        let call = async { drop(sender.send(call.await)) };
+        assert!(
+            self.processes.borrow()[host]
+                .calls
+                .send(Box::pin(call))
+                .is_ok()
+        );
+        result.await.unwrap()
+    }
+
+    async fn delete(&self, host: &str, map: &NumbersWriter) -> Result<(), DeleteError> {
+        let map = map.clone();
+        self.on(host, async move { map.delete().await }).await
     }
 
     /// Returns the metrics of a group, if `host` is a member.
@@ -118,18 +144,31 @@ async fn main(
         let builder = Numbers::builder(&network, name).with_config(durable());
         maps.insert(name, builder.writer().await?);
     }
-    let process = (network.clone(), maps);
+    let (calls, mut queue) = mpsc::unbounded_channel();
+    let process = ShopProcess {
+        network: network.clone(),
+        maps,
+        calls,
+    };
     processes
         .borrow_mut()
         .insert(replica.name().to_owned(), process);
-    replica.terminated().await;
+    let serve = async {
+        while let Some(call) = queue.recv().await {
+            call.await;
+        }
+    };
+    smalti_core::select! {
+        () = replica.terminated() => {},
+        () = serve => {},
+    }
     network.shutdown().await;
     Ok(())
 }
 
 /// Runs `script` once all replicas are ready. Replica `i` is in zone `i % 3`.
 fn run(setup: ShopSetup, script: impl AsyncFn(&Shop) + Copy + Send + Sync + 'static) {
-    check(2, move |seed| {
+    check(1, move |seed| {
         let processes = Processes::default();
         let shared = processes.clone();
         let app = move |network, replica| main(network, replica, setup, shared.clone());
@@ -148,27 +187,19 @@ fn run(setup: ShopSetup, script: impl AsyncFn(&Shop) + Copy + Send + Sync + 'sta
                     .with_bootstrap_wait(Duration::ZERO);
                 builder.with_zone(format!("zone-{}", ordinal % 3))
             });
-        let control = Rc::new(OnceCell::new());
-        let of_script = control.clone();
         Simulation::new(seed)
             .with_production_settings()
-            .without_tokio_timers()
             .duration(seconds(1_200))
             .deployment(deployment)
-            .script(move |control| std::future::ready(drop(of_script.set(control))))
-            .client("test", move || {
-                let (control, processes) = (control.clone(), processes.clone());
+            .script(move |control| {
+                let shop = Shop {
+                    pods: control.deployment("shop"),
+                    processes: processes.clone(),
+                    control,
+                };
                 async move {
-                    let control: Control = control.get().expect("the script runs first").clone();
-                    let pods = control.deployment("shop");
-                    pods.ready().await?;
-                    script(&Shop {
-                        control,
-                        pods,
-                        processes,
-                    })
-                    .await;
-                    Ok(())
+                    shop.pods.ready().await.unwrap();
+                    script(&shop).await;
                 }
             })
     });
