@@ -132,7 +132,8 @@ impl CollectionConfig {
     /// use smalti::groups::Storage;
     ///
     /// // A canary that is the only node to open the collection cannot write to it.
-    /// let config = CollectionConfig::default().with_storage(Storage::Durable).with_min_replicas(2);
+    /// let config = CollectionConfig::default().with_storage(Storage::Durable);
+    /// let config = config.with_min_replicas(2);
     /// ```
     #[must_use]
     pub const fn with_min_replicas(mut self, replicas: u32) -> Self {

@@ -136,8 +136,8 @@ impl NetworkBuilder {
     /// Sets the node's failure domain, such as its availability zone or its rack.
     ///
     /// Each group spreads its voters evenly over the zones of its members, and does so again after
-    /// a zone has returned. By default, a node has no zone. All such nodes count as one zone, and so
-    /// do the nodes with an empty name.
+    /// a zone has returned. By default, a node has no zone. All such nodes count as one zone, and
+    /// so do the nodes with an empty name.
     ///
     /// # Examples
     /// ```no_run
@@ -145,7 +145,6 @@ impl NetworkBuilder {
     /// let network = smalti::Network::builder("shop").with_zone("eu-west-1a").build().await?;
     /// # Ok(()) }
     /// ```
-    #[must_use]
     pub fn with_zone(mut self, zone: impl Into<String>) -> Self {
         self.zone = Some(zone.into());
         self

@@ -327,8 +327,8 @@ impl GroupHost {
         }
     }
 
-    /// Joins the hosted groups of which this node is not an active member. Returns `false` if a join
-    /// has failed.
+    /// Joins the hosted groups of which this node is not an active member. Returns `false` if a
+    /// join has failed.
     async fn join_all(&self) -> bool {
         let mut has_succeeded = true;
         for (group, id) in &self.hosted {

@@ -1,7 +1,7 @@
 //! A later version of `flags node`, which the Kubernetes tests roll out.
 //!
-//! It adds a durable map for each tenant, which is opened on demand. `PUT /tenants/{name}` creates
-//! a tenant, and `GET /tenants/{name}` succeeds if the tenant exists.
+//! This version opens a map for each tenant on demand, and serves one request for a tenant at a
+//! time. `PUT /tenants/{name}` signs a tenant up, and `GET /tenants/{name}` checks that.
 
 use std::time::Duration;
 

@@ -79,7 +79,8 @@ pub struct GroupMachine {
     replica: Replica,
     client: SessionClient,
     term_bound: TermBound,
-    /// The time until which commands wait for the minimum number of replicas, while there are fewer.
+    /// The time until which commands wait for the minimum number of replicas, while there are
+    /// fewer.
     replica_wait: Option<Instant>,
     transfer: Option<TransferRequest>,
     reads: PendingReads,

@@ -325,7 +325,8 @@ impl GroupAdmin {
     /// The deletion is committed like a command, so it requires a quorum of the voters. Each member
     /// stops with [`Stopped::Deleted`](crate::groups::Stopped::Deleted) and erases its data, and a
     /// member that is down does so when it returns. Joining the group again creates an empty group.
-    /// Without a quorum, an operator can use [`Operation::Delete`](crate::groups::Operation::Delete).
+    /// Without a quorum, an operator can use
+    /// [`Operation::Delete`](crate::groups::Operation::Delete).
     ///
     /// # Errors
     /// [`DeleteError::ReadOnly`] if the handle is read-only, and

@@ -161,7 +161,7 @@ impl JoinOptions {
         multiplexer.join(group, key, access.clone(), gate.clone(), mailbox);
 
         if let Some(store) = store.as_ref().filter(|_| self.joiner != Joiner::Store) {
-            self.groups.remember(store, group, descriptor);
+            self.groups.remember(store, group, descriptor.as_ref());
         }
         let event_disk = disk.clone().filter(|_| self.storage == Storage::Durable);
         let name = (group, registration.name.clone());

@@ -51,7 +51,7 @@ impl Groups {
     /// Returns the status and the metrics of each group, and ends the startup if the node is ready.
     ///
     /// The startup ends only when readiness is reported. It would otherwise end between two groups
-    /// that the application opens one after the other.
+    /// that the application opens sequentially.
     pub(crate) fn report_metrics(&self) -> GroupsMetrics {
         let startup = &self.0.startup;
         let is_starting = !startup.has_ended.load(Ordering::Relaxed);

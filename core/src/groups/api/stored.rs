@@ -148,9 +148,9 @@ impl Groups {
         &self,
         store: &GroupStore,
         group: GroupId,
-        descriptor: Option<GroupDescriptor>,
+        descriptor: Option<&GroupDescriptor>,
     ) {
-        let encoded = descriptor.as_ref().map(GroupDescriptor::encode);
+        let encoded = descriptor.map(GroupDescriptor::encode);
         store.set_descriptor(encoded.clone().unwrap_or_default());
         let mut descriptors = self.0.stored.descriptors.lock().ignore_poison();
         match encoded {

@@ -10,9 +10,10 @@ use crate::tickets::Gate;
 
 /// Reports the claims of each tombstone as verified once `gate` has admitted its author.
 ///
-/// The bootstrap peers that store a tombstone verify only the group's keys, not its tickets. Without
-/// this check, a peer without a valid ticket could destroy the data of all members. If the author
-/// is unreachable, its ticket cannot be checked, and the tombstone has no effect until it returns.
+/// The bootstrap peers that store a tombstone verify only the group's keys, not its tickets.
+/// Without this check, a peer without a valid ticket could destroy the data of all members. If the
+/// author is unreachable, its ticket cannot be checked, and the tombstone has no effect until it
+/// returns.
 pub(super) async fn authorize(
     mut pending: Vec<(PeerId, Deletions)>,
     (group, gate): (GroupId, Gate),

@@ -132,9 +132,9 @@ impl Unavailable {
 
     /// Returns whether this reason makes the whole node unready.
     ///
-    /// A starting node waits for its groups, so that an orchestrator does not stop the next node too
-    /// early. Afterwards, only a fault of this node counts. A fault of the whole group would remove
-    /// all nodes from the load balancer, although their other groups work.
+    /// A starting node waits for its groups, so that an orchestrator does not stop the next node
+    /// too early. Afterwards, only a fault of this node counts. A fault of the whole group would
+    /// remove all nodes from the load balancer, although their other groups work.
     pub(in crate::groups) fn blocks_readiness(
         &self,
         status: &GroupStatus,

@@ -1,5 +1,7 @@
 //! Tests groups that not every process opens, on a deployment with the manifest's settings.
 
+#![expect(clippy::unwrap_used, reason = "only tests call the helpers")]
+
 mod deletion;
 mod hosting;
 mod passive;

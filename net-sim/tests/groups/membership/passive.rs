@@ -124,7 +124,10 @@ fn a_passive_member_of_a_log_compacts_and_retains_all_messages() {
             for message in 1..300 {
                 logs[0].append(message).await.unwrap();
             }
-            shop.sleep(10).await;
+            // The active member offers its previous snapshot until that has expired.
+            shop.sleep(15).await;
+            logs[0].append(300).await.unwrap();
+            shop.sleep(5).await;
             let passive = shop.group("shop-1", "audit").unwrap().status;
             assert!(passive.is_passive && passive.applied.0 > 200);
 

@@ -108,8 +108,8 @@ impl GroupMachine {
         ))
     }
 
-    /// Returns whether this passive member should store the downloaded snapshot at `index`, although
-    /// its log has the entries.
+    /// Returns whether this passive member should store the downloaded snapshot at `index`,
+    /// although its log has the entries.
     ///
     /// Safety: the log is the only means to emit the snapshot's events again, so it must remain
     /// unless the member can copy all of them.

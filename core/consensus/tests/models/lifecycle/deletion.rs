@@ -138,7 +138,7 @@ impl Model for Deletion {
             }
             if let Some(generation) = from.live(member) {
                 steps.fault(("forge", member, member), |next| {
-                    next.forged |= bit(generation)
+                    next.forged |= bit(generation);
                 });
                 if from.deleted.count_ones() < self.deletions {
                     let delete = |next: &mut _| self.delete(member, generation, next);
