@@ -16,6 +16,7 @@ pages! {
     Access "docs/src/access.md"
     Calls "docs/src/calls.md"
     Collections "docs/src/collections.md"
+    DynamicGroups "docs/src/dynamic-groups.md"
     Configuration "docs/src/configuration.md"
     Deployment "docs/src/deployment.md"
     Discovery "docs/src/discovery.md"

@@ -70,6 +70,7 @@ async fn a_node_starts_from_variables() {
         ("SMALTI_NETWORK_SECRET_FILE", &file),
         ("SMALTI_NODE_KEY", &key),
         ("SMALTI_TAG", "a,b"),
+        ("SMALTI_ZONE", "zone-a"),
     ]);
     let first = first.await.unwrap();
     std::fs::remove_file(&file).unwrap();
@@ -81,6 +82,8 @@ async fn a_node_starts_from_variables() {
     let second = start(&[
         ("SMALTI_NETWORK_SECRET", &secret),
         ("SMALTI_BOOTSTRAP", &address),
+        // Kubernetes sets an empty value if the pod has no zone label.
+        ("SMALTI_ZONE", ""),
     ]);
     let second = second.await.unwrap();
     let mut events = second.discovery().events();

@@ -283,9 +283,9 @@ fn keeps_its_state_if_the_backup_fails(consensus: ConsensusConfig) -> bool {
     run(&["old", "a"], consensus, async move |control, nodes| {
         split_brain(control, nodes, &["a"]).await;
         let sealed = nodes.generation("a");
-        // The injected write failure must hit the backup, which "a" writes when it switches
-        // generation. Before the switch, "a" also stores the log entry that allows it. Delay the
-        // switch, so that the failure can be injected between these two writes.
+        // The injected failure must hit the backup, which "a" writes when it switches generation.
+        // Before the switch, "a" also stores the log entry that allows it. Delay the switch, so
+        // that the failure can be injected between these two writes.
         control.links(LinkFaults::constant(Duration::from_millis(200)));
         let applied = || nodes.get("a").status.as_ref().map(|it| it.applied);
         let before = applied();
@@ -297,13 +297,14 @@ fn keeps_its_state_if_the_backup_fails(consensus: ConsensusConfig) -> bool {
         control.wait_until(|| applied() > before).await;
         control.partition("old", "a");
         control.sleep(Duration::from_secs(2)).await;
-        control.fail_write("a");
+        control.disk("a").set_out_of_descriptors(true);
         control.repair_all();
         let has_stopped = || nodes.is("a", |it| it.stopped.is_some());
         control.wait_until(has_stopped).await;
         let readyz = nodes.get("a").readyz.clone().unwrap_or_default();
         assert!(readyz.contains("writing a backup"), "{readyz}");
         control.partition("old", "a");
+        control.disk("a").set_out_of_descriptors(false);
         let backups = nodes.restart(control, "a").await;
         control.sleep(Duration::from_secs(5)).await;
         is_preserved.set(nodes.generation("a") == sealed || !backups.is_empty());

@@ -100,3 +100,38 @@ fn new_commands_wait_for_the_last_voter_but_not_again_after_a_restart() {
             .unwrap();
     }
 }
+
+#[test]
+fn passive_voters_do_not_delay_new_commands() {
+    let results = Results::default();
+    let shared = results.clone();
+    let app = move |network: Network, replica: Replica| {
+        let results = shared.clone();
+        async move {
+            match (replica.revision(), replica.name()) {
+                (0, _) => member::<1>(network, replica, results).await,
+                (_, "app-0") => member::<2>(network, replica, results).await,
+                _ => {
+                    replica.terminated().await;
+                    network.shutdown().await;
+                    Ok(())
+                }
+            }
+        }
+    };
+    Simulation::new(0)
+        .duration(Duration::from_secs(900))
+        .deployment(Deployment::new("app", app).replicas(3).with_disks())
+        .script(move |control| {
+            let results = results.clone();
+            async move {
+                let app = control.deployment("app");
+                app.ready().await.unwrap();
+                results.take();
+                app.rolling_update().await.unwrap();
+                assert_eq!(results.take(), [Ok(2)]);
+            }
+        })
+        .run()
+        .unwrap();
+}

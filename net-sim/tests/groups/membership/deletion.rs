@@ -3,7 +3,7 @@
 use futures_util::future::join_all;
 use smalti_core::groups::{DeleteError, Operation, Stopped};
 
-use super::{HOSTS, Numbers, SHOP, Shop, ShopSetup, Staff, durable, run};
+use super::{AnyTicket, HOSTS, Numbers, SHOP, Shop, ShopSetup, durable, run};
 
 /// Sends the operator's command to `member`, from a node that has not opened the collection.
 async fn force_delete(shop: &Shop, member: &str, name: &str) {
@@ -57,7 +57,7 @@ fn a_writer_without_a_ticket_cannot_make_a_later_node_replace_the_collection() {
             ..SHOP
         },
         async |shop| {
-            let config = || durable().require_ticket(Staff);
+            let config = || durable().require_ticket(AnyTicket);
             let members = ["shop-3", "shop-4", "shop-5"];
             members
                 .iter()

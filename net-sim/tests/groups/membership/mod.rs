@@ -111,7 +111,7 @@ impl Shop {
     }
 
     fn add_ticket(&self, host: &str) {
-        let ticket = Ticket::new(Staff.class(), vec![1]);
+        let ticket = Ticket::new(AnyTicket.class(), vec![1]);
         self.node(host).discovery().add_ticket(ticket).unwrap();
     }
 
@@ -209,9 +209,9 @@ fn run(setup: ShopSetup, script: impl AsyncFn(&Shop) + Copy + Send + Sync + 'sta
 
 /// Accepts every ticket of its class.
 #[derive(Clone)]
-struct Staff;
+struct AnyTicket;
 
-impl TicketValidator for Staff {
+impl TicketValidator for AnyTicket {
     fn class(&self) -> TicketClass {
         smalti_core::unique_id!("staff")
     }

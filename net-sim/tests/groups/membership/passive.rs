@@ -4,7 +4,7 @@ use futures_util::future::join_all;
 use smalti_core::groups::{Unavailable, WriteKey};
 use smalti_core::logs::Log;
 
-use super::{HOSTS, SHOP, Shop, ShopSetup, Staff, durable, run};
+use super::{AnyTicket, HOSTS, SHOP, Shop, ShopSetup, durable, run};
 
 const SEGMENTS: &str = "segments";
 
@@ -91,7 +91,7 @@ fn a_group_that_requires_tickets_never_runs_passively() {
         for host in HOSTS {
             shop.add_ticket(host);
         }
-        restart_without(shop, durable().require_ticket(Staff)).await;
+        restart_without(shop, durable().require_ticket(AnyTicket)).await;
         assert!(
             HOSTS
                 .iter()
