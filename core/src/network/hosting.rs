@@ -216,7 +216,7 @@ impl GroupHost {
             let members = self.groups.members_by_group(&catalog);
             self.learn_local_names(discovery.local_id(), &members);
             self.request_names(discovery.local_id(), &members, &mut requests);
-            let has_failed = !self.join_all().await;
+            let has_failed = !self.join_all(&members).await;
 
             // The node cannot tell whether groups exist until it has a catalog and their names.
             let is_unknown =
@@ -329,10 +329,11 @@ impl GroupHost {
 
     /// Joins the hosted groups of which this node is not an active member. Returns `false` if a
     /// join has failed.
-    async fn join_all(&self) -> bool {
+    async fn join_all(&self, members: &BTreeMap<GroupId, Vec<PeerId>>) -> bool {
         let mut has_succeeded = true;
         for (group, id) in &self.hosted {
-            if !self.groups.keep_hosted(*group) {
+            // A passive member that is not announced may store only the record of a deletion.
+            if !self.groups.keep_hosted(*group) || !members.contains_key(group) {
                 continue;
             }
             match self.join(*id).await {

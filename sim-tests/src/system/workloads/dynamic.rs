@@ -17,7 +17,7 @@ use crate::system::writes::{Confirmation, StrongRead};
 use crate::system::{SECOND, SERVERS};
 use crate::values::Payload;
 
-type Entries = Map<u64, Payload>;
+type DynamicMap = Map<u64, Payload>;
 
 /// The maximum number of tenants that exist at the same time.
 const TENANTS_MAX: usize = 2;
@@ -76,8 +76,8 @@ impl DynamicWorkload {
         }
     }
 
-    async fn open(&self, server: &Server<'_>, group: &DynamicGroup) -> Option<Writer<Entries>> {
-        let builder = Entries::builder(server.network, group.name.as_str());
+    async fn open(&self, server: &Server<'_>, group: &DynamicGroup) -> Option<Writer<DynamicMap>> {
+        let builder = DynamicMap::builder(server.network, group.name.as_str());
         match builder
             .with_config(self.config.clone())
             .online_writer()
@@ -94,7 +94,7 @@ impl DynamicWorkload {
     }
 
     /// Writes to the map, or checks that a strong read returns all acknowledged writes.
-    async fn operate(&self, server: &Server<'_>, group: &DynamicGroup, map: &Writer<Entries>) {
+    async fn operate(&self, server: &Server<'_>, group: &DynamicGroup, map: &Writer<DynamicMap>) {
         let (run, epoch) = (&self.run, self.run.epoch());
         if phase() < Phase::Check && run.roll(4) > 0 {
             let id = run.unique();
@@ -243,7 +243,7 @@ impl Workload for DynamicWorkload {
             if self.prefix != TENANTS {
                 return self.serve_version(server).await;
             }
-            network.host::<Entries>(TENANTS, self.config.clone())?;
+            network.host::<DynamicMap>(TENANTS, self.config.clone())?;
             select! {
                 failure = self.serve_tenants(server, Stage::New) => failure,
                 failure = self.serve_tenants(server, Stage::Established) => failure,

@@ -108,8 +108,9 @@ impl GroupMachine {
             let leader = leader.unwrap_or_else(|| catch_up.leader());
             catch_up.sources_changed(now, &sources, leader);
         }
-        if let Some(download) = &mut self.refresh.download {
-            download.sources_changed(now, &sources, download.leader());
+        if let Some(mut download) = self.refresh.download.take() {
+            download.sources_changed(now, &self.refresh_sources(), download.leader());
+            self.refresh.download = Some(download);
         }
     }
 

@@ -10,7 +10,7 @@ use smalti_base::time::Instant;
 
 use super::GroupMachine;
 use crate::snapshots::{CatchUp, CatchUpOutput, EventFetch, Gap};
-use crate::{DiskLevel, Index, Message};
+use crate::{DiskLevel, Index, Member, Message};
 
 /// The download of a newer snapshot.
 #[derive(Default)]
@@ -86,6 +86,16 @@ impl GroupMachine {
         }
     }
 
+    /// Returns the members that may have a newer snapshot. A passive member never takes one.
+    pub(super) fn refresh_sources(&self) -> Vec<(Member, Index)> {
+        let is_used = |member| self.group.ctx.peer(member).is_some_and(|it| !it.is_standby);
+        let sources = self.sources();
+        let usable = sources
+            .iter()
+            .filter(|(member, _)| is_used(member) || self.saving.is_repairing());
+        usable.copied().collect()
+    }
+
     fn start_refresh(&self, now: Instant) -> Option<CatchUp> {
         // A damaged snapshot can be replaced by another member's snapshot at the same index.
         let stored = self.replica.applied().index.0;
@@ -97,7 +107,7 @@ impl GroupMachine {
             is_canonical: false,
             buffer_len: self.download_buffer_len(),
         };
-        let (group, sources) = (&self.group, self.sources());
+        let (group, sources) = (&self.group, self.refresh_sources());
         let leader = group.raft.leader().unwrap_or(group.raft.me()).peer;
         Some(CatchUp::of_snapshot(
             now,

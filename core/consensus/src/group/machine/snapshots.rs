@@ -263,8 +263,19 @@ impl GroupMachine {
     pub(super) fn serve_manifest(&mut self, now: Instant, peer: PeerId, lowest: Position) {
         let cached = self.snapshot_cache.latest();
         let cached = cached.map(|snapshot| snapshot.manifest.position);
-        let is_suitable = |position| position >= lowest && self.is_continued_by_log(position);
         let point = self.usable_point().map(|point| point.position);
+        // A passive member asks until it gets a newer snapshot. Offering the old one would pin it
+        // each time, which postpones the next one indefinitely.
+        let is_standby = self
+            .group
+            .ctx
+            .peers
+            .get(&peer)
+            .is_some_and(|it| it.is_standby);
+        let lowest = point
+            .filter(|_| is_standby)
+            .map_or(lowest, |it| it.max(lowest));
+        let is_suitable = |position| position >= lowest && self.is_continued_by_log(position);
         if cached.is_some_and(is_suitable) {
             let manifest = self.snapshot_cache.manifest(now, peer);
             self.group.send(peer, manifest);
