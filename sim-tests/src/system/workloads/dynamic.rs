@@ -52,7 +52,7 @@ impl Drop for MapUser<'_> {
 }
 
 /// One server's process.
-struct Server<'a> {
+struct ServerProcess<'a> {
     network: &'a Network,
     replica: &'a Replica,
     host: NodeIndex,
@@ -76,7 +76,11 @@ impl DynamicWorkload {
         }
     }
 
-    async fn open(&self, server: &Server<'_>, group: &DynamicGroup) -> Option<Writer<DynamicMap>> {
+    async fn open(
+        &self,
+        server: &ServerProcess<'_>,
+        group: &DynamicGroup,
+    ) -> Option<Writer<DynamicMap>> {
         let builder = DynamicMap::builder(server.network, group.name.as_str());
         match builder
             .with_config(self.config.clone())
@@ -94,7 +98,12 @@ impl DynamicWorkload {
     }
 
     /// Writes to the map, or checks that a strong read returns all acknowledged writes.
-    async fn operate(&self, server: &Server<'_>, group: &DynamicGroup, map: &Writer<DynamicMap>) {
+    async fn operate(
+        &self,
+        server: &ServerProcess<'_>,
+        group: &DynamicGroup,
+        map: &Writer<DynamicMap>,
+    ) {
         let (run, epoch) = (&self.run, self.run.epoch());
         if phase() < Phase::Check && run.roll(4) > 0 {
             let id = run.unique();
@@ -131,7 +140,7 @@ impl DynamicWorkload {
     }
 
     /// Opens a random tenant in this `stage` for each request.
-    async fn serve_tenants(&self, server: &Server<'_>, stage: Stage) -> Failure {
+    async fn serve_tenants(&self, server: &ServerProcess<'_>, stage: Stage) -> Failure {
         let (run, servers) = (&self.run, self.run.control().deployment(SERVERS));
         loop {
             run.pause().await;
@@ -168,7 +177,7 @@ impl DynamicWorkload {
         }
     }
 
-    async fn delete(&self, server: &Server<'_>, tenant: &DynamicGroup) {
+    async fn delete(&self, server: &ServerProcess<'_>, tenant: &DynamicGroup) {
         tenant.stage.set(Stage::Deleting);
         let deleting = async { self.open(server, tenant).await?.delete().await.ok() };
         let is_deleted = timeout(REQUEST_TIMEOUT, deleting).await == Some(Some(()));
@@ -181,7 +190,7 @@ impl DynamicWorkload {
     }
 
     /// Opens the map at the start of every other version, and in the final phase of any version.
-    async fn serve_version(&self, server: &Server<'_>) -> Failure {
+    async fn serve_version(&self, server: &ServerProcess<'_>) -> Failure {
         let (run, replica) = (&self.run, server.replica);
         let is_canary = run.canary.borrow().as_deref() == Some(replica.name());
         let has_map =
@@ -207,7 +216,7 @@ impl DynamicWorkload {
         }
     }
 
-    async fn use_map(&self, server: &Server<'_>, group: &Rc<DynamicGroup>, gates: bool) {
+    async fn use_map(&self, server: &ServerProcess<'_>, group: &Rc<DynamicGroup>, gates: bool) {
         let map = match gates {
             true => opening(server.replica, self.open(server, group)).await,
             false => self.open(server, group).await,
@@ -234,7 +243,7 @@ impl Workload for DynamicWorkload {
             return Ok(());
         };
         let (network, replica) = (&network, &replica);
-        let server = &Server {
+        let server = &ServerProcess {
             network,
             replica,
             host,
