@@ -61,7 +61,7 @@ impl Raft {
     /// Lowers `index` to the entry before the first command that too few replicas store.
     ///
     /// The commands of earlier terms are exempt. They may have been committed already, and the
-    /// leader could otherwise neither commit an entry of its own term nor serve reads.
+    /// leader could otherwise neither commit an entry of the current term nor serve reads.
     fn limit_to_min_replicas(&self, ctx: &Context, index: Index) -> Index {
         let required = self.config.min_replicas as usize;
         let is_checked = required > 1 && !mutant!(self.config, MinReplicasIgnored);

@@ -66,7 +66,7 @@ fn a_writer_without_a_ticket_cannot_make_a_later_node_replace_the_collection() {
             let maps = join_all(members.map(|host| shop.open(host, "accounts", config()))).await;
             maps[0].insert(1, 1).await.unwrap();
 
-            // This node has the keys, and omits the check of its own ticket.
+            // This node has the keys but no ticket, and opens the map without `require_ticket`.
             let intruder = shop.node("shop-6");
             let builder = Numbers::builder(&intruder, "accounts").with_config(durable());
             let _waiting = builder.writer().await.unwrap();
