@@ -12,6 +12,7 @@
 //! suspect its peers. A suspicion is only a hint: no safety property may depend on it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 #[cfg(feature = "testing")]
 use crate::Mutant;
@@ -35,6 +36,9 @@ const GAP_MEMORY: Duration = Duration::from_secs(60);
 /// How long the detector retains a peer's gaps and suspicion after it has stopped watching the
 /// peer.
 const RETENTION: Duration = Duration::from_secs(30);
+
+/// The delay of a tick from which the process counts as paused.
+const PAUSE_MIN: Duration = Duration::from_millis(500);
 
 /// The source of traffic from a watched peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,6 +101,9 @@ pub struct Detector {
     period: Duration,
     peers: BTreeMap<PeerId, WatchedPeer>,
     suspects: BTreeSet<PeerId>,
+    /// The last time at which the process ran, unless the detector is idle.
+    ran_at: Option<Instant>,
+    last_pause: Option<Range<Instant>>,
     #[cfg(feature = "testing")]
     mutant: Option<Mutant>,
 }
@@ -109,6 +116,8 @@ impl Detector {
             period: (heartbeat_interval / 2).max(Duration::from_millis(1)),
             peers: BTreeMap::new(),
             suspects: BTreeSet::new(),
+            ran_at: None,
+            last_pause: None,
             #[cfg(feature = "testing")]
             mutant: None,
         }
@@ -130,6 +139,17 @@ impl Detector {
     #[must_use]
     pub const fn suspects(&self) -> &BTreeSet<PeerId> {
         &self.suspects
+    }
+
+    /// Returns the latest period in which the process did not run, according to a late tick.
+    pub fn last_pause(&mut self, now: Instant) -> Option<Range<Instant>> {
+        if let Some(ran_at) = self.ran_at
+            && now.since(ran_at) > self.period + PAUSE_MIN
+        {
+            self.last_pause = Some(ran_at..now);
+        }
+        self.ran_at = (!self.is_idle()).then_some(now);
+        self.last_pause.clone()
     }
 
     /// Starts to watch `peer`, whose connections are in the state `sample`.
@@ -168,6 +188,7 @@ impl Detector {
         self.peers
             .retain(|_, it| it.is_watched() || now.since(it.unwatched_at) < RETENTION);
         self.suspects.retain(|peer| self.peers.contains_key(peer));
+        self.last_pause(now);
         let mut probes = Vec::new();
         for (peer, state) in &mut self.peers {
             if !state.is_watched() && !self.suspects.contains(peer) {

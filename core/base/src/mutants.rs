@@ -129,6 +129,7 @@ mutants! {
         "a backup of a replaced log includes the entries that are not applied yet",
     BackupNotAwaited: "a node replaces durable state only after the backup file is durable",
     SuccessorStartedEarlier: "a successor must have started after its predecessor was last heard",
+    VoterNamesNotReported: "a hello to a new member reports the names of the voters",
     SuccessorOfReachableMember: "a name proves nothing about a member that a participant can reach",
     SharedNameNotLogged: "a name that two members have held at the same time proves nothing",
     DurableSuccessorByName: "a name proves nothing in a durable group",

@@ -112,6 +112,8 @@ impl CollectionType {
             preference,
             version,
             shared: Some((self.id, shared.clone())),
+            // A node has one lease client for each set of leases.
+            is_shareable: self.kind != <super::kinds::TypedLeases<(), ()> as Collection>::KIND,
         };
         let group = group.join_with(replica).await?;
         let shared = group

@@ -42,6 +42,7 @@ pub(crate) async fn join(
         version: config.version,
         // Only the handles know the type of the messages.
         shared: Some((TypeId::of::<LogMachine>(), Arc::new(()))),
+        is_shareable: true,
     };
     group.with_retention(retention).join_with(replica).await
 }

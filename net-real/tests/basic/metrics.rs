@@ -112,6 +112,9 @@ async fn scrape_contains_exactly_the_documented_metrics() {
     };
     let prices = |name: &str| value(&scraped, &format!("{name}{{group=\"prices\"}}"));
     assert_eq!(prices("smalti_group_leads"), 1.0);
+    // The second node has not opened the map.
+    assert_eq!(prices("smalti_group_under_replicated"), 1.0);
+    assert_eq!(prices("smalti_group_passive"), 0.0);
     // The count can exceed the 20 writes, because one additional command registers the map's types.
     assert!(prices("smalti_group_command_seconds_count") >= 20.0);
     let all = "smalti_group_command_seconds_bucket{le=\"+Inf\",group=\"prices\"}";

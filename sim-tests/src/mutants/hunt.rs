@@ -203,6 +203,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::LateWritesIgnored
         | Mutant::BackupLacksUnappliedEntries
         | Mutant::SuccessorStartedEarlier
+        | Mutant::VoterNamesNotReported
         | Mutant::SharedNameNotLogged
         | Mutant::SuccessorOfReachableMember
         | Mutant::DurableSuccessorByName

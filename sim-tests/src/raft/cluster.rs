@@ -689,6 +689,7 @@ impl Environment<MemberDriver> for RaftCluster {
             | Input::Leave
             | Input::RequestStop
             | Input::Depart
+            | Input::Paused(_)
             | Input::Recover => 0,
         };
         digest(&(std::mem::discriminant(input), fields))

@@ -72,9 +72,6 @@ struct Server {
     /// The server counts as failed until it is healthy at or after this time.
     failed_until: Option<Duration>,
     has_lost_copy: bool,
-    /// Whether the process has run with its copy, and without a pause, since the latest permitted
-    /// loss began.
-    is_survivor: bool,
     /// Whether the latest process ended with a shutdown that no fault disturbed.
     stopped_cleanly: bool,
     /// The time from which [`RETIREMENT`] is measured, if the server was removed.
@@ -192,11 +189,6 @@ impl Contract {
         server.is_some_and(|server| server.is_ready && !server.has_failed())
     }
 
-    /// Returns whether a process has run without interruption since the latest permitted loss.
-    pub(super) fn has_survivor(&self) -> bool {
-        self.servers.values().any(|server| server.is_survivor)
-    }
-
     /// Returns whether all servers are healthy and new writes are protected.
     pub(super) fn is_settled(&self) -> bool {
         self.now > self.unhealthy_at && !self.is_loss_permitted
@@ -265,7 +257,6 @@ impl Contract {
         server.is_stopping = false;
         server.is_ready = false;
         server.is_paused = false;
-        server.is_survivor = false;
         server.failed_until = Some(self.now);
         server.has_lost_copy |= !self.is_durable;
         server.stopped_cleanly = has_shut_down && !is_disturbed;
@@ -331,7 +322,6 @@ impl Contract {
         }
         let partitioned = self.partitioned();
         for (host, server) in &mut self.servers {
-            server.is_survivor &= !server.is_paused;
             if server.is_running && (server.is_impaired() || partitioned.contains(host)) {
                 server.failed_until = Some(now + PROBE_LAG);
                 self.disturbed_at = Some(now);
@@ -412,10 +402,6 @@ impl Contract {
             reached(LOSS_PERMITTED);
             self.is_loss_permitted = true;
             self.losses += 1;
-            for server in self.servers.values_mut() {
-                server.is_survivor =
-                    server.is_running && server.has_joined && !server.has_lost_copy;
-            }
         }
         // An in-memory group recovers automatically only if its voters restart under their names.
         let is_retired = |server: &Server| server.retired_at.is_some();

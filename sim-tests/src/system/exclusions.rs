@@ -4,10 +4,6 @@
 /// A known defect that the contract tolerates.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Exclusion {
-    /// An in-memory group can wait for an operator although its failed voters have restarted under
-    /// their names. This happens if every node that has met those voters restarts too before the
-    /// group has recovered, or is paused while they restart.
-    SuccessorsAreUnknown,
     /// TTLs and timers pause during restarts, so only their eventual expiry is checked.
     TimersPause,
 }
@@ -16,9 +12,6 @@ impl Exclusion {
     /// Returns the description, which names the issue that covers the defect, if there is one.
     const fn description(self) -> &'static str {
         match self {
-            Self::SuccessorsAreUnknown => {
-                "exclusion: restarts under the same names need an operator"
-            }
             Self::TimersPause => "exclusion: timers pause during restarts (issue 73)",
         }
     }

@@ -15,7 +15,6 @@ use smalti_sim::{
 };
 
 use super::dynamic::Stage;
-use super::exclusions::Exclusion;
 use super::run::{SystemRun, server_index};
 use super::setup::{SystemSetup, pick};
 use super::workloads::MACHINE;
@@ -262,7 +261,7 @@ pub(super) async fn run_operator(run: &SystemRun, network: &Network) -> Infallib
         let may_be_needed = run.epoch().is_none() || run.contract().was_majority_damaged();
         if run.has_operator.get() && run.roll(10) == 0 {
             let is_allowed = |command: &OperatorCommand| {
-                command.2 == Operation::Delete || (may_be_needed && is_justified(run, command))
+                command.2 == Operation::Delete || (may_be_needed && is_justified(run))
             };
             let remedies = remedies(run, network).filter(is_allowed);
             run.remedies.borrow_mut().extend(remedies);
@@ -270,19 +269,12 @@ pub(super) async fn run_operator(run: &SystemRun, network: &Network) -> Infallib
     }
 }
 
-fn is_justified(run: &SystemRun, OperatorCommand(_, _, operation): &OperatorCommand) -> bool {
+fn is_justified(run: &SystemRun) -> bool {
     let mut contract = run.contract();
     if contract.was_majority_damaged() {
         contract.permit_loss();
     }
-    if contract.may_need_operator() {
-        return true;
-    }
-    let is_excluded = *operation == Operation::Recover && !contract.has_survivor();
-    if is_excluded {
-        Exclusion::SuccessorsAreUnknown.apply();
-    }
-    is_excluded
+    contract.may_need_operator()
 }
 
 fn remedies(run: &SystemRun, network: &Network) -> impl Iterator<Item = OperatorCommand> {

@@ -316,7 +316,7 @@ impl<K> Id<K> {
     ///
     /// Returns `None` if the id was not created from a name, for example because another node sent
     /// it. A name that is converted at run time is retained only if it has at most 100 bytes and is
-    /// among the first 4,096 such names in the process.
+    /// among the first 65,536 such names in the process.
     #[must_use]
     pub const fn name(&self) -> Option<&'static str> {
         if self.name.is_empty() {

@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use crate::sync::IgnorePoison;
 
 /// The maximum number of interned names, which are never freed. Further ids are shown as digests.
-const NAMES_MAX: usize = 4_096;
+const NAMES_MAX: usize = 65_536;
 
 /// The maximum length of an interned name in bytes.
 const NAME_LEN_MAX: usize = 100;

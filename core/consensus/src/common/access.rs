@@ -89,6 +89,7 @@ const fn sanitize_hello(hello: &Hello) -> Hello {
         succeeds: None,
         winner: None,
         name: None,
+        voter_names: Vec::new(),
         zone: None,
         is_standby: hello.is_standby,
     }

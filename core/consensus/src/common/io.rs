@@ -35,6 +35,9 @@ pub enum Input {
     /// will report that with [`Unreachable`](Self::Unreachable) or by ending the bond. An idle
     /// group can quiesce once all members are reported as reachable.
     Reachable(PeerId),
+    /// The process did not run in this period. The input must precede the messages that have
+    /// arrived during the pause.
+    Paused(std::ops::Range<smalti_base::time::Instant>),
     /// The failure detector reports a bonded peer as unreachable. The peer may have failed.
     Unreachable(PeerId),
     /// A part of a long message from a bonded peer has arrived.

@@ -496,7 +496,7 @@ impl Intent {
 }
 
 /// A member's identity and status.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Hello {
     /// The options that members must share.
     pub options: SharedOptions,
@@ -537,6 +537,8 @@ pub struct Hello {
     pub winner: Option<Winner>,
     /// The name of the sender's node and its uptime, in an in-memory group.
     pub name: Option<(NodeName, Duration)>,
+    /// The names of the voters, if the addressee is not a voter and may never meet them.
+    pub voter_names: Vec<crate::NamedVoter>,
     /// The zone of the sender's node.
     pub zone: Option<Zone>,
     /// Whether the sender's application does not use the group. Other members are preferred as

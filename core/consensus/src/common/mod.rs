@@ -54,7 +54,7 @@ pub use messages::{
     Vote, VoteRequest,
 };
 pub(crate) use name::SharedNames;
-pub use name::{LocalName, NodeName, Zone};
+pub use name::{LocalName, NamedVoter, NodeName, Zone};
 pub use outputs::{Outputs, OutputsBuilder};
 pub use placement::{MoveReason, Survey};
 pub use replicated_state::{

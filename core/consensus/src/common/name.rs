@@ -1,8 +1,8 @@
 //! Node names, which identify a restarted node that has a new key, and zone names.
 
 use serde::{Deserialize, Serialize};
-use smalti_base::id::Digest;
-use smalti_base::time::Instant;
+use smalti_base::id::{Digest, PeerId};
+use smalti_base::time::{Duration, Instant};
 
 /// The digest of a node's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -14,6 +14,19 @@ impl NodeName {
     pub fn of(name: &str) -> Self {
         Self(Digest::of("smalti node name", &[name.as_bytes()]))
     }
+}
+
+/// A voter's name, as another member reports it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct NamedVoter {
+    /// The voter.
+    pub peer: PeerId,
+    /// The name of the voter's node.
+    pub name: NodeName,
+    /// The time since the voter's node started.
+    pub uptime: Duration,
+    /// The time since the voter was last certainly alive.
+    pub silence: Duration,
 }
 
 /// The digest of the name of a failure domain, such as an availability zone or a rack.

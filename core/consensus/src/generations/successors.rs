@@ -8,12 +8,27 @@ use smalti_base::time::{Duration, Instant};
 
 use super::recovery_probe::ProbeAnswer;
 use crate::group::state::Group;
-use crate::{NodeName, Payload};
+use crate::{NamedVoter, NodeName, Payload};
 
 impl Group {
     /// Returns the local node's name and uptime, for a hello.
     pub(crate) fn name_and_uptime(&self, now: Instant) -> Option<(NodeName, Duration)> {
         self.name.map(|it| (it.name, now.since(it.since)))
+    }
+
+    /// Returns the names of the other voters, for a hello to `addressee`.
+    ///
+    /// A new member may receive the log, and then outlive all members that have met a failed voter.
+    /// Without the name, it could not recognize the successor of that voter.
+    pub(crate) fn voter_names(&self, now: Instant, addressee: PeerId) -> Vec<NamedVoter> {
+        let voters = self.raft.log().voters_since(self.raft.commit());
+        let peers = || voters.iter().map(|voter| voter.peer);
+        if peers().any(|peer| peer == addressee) || mutant!(self.config, VoterNamesNotReported) {
+            return Vec::new();
+        }
+        let others = peers().filter(|peer| *peer != self.raft.me().peer);
+        let named = others.filter_map(|peer| self.ctx.named_voter(now, peer));
+        named.collect()
     }
 
     /// Records the name and uptime from a writer's hello.

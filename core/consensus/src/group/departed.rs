@@ -153,6 +153,7 @@ impl DepartedMember {
             succeeds: None,
             winner: None,
             name: None,
+            voter_names: Vec::new(),
             zone: None,
             is_standby: true,
         }))

@@ -699,6 +699,7 @@ impl Machine for GroupMachine {
                     self.on_peer_unresponsive(now, peer);
                 }
             }
+            Input::Paused(pause) => self.group.ctx.names.record_pause(pause),
             Input::Reachable(peer) => {
                 let (raft, ctx) = (&mut self.group.raft, &mut self.group.ctx);
                 raft.on_reachable(ctx, now, peer);

@@ -150,7 +150,7 @@ impl Group {
         else {
             return;
         };
-        let envelope = self.build_hello(now, peer, handshake);
+        let envelope = self.build_hello(now, (id, peer), handshake);
         // Send the hello only after earlier writes are durable. The hello promises that this
         // incarnation will not help to form another generation, and a crash must not undo that
         // promise.
@@ -162,7 +162,7 @@ impl Group {
     pub(super) fn build_hello(
         &self,
         now: Instant,
-        peer: &RaftPeer,
+        (id, peer): (PeerId, &RaftPeer),
         handshake: &Handshake,
     ) -> Envelope {
         let raft = &self.raft;
@@ -184,6 +184,7 @@ impl Group {
             succeeds: (peer.generation).filter(|of| self.generation_status.descends_from(of)),
             winner: self.generation_status.winner(),
             name: self.name_and_uptime(now),
+            voter_names: self.voter_names(now, id),
             zone: raft.zone(),
             is_standby: raft.is_standby(),
         };
@@ -242,6 +243,7 @@ impl Group {
         if let Some(named) = hello.name {
             self.record_name(now, id, named);
         }
+        self.ctx.names.insert_reported(now, &hello.voter_names);
         let is_certain = self.track_member(now, &received, is_new_run);
         if is_rolled_back || is_certain {
             // Record the rollback beyond the current term, because the lost data affects every

@@ -202,7 +202,8 @@ impl Group {
             return;
         }
         let relay = Some(Relay::ToLeader);
-        let hello = self.build_hello(now, &RaftPeer::new(true), &Handshake::new(now));
+        let unknown = (self.raft.me().peer, &RaftPeer::new(true));
+        let hello = self.build_hello(now, unknown, &Handshake::new(now));
         let hello = Envelope { relay, ..hello };
         let peers = self.ctx.peers.keys().copied();
         let peers: Vec<PeerId> = peers.filter(|peer| self.can_relay(peer)).collect();

@@ -4,13 +4,14 @@
 //! Names are not unique, however. A process is therefore a successor only if no two holders of its
 //! name have ever run at the same time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 
 use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};
 
 use super::context::{Context, Liveness, RaftPeer};
-use crate::{LocalName, NodeName, SharedNames};
+use crate::{LocalName, NamedVoter, NodeName, SharedNames};
 
 /// The maximum time between the start of a process and the handling of a delayed message from its
 /// failed predecessor.
@@ -21,6 +22,12 @@ const DETECTION_MAX: Duration = Duration::from_millis(2_500);
 
 /// The maximum number of disconnected non-voters whose names are remembered.
 const DISCONNECTED_MAX: usize = 256;
+
+/// The maximum number of names that are accepted from one hello.
+const REPORTED_MAX: usize = 32;
+
+/// The number of pauses of the local process that are remembered.
+const PAUSES_MAX: usize = 16;
 
 /// A process that has held a name.
 #[derive(Clone, Copy, Debug)]
@@ -37,6 +44,8 @@ pub(crate) struct Names {
     /// The holders of each name, in the order in which they started.
     holders: BTreeMap<NodeName, Vec<Holder>>,
     of_peer: BTreeMap<PeerId, NodeName>,
+    /// The latest periods in which the local process did not run.
+    pauses: VecDeque<Range<Instant>>,
     /// The names that two processes have held at the same time, according to the applied log.
     pub(crate) shared: SharedNames,
 }
@@ -84,6 +93,41 @@ impl Names {
         };
         holders.insert(position, holder);
         self.of_peer.insert(peer, name);
+    }
+
+    /// Records the names of the voters that this member has not met itself.
+    pub(crate) fn insert_reported(&mut self, now: Instant, voters: &[NamedVoter]) {
+        for voter in voters.iter().take(REPORTED_MAX) {
+            if self.of(&voter.peer).is_none() && self.of_peer.len() < DISCONNECTED_MAX {
+                self.insert(
+                    voter.peer,
+                    voter.name,
+                    now - voter.uptime,
+                    now - voter.silence,
+                );
+            }
+        }
+    }
+
+    /// Records a period in which the local process did not run.
+    pub(crate) fn record_pause(&mut self, pause: Range<Instant>) {
+        if self.pauses.len() == PAUSES_MAX {
+            self.pauses.pop_front();
+        }
+        self.pauses.push_back(pause);
+    }
+
+    /// Returns the time at which a peer was certainly alive, if this member noticed it at `time`.
+    ///
+    /// A resumed process handles the messages that have arrived during its pause, and its failure
+    /// detector is as old as the pause. Both would make a failed peer appear to have outlived the
+    /// start of its successor.
+    fn before_pauses(&self, time: Instant) -> Instant {
+        let newest_first = self.pauses.iter().rev();
+        newest_first.fold(time, |time, pause| match time <= pause.end + DELAY_MAX {
+            true => time.min(pause.start),
+            false => time,
+        })
     }
 
     fn remove(&mut self, peer: &PeerId) -> Option<(NodeName, Holder)> {
@@ -135,10 +179,27 @@ impl Context {
 
     /// Returns whether one of `holders` was still alive after a later one had started.
     fn overlap(&self, now: Instant, holders: &[Holder]) -> bool {
-        holders.windows(2).any(|pair| {
-            let connected = self.peers.get(&pair[0].peer).map(|it| it.alive_at(now));
-            let last_contact = pair[0].last_contact.max(connected.unwrap_or_default());
-            last_contact > pair[1].started_at + DELAY_MAX
+        let mut pairs = holders.windows(2);
+        pairs.any(|pair| self.last_alive(now, &pair[0]) > pair[1].started_at + DELAY_MAX)
+    }
+
+    /// Returns the latest time at which `holder` was certainly alive.
+    fn last_alive(&self, now: Instant, holder: &Holder) -> Instant {
+        let connected = self.peers.get(&holder.peer).map(|it| it.alive_at(now));
+        let noticed = holder.last_contact.max(connected.unwrap_or_default());
+        self.names.before_pauses(noticed)
+    }
+
+    /// Describes the voter `peer` for a member that may not have met it.
+    pub(crate) fn named_voter(&self, now: Instant, peer: PeerId) -> Option<NamedVoter> {
+        let name = self.names.of(&peer)?;
+        let mut holders = self.names.holders.get(&name)?.iter();
+        let holder = holders.find(|it| it.peer == peer)?;
+        Some(NamedVoter {
+            peer,
+            name,
+            uptime: now.since(holder.started_at),
+            silence: now.since(self.last_alive(now, holder)),
         })
     }
 

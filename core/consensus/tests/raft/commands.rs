@@ -142,6 +142,7 @@ impl Interpreter {
             "settle" => self.settle(),
             "run" => self.run(&words),
             "advance" => self.advance(&words),
+            "paused" => self.report_pause(&words),
             "execute" | "giveup" | "read" => self.calls(name, &words),
             "many" => self.many(&words),
             "transfer" => self.transfer(&words),
@@ -447,6 +448,15 @@ impl Interpreter {
     fn advance(&mut self, words: &[&str]) -> CommandResult {
         let (duration, nodes) = words.split_first().ok_or("missing duration")?;
         self.pass(duration, &numbers(nodes)?, false)
+    }
+
+    /// `paused NODE DURATION` reports a pause of the node's process that has just ended.
+    fn report_pause(&mut self, words: &[&str]) -> CommandResult {
+        let [node, duration] = words else {
+            return Err("paused requires a node and a duration".to_owned());
+        };
+        let pause = self.cluster.now - time(duration)?..self.cluster.now;
+        self.input(number(node)?, [Input::Paused(pause)])
     }
 
     fn pass(&mut self, duration: &str, nodes: &[usize], delivers: bool) -> CommandResult {

@@ -198,6 +198,7 @@ scripts! {
     }
     passive {
         a_recovery_waits_for_an_active_member
+        a_passive_log_is_bounded
         compaction_waits_for_the_events
         passive_voters_keep_the_quorum
     }
@@ -213,9 +214,11 @@ scripts! {
         a_name_proves_nothing_in_a_durable_group
         a_name_proves_nothing_about_a_reachable_member
         a_shared_name_proves_nothing
+        a_paused_member_recognizes_successors
         a_successor_must_start_after_its_predecessor
         a_successor_with_the_best_log_learns_whom_it_replaces
         successors_by_name_prove_a_failure
+        successors_recover_without_a_survivor
         a_backup_includes_unapplied_entries
         a_live_generation_outranks_its_automatic_recovery
         old_disks_with_late_writes_are_sealed

@@ -249,6 +249,10 @@ const CAUGHT: &[(Mutant, &str)] = &[
         "recovery/a_backup_includes_unapplied_entries",
     ),
     (
+        Mutant::VoterNamesNotReported,
+        "recovery/successors_recover_without_a_survivor",
+    ),
+    (
         Mutant::SuccessorStartedEarlier,
         "recovery/a_successor_must_start_after_its_predecessor",
     ),

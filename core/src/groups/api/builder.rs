@@ -357,6 +357,7 @@ impl<M: StateMachine> GroupBuilder<M> {
             preference: self.machine.leadership_preference(),
             version: M::VERSION,
             shared: None,
+            is_shareable: false,
             state: Box::new(Adapter::new(self.machine, self.options.config.clone())),
         };
         self.options.join(replica).await.map(Group::new)

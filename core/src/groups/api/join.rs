@@ -97,6 +97,8 @@ pub(crate) struct LocalReplica {
     /// The type of the contents, and the state that the handles share with `state`. If this is set,
     /// the join may reuse a running member with the same type instead of `state`.
     pub(crate) shared: Option<(TypeId, Arc<dyn Any + Send + Sync>)>,
+    /// Whether further joins with the same type and settings may share this one's membership.
+    pub(crate) is_shareable: bool,
 }
 
 impl JoinOptions {
@@ -122,6 +124,7 @@ impl JoinOptions {
             match self.groups.vacate(group, &self, settings.as_ref()).await {
                 Vacancy::Reused(membership) => return Ok(membership),
                 Vacancy::InUse => return Err(JoinError::AlreadyJoined(group)),
+                Vacancy::Changing => {}
                 _ if self.groups.shutdown().is_cancelled() => return Err(JoinError::ShuttingDown),
                 // Another task may have joined the group in the meantime.
                 Vacancy::Vacant => match self.register(group, &access, events.clone()) {
@@ -131,8 +134,10 @@ impl JoinOptions {
             }
         };
         drop(reservation);
-        // The application's own join waits for this one, instead of failing.
-        let _joining = is_background.then(|| registration.controls.requests.running());
+        // A join by the application waits for this one, instead of failing.
+        let is_shareable = replica.is_shareable;
+        let _joining =
+            (is_background || is_shareable).then(|| registration.controls.requests.running());
         let gate = registration.gate.clone();
         self.join_creation(&registration, &access);
 
@@ -187,6 +192,7 @@ impl JoinOptions {
             multiplexer,
             gate,
             creation: node.creation.clone(),
+            liveness: node.connections.liveness().clone(),
             name: registration.name.clone(),
             resources: node.resources.clone(),
             store,
@@ -204,14 +210,16 @@ impl JoinOptions {
             after_leaving: Incarnation::from_rng(&mut self.groups.rng()),
         };
         let member = Arc::new(self.member(&registration, &parts, &access, (event_store, shared)));
+        let usage = registration.usage;
+        let membership = Arc::new(Membership { member, usage });
         let running = RunningMember {
-            member: member.clone(),
+            member: membership.member.clone(),
+            membership: is_shareable.then(|| Arc::downgrade(&membership)),
             settings,
         };
         self.groups.set_running(group, running);
         self.spawn_worker(parts, access, registration.guard);
-        let usage = registration.usage;
-        Ok(Arc::new(Membership { member, usage }))
+        Ok(membership)
     }
 
     /// Completes and validates the options, and returns this node's access to the group.

@@ -3,10 +3,12 @@
 //! A durable or hosted member outlives the application's handles. If the application opens it again
 //! with the same type and settings, the new handles share the running member. Otherwise, the member
 //! is restarted, and loads its state from the disk as it would after a crash.
+//!
+//! A collection or a log can also be opened while it is in use, if the type and settings are equal.
 
 use std::any::TypeId;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 
 use smalti_base::id::GroupId;
 use smalti_base::sync::IgnorePoison;
@@ -59,6 +61,8 @@ impl MemberSettings {
 /// A member whose worker has started.
 pub(super) struct RunningMember {
     pub(super) member: Arc<LocalMember>,
+    /// The application's current use of the member, if further joins may share it.
+    pub(super) membership: Option<Weak<Membership>>,
     pub(super) settings: Option<MemberSettings>,
 }
 
@@ -68,6 +72,8 @@ pub(super) enum Vacancy {
     Vacant,
     /// The join shares the running member.
     Reused(Arc<Membership>),
+    /// The last handle of the running member is being dropped, so the join must try again.
+    Changing,
     /// The running member must not be replaced.
     InUse,
 }
@@ -129,6 +135,11 @@ impl Groups {
                 Some(joined) if joined.has_failed => Some(Vacancy::Vacant),
                 // Another join has taken the place of the member for which this one has waited.
                 Some(joined) if joined.is_changing_hands() => continue,
+                Some(joined)
+                    if joined.running.is_none() && joined.controls.requests.is_running() =>
+                {
+                    continue;
+                }
                 Some(joined) => {
                     controls = joined.controls.clone();
                     joined.yield_to(options, settings)
@@ -206,36 +217,44 @@ impl JoinedGroup {
         if self.controls.closing.is_cancelled() || self.status.get().stopped.is_some() {
             return None;
         }
-        let may_replace = match options.joiner {
-            Joiner::Application => self.usage.dropped.is_cancelled(),
-            Joiner::Host => self.is_passive,
-            Joiner::Store => false,
-        };
-        let Some(running) = self.running.as_ref().filter(|_| may_replace) else {
+        let is_unused = self.usage.dropped.is_cancelled();
+        let Some(running) = &mut self.running else {
             return Some(Vacancy::InUse);
         };
         let is_hosted = self.controls.is_hosted.load(Ordering::Relaxed);
-        let is_equal = |(own, wanted): (&MemberSettings, &MemberSettings)| {
+        let is_equal = |(own, wanted): &(&MemberSettings, &MemberSettings)| {
             // A host stays a voter even if its application only reads.
             let preference = if is_hosted { own } else { wanted }.preference;
-            *own == MemberSettings {
-                preference,
-                ..wanted.clone()
-            }
+            **own
+                == MemberSettings {
+                    preference,
+                    ..(*wanted).clone()
+                }
         };
-        if let Some((own, _)) = running
-            .settings
-            .as_ref()
-            .zip(settings)
-            .filter(|it| is_equal(*it))
-        {
+        let equal = running.settings.as_ref().zip(settings).filter(is_equal);
+        match options.joiner {
+            Joiner::Application if is_unused => {}
+            Joiner::Host if self.is_passive => {}
+            Joiner::Application if equal.is_some() => {
+                let shared = running.membership.as_ref().map(Weak::upgrade);
+                // The upgrade fails while another thread drops the last handle.
+                let share = |it: Option<_>| it.map_or(Vacancy::Changing, Vacancy::Reused);
+                return Some(shared.map_or(Vacancy::InUse, share));
+            }
+            _ => return Some(Vacancy::InUse),
+        }
+        if let Some((own, _)) = equal {
             let member = running.member.clone();
             member.send_event(Event::SetPreference(own.preference));
             let join_only = options.join_only;
             member.send_event(Event::Reopened { join_only });
             self.usage = Usage::new();
             let usage = self.usage.clone();
-            return Some(Vacancy::Reused(Arc::new(Membership { member, usage })));
+            let membership = Arc::new(Membership { member, usage });
+            if let Some(shared) = &mut running.membership {
+                *shared = Arc::downgrade(&membership);
+            }
+            return Some(Vacancy::Reused(membership));
         }
         match self.is_durable {
             true => _ = running.member.send_event(Event::Restart),

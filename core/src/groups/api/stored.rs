@@ -99,6 +99,7 @@ impl GroupDescriptor {
             preference: self.preference,
             version: 0,
             shared: None,
+            is_shareable: false,
         };
         let membership = options.join(replica).await?;
         if self.is_deleted {

@@ -80,6 +80,7 @@ pub(super) struct GroupWorkerParts {
     pub(super) events: mpsc::UnboundedReceiver<Event>,
     pub(super) queued: Arc<MessageBytes>,
     pub(super) multiplexer: BondMultiplexer,
+    pub(super) liveness: crate::connections::Liveness,
     /// Authorizes the senders of messages, if the group requires tickets.
     pub(super) gate: Option<Gate>,
     pub(super) creation: Creation,
@@ -126,6 +127,8 @@ pub(super) struct GroupWorker {
     /// The start of the latest period in which a simulation may make this replica lag, and whether
     /// it does.
     lag: (Instant, bool),
+    /// The end of the last pause of the process that the state machine knows of.
+    resumed_at: Instant,
     /// The pending strong reads, each with its start time.
     reads: BTreeMap<ReadId, (Instant, Query)>,
     next_read_id: u64,
@@ -169,6 +172,7 @@ impl GroupWorker {
             calls: PendingCalls::new(parts.command_timeout, parts.budget.clone()),
             jobs: Jobs::default(),
             lag: (Instant::ZERO, false),
+            resumed_at: Instant::ZERO,
             reads: BTreeMap::new(),
             next_read_id: 0,
             weak_reads: Vec::new(),
@@ -250,7 +254,15 @@ impl GroupWorker {
     fn read_clocks(&mut self) -> Instant {
         let runtime = self.parts.tasks.runtime();
         self.parts.machine.set_wall_clock(runtime.wall());
-        runtime.now()
+        let now = runtime.now();
+        // Only in-memory groups identify their members by name.
+        if self.parts.store.is_none()
+            && let Some(pause) = self.parts.liveness.last_pause()
+            && std::mem::replace(&mut self.resumed_at, pause.end) != pause.end
+        {
+            self.parts.machine.handle(now, Input::Paused(pause));
+        }
+        now
     }
 
     fn deadline(&self) -> Option<(Instant, &'static str)> {

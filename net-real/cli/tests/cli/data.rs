@@ -26,7 +26,7 @@ const fn price(cents: u64) -> Price {
     Price { cents, note: None }
 }
 
-fn command(node: &Network, arguments: &str) -> Command {
+pub(crate) fn command(node: &Network, arguments: &str) -> Command {
     let mut command = Command::from(smalti(&Vec::from_iter(arguments.split(' '))));
     let bootstrap = node.local().addr().to_string();
     command.args(["-n", NETWORK, "-b", &bootstrap]).args(LISTEN);

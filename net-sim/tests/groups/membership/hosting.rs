@@ -162,3 +162,17 @@ fn a_hosted_collection_without_a_leader_delays_a_start_only_briefly() {
         },
     );
 }
+
+#[test]
+fn concurrent_requests_for_a_tenant_share_its_map() {
+    run(HOSTING, async |shop| {
+        let open = || shop.open("shop-0", ACME, durable());
+        for key in 0..2 {
+            let (first, second) = futures_util::future::join(open(), open()).await;
+            first.insert(key, 1).await.unwrap();
+            drop(first);
+            assert_eq!(second.get(&key), Some(1));
+            second.insert(key, 2).await.unwrap();
+        }
+    });
+}

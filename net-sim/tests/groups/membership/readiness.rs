@@ -57,6 +57,27 @@ fn a_single_copy_and_a_lost_copy_are_reported() {
 }
 
 #[test]
+fn a_single_copy_is_logged_once() {
+    let log = crate::log::capture(tracing::Level::WARN, || {
+        let simulation = smalti_sim::Simulation::new(0).duration(super::seconds(200));
+        let simulation = simulation.service("other", |_| std::future::pending());
+        let simulation = simulation.host_with(
+            "only",
+            |node| node.with_data_dir("data"),
+            |node| async move {
+                let builder = Numbers::builder(&node, "single").with_config(durable());
+                let _map = builder.online_writer().await?;
+                smalti_sim::sleep(super::seconds(120)).await;
+                Ok(())
+            },
+        );
+        simulation.run().unwrap();
+    });
+    let warning = "group is under-replicated group=single replicas=1 voters=1";
+    assert_eq!(log.matches(warning).count(), 1, "{log}");
+}
+
+#[test]
 fn too_few_replicas_refuse_writes_but_stay_ready() {
     run(SHOP, async |shop| {
         let config = durable().with_min_replicas(2);

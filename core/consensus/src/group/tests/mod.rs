@@ -213,6 +213,7 @@ fn hello() -> Hello {
         succeeds: None,
         winner: None,
         name: None,
+        voter_names: Vec::new(),
         zone: None,
         is_standby: false,
         commit: Index::ZERO,

@@ -1,0 +1,32 @@
+# Tests the alerting rules: promtool test rules alerts.test.yml
+rule_files: [alerts.yml]
+tests:
+  - name: a lasting loss of a replica raises an alert, and a restart does not
+    interval: 1m
+    input_series:
+      - series: smalti_group_under_replicated{job="shop", instance="shop-0", group="orders"}
+        values: 0 1 1 0 0 1+0x10
+    alert_rule_test:
+      - { eval_time: 4m, alertname: SmaltiGroupIsUnderReplicated, exp_alerts: [] }
+      - eval_time: 11m
+        alertname: SmaltiGroupIsUnderReplicated
+        exp_alerts:
+          - exp_labels: { severity: warn, job: shop, group: orders }
+            exp_annotations:
+              summary: Group orders has too few replicas
+              description: Start the missing node, or open or host the group on another node.
+  - name: a lost quorum pages
+    interval: 1m
+    input_series:
+      - series: smalti_group_ready{job="shop", instance="shop-0", group="orders"}
+        values: 1 0+0x5
+      - series: smalti_group_unavailable{job="shop", instance="shop-0", group="orders", reason="quorum_lost"}
+        values: _ 1+0x5
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: SmaltiGroupIsUnavailable
+        exp_alerts:
+          - exp_labels: { severity: page, job: shop, group: orders }
+            exp_annotations:
+              summary: Group orders cannot serve on any node
+              description: "Reason: quorum_lost. `smalti inspect` reports the affected nodes and the remedy."

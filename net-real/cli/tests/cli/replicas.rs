@@ -1,0 +1,73 @@
+//! How the commands treat passive and under-replicated groups.
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use smalti::collections::{CollectionConfig, Map, MapWriter};
+use smalti::groups::Storage;
+use smalti::{Network, SecretKey};
+
+use crate::authorization::{OPERATOR, node};
+use crate::command::{Scratch, bounded};
+use crate::data::command;
+
+async fn start(directory: &Scratch) -> Network {
+    let node = node().with_operators([SecretKey::from(OPERATOR).peer_id()]);
+    node.with_data_dir(&directory.0).build().await.unwrap()
+}
+
+async fn open(node: &Network, name: &str) -> MapWriter<u8, u8> {
+    let config = CollectionConfig::default().with_storage(Storage::Durable);
+    let builder = Map::builder(node, name).with_config(config);
+    builder.online_writer().await.unwrap()
+}
+
+/// Repeats `smalti inspect` until one line of its output contains all `words`.
+async fn await_line(node: &Network, words: &[&str]) {
+    bounded(async {
+        loop {
+            let output = command(node, "inspect").output().await.unwrap();
+            let text = String::from_utf8(output.stdout).unwrap();
+            let is_expected = |line: &str| words.iter().all(|word| line.contains(word));
+            if text.lines().any(is_expected) {
+                break;
+            }
+        }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn inspect_reports_a_single_copy_in_a_cluster_of_two_nodes() {
+    let directory = Scratch::new("single-copy");
+    let first = start(&directory).await;
+    let _stock = open(&first, "stock").await;
+    let second = node().with_bootstrap(first.local().addr());
+    let second = second.build().await.unwrap();
+    await_line(&first, &["group stock: under-replicated, with 1 of"]).await;
+    second.shutdown().await;
+    first.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_of_all_groups_saves_the_active_ones_and_names_the_passive_ones() {
+    let directory = Scratch::new("passive");
+    let node = start(&directory).await;
+    for name in ["stock", "archive"] {
+        open(&node, name).await.insert(1, 2).await.unwrap();
+    }
+    node.shutdown().await;
+
+    let node = start(&directory).await;
+    let _stock = open(&node, "stock").await;
+    await_line(&node, &["archive", "leader", "passive"]).await;
+    let mut backup = command(&node, "group backup --all - --yes");
+    backup.env("SMALTI_OPERATOR_KEY", OPERATOR);
+    let backup = backup.output().await.unwrap();
+    let errors = String::from_utf8_lossy(&backup.stderr);
+    assert_eq!(backup.status.code(), Some(1), "{errors}");
+    assert!(
+        errors.contains("all members are passive: archive;"),
+        "{errors}"
+    );
+    assert!(errors.contains("backup of group stock") && !backup.stdout.is_empty());
+    node.shutdown().await;
+}
