@@ -37,7 +37,7 @@ pub enum Input {
     Reachable(PeerId),
     /// The process did not run in this period. The input must precede the messages that have
     /// arrived during the pause.
-    Paused(std::ops::Range<smalti_base::time::Instant>),
+    Paused(std::ops::Range<Instant>),
     /// The failure detector reports a bonded peer as unreachable. The peer may have failed.
     Unreachable(PeerId),
     /// A part of a long message from a bonded peer has arrived.

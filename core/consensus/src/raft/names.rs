@@ -38,6 +38,12 @@ struct Holder {
     last_contact: Instant,
 }
 
+impl Holder {
+    fn is_local(&self) -> bool {
+        self.last_contact == Instant::FAR_FUTURE
+    }
+}
+
 /// The names of the writers that this member has met.
 #[derive(Debug, Default)]
 pub(crate) struct Names {
@@ -95,16 +101,15 @@ impl Names {
         self.of_peer.insert(peer, name);
     }
 
-    /// Records the names of the voters that this member has not met itself.
+    /// Records the names and the signs of life of the voters, as another member reports them.
     pub(crate) fn insert_reported(&mut self, now: Instant, voters: &[NamedVoter]) {
         for voter in voters.iter().take(REPORTED_MAX) {
-            if self.of(&voter.peer).is_none() && self.of_peer.len() < DISCONNECTED_MAX {
-                self.insert(
-                    voter.peer,
-                    voter.name,
-                    now - voter.uptime,
-                    now - voter.silence,
-                );
+            let alive_at = now - voter.silence;
+            let mut holders = self.holders.get_mut(&voter.name).into_iter().flatten();
+            if let Some(known) = holders.find(|it| it.peer == voter.peer) {
+                known.last_contact = known.last_contact.max(alive_at);
+            } else if self.of(&voter.peer).is_none() && self.of_peer.len() < DISCONNECTED_MAX {
+                self.insert(voter.peer, voter.name, now - voter.uptime, alive_at);
             }
         }
     }
@@ -211,15 +216,15 @@ impl Context {
         found.map(|(name, _)| *name)
     }
 
-    /// Returns the connected process that has replaced `peer` under the same name.
+    /// Returns the local or connected process that has replaced `peer` under the same name.
     pub(crate) fn successor_of(&self, now: Instant, peer: &PeerId) -> Option<PeerId> {
         let name = self.names.of(peer)?;
         let holders = self.names.holders.get(&name)?;
         if self.names.shared.contains(&name) || self.overlap(now, holders) {
             return None;
         }
-        let later = holders.iter().rev().take_while(|it| it.peer != *peer);
-        let mut later = later.map(|it| it.peer);
-        later.find(|it| self.peers.contains_key(it))
+        let mut later = holders.iter().rev().take_while(|it| it.peer != *peer);
+        let found = later.find(|it| it.is_local() || self.peers.contains_key(&it.peer));
+        found.map(|it| it.peer)
     }
 }

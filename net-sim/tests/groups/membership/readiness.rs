@@ -59,7 +59,7 @@ fn a_single_copy_and_a_lost_copy_are_reported() {
 #[test]
 fn a_single_copy_is_logged_once() {
     let log = crate::log::capture(tracing::Level::WARN, || {
-        let simulation = smalti_sim::Simulation::new(0).duration(super::seconds(200));
+        let simulation = smalti_sim::Simulation::new(0).duration(seconds(200));
         let simulation = simulation.service("other", |_| std::future::pending());
         let simulation = simulation.host_with(
             "only",
@@ -67,7 +67,7 @@ fn a_single_copy_is_logged_once() {
             |node| async move {
                 let builder = Numbers::builder(&node, "single").with_config(durable());
                 let _map = builder.online_writer().await?;
-                smalti_sim::sleep(super::seconds(120)).await;
+                smalti_sim::sleep(seconds(120)).await;
                 Ok(())
             },
         );

@@ -290,11 +290,11 @@ fn generation_claims_of_a_reader_are_ignored() {
         succeeds: Some(ours),
         ..hello()
     };
-    receive_hello_in(&mut case, READER, lie, Some(ELSEWHERE));
+    receive_hello_in(&mut case, READER, lie.clone(), Some(ELSEWHERE));
     assert_eq!(describe(&case), before);
     // A reader is never promoted to a voter, regardless of its preference.
     lie.ping = 4;
-    receive_hello(&mut case, READER, lie);
+    receive_hello(&mut case, READER, lie.clone());
     for round in 0..100 {
         let status = case.machine.status();
         let reply = Message::AppendReply(AppendReply {
@@ -311,7 +311,7 @@ fn generation_claims_of_a_reader_are_ignored() {
 
     // A candidate neither joins nor waits for a generation that a reader announces.
     let mut case = candidate(false);
-    receive_hello_in(&mut case, READER, lie, Some(ELSEWHERE));
+    receive_hello_in(&mut case, READER, lie.clone(), Some(ELSEWHERE));
     assert_eq!(case.machine.status().generation, None);
     case.input(Input::Create(Creation::default()));
     let joined = case.machine.status().generation;
