@@ -251,6 +251,7 @@ classify! {
 
     type LogRefusal {
         Self::TooManyProducers | Self::TooManyConsumerGroups => LimitExceeded,
+        Self::ProducerExpired => FailedPrecondition,
         _ => InvalidInput,
     }
 
@@ -451,13 +452,14 @@ classify! {
         | Self::NoConflict
         | Self::NotInConflict
         | Self::NotACollection
+        | Self::UnknownConsumerGroup
         | Self::NotMissing | Self::NotPoisoned
         | Self::Passive
         | Self::NotWaiting => FailedPrecondition,
         Self::Exists => AlreadyExists,
         Self::NotStored => Io,
-        Self::Unconfirmed => TimedOut,
-    } applied if |error| *error == Self::Unconfirmed;
+        Self::Unconfirmed | Self::NotCommitted => TimedOut,
+    } applied if |error| matches!(error, Self::Unconfirmed | Self::NotCommitted);
 
     type OperationError {
         Self::Refused(error) => error.kind(),

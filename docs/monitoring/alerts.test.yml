@@ -30,3 +30,29 @@ tests:
             exp_annotations:
               summary: Group orders cannot serve on any node
               description: "Reason: quorum_lost. `smalti inspect` reports the affected nodes and the remedy."
+  - name: dead letters and a stalled consumer group raise alerts, and a busy one does not
+    interval: 1m
+    input_series:
+      - series: smalti_log_next_offset{job="shop", instance="shop-0", group="orders"}
+        values: 100+10x40
+      - series: smalti_consumer_group_lag{job="shop", instance="shop-0", group="orders", consumer_group="busy"}
+        values: 5+1x40
+      - series: smalti_consumer_group_lag{job="shop", instance="shop-0", group="orders", consumer_group="stalled"}
+        values: 5+10x40
+      - series: smalti_consumer_group_dead_letters{job="shop", instance="shop-0", group="orders", consumer_group="busy"}
+        values: 0 1+0x40
+    alert_rule_test:
+      - eval_time: 30m
+        alertname: SmaltiConsumerGroupIsStalled
+        exp_alerts:
+          - exp_labels: { severity: warn, job: shop, group: orders, consumer_group: stalled }
+            exp_annotations:
+              summary: Consumer group stalled of log orders completes no messages
+              description: Start or repair its workers, or delete it. The log retains all of its messages.
+      - eval_time: 10m
+        alertname: SmaltiConsumerGroupHasDeadLetters
+        exp_alerts:
+          - exp_labels: { severity: warn, job: shop, group: orders, consumer_group: busy }
+            exp_annotations:
+              summary: Consumer group busy of log orders has dead letters
+              description: List them with `smalti log dead-letters`, and requeue or drop them.

@@ -62,6 +62,26 @@ groups:
           severity: warn
         annotations:
           summary: "{{ $labels.instance }} has missed messages of stream {{ $labels.stream }}"
+      - alert: SmaltiConsumerGroupHasDeadLetters
+        expr: max by (job, group, consumer_group) (smalti_consumer_group_dead_letters) > 0
+        for: 5m
+        labels:
+          severity: warn
+        annotations:
+          summary: "Consumer group {{ $labels.consumer_group }} of log {{ $labels.group }} has dead letters"
+          description: List them with `smalti log dead-letters`, and requeue or drop them.
+      - alert: SmaltiConsumerGroupIsStalled
+        expr: |
+          min by (job, group, consumer_group) (min_over_time(smalti_consumer_group_lag[15m])) > 0
+          and max by (job, group, consumer_group) (
+            delta((smalti_log_next_offset - on (job, instance, group) group_right smalti_consumer_group_lag)[15m:1m])
+          ) <= 0
+        for: 15m
+        labels:
+          severity: warn
+        annotations:
+          summary: "Consumer group {{ $labels.consumer_group }} of log {{ $labels.group }} completes no messages"
+          description: Start or repair its workers, or delete it. The log retains all of its messages.
       - alert: SmaltiClockIsBehind
         expr: smalti_clock_behind_seconds > 0
         for: 5m

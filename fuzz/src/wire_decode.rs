@@ -519,6 +519,7 @@ fn envelopes(peer: PeerId) -> Vec<(&'static str, consensus::Message)> {
         payload: Payload::Commands(batch.clone()),
     };
     let genesis = Genesis {
+        retention: smalti_consensus::Retention::default(),
         rules: Rules::default(),
         group: GroupId::named("fuzz"),
         nonce: [7; 32],

@@ -45,6 +45,7 @@ pub mod log;
 mod machine;
 mod operations;
 pub mod reply;
+pub mod sessions;
 mod snapshot;
 pub mod value;
 

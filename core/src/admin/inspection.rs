@@ -180,14 +180,16 @@ pub struct GroupReport {
     pub unavailable: Option<Unavailable>,
     /// The kind of the collection, or `None` for a group with a custom state machine.
     pub collection: Option<CollectionKind>,
-    /// The offset of the next message of a log, or of the next event of a state machine.
-    pub next_offset: u64,
     /// Whether the node is a [passive](crate::groups::GroupStatus::is_passive) member.
     pub is_passive: bool,
     /// The number of [replicas](crate::groups::GroupStatus::replicas) that the node can reach.
     pub replicas: u32,
     /// Whether the group is [under-replicated](GroupMetrics::is_under_replicated).
     pub is_under_replicated: bool,
+    /// The limits on the retained messages or events.
+    pub retention: crate::groups::Retention,
+    /// The statistics, if the group is a log.
+    pub log: Option<crate::logs::LogStats>,
 }
 
 /// A group that exists in the network, returned by
@@ -222,7 +224,13 @@ impl GroupReport {
             is_passive: status.is_passive,
             replicas: status.replicas,
             is_under_replicated: metrics.is_under_replicated,
-            next_offset: groups.next_offset(metrics.group),
+            retention: groups.retention(metrics.group),
+            log: metrics.log.map(|mut log| {
+                for (name, _) in &mut log.consumer_groups {
+                    *name = truncate_name(name).into();
+                }
+                log
+            }),
             collection: ExportedCollection::find(groups, metrics.group).map(|it| it.kind),
             // Truncate the cause. It can contain a panic message, which could make the report too
             // large to send.

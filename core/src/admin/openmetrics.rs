@@ -13,6 +13,7 @@ use super::metrics::{
     Direction, DiskMetrics, FunctionMetrics, FunctionRole, GroupMetrics, HistogramSnapshot,
     Metrics, MetricsSnapshot, StreamMetrics,
 };
+use crate::logs::{ConsumerStatus, LogStats};
 
 impl Metrics {
     /// The HTTP content type of the output of [`encode`](Self::encode).
@@ -55,6 +56,14 @@ fn of(mut reading: MetricsSnapshot) -> String {
         (direction, it.function.short(), &mut it.name)
     });
     disambiguate(functions.collect());
+    // The encoder does not escape labels, and the name of a consumer group can be any string.
+    let logs = reading.groups.iter_mut().filter_map(|it| it.log.as_mut());
+    for (name, _) in logs.flat_map(|it| &mut it.consumer_groups) {
+        *name = name
+            .replace('\\', r"\\")
+            .replace('"', r#"\""#)
+            .replace('\n', r"\n");
+    }
     let mut registry = Registry::with_prefix("smalti");
     registry.register_collector(Box::new(SnapshotCollector(reading)));
     let mut text = String::new();
@@ -137,6 +146,7 @@ impl Collector for SnapshotCollector {
         }
         encode_streams(&mut metrics, streams)?;
         encode_functions(&mut metrics, functions)?;
+        encode_logs(&mut metrics, groups)?;
         encode_groups(&mut metrics, groups)
     }
 }
@@ -215,6 +225,67 @@ fn encode_functions(
         .map(|it| ([("function", &*it.name), ("side", side(it))], it.refused));
     let help = "Calls that were refused or had no reply.";
     metrics.counter("function_refused_calls", help, None, refused)
+}
+
+/// The name, the help text and the accessor of a gauge of `T`.
+type Gauge<T> = (&'static str, &'static str, fn(&T) -> u64);
+
+fn encode_logs(metrics: &mut MetricsWriter<'_, '_>, groups: &[GroupMetrics]) -> fmt::Result {
+    let logs = || {
+        groups
+            .iter()
+            .filter_map(|it| Some((&*it.name, it.log.as_ref()?)))
+    };
+    let gauges: [Gauge<LogStats>; 4] = [
+        (
+            "log_first_offset",
+            "Offset of the oldest retained message.",
+            |it| it.offsets.start,
+        ),
+        ("log_next_offset", "Offset of the next message.", |it| {
+            it.offsets.end
+        }),
+        (
+            "log_size_bytes",
+            "Size of this node's copy of the messages.",
+            |it| it.bytes,
+        ),
+        ("log_producers", "Number of named producers.", |it| {
+            it.producers
+        }),
+    ];
+    for (name, help, value) in gauges {
+        metrics.gauge(
+            name,
+            help,
+            logs().map(|(log, it)| ([("group", log)], value(it))),
+        )?;
+    }
+    let gauges: [Gauge<ConsumerStatus>; 3] = [
+        (
+            "consumer_group_lag",
+            "Messages that are neither acknowledged nor dead letters.",
+            |it| it.lag,
+        ),
+        (
+            "consumer_group_pending",
+            "Messages that are in flight or wait for their turn.",
+            |it| it.pending,
+        ),
+        (
+            "consumer_group_dead_letters",
+            "Messages that no worker could process.",
+            |it| it.dead_letters,
+        ),
+    ];
+    for (name, help, value) in gauges {
+        let values = logs().flat_map(|(log, stats)| {
+            let groups = stats.consumer_groups.iter();
+            groups.map(move |(name, it)| ([("group", log), ("consumer_group", &**name)], value(it)))
+        });
+        metrics.gauge(name, help, values)?;
+    }
+    Ok(())
 }
 
 /// The name, the help text and the accessor of a per-group metric.

@@ -91,10 +91,11 @@ impl Command {
 
     /// Returns whether the command can take longer than the deadline of a request.
     pub(super) const fn is_slow(self) -> bool {
-        matches!(
-            self,
-            Self::Backup | Self::Restore | Self::Read { .. } | Self::Operate(Operation::Delete)
-        )
+        match self {
+            Self::Backup | Self::Restore | Self::Read { .. } => true,
+            Self::Operate(operation) => operation.waits_for_quorum(),
+            Self::Verify => false,
+        }
     }
 }
 

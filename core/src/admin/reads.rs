@@ -122,6 +122,12 @@ impl Output<'_> {
         if groups.is_passive(group) {
             return Err(OperationRefused::Passive.into());
         }
+        let peer = self.sender.peer();
+        if let Some(log) = crate::logs::ExportedLog::find(groups, group) {
+            let sending = self.dead_letters(groups, group, &log);
+            let sent = while_admitted(gate.as_ref(), &peer, sending).await;
+            return Ok(sent.ok_or(OperationRefused::MissingTicket)??);
+        }
         let export =
             ExportedCollection::find(groups, group).ok_or(OperationRefused::NotACollection)?;
         let status = export.status.get();
@@ -131,7 +137,6 @@ impl Output<'_> {
             kind: export.kind,
             is_online: status.is_online,
         };
-        let peer = self.sender.peer();
         let sending = async {
             self.send(&opened).await?;
             self.snapshot(seen).await?;
@@ -142,6 +147,22 @@ impl Output<'_> {
         };
         let sent = while_admitted(gate.as_ref(), &peer, sending).await;
         sent.ok_or(OperationRefused::MissingTicket)?
+    }
+
+    async fn dead_letters(
+        &mut self,
+        groups: &Groups,
+        group: GroupId,
+        log: &crate::logs::ExportedLog,
+    ) -> Result<(), LinkError> {
+        let (kind, is_online) = (CollectionKind::DeadLetters, groups.is_online(group));
+        self.send(&Response::Opened { kind, is_online }).await?;
+        self.send(&Response::Snapshot(None)).await?;
+        let mut rows = std::pin::pin!(log.dead_letters(groups, group));
+        while let Some(row) = futures_util::StreamExt::next(&mut rows).await {
+            self.send(&Response::Row(None, row)).await?;
+        }
+        self.send(&Response::Synced).await
     }
 
     async fn snapshot(&mut self, seen: ErasedView) -> Result<(), LinkError> {

@@ -45,6 +45,7 @@ pub struct CollectionConfig {
     persists_write_secret: bool,
     pub(super) validators: Validators,
     pub(super) join_only: bool,
+    counts_downtime: bool,
     pub(crate) version: u32,
 }
 
@@ -64,6 +65,7 @@ impl Default for CollectionConfig {
             persists_write_secret: false,
             validators: Validators::default(),
             join_only: false,
+            counts_downtime: false,
             version: 0,
         }
     }
@@ -87,6 +89,28 @@ impl CollectionConfig {
     #[must_use]
     pub const fn join_only(mut self) -> Self {
         self.join_only = true;
+        self
+    }
+
+    /// Makes the TTLs of a map also run while all of its members are down, and while it exists only
+    /// as a backup. By default, that time does not count. The setting has no effect on other
+    /// collections, logs or leases.
+    ///
+    /// The downtime is measured with wall clocks, and the lowest result among the restarted members
+    /// applies. Set the option on all of them. **Keys expire early if all of those clocks are ahead,
+    /// or if the leader's clock was behind before the downtime.**
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::collections::CollectionConfig;
+    /// use smalti::groups::Storage;
+    ///
+    /// let sessions = CollectionConfig::default().with_storage(Storage::Durable);
+    /// let sessions = sessions.expire_during_downtime();
+    /// ```
+    #[must_use]
+    pub const fn expire_during_downtime(mut self) -> Self {
+        self.counts_downtime = true;
         self
     }
 
@@ -383,7 +407,10 @@ impl CollectionConfig {
         if self.join_only {
             group = group.join_only();
         }
+        // The clock of a map's group measures nothing except TTLs.
+        let is_map = kind == <super::Map<(), ()> as smalti_collections::Collection>::KIND;
         Ok(group
+            .counting_downtime(self.counts_downtime && is_map)
             .with_validators(self.validators.clone())
             .with_consensus_config(self.consensus(groups.default_config()))
             .with_storage(self.storage)

@@ -44,6 +44,9 @@ pub enum CollectionKind {
     Once,
     /// The map of [`Leases`](crate::leases::Leases).
     Leases,
+    /// The dead letters of a [`Log`](crate::logs::Log). Each key has the fields `consumer_group`,
+    /// `offset` and `attempts`, and the value is the message. The read ends after the snapshot.
+    DeadLetters,
 }
 
 impl CollectionKind {

@@ -58,6 +58,9 @@ const ATTEMPTS_MAX: usize = 3;
 /// applies backpressure to peers.
 const INCOMING_STREAMS_MAX: usize = 64;
 
+/// The number of handshakes by which a subscriber can lag before it misses one.
+const HANDSHAKES_MAX: usize = 64;
+
 /// A shared handle to the node's connection pool.
 #[derive(Clone)]
 pub(crate) struct Connections(Arc<ConnectionsShared>);
@@ -72,6 +75,8 @@ struct ConnectionsShared {
     protocols: Protocols,
     violations: Arc<AtomicU64>,
     relay_requests: mpsc::UnboundedSender<RelayRequest>,
+    /// Announces each peer that has completed a handshake.
+    handshakes: tokio::sync::broadcast::Sender<PeerId>,
 }
 
 #[derive(Default)]
@@ -159,6 +164,7 @@ impl Connections {
             protocols,
             violations: Arc::default(),
             relay_requests,
+            handshakes: tokio::sync::broadcast::channel(HANDSHAKES_MAX).0,
         }));
         connections
             .tasks()
@@ -168,6 +174,11 @@ impl Connections {
 
     pub(crate) fn addresses(&self) -> &AddressBook {
         &self.0.addresses
+    }
+
+    /// Returns a receiver of the peers that complete a handshake from now on.
+    pub(crate) fn handshakes(&self) -> tokio::sync::broadcast::Receiver<PeerId> {
+        self.0.handshakes.subscribe()
     }
 
     /// Returns the failure detector.
@@ -399,6 +410,8 @@ impl Connections {
                 self.install(&AdmittedConnection::new(
                     connection, peer_hello, violations, tasks,
                 ));
+                // Sending fails only if there is no subscriber.
+                let _ = self.0.handshakes.send(peer);
                 Ok(())
             }
             Err(error) => {

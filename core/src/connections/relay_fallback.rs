@@ -7,7 +7,7 @@ use std::sync::Arc;
 use smalti_base::backoff::Backoff;
 use smalti_base::id::PeerId;
 use smalti_base::time::Duration;
-use smalti_base::wire::Alpn;
+use smalti_base::wire::{Alpn, CloseCode};
 use smalti_discovery::paths::{RELAY_ALPN, is_synthetic};
 
 use super::{Connections, LinkError};
@@ -47,6 +47,20 @@ impl Connections {
         }
         let direct = self.0.endpoint.relay_paths()?.direct_address(address);
         Some(direct.map_or(PeerPath::Relayed, PeerPath::Direct))
+    }
+
+    /// Closes the connections that depend on the relay at `relay`, because the relay has stopped.
+    /// They would otherwise remain in use until their idle timeout.
+    pub(crate) fn close_relayed_by(&self, relay: SocketAddr) {
+        let Some(paths) = self.0.endpoint.relay_paths() else {
+            return;
+        };
+        let open = Vec::from_iter(self.table().open.values().map(|it| it.connection().clone()));
+        for connection in open {
+            if paths.relay_address(connection.remote_address()) == Some(relay) {
+                connection.close(CloseCode::CANCELLED, "the relay has stopped");
+            }
+        }
     }
 
     /// Dials `peer` at its known addresses. If new addresses of the peer become known during the

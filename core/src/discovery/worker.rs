@@ -103,6 +103,8 @@ pub(crate) fn start(
     // deliver the leave message.
     let receiving = tasks.child();
     accept(&receiving, listeners, &events);
+    let sampling = sample_handshakes(connections.clone(), catalog.clone(), events.clone());
+    receiving.spawn("sample handshakes", sampling);
     let watched = catalog.clone();
     let clock = ClockSkewReport::default();
     let worker = DiscoveryWorker {
@@ -326,6 +328,26 @@ impl MachineHost for DiscoveryWorker {
     }
 }
 
+/// Takes the first RTT sample of each peer from its handshake, instead of waiting for a probe.
+fn sample_handshakes(
+    connections: Connections,
+    catalog: crate::watch::Receiver<Catalog>,
+    events: mpsc::Sender<Event>,
+) -> impl Future<Output = ()> {
+    let mut handshakes = connections.handshakes();
+    async move {
+        loop {
+            // The periodic probe measures a peer whose handshake was missed. The channel stays open.
+            if let Ok(peer) = handshakes.recv().await
+                && catalog.borrow().rtt(&peer).is_none()
+                && let sample @ Some(_) = connections.rtt(peer)
+            {
+                let _ = events.send(Event::Rtt { peer, sample }).await;
+            }
+        }
+    }
+}
+
 impl DiscoveryWorker {
     /// Measures the round-trip time to `peer` on an existing connection, or on a new one if there
     /// is none.
@@ -351,6 +373,10 @@ impl DiscoveryWorker {
                 if matches!(event, machine::Event::PeerDiscovered(_)) {
                     let (peer, addresses) = (entry.id().short(), entry.addresses());
                     tracing::info!(%peer, ?addresses, "peer joined");
+                    // The handshake may have preceded the peer's entry.
+                    if self.connections.rtt(*entry.id()).is_some() {
+                        self.probe(*entry.id());
+                    }
                 }
                 addresses.set_announced(*entry.id(), entry.addresses());
                 addresses.set_public(*entry.id(), Reachability::of(entry).public_address);

@@ -42,6 +42,8 @@ const CALL_TIME_MAX: Duration = Duration::from_secs(24 * 3_600);
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for which a slot is held for a dispatcher, in addition to four round trips.
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time before its deadline at which a call leaves the queue, in addition to two round trips.
+const REFUSAL_MARGIN: Duration = Duration::from_millis(50);
 /// The base timeout for transferring a request or reply, which is extended according to
 /// `TRANSFER_PER_SECOND`. Without a limit, one slow caller could occupy all capacity.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -200,10 +202,19 @@ where
         } = incoming;
         let arrived = self.now();
         let deadline = arrived + call.left.min(CALL_TIME_MAX);
+        // The caller knows that a queued call has not run only if it receives the refusal in time.
+        let margin = 2 * sender.connection().rtt() + (call.left / 10).min(REFUSAL_MARGIN);
+        let admission = self.admit(
+            (caller, deadline - margin),
+            &call,
+            &mut receiver,
+            &mut permit,
+            slot,
+        );
         let admitted_call = crate::select! {
             // The caller has cancelled the call.
             _ = sender.stopped() => return,
-            admitted_call = self.until_deadline(deadline, self.admit(caller, &call, &mut receiver, &mut permit, slot)) => admitted_call,
+            admitted_call = self.until_deadline(deadline, admission) => admitted_call,
         };
         let ((request, digest), permits) = match admitted_call {
             Some(Ok(Some(admitted_call))) => admitted_call,
@@ -292,7 +303,7 @@ where
     /// request. The digest of the request is computed only for a call with an idempotency key.
     async fn admit(
         &self,
-        caller: PeerId,
+        (caller, queue_until): (PeerId, Instant),
         call: &Call,
         receiver: &mut LinkReceiver<FunctionProtocol>,
         permit: &mut Option<Permit>,
@@ -336,7 +347,9 @@ where
             Ok(running) if !self.running.is_closed() => running,
             Err(TryAcquireError::NoPermits) if !call.may_wait => return Err(CallRefusal::Busy),
             _ => {
-                let running = self.running.clone().acquire_owned().await;
+                let running =
+                    self.until_deadline(queue_until, self.running.clone().acquire_owned());
+                let running = running.await.ok_or(CallRefusal::QueueTimeout)?;
                 running.map_err(|_| CallRefusal::UnknownFunction)?
             }
         };

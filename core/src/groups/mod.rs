@@ -110,6 +110,6 @@ pub use worker::query::{Consistency, Queried};
 
 pub use crate::admin::inspection::{GroupReport, ListedGroup};
 pub use crate::admin::protocol::{OperationError, VerifiedMember};
-pub use crate::store::events::retention::Retention;
 pub use crate::streams::Events;
 pub use crate::task::condition::Condition;
+pub use smalti_consensus::Retention;

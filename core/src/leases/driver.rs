@@ -21,25 +21,29 @@ use crate::groups::{CommandError, Stopped};
 use crate::observer::{self, Activity, Outcome, Span};
 use crate::runtime::{BoxFuture, Runtime, oneshot};
 use crate::task::timer::Timer;
-use crate::task::{Tasks, warn_limited};
+use crate::task::{Tasks, optional, warn_limited};
 use crate::watch;
 
-/// The lease tasks of a node.
+/// The tasks that hold the sessions of a node, for leases and for consumer groups.
 #[derive(Clone)]
-pub(crate) struct LeaseTasks {
-    tasks: Tasks,
-    stopping: CancellationToken,
+pub(crate) struct SessionTasks {
+    pub(crate) tasks: Tasks,
+    /// Cancelled when the node begins to shut down.
+    pub(crate) draining: CancellationToken,
+    /// Cancelled when the sessions must end.
+    pub(crate) stopping: CancellationToken,
 }
 
-impl LeaseTasks {
+impl SessionTasks {
     pub(crate) fn new(tasks: &Tasks) -> Self {
         Self {
             tasks: tasks.child(),
+            draining: CancellationToken::new(),
             stopping: CancellationToken::new(),
         }
     }
 
-    /// Ends all leases of the node, and waits until their keys have been released.
+    /// Ends all sessions of the node, and waits until their keys and messages have been released.
     pub(crate) async fn shut_down(&self) {
         self.stopping.cancel();
         self.tasks.ended().await;
@@ -203,14 +207,6 @@ struct LeaseDriver<K: Key, V: Value> {
     close_waiters: Vec<oneshot::Sender<()>>,
     /// The error for requests that fail.
     error: LeaseError,
-}
-
-/// Awaits `future` if there is one, and otherwise never completes.
-async fn optional<F: Future>(future: Option<F>) -> F::Output {
-    match future {
-        Some(future) => future.await,
-        None => std::future::pending().await,
-    }
 }
 
 impl<K: Key, V: Value> LeaseDriver<K, V> {

@@ -1,30 +1,38 @@
 //! Consumer groups, whose members share the messages of a log and acknowledge them.
 
-use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
+use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smalti_base::time::{Duration, WallTime};
 use smalti_collections::log::{
-    Claimed, ConsumerSettings, ConsumerStatus, LogControl, LogRefusal, Queue,
+    ConsumerSettings, ConsumerStatus, DeadLetter, Granted, LogControl, LogRefusal, Queue,
+    WorkerFailure,
 };
 
+use super::delivery::{DeliveryState, LogDelivery};
 use super::error::LogError;
 use super::fetch::MessageFetcher;
 use super::handle::Log;
-use super::member::{ClaimResult, LogMember};
-use crate::buggify::BuggifyPoint;
-use crate::groups::{CommandError, Consistency, Executed, Generation};
-use crate::runtime::BoxFuture;
+use super::workers::ConsumerGuard;
 
 /// The maximum number of messages that one command claims or acknowledges.
 const BATCH_MAX: usize = 4_096;
 
-/// The time after which an acknowledgement that a simulation has dropped fails. Another member can
-/// claim the message in the meantime.
-const LOST_ACK_DELAY: Duration = Duration::from_millis(500);
+fn to_range(offsets: &impl RangeBounds<u64>) -> Range<u64> {
+    let start = match offsets.start_bound() {
+        Bound::Included(start) => *start,
+        Bound::Excluded(start) => start.saturating_add(1),
+        Bound::Unbounded => 0,
+    };
+    start..match offsets.end_bound() {
+        Bound::Included(end) => end.saturating_add(1),
+        Bound::Excluded(end) => *end,
+        Bound::Unbounded => u64::MAX,
+    }
+}
 
 impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// Returns a builder that joins the consumer group `name`, and creates it if necessary.
@@ -76,15 +84,79 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// ```no_run
     /// # async fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
     /// let status = log.consumer_group_status("mailer").await?;
-    /// println!("{} pending, {} dead letters", status.pending, status.dead_letters);
+    /// println!("{} left, {} dead letters", status.lag, status.dead_letters);
     /// # Ok(()) }
     /// ```
     pub async fn consumer_group_status(&self, name: &str) -> Result<ConsumerStatus, LogError> {
         let name = name.to_owned();
-        let status = self.member.query(Consistency::Strong, move |state| {
-            state.status(&name, Queue::Messages, 0)
-        });
-        Ok(status.await?.ok_or(LogRefusal::UnknownConsumerGroup)?.0)
+        let status = self
+            .member
+            .query(move |state, end| state.status(&name, end));
+        Ok(status.await?.ok_or(LogRefusal::UnknownConsumerGroup)?)
+    }
+
+    /// Returns the dead letters of the consumer group `name` in ascending order, without delivering
+    /// them. The read is linearizable. Use [`read`](Self::read) to obtain their messages.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`consumer_group_status`](Self::consumer_group_status).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
+    /// for letter in log.list_dead_letters("mailer").await? {
+    ///     println!("{}", log.read(letter.offset).await?);
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn list_dead_letters(&self, name: &str) -> Result<Vec<DeadLetter>, LogError> {
+        let name = name.to_owned();
+        let letters = self.member.query(move |state, _| state.dead_letters(&name));
+        Ok(letters.await?.ok_or(LogRefusal::UnknownConsumerGroup)?)
+    }
+
+    /// Returns the dead letters at `offsets` to the workers of the consumer group `name`, and
+    /// returns their number. Each starts again with its first attempt, after the pending messages
+    /// of its key.
+    ///
+    /// # Errors
+    /// - [`LogRefusal::UnknownConsumerGroup`] if the consumer group does not exist.
+    /// - [`LogError::Command`] if no quorum commits the change in time.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
+    /// let count = log.requeue_dead_letters("mailer", ..).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn requeue_dead_letters(
+        &self,
+        name: &str,
+        offsets: impl RangeBounds<u64>,
+    ) -> Result<u64, LogError> {
+        let control = LogControl::RequeueDeadLetters(to_range(&offsets));
+        self.member.control(name, control).await
+    }
+
+    /// Deletes the dead letters at `offsets` from the consumer group `name`, and returns their
+    /// number.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`requeue_dead_letters`](Self::requeue_dead_letters).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
+    /// log.drop_dead_letters("mailer", 17..=17).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn drop_dead_letters(
+        &self,
+        name: &str,
+        offsets: impl RangeBounds<u64>,
+    ) -> Result<u64, LogError> {
+        let control = LogControl::DropDeadLetters(to_range(&offsets));
+        self.member.control(name, control).await
     }
 }
 
@@ -117,14 +189,18 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
         self
     }
 
-    /// Sets the number of deliveries after which a message becomes a dead letter. The default is 5.
+    /// Sets the number of deliveries after which a message becomes a dead letter. The default is
+    /// 10, with which the [backoff](LogDelivery::retry) spans four minutes.
     pub const fn with_max_deliveries(mut self, deliveries: u32) -> Self {
         self.settings.max_deliveries = Some(deliveries);
         self
     }
 
-    /// Sets the maximum number of unacknowledged messages of all members together. The default is
-    /// 4,096. With a limit of 1, the messages are processed in order.
+    /// Sets the maximum number of pending messages of all members together. The default is 4,096.
+    /// With a limit of 1, the messages are processed in order.
+    ///
+    /// Messages that wait for a retry or for their [key](Log::with_key) count too. Each uses about
+    /// 300 bytes on every member, regardless of its size.
     pub const fn with_max_pending(mut self, messages: u32) -> Self {
         self.settings.max_pending = Some(messages);
         self
@@ -161,7 +237,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
     /// Joins the consumer group as a dead-letter handler, which receives the messages that were not
     /// acknowledged after their last delivery.
     ///
-    /// A dead letter is delivered again, without a limit, until a handler acknowledges it. Like
+    /// A dead letter is delivered again, with a backoff and without a limit, until a handler acknowledges it. Like
     /// [`join`](Self::join), this method creates the consumer group if it does not exist, so pass
     /// the same [`start_at`](Self::start_at) to both.
     ///
@@ -197,12 +273,12 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
         if let Some((setting, _)) = zeros.into_iter().find(|(_, is_zero)| *is_zero) {
             return Err(LogError::InvalidSetting(setting));
         }
-        let std::ops::Range { start: first, end } = log.offsets().await?;
-        let (offset, group) = (start.unwrap_or(first), name.clone());
-        let exists = log.query(Consistency::Weak, move |state| {
-            state.status(&group, queue, 0).is_some()
-        });
-        match exists.await? {
+        let Range { start: first, end } = log.offsets().await?;
+        let (offset, exists) = (
+            start.unwrap_or(first),
+            log.shared.state().status(&name, end).is_some(),
+        );
+        match exists {
             false if offset < first => return Err(LogError::NotRetained { offset, first }),
             false if offset > end => return Err(LogError::InvalidOffset { offset, end }),
             _ => {
@@ -211,13 +287,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
             }
         };
         Ok(GroupConsumer {
-            fetcher: MessageFetcher::new(&log.group),
-            log,
-            name,
-            queue,
-            claiming: None,
-            checking: None,
-            claimed: VecDeque::new(),
+            fetcher: log.fetcher(),
+            consumer: Arc::new(ConsumerGuard::new(log, name, queue)),
             fetched: Vec::new(),
         })
     }
@@ -226,8 +297,11 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
 /// A member of a consumer group.
 ///
 /// The member requests messages only while the application waits for them, so an idle or slow
-/// member holds back none. If the member fails, its unacknowledged messages are delivered to
-/// another member after the [timeout](ConsumerGroupBuilder::with_ack_timeout).
+/// member holds back none. Its unacknowledged messages are delivered to another member:
+/// - immediately if the node shuts down, which does not count as an attempt;
+/// - 250 ms after the member and all of its deliveries have been dropped;
+/// - 12.5 s after the node has crashed or lost contact with the quorum;
+/// - after the [timeout](ConsumerGroupBuilder::with_ack_timeout) in any other case.
 ///
 /// # Examples
 /// ```no_run
@@ -239,18 +313,28 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
 /// # Ok(()) }
 /// ```
 pub struct GroupConsumer<T> {
-    log: LogMember,
-    name: Arc<str>,
-    queue: Queue,
+    consumer: Arc<ConsumerGuard>,
     fetcher: MessageFetcher,
-    /// The pending claim, which survives the cancellation of a call.
-    claiming: Option<BoxFuture<'static, ClaimResult>>,
-    /// The pending query for the fetched deliveries that have ended.
-    checking: Option<BoxFuture<'static, Result<BTreeSet<Claimed>, LogError>>>,
-    /// The claimed messages that have not been read yet.
-    claimed: VecDeque<(Generation, Claimed)>,
-    /// The messages that have been read but not returned.
-    fetched: Vec<LogDelivery<T>>,
+    /// The granted messages that have been read but not returned.
+    fetched: Vec<(Granted, T, WallTime)>,
+}
+
+impl<T> Drop for GroupConsumer<T> {
+    fn drop(&mut self) {
+        let ConsumerGuard { workers, id, .. } = &*self.consumer;
+        workers.update(|state, now| state.client.stop(now, *id));
+    }
+}
+
+/// Reports the cancellation of a wait for messages, unless the wait has ended.
+struct PendingReceive<'a>(Option<&'a ConsumerGuard>);
+
+impl Drop for PendingReceive<'_> {
+    fn drop(&mut self) {
+        if let Some(ConsumerGuard { workers, id, .. }) = self.0 {
+            workers.update(|state, now| state.client.cancel(now, *id));
+        }
+    }
 }
 
 impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
@@ -266,11 +350,11 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
     ///   this node cannot decode it. The message is delivered again after the timeout, unless you
     ///   [discard](Self::discard) it.
     /// - [`LogRefusal::UnknownConsumerGroup`] if the consumer group has been deleted.
-    /// - [`LogError::Stopped`] or [`LogError::Query`] if the log has stopped on this node.
+    /// - [`LogError::Stopped`] if the log has stopped on this node, or the node is shutting down.
     ///
     /// # Cancel safety
-    /// This method is cancel safe. The next call returns a message that was already requested,
-    /// unless the delivery has timed out in the meantime.
+    /// This method is cancel safe. A message that was already requested returns to the consumer
+    /// group without counting as an attempt, unless the next call starts within 250 ms.
     ///
     /// # Examples
     /// ```no_run
@@ -282,8 +366,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
     /// # Ok(()) }
     /// ```
     pub async fn recv(&mut self) -> Result<LogDelivery<T>, LogError> {
-        self.wait_for_messages(1).await?;
-        Ok(self.fetched.remove(0))
+        Ok(self.recv_many(1).await?.remove(0))
     }
 
     /// Waits for at least one message, and returns up to `limit` of them in ascending order. The
@@ -308,12 +391,11 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
     /// # Ok(()) }
     /// ```
     pub async fn recv_many(&mut self, limit: usize) -> Result<Vec<LogDelivery<T>>, LogError> {
-        let limit = limit.clamp(1, BATCH_MAX);
-        self.wait_for_messages(limit).await?;
-        Ok(self
-            .fetched
-            .drain(..limit.min(self.fetched.len()))
-            .collect())
+        let consumer = self.consumer.clone();
+        let mut pending = PendingReceive(Some(&consumer));
+        let result = self.receive(limit.clamp(1, BATCH_MAX) as u32).await;
+        pending.0 = None;
+        result
     }
 
     /// Acknowledges `deliveries`, with one command for every 4,096 messages.
@@ -333,11 +415,19 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
         &self,
         deliveries: &[LogDelivery<T>],
     ) -> impl Future<Output = Result<(), LogError>> + Send + use<T> {
-        let runs = deliveries
-            .chunk_by(|one, next| (one.generation, &one.name) == (next.generation, &next.name));
+        let runs = deliveries.chunk_by(|one, next| {
+            let (one, next) = (&one.state, &next.state);
+            one.generation == next.generation && Arc::ptr_eq(&one.consumer, &next.consumer)
+        });
         let commands = runs.flat_map(|run| run.chunks(BATCH_MAX)).map(|batch| {
-            let offsets = batch.iter().map(|delivery| delivery.offset).collect();
-            batch[0].send(LogControl::Acknowledge(offsets))
+            batch
+                .iter()
+                .for_each(|delivery| delivery.state.decide(true));
+            let claimed = batch.iter().map(|it| it.state.granted.claimed).collect();
+            batch[0]
+                .state
+                .clone()
+                .send(LogControl::Acknowledge(claimed))
         });
         let commands: Vec<_> = commands.collect();
         async move {
@@ -365,225 +455,84 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
     /// # Ok(()) }
     /// ```
     pub async fn discard(&mut self, offset: u64) -> Result<(), LogError> {
-        let control = LogControl::Acknowledge(vec![offset]);
-        self.log.control(&self.name, control).await.map(drop)
+        let ConsumerGuard { log, name, .. } = &*self.consumer;
+        self.consumer.record_outcome(offset, true);
+        log.control(name, LogControl::Discard(offset))
+            .await
+            .map(drop)
     }
 
-    /// Waits until `fetched` has a message. Cancel safe.
-    async fn wait_for_messages(&mut self, limit: usize) -> Result<(), LogError> {
+    /// Waits for between one and `limit` messages.
+    async fn receive(&mut self, limit: u32) -> Result<Vec<LogDelivery<T>>, LogError> {
+        let consumer = self.consumer.clone();
+        let ConsumerGuard { workers, id, .. } = &*consumer;
         loop {
-            let is_resumed =
-                self.claiming.is_some() || !self.claimed.is_empty() || !self.fetched.is_empty();
-            if self.fetched.is_empty() {
-                self.fill(limit).await?;
-            }
-            if is_resumed && !self.fetched.is_empty() {
-                self.drop_ended().await?;
-            }
-            if !self.fetched.is_empty() {
-                return Ok(());
-            }
-        }
-    }
-
-    /// Drops the deliveries that have ended since an earlier call requested them. Another member
-    /// may already have processed those messages and their successors.
-    async fn drop_ended(&mut self) -> Result<(), LogError> {
-        let checking = self.checking.get_or_insert_with(|| {
-            let mut ended: BTreeSet<_> = self.fetched.iter().map(LogDelivery::claimed).collect();
-            let (log, name) = (self.log.clone(), self.name.clone());
-            Box::pin(async move {
-                let query = log.query(Consistency::Weak, move |state| {
-                    ended.retain(|claimed| !state.is_in_flight(&name, *claimed));
-                    ended
-                });
-                query.await
-            })
-        });
-        let ended = checking.await;
-        self.checking = None;
-        let ended = ended?;
-        let generation = self.log.group.status().generation;
-        self.fetched.retain(|delivery| {
-            Some(delivery.generation) == generation && !ended.contains(&delivery.claimed())
-        });
-        Ok(())
-    }
-
-    /// Claims messages if necessary, and reads up to `limit` of them.
-    async fn fill(&mut self, limit: usize) -> Result<(), LogError> {
-        if self.claimed.is_empty() && self.fetched.is_empty() {
-            let claim = || {
-                self.log
-                    .clone()
-                    .claim(self.name.clone(), self.queue, limit as u32)
+            let granted = workers.update(|state, now| {
+                state.client.request(*id, limit);
+                state.client.granted(now, *id)
+            });
+            let granted = granted.map_err(to_error)?;
+            let Some(first) = granted.first() else {
+                consumer.woken.notified().await;
+                continue;
             };
-            let claiming = self.claiming.get_or_insert_with(|| Box::pin(claim()));
-            let claimed = claiming.await;
-            self.claiming = None;
-            let Executed { version, output } = claimed?;
-            (self.claimed).extend(
-                output
-                    .into_iter()
-                    .map(|claimed| (version.generation, claimed)),
-            );
-        }
-        while self.fetched.len() < limit
-            && let Some(&(generation, Claimed { offset, attempt })) = self.claimed.front()
-        {
-            match self.fetcher.fetch(offset).await {
-                Ok((message, timestamp)) => self.fetched.push(LogDelivery {
-                    message,
-                    offset,
-                    attempt,
-                    timestamp,
-                    generation,
-                    log: self.log.clone(),
-                    name: self.name.clone(),
-                }),
-                // Return the earlier messages first. The next call reports the error.
-                Err(_) if !self.fetched.is_empty() => break,
+            let failure = self.fetch(&granted).await.err();
+            // The deliveries may have ended while their messages were read.
+            let (count, generation) = workers.update(|state, now| {
+                let current = state.client.granted(now, *id).map_err(to_error)?;
+                let readable = granted.iter().take(self.fetched.len().max(1));
+                let count = readable
+                    .zip(&current)
+                    .take_while(|(old, new)| old == new)
+                    .count();
+                state.client.received(now, *id, count);
+                Ok::<_, LogError>((count, state.generation))
+            })?;
+            match failure {
+                _ if count == 0 => {}
                 // The delivery has timed out, and another member has completed the message.
-                Err(LogError::NotRetained { .. }) => {}
-                Err(error) => {
-                    self.claimed.pop_front();
-                    return Err(self.log.explain(error));
+                Some(LogError::NotRetained { .. }) => {}
+                Some(error) => {
+                    consumer.record_outcome(first.claimed.offset, false);
+                    return Err(consumer.log.explain(error));
+                }
+                None => {
+                    let deliver = |(granted, message, timestamp): (Granted, T, _)| LogDelivery {
+                        message,
+                        offset: granted.claimed.offset,
+                        attempt: granted.attempt,
+                        timestamp,
+                        state: Arc::new(DeliveryState::new(consumer.clone(), granted, generation)),
+                    };
+                    return Ok(self.fetched.drain(..count).map(deliver).collect());
                 }
             }
-            self.claimed.pop_front();
+        }
+    }
+
+    /// Reads the longest readable prefix of `granted` into `fetched`. Fails if that prefix is empty.
+    /// Cancel safe.
+    async fn fetch(&mut self, granted: &[Granted]) -> Result<(), LogError> {
+        let known = self.fetched.iter().zip(granted);
+        self.fetched
+            .truncate(known.take_while(|(old, new)| old.0 == **new).count());
+        for next in &granted[self.fetched.len()..] {
+            match self.fetcher.fetch(next.claimed.offset).await {
+                Ok((message, timestamp)) => self.fetched.push((*next, message, timestamp)),
+                Err(error) if self.fetched.is_empty() => return Err(error),
+                // The next call reports the error.
+                Err(_) => break,
+            }
         }
         Ok(())
     }
 }
 
-/// A message that a consumer group has delivered.
-///
-/// If the delivery is dropped without [`ack`](Self::ack), the message is delivered again after the
-/// [timeout](ConsumerGroupBuilder::with_ack_timeout).
-///
-/// # Examples
-/// ```no_run
-/// # async fn example(mut worker: smalti::logs::GroupConsumer<String>)
-/// #     -> Result<(), smalti::Error> {
-/// let delivery = worker.recv().await?;
-/// match std::fs::remove_file(&delivery.message) {
-///     Ok(()) => delivery.ack().await?,
-///     Err(_) => delivery.retry().await?,
-/// }
-/// # Ok(()) }
-/// ```
-#[must_use = "the message is delivered again unless it is acknowledged"]
-pub struct LogDelivery<T> {
-    /// The message.
-    pub message: T,
-    /// The offset of the message.
-    pub offset: u64,
-    /// The number of deliveries of the message, including this one.
-    pub attempt: u32,
-    /// The leader's wall-clock time when the message was appended.
-    pub timestamp: WallTime,
-    generation: Generation,
-    log: LogMember,
-    name: Arc<str>,
-}
-
-impl<T: Serialize + DeserializeOwned + Send + 'static> LogDelivery<T> {
-    /// Acknowledges the message, so that it is not delivered again.
-    ///
-    /// An acknowledgement after the timeout also counts, but another member may already have
-    /// received the message. If the consumer group was deleted and created again, the
-    /// acknowledgement applies to the new consumer group.
-    ///
-    /// # Errors
-    /// - [`LogError::Command`] if no quorum commits the acknowledgement in time.
-    /// - [`LogRefusal::UnknownConsumerGroup`] if the consumer group has been deleted.
-    /// - [`LogRefusal::DeliveryEnded`] if the log has changed its generation since the delivery.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(delivery: smalti::logs::LogDelivery<String>)
-    /// #     -> Result<(), smalti::Error> {
-    /// println!("processed {}", delivery.message);
-    /// delivery.ack().await?;
-    /// # Ok(()) }
-    /// ```
-    pub fn ack(&self) -> impl Future<Output = Result<(), LogError>> + Send + use<T> {
-        self.send(LogControl::Acknowledge(vec![self.offset]))
-    }
-
-    /// Ends this delivery, so that the message is delivered again immediately. After the last
-    /// delivery, the message becomes a dead letter instead.
-    ///
-    /// # Errors
-    /// [`LogRefusal::DeliveryEnded`] if the delivery has timed out, and otherwise the same errors
-    /// as [`ack`](Self::ack).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(delivery: smalti::logs::LogDelivery<String>)
-    /// #     -> Result<(), smalti::Error> {
-    /// if std::fs::remove_file(&delivery.message).is_err() {
-    ///     delivery.retry().await?;
-    /// }
-    /// # Ok(()) }
-    /// ```
-    pub fn retry(&self) -> impl Future<Output = Result<(), LogError>> + Send + use<T> {
-        self.send(LogControl::Retry(self.claimed()))
-    }
-
-    /// Restarts the timeout of this delivery.
-    ///
-    /// # Errors
-    /// [`LogRefusal::DeliveryEnded`] if the delivery has timed out, and otherwise the same errors
-    /// as [`ack`](Self::ack).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(delivery: smalti::logs::LogDelivery<String>)
-    /// #     -> Result<(), smalti::Error> {
-    /// for line in delivery.message.lines() {
-    ///     println!("processing {line}");
-    ///     delivery.extend().await?;
-    /// }
-    /// delivery.ack().await?;
-    /// # Ok(()) }
-    /// ```
-    pub fn extend(&self) -> impl Future<Output = Result<(), LogError>> + Send + use<T> {
-        self.send(LogControl::Extend(self.claimed()))
-    }
-
-    const fn claimed(&self) -> Claimed {
-        let (offset, attempt) = (self.offset, self.attempt);
-        Claimed { offset, attempt }
-    }
-
-    fn send(
-        &self,
-        control: LogControl,
-    ) -> impl Future<Output = Result<(), LogError>> + Send + use<T> {
-        let (log, name, generation) = (self.log.clone(), self.name.clone(), self.generation);
-        let claimed = self.claimed();
-        async move {
-            // In another generation, the offset may belong to a different message.
-            if log
-                .group
-                .status()
-                .generation
-                .is_some_and(|current| current != generation)
-            {
-                return Err(LogRefusal::DeliveryEnded.into());
-            }
-            if matches!(control, LogControl::Acknowledge(_)) && BuggifyPoint::Redelivery.fires() {
-                // If this fails, the delivery has already ended or will time out as usual.
-                let _ = log.control(&name, LogControl::Retry(claimed)).await;
-                let runtime = log.group.groups().tasks().runtime();
-                runtime
-                    .sleep_until(runtime.now() + LOST_ACK_DELAY, "lost ack")
-                    .await;
-                return Err(CommandError::<()>::Unknown.into());
-            }
-            log.control(&name, control).await.map(drop)
-        }
+fn to_error(failure: WorkerFailure<LogError>) -> LogError {
+    match failure {
+        WorkerFailure::Missed(messages) => LogError::Missed { messages },
+        WorkerFailure::UnknownGroup => LogRefusal::UnknownConsumerGroup.into(),
+        WorkerFailure::Driver(error) => error,
     }
 }
 
@@ -597,15 +546,8 @@ impl<T> fmt::Debug for ConsumerGroupBuilder<T> {
 impl<T> fmt::Debug for GroupConsumer<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut debug = f.debug_struct("GroupConsumer");
-        debug.field("name", &self.name).finish_non_exhaustive()
-    }
-}
-
-impl<T> fmt::Debug for LogDelivery<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LogDelivery")
-            .field("offset", &self.offset)
-            .field("attempt", &self.attempt)
+        debug
+            .field("name", &self.consumer.name)
             .finish_non_exhaustive()
     }
 }

@@ -8,12 +8,14 @@ use serde::de::DeserializeOwned;
 use smalti_base::id::GroupId;
 use smalti_base::time::WallTime;
 use smalti_base::value;
+use smalti_collections::log::{StoredMessage, split_key};
 use smalti_consensus::Generation;
 use smalti_consensus::events::EventBatch;
 
 use super::error::LogError;
+use super::machine::LogShared;
 use crate::groups::outputs::EventClient;
-use crate::groups::{Group, Groups, Stopped};
+use crate::groups::{Groups, Stopped};
 use crate::store::events::file::READ_LEN;
 use crate::store::events::reader::{EventRead, EventStore};
 
@@ -22,6 +24,7 @@ pub(super) struct MessageFetcher {
     groups: Groups,
     group: GroupId,
     store: Arc<EventStore>,
+    shared: Arc<LogShared>,
     /// The maximum number of messages that one read returns.
     read_ahead: u64,
     /// The generation to which the buffered messages belong.
@@ -31,11 +34,17 @@ pub(super) struct MessageFetcher {
 }
 
 impl MessageFetcher {
-    pub(super) fn new(group: &Group) -> Self {
+    pub(super) fn new(
+        groups: Groups,
+        group: GroupId,
+        store: Arc<EventStore>,
+        shared: Arc<LogShared>,
+    ) -> Self {
         Self {
-            groups: group.groups().clone(),
-            group: group.id(),
-            store: group.event_store().clone(),
+            groups,
+            group,
+            store,
+            shared,
             read_ahead: 1,
             generation: None,
             buffered: VecDeque::new(),
@@ -47,14 +56,22 @@ impl MessageFetcher {
         &mut self,
         offset: u64,
     ) -> Result<(T, WallTime), LogError> {
-        let (bytes, timestamp) = self.fetch_encoded(offset).await?;
-        match value::decode(&bytes) {
+        let StoredMessage { event, timestamp } = self.fetch_stored(offset).await?;
+        match value::decode(split_key(&event).1) {
             Ok(message) => Ok((message, timestamp)),
             Err(error) => Err(LogError::Undecodable { offset, error }),
         }
     }
 
-    async fn fetch_encoded(&mut self, offset: u64) -> Result<(Bytes, WallTime), LogError> {
+    /// Returns the encoded message at `offset`, which may be the copy of a dead letter. Cancel safe.
+    pub(super) async fn fetch_stored(&mut self, offset: u64) -> Result<StoredMessage, LogError> {
+        match self.fetch_event(offset).await {
+            Ok((event, timestamp)) => Ok(StoredMessage { event, timestamp }),
+            Err(error) => self.shared.state().copy(offset).ok_or(error),
+        }
+    }
+
+    async fn fetch_event(&mut self, offset: u64) -> Result<(Bytes, WallTime), LogError> {
         loop {
             let status = self.store.status();
             if std::mem::replace(&mut self.generation, status.generation) != status.generation {

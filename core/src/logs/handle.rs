@@ -1,5 +1,6 @@
 //! Opens a log, and appends and reads its messages.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::marker::PhantomData;
 use std::ops::{Deref, Range};
@@ -7,16 +8,16 @@ use std::ops::{Deref, Range};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smalti_base::id::StoreId;
-use smalti_collections::log::{Appended, LogControl, ProducerSequence};
+use smalti_collections::log::{Appended, LogControl, MessageKey, ProducerSequence};
 
+use super::admin::LogStats;
 use super::error::LogError;
-use super::fetch::MessageFetcher;
 use super::machine::Message;
 use super::member::{LogMember, offset};
 use super::outputs::OutputConsumerBuilder;
 use crate::Network;
 use crate::collections::{CollectionConfig, LOG_KIND};
-use crate::groups::{Consistency, GroupAdmin, GroupBuilder, Retention};
+use crate::groups::{GroupAdmin, GroupBuilder, Retention};
 
 /// A replicated, append-only sequence of messages.
 ///
@@ -38,6 +39,8 @@ use crate::groups::{Consistency, GroupAdmin, GroupBuilder, Retention};
 #[doc(alias("topic", "jetstream", "kafka"))]
 pub struct Log<T> {
     pub(super) member: LogMember,
+    /// The key of the messages that this handle appends.
+    key: Option<MessageKey>,
     message: PhantomData<fn(T) -> T>,
 }
 
@@ -74,8 +77,11 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> LogBuilder<'_, T> {
         self
     }
 
-    /// Limits the messages that the log retains while this node leads it. By default, the log
+    /// Limits the messages that the log retains, if this node creates the log. By default, the log
     /// retains all of them.
+    ///
+    /// An existing log keeps its own limits, and [`open`](Self::open) logs a warning if they differ.
+    /// Use [`set_retention`](GroupAdmin::set_retention) to change them.
     pub const fn with_retention(mut self, retention: Retention) -> Self {
         self.retention = retention;
         self
@@ -88,8 +94,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> LogBuilder<'_, T> {
     /// [`missing_events`](crate::groups::GroupStatus::missing_events).
     ///
     /// # Errors
-    /// - [`LogError::Join`] if this node already has the log open, if the configuration is invalid,
-    ///   or if the stored data cannot be loaded.
+    /// - [`LogError::Join`] if this node has the log open with other settings, if the
+    ///   configuration is invalid, or if the stored data cannot be loaded.
     /// - [`LogError::Stopped`] if the log stops before this node has caught up.
     ///
     /// # Cancel safety
@@ -102,9 +108,36 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> LogBuilder<'_, T> {
     /// # Ok(()) }
     /// ```
     pub async fn open(self) -> Result<Log<T>, LogError> {
-        let groups = self.network.groups();
+        let retention = self.retention;
+        let log = self.open_without_waiting().await?;
+        log.member.catch_up(retention).await?;
+        Ok(log)
+    }
+
+    /// Joins the log's group, and returns without waiting for other members.
+    ///
+    /// Use this method to obtain a handle while the log has no quorum, for example to
+    /// [recover](GroupAdmin::recover) it. Appends and linearizable reads wait for a quorum.
+    ///
+    /// # Errors
+    /// [`LogError::Join`] under the same conditions as in [`open`](Self::open).
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the log can be opened again immediately.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), smalti::Error> {
+    /// let builder = smalti::logs::Log::<String>::builder(&network, "audit");
+    /// let log = builder.open_without_waiting().await?;
+    /// log.when().quorum_lost().await?;
+    /// log.recover()?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn open_without_waiting(self) -> Result<Log<T>, LogError> {
         Ok(Log {
-            member: LogMember::open(groups, self.id, self.config, self.retention).await?,
+            member: LogMember::join(self.network, self.id, self.config, self.retention).await?,
+            key: None,
             message: PhantomData,
         })
     }
@@ -147,6 +180,29 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
         }
     }
 
+    /// Returns a handle that appends its messages with `key`.
+    ///
+    /// A consumer group delivers the messages of one key in order, and one at a time. A message that
+    /// waits for a retry delays only the later messages of its key, unless the consumer group has
+    /// reached its [limit](super::ConsumerGroupBuilder::with_max_pending). A dead letter delays none.
+    ///
+    /// The log stores a hash of 8 bytes, and not the key. Ordinary consumers ignore it.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
+    /// log.with_key("order 17").append("paid".to_owned()).await?;
+    /// log.with_key("order 17").append("shipped".to_owned()).await?;
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn with_key(&self, key: impl AsRef<[u8]>) -> Self {
+        Self {
+            key: Some(MessageKey::of(key.as_ref())),
+            ..self.clone()
+        }
+    }
+
     /// Appends `message`, and returns its offset once a quorum has committed it.
     ///
     /// The append is retried across leader changes without being duplicated. For throughput, run
@@ -170,7 +226,11 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// # Ok(()) }
     /// ```
     pub async fn append(&self, message: T) -> Result<u64, LogError> {
-        offset(self.member.append(None, Box::new(message)).await?)
+        offset(
+            self.member
+                .append((None, self.key), Box::new(message))
+                .await?,
+        )
     }
 
     /// Appends `messages` in order, and returns one result for each, like [`append`](Self::append).
@@ -198,7 +258,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     ) -> Vec<Result<u64, LogError>> {
         let erase = |message| Box::new(message) as Box<dyn Message>;
         let messages = messages.into_iter().map(erase).collect();
-        self.member.append_many(messages).await
+        self.member.append_many(self.key, messages).await
     }
 
     /// Appends `message` unless the log has already seen `sequence` from `producer`.
@@ -212,6 +272,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// # Errors
     /// - [`OutOfSequence`](super::LogRefusal::OutOfSequence) if an earlier message of the producer
     ///   is not in the log.
+    /// - [`ProducerExpired`](super::LogRefusal::ProducerExpired) if the log has
+    ///   [forgotten](Retention::expire_producers_after) the producer.
     /// - [`InvalidName`](super::LogRefusal::InvalidName) or
     ///   [`TooManyProducers`](super::LogRefusal::TooManyProducers).
     /// - [`LogError::Command`] under the same conditions as in [`append`](Self::append).
@@ -237,11 +299,14 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     ) -> Result<Appended, LogError> {
         let producer = producer.to_owned();
         let id = ProducerSequence { producer, sequence };
-        self.member.append(Some(id), Box::new(message)).await
+        self.member
+            .append((Some(id), self.key), Box::new(message))
+            .await
     }
 
     /// Returns the number of messages that `producer` has appended with
-    /// [`append_once`](Self::append_once). The read is linearizable.
+    /// [`append_once`](Self::append_once), or zero if the log has
+    /// [forgotten](Retention::expire_producers_after) the producer. The read is linearizable.
     ///
     /// # Errors
     /// [`LogError::Query`] if no quorum responds in time.
@@ -256,10 +321,44 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     pub async fn next_sequence(&self, producer: &str) -> Result<u64, LogError> {
         let producer = producer.to_owned();
         self.member
-            .query(Consistency::Strong, move |state| {
-                state.next_sequence(&producer)
-            })
+            .query(move |state, _| state.next_sequence(&producer))
             .await
+    }
+
+    /// Returns the name and the next sequence number of each producer. The read is linearizable.
+    ///
+    /// # Errors
+    /// [`LogError::Query`] if no quorum responds in time.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
+    /// for (name, count) in log.producers().await? {
+    ///     println!("{name} has appended {count} messages");
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn producers(&self) -> Result<BTreeMap<String, u64>, LogError> {
+        let owned = |(name, next): (&str, u64)| (name.to_owned(), next);
+        self.member
+            .query(move |state, _| state.producers().map(owned).collect())
+            .await
+    }
+
+    /// Returns the offsets, the size and the consumer groups of this node's copy of the log. The
+    /// result can be stale.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(log: smalti::logs::Log<String>) {
+    /// for (name, status) in log.stats().consumer_groups {
+    ///     println!("{name} has {} messages left", status.lag);
+    /// }
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn stats(&self) -> LogStats {
+        LogStats::of(&self.member.shared, self.member.group.event_store())
     }
 
     /// Forgets the sequence numbers of `producer`, whose next message must then have the number 0.
@@ -304,7 +403,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// # Errors
     /// - [`LogError::InvalidOffset`] if no message has this offset, according to a linearizable
     ///   read, and [`LogError::Query`] if that read fails.
-    /// - [`LogError::NotRetained`] if retention has removed the message.
+    /// - [`LogError::NotRetained`] if retention has removed the message. A dead letter stays
+    ///   readable.
     /// - [`LogError::Damaged`] if this node's copy is damaged, and no other member provides the
     ///   message within 15 s.
     /// - [`LogError::Undecodable`] if this node cannot decode the message.
@@ -323,7 +423,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
             // This node may not have applied the message yet.
             self.member.offsets().await?;
         }
-        let fetched = MessageFetcher::new(&self.member.group).fetch(offset).await;
+        let fetched = self.member.fetcher().fetch(offset).await;
         Ok(fetched.map_err(|error| self.member.explain(error))?.0)
     }
 
@@ -353,6 +453,7 @@ impl<T> Clone for Log<T> {
     fn clone(&self) -> Self {
         Self {
             member: self.member.clone(),
+            key: self.key,
             message: PhantomData,
         }
     }

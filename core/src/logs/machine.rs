@@ -3,20 +3,25 @@
 //! Members store each message as the bytes of its producer, and never decode it. A member with
 //! another message type therefore neither stops at a message nor erases its unknown fields.
 
+use std::sync::{Arc, Mutex, MutexGuard};
+
 use bytes::{Bytes, BytesMut};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::UniqueId;
+use smalti_base::sync::IgnorePoison;
 use smalti_base::value::{self, DecodeError, EncodeError};
 use smalti_base::wire;
 use smalti_collections::log::{
-    Appended, Claimed, LogControl, LogRefusal, LogState, ProducerSequence,
+    Appended, LogControl, LogRefusal, LogState, MessageKey, ProducerSequence, WorkerCommand,
+    WorkerReply,
 };
 use smalti_consensus::{
     ApplyContext, ChunkReader, ChunkStream, FrozenState, OutputsBuilder, ReplicatedState,
     RestoreError,
 };
 
+use super::workers::NodeWorkers;
 use crate::collections::LOG_KIND;
 use crate::groups::{CommandCodec, ConsensusConfig, push_output, push_refusal};
 
@@ -41,6 +46,7 @@ pub(super) enum LogOperation {
         id: Option<ProducerSequence>,
     },
     Control(String, LogControl),
+    Work(WorkerCommand),
 }
 
 /// A command on the node that submits it.
@@ -48,14 +54,26 @@ pub(super) struct LogCommand {
     pub(super) operation: LogOperation,
     /// The message of an append.
     pub(super) message: Option<Box<dyn Message>>,
+    pub(super) key: Option<MessageKey>,
+}
+
+impl From<LogOperation> for LogCommand {
+    fn from(operation: LogOperation) -> Self {
+        let (message, key) = (None, None);
+        Self {
+            operation,
+            message,
+            key,
+        }
+    }
 }
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum LogReply {
     Appended(Appended),
-    Claimed(Vec<Claimed>),
-    /// The consumer group has skipped this many messages instead of delivering any.
-    Missed(u64),
+    /// The number of dead letters that the command has requeued or dropped.
+    Controlled(u64),
+    Worked(WorkerReply),
 }
 
 pub(super) type LogOutput = Result<LogReply, LogRefusal>;
@@ -69,13 +87,14 @@ impl CommandCodec for LogCommand {
             LogOperation::Append {
                 required_version, ..
             } => required_version,
-            LogOperation::Control(..) => 0,
+            LogOperation::Control(..) | LogOperation::Work(_) => 0,
         }
     }
 
     fn encode(command: &Self, out: &mut BytesMut) -> Result<(), EncodeError> {
         wire::encode_into(&command.operation, out)
             .expect("numbers and strings can always be encoded");
+        out.extend(command.key.into_iter().flat_map(MessageKey::prefix));
         let message = command.message.as_deref();
         message.map_or(Ok(()), |message| message.encode(out))
     }
@@ -85,8 +104,24 @@ impl CommandCodec for LogCommand {
     }
 }
 
+/// The state that a member shares with the handles on its node.
+#[derive(Default)]
+pub(super) struct LogShared {
+    state: Mutex<LogState>,
+    /// The node's members of consumer groups, while there are any.
+    pub(super) workers: Mutex<Option<Arc<NodeWorkers>>>,
+}
+
+impl LogShared {
+    /// Locks the applied state, which blocks the member.
+    pub(super) fn state(&self) -> MutexGuard<'_, LogState> {
+        // A panic stops the member, and only statistics are read afterwards.
+        self.state.lock().ignore_poison()
+    }
+}
+
 pub(super) struct LogMachine {
-    pub(super) state: LogState,
+    pub(super) shared: Arc<LogShared>,
     highest_required_version: u32,
     config: ConsensusConfig,
 }
@@ -94,7 +129,7 @@ pub(super) struct LogMachine {
 impl LogMachine {
     pub(super) fn new(config: ConsensusConfig) -> Self {
         Self {
-            state: LogState::default(),
+            shared: Arc::default(),
             highest_required_version: 0,
             config,
         }
@@ -106,39 +141,26 @@ impl LogMachine {
         message: &[u8],
         context: ApplyContext,
     ) -> LogOutput {
+        let (config, mut state) = (&self.config, self.shared.state());
         match operation {
             LogOperation::Append {
                 required_version,
                 id,
             } => {
-                let emit = || {
-                    context
-                        .emit_encoded(message)
-                        .map_err(|_| LogRefusal::TooLarge)
-                };
-                let appended = match id {
-                    Some(id) => self.state.append_once(&self.config, id, &emit)?,
-                    None => Appended::New(emit()?),
-                };
+                let appended = state.append(config, id, message, context)?;
                 if matches!(appended, Appended::New(_)) {
-                    self.require(required_version);
+                    self.highest_required_version =
+                        self.highest_required_version.max(required_version);
                 }
                 Ok(LogReply::Appended(appended))
             }
             LogOperation::Control(name, control) => {
-                if matches!(control, LogControl::Claim(..))
-                    && let missed @ 1.. = self.state.skip_missing(&name, context)
-                {
-                    return Ok(LogReply::Missed(missed));
-                }
-                let claimed = self.state.control(&self.config, (name, control), context)?;
-                Ok(LogReply::Claimed(claimed))
+                (state.control(config, (name, control), context)).map(LogReply::Controlled)
+            }
+            LogOperation::Work(command) => {
+                Ok(LogReply::Worked(state.work(config, command, context)))
             }
         }
-    }
-
-    fn require(&mut self, version: u32) {
-        self.highest_required_version = self.highest_required_version.max(version);
     }
 }
 
@@ -172,7 +194,7 @@ impl ReplicatedState for LogMachine {
     }
 
     fn on_timer(&mut self, context: ApplyContext, id: u64) {
-        self.state.on_timer(id, context);
+        self.shared.state().on_timer(&self.config, id, context);
     }
 
     fn refers_to_events(&self) -> bool {
@@ -194,13 +216,13 @@ impl ReplicatedState for LogMachine {
     fn freeze(&self) -> Box<dyn FrozenState> {
         Box::new(LogSnapshot {
             highest_required_version: self.highest_required_version,
-            state: self.state.clone(),
+            state: self.shared.state().clone(),
         })
     }
 
     fn restore(&mut self, chunks: ChunkReader) -> Result<(), RestoreError> {
         let snapshot = LogSnapshot::decode(&chunks.read_to_end()?)?;
-        self.state = snapshot.state;
+        *self.shared.state() = snapshot.state;
         self.highest_required_version = snapshot.highest_required_version;
         Ok(())
     }
@@ -264,7 +286,7 @@ mod tests {
     fn malformed_duplicate_and_rejected_commands_have_no_effect() {
         let mut log = LogMachine::new(ConsensusConfig::default());
         append(&mut log, 0, 1);
-        assert_eq!(log.state.next_sequence("shop"), 1);
+        assert_eq!(log.shared.state().next_sequence("shop"), 1);
         let before = log.freeze().to_chunks(4);
         append(&mut log, 0, 2);
         append(&mut log, 5, 2);

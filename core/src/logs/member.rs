@@ -5,26 +5,29 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use smalti_base::id::StoreId;
-use smalti_collections::log::{
-    Appended, Claimed, LogControl, LogRefusal, LogState, ProducerSequence, Queue,
-};
+use smalti_collections::log::{Appended, LogControl, LogState, MessageKey, ProducerSequence};
 
-use super::claims::ClaimLimiter;
+use super::admin::ExportedLog;
 use super::error::LogError;
-use super::machine::{LogCommand, LogMachine, LogOperation, LogOutput, LogReply, Message};
+use super::fetch::MessageFetcher;
+use super::machine::{
+    LogCommand, LogMachine, LogOperation, LogOutput, LogReply, LogShared, Message,
+};
+use crate::Network;
 use crate::collections::{CollectionConfig, LOG_KIND};
 use crate::groups::{
-    CommandError, Condition, Consistency, Executed, Group, GroupBuilder, GroupStatus, Groups,
-    JoinError, LocalReplica, NoOp, Retention, Stopped,
+    CommandError, Consistency, Executed, Group, GroupBuilder, GroupStatus, Groups, JoinError,
+    LocalReplica, NoOp, Retention, Stopped,
 };
-
-pub(super) type ClaimResult = Result<Executed<Vec<Claimed>>, LogError>;
+use crate::leases::SessionTasks;
+use crate::task::warn_limited;
 
 /// This node's membership in the group of a log.
 #[derive(Clone)]
 pub(super) struct LogMember {
     pub(super) group: Group,
-    claims: Arc<ClaimLimiter>,
+    pub(super) shared: Arc<LogShared>,
+    pub(super) sessions: SessionTasks,
     /// See [`CollectionConfig::with_version`].
     version: u32,
 }
@@ -36,26 +39,50 @@ pub(crate) async fn join(
     config: &CollectionConfig,
     retention: Retention,
 ) -> Result<Group, JoinError> {
+    let machine = LogMachine::new(config.consensus(groups.default_config()));
     let replica = LocalReplica {
-        state: Box::new(LogMachine::new(config.consensus(groups.default_config()))),
         preference: config.preference(),
         version: config.version,
         // Only the handles know the type of the messages.
-        shared: Some((TypeId::of::<LogMachine>(), Arc::new(()))),
+        shared: Some((TypeId::of::<LogMachine>(), machine.shared.clone())),
         is_shareable: true,
+        state: Box::new(machine),
     };
-    group.with_retention(retention).join_with(replica).await
+    let group = group.with_retention(retention).join_with(replica).await?;
+    let exported = ExportedLog {
+        shared: shared_of(&group),
+        store: group.event_store().clone(),
+    };
+    groups.attach(group.id(), Arc::new(exported));
+    Ok(group)
+}
+
+fn shared_of(group: &Group) -> Arc<LogShared> {
+    group
+        .shared()
+        .expect("a member is reused only for the same type")
 }
 
 impl LogMember {
-    pub(super) async fn open(
-        groups: &Groups,
+    pub(super) async fn join(
+        network: &Network,
         id: StoreId,
         config: CollectionConfig,
         retention: Retention,
     ) -> Result<Self, LogError> {
-        let builder = config.group(groups, LOG_KIND, id)?;
-        let group = join(groups, builder, &config, retention).await?;
+        let builder = config.group(network.groups(), LOG_KIND, id)?;
+        let group = join(network.groups(), builder, &config, retention).await?;
+        Ok(Self {
+            shared: shared_of(&group),
+            group,
+            sessions: network.session_tasks().clone(),
+            version: config.version,
+        })
+    }
+
+    /// Waits until this node has caught up, and warns if the log has other limits than `retention`.
+    pub(super) async fn catch_up(&self, retention: Retention) -> Result<(), LogError> {
+        let group = &self.group;
         // Missing messages must not block the handle, with which they can be declared lost.
         let is_current =
             |status: &GroupStatus| status.is_online || !status.missing_events.is_empty();
@@ -64,16 +91,37 @@ impl LogMember {
         if group.status().missing_events.is_empty() {
             group.wait_for_voters().await?;
         }
-        Ok(Self {
-            group,
-            claims: Arc::default(),
-            version: config.version,
-        })
+        let stored = group.retention();
+        if retention != stored && retention != Retention::default() {
+            warn_limited!(
+                self.sessions.tasks,
+                log = %group.name(),
+                ?stored,
+                ignored = ?retention,
+                "log has another retention; call set_retention to change it"
+            );
+        }
+        Ok(())
+    }
+
+    pub(super) fn fetcher(&self) -> MessageFetcher {
+        let (group, store) = (&self.group, self.group.event_store().clone());
+        MessageFetcher::new(
+            group.groups().clone(),
+            group.id(),
+            store,
+            self.shared.clone(),
+        )
+    }
+
+    /// Returns the offset after the messages that this node has applied.
+    pub(super) fn end(&self) -> u64 {
+        self.group.event_store().view.borrow().status.lineage.end()
     }
 
     fn append_command(
         &self,
-        id: Option<ProducerSequence>,
+        (id, key): (Option<ProducerSequence>, Option<MessageKey>),
         message: Box<dyn Message>,
     ) -> LogCommand {
         LogCommand {
@@ -82,23 +130,25 @@ impl LogMember {
                 id,
             },
             message: Some(message),
+            key,
         }
     }
 
     pub(super) async fn append(
         &self,
-        id: Option<ProducerSequence>,
+        (id, key): (Option<ProducerSequence>, Option<MessageKey>),
         message: Box<dyn Message>,
     ) -> Result<Appended, LogError> {
-        let command = self.append_command(id, message);
+        let command = self.append_command((id, key), message);
         appended(self.group.execute_with::<LogCommand>(command).await?)
     }
 
     pub(super) async fn append_many(
         &self,
+        key: Option<MessageKey>,
         messages: Vec<Box<dyn Message>>,
     ) -> Vec<Result<u64, LogError>> {
-        let command = |message| self.append_command(None, message);
+        let command = |message| self.append_command((None, key), message);
         let commands: Vec<_> = messages.into_iter().map(command).collect();
         let results = self.group.execute_many_with::<LogCommand>(commands).await;
         results
@@ -107,58 +157,50 @@ impl LogMember {
             .collect()
     }
 
-    /// Executes a command for the producer or consumer group `name`.
-    pub(super) async fn control(&self, name: &str, control: LogControl) -> ClaimResult {
-        let command = LogCommand {
-            operation: LogOperation::Control(name.to_owned(), control),
-            message: None,
-        };
-        let Executed { version, output } = self.group.execute_with::<LogCommand>(command).await?;
-        match output? {
-            LogReply::Claimed(output) => Ok(Executed { version, output }),
-            LogReply::Missed(messages) => Err(LogError::Missed { messages }),
-            LogReply::Appended(_) => Err(CommandError::<()>::OutputLost.into()),
+    pub(super) async fn execute(
+        &self,
+        operation: LogOperation,
+    ) -> Result<Executed<LogReply>, LogError> {
+        let executed = self
+            .group
+            .execute_with::<LogCommand>(operation.into())
+            .await?;
+        Ok(Executed {
+            version: executed.version,
+            output: executed.output?,
+        })
+    }
+
+    /// Executes a command for the producer or consumer group `name`. Returns the number of dead
+    /// letters that the command has requeued or dropped.
+    pub(super) async fn control(&self, name: &str, control: LogControl) -> Result<u64, LogError> {
+        let operation = LogOperation::Control(name.to_owned(), control);
+        match self.execute(operation).await?.output {
+            LogReply::Controlled(count) => Ok(count),
+            _ => Err(CommandError::<()>::OutputLost.into()),
         }
     }
 
-    /// Waits until `queue` has messages, and claims up to `limit` of them.
-    pub(super) async fn claim(self, name: Arc<str>, queue: Queue, limit: u32) -> ClaimResult {
-        loop {
-            // Claiming is a write, so wait until the local state shows a message.
-            let progress =
-                |status: &GroupStatus| (status.generation, status.applied, status.is_online);
-            let seen = progress(&self.group.status());
-            let group = name.clone();
-            let end = self.group.event_store().status().lineage.end();
-            let status = self.query(Consistency::Weak, move |state| {
-                state.status(&group, queue, end)
-            });
-            let (_, available) = status.await?.ok_or(LogRefusal::UnknownConsumerGroup)?;
-            if !(self.claims).admit(seen, (name.clone(), queue), available, limit) {
-                let has_progressed = move |status: &GroupStatus| progress(status) != seen;
-                Condition::when(self.group.watched(), has_progressed).await?;
-                continue;
-            }
-            let claimed = self.control(&name, LogControl::Claim(queue, limit)).await;
-            let claimed = claimed.inspect_err(|_| self.claims.reset())?;
-            if !claimed.is_empty() {
-                return Ok(claimed);
-            }
-        }
-    }
-
+    /// Reads the state and the next offset linearizably.
     pub(super) async fn query<R: Send + 'static>(
         &self,
-        consistency: Consistency,
-        read: impl FnOnce(&LogState) -> R + Send + 'static,
+        read: impl FnOnce(&LogState, u64) -> R + Send + 'static,
     ) -> Result<R, LogError> {
-        let read = |machine: &LogMachine| read(&machine.state);
-        Ok(self.group.read_state(consistency, read).await?.result)
+        let store = self.group.event_store().clone();
+        let read = move |machine: &LogMachine| {
+            let end = store.status().lineage.end();
+            read(&machine.shared.state(), end)
+        };
+        Ok(self
+            .group
+            .read_state(Consistency::Strong, read)
+            .await?
+            .result)
     }
 
     /// Returns the offsets of the retained messages, after a linearizable read.
     pub(super) async fn offsets(&self) -> Result<Range<u64>, LogError> {
-        self.query(Consistency::Strong, |_| ()).await?;
+        self.query(|_, _| ()).await?;
         let status = self.group.event_store().status();
         Ok(status.first..status.lineage.end())
     }

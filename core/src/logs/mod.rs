@@ -30,22 +30,27 @@
 //!   or a restore has reused the offsets of messages that it has received. It also stops at a
 //!   message that it cannot decode.
 //! - **At-least-once delivery to consumer groups:** a message is retained and delivered until it is
-//!   acknowledged, either normally or as a dead letter.
+//!   acknowledged, either normally or as a dead letter. At most one message of a key is in flight.
 
-mod claims;
+mod admin;
 mod consumer_group;
+mod delivery;
 mod error;
 mod fetch;
 mod handle;
 mod machine;
 mod member;
 mod outputs;
+mod workers;
 
-pub use consumer_group::{ConsumerGroupBuilder, GroupConsumer, LogDelivery};
+pub use admin::LogStats;
+pub(crate) use admin::{ExportedLog, operator_command};
+pub use consumer_group::{ConsumerGroupBuilder, GroupConsumer};
+pub use delivery::LogDelivery;
 pub use error::LogError;
 pub use handle::{Log, LogBuilder};
 pub(crate) use member::join;
 pub use outputs::OutputConsumerBuilder;
-pub use smalti_collections::log::{Appended, ConsumerStatus, LogRefusal};
+pub use smalti_collections::log::{Appended, ConsumerStatus, DeadLetter, LogRefusal};
 
 pub use crate::groups::Retention;

@@ -5,6 +5,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use smalti_base::id::{PeerId, StreamId};
+use smalti_collections::log::split_key;
 use smalti_consensus::events::{
     EventBatch, EventEpoch, EventPosition, EventRefusal, EventStart, FollowEnd, FollowStep,
     PositionError,
@@ -93,6 +94,26 @@ impl<M: StateMachine> Group<M> {
             local: Some(self.event_store().clone()),
             ..OutputConsumerBuilder::new(Ok(target))
         }
+    }
+}
+
+impl Groups {
+    /// Returns a builder for a consumer of a log or of a group's events, of which only the id is
+    /// known. Tools use this method together with [`Json`](crate::streams::Json).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(network: smalti::Network, group: smalti::GroupId) -> Result<(), smalti::Error> {
+    /// let messages = network.groups().outputs::<smalti::streams::Json>(group).build()?;
+    /// # Ok(()) }
+    /// ```
+    pub fn outputs<E: Datum>(
+        &self,
+        credentials: impl Into<GroupCredentials>,
+    ) -> OutputConsumerBuilder<E> {
+        let credentials = credentials.into();
+        let name = self.name_of(credentials.group());
+        OutputConsumerBuilder::new(Ok((self.clone(), name, credentials)))
     }
 }
 
@@ -218,7 +239,21 @@ fn to_segment(batch: &EventBatch) -> Segment {
         count: batch.count,
         at: batch.time.wall,
     };
-    Segment::from_parts(header, &batch.bytes).expect("the follower has validated the events")
+    // Only the messages of a log are opaque, and can have keys.
+    let has_keys =
+        batch.digests.is_opaque && batch.iter().any(|(_, it)| split_key(&it).0.is_some());
+    let mut stripped = Vec::new();
+    for (_, event) in batch.iter().take_while(|_| has_keys) {
+        let (_, message) = split_key(&event);
+        stripped.extend((message.len() as u32).to_le_bytes());
+        stripped.extend_from_slice(message);
+    }
+    let messages = if has_keys {
+        &stripped[..]
+    } else {
+        &batch.bytes
+    };
+    Segment::from_parts(header, messages).expect("the follower has validated the events")
 }
 
 /// The task that passes a group's events to a consumer.

@@ -22,7 +22,7 @@ use crate::discovery::Discovery;
 use crate::discovery::known_peers::KnownPeers;
 use crate::functions::Functions;
 use crate::groups::{Backup, BackupInfo, GroupCredentials, Groups, Operation};
-use crate::leases::LeaseTasks;
+use crate::leases::SessionTasks;
 use crate::network::Build;
 use crate::runtime::{BindError, Endpoint};
 use crate::store::Store;
@@ -64,7 +64,7 @@ pub(super) struct NetworkInner {
     functions: Functions,
     pub(super) connections: Connections,
     metrics: Metrics,
-    leases: LeaseTasks,
+    leases: SessionTasks,
     tasks: Tasks,
     depart: CancellationToken,
     departed: watch::Receiver<bool>,
@@ -211,7 +211,7 @@ impl Network {
             store: parts.store.clone(),
             served_at: Arc::default(),
         };
-        let leases = LeaseTasks::new(&parts.tasks);
+        let leases = SessionTasks::new(&parts.tasks);
         let supervisor = Supervisor {
             leases: leases.clone(),
             tasks: parts.tasks.clone(),
@@ -328,8 +328,8 @@ impl Network {
         &self.0.tasks
     }
 
-    /// Returns the tasks that renew and release the leases of this node.
-    pub(crate) fn lease_tasks(&self) -> &LeaseTasks {
+    /// Returns the tasks that renew and end the sessions of this node.
+    pub(crate) fn session_tasks(&self) -> &SessionTasks {
         &self.0.leases
     }
 
@@ -582,7 +582,7 @@ impl Network {
 
     /// Shuts the node down gracefully, and waits until its socket and tasks are released.
     ///
-    /// The node drains its streams and calls, releases its leases, transfers leadership, announces
+    /// The node drains its streams and calls, releases its leases and deliveries, transfers leadership, announces
     /// its departure and closes all connections. Afterwards, no clone of the handle is usable.
     /// Repeated calls wait for the same shutdown.
     ///
@@ -622,7 +622,7 @@ impl std::fmt::Debug for Network {
 
 /// Performs the graceful shutdown of a node.
 struct Supervisor {
-    leases: LeaseTasks,
+    leases: SessionTasks,
     tasks: Tasks,
     discovery: Discovery,
     streams: Streams,
@@ -640,6 +640,7 @@ impl Supervisor {
         // of the departure, and running calls may still use leases and groups. Each step has a
         // deadline, so that an unresponsive peer cannot prevent the later steps.
         let begun = self.tasks.runtime().now();
+        self.leases.draining.cancel();
         let at = |fifteenths| begun + self.departure_window * fifteenths / 15;
         let after =
             |fifteenths| self.tasks.runtime().now() + self.departure_window * fifteenths / 15;

@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::ControlFlow;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::PeerId;
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
+use smalti_base::wire::CloseCode;
 use smalti_discovery::paths::{Reachability, RelayedPath, is_synthetic};
 use smalti_discovery::relays::{Input, LinkId, Output, RELAYS_MAX, RelaySelection};
 use smalti_discovery::{Catalog, LocalChange, Selection};
@@ -17,7 +19,7 @@ use tokio::sync::mpsc;
 use super::{PathParameters, RelayMessage, RelayMode, RelayProtocol};
 use crate::connections::{Connections, RelayRequest};
 use crate::discovery::Discovery;
-use crate::runtime::Endpoint;
+use crate::runtime::{ConnectionError, Endpoint};
 use crate::task::Tasks;
 use crate::task::driver::{MachineHost, drive};
 
@@ -37,6 +39,8 @@ pub(crate) struct Relays {
     mode: Arc<RelayMode>,
     /// Whether this node is a relay itself, and therefore needs no relay.
     relays: bool,
+    /// The address of each running relay through which this node has opened a path.
+    used: Arc<Mutex<BTreeMap<PeerId, SocketAddr>>>,
 }
 
 enum Event {
@@ -60,6 +64,9 @@ impl MachineHost for RelayWorker {
     fn input(&mut self, event: Event) -> Option<Input> {
         Some(match event {
             Event::Catalog(catalog) => {
+                // A node also uses the relays of its peers, with which it has no link.
+                self.client
+                    .leave_relays(|relay| catalog.get(relay).is_none());
                 self.candidates.update(&catalog, |entry| {
                     Reachability::of(entry).is_relay && self.client.mode.allows(entry.id())
                 });
@@ -125,7 +132,18 @@ impl Relays {
             endpoint,
             mode: Arc::new(mode),
             relays,
+            used: Arc::default(),
         }
+    }
+
+    /// Closes the connections through the relays that `has_stopped` selects.
+    fn leave_relays(&self, has_stopped: impl Fn(&PeerId) -> bool) {
+        self.used.lock().ignore_poison().retain(|relay, address| {
+            if has_stopped(relay) {
+                self.connections.close_relayed_by(*address);
+            }
+            !has_stopped(relay)
+        });
     }
 
     /// Serves the requests of dials that need a relayed path.
@@ -194,7 +212,9 @@ impl Relays {
         }
         while let Ok(Some(message)) = link.recv().await {
             match message {
-                RelayMessage::Path(peer, parameters) => drop(self.open(address, peer, &parameters)),
+                RelayMessage::Path(peer, parameters) => {
+                    drop(self.open((relay, address), peer, &parameters))
+                }
                 RelayMessage::ObservedAddress(address) => {
                     let observed = Input::Observed { link: id, address };
                     // Sending fails only if the node is shutting down.
@@ -204,16 +224,23 @@ impl Relays {
                 }
             }
         }
+        let reason = link.guard().connection().close_reason();
+        if let Some(ConnectionError::ClosedByPeer { code, .. }) = reason
+            && code == CloseCode::GRACEFUL_SHUTDOWN
+        {
+            self.leave_relays(|other| *other == relay);
+        }
     }
 
     /// Opens a relayed path to `peer`, and returns its synthetic address.
     fn open(
         &self,
-        relay: SocketAddr,
+        (id, relay): (PeerId, SocketAddr),
         peer: PeerId,
         parameters: &PathParameters,
     ) -> Option<SocketAddr> {
         let paths = self.endpoint.relay_paths()?;
+        self.used.lock().ignore_poison().insert(id, relay);
         let mut candidates = self.connections.addresses().addresses(peer);
         candidates.insert(0, parameters.observed);
         candidates.retain(|address| !is_synthetic(address));
@@ -232,8 +259,11 @@ impl Relays {
     /// relay provides a path.
     async fn find(&self, peer: PeerId) -> Option<SocketAddr> {
         let catalog = self.discovery.catalog();
-        let through = Reachability::of(catalog.get(&peer)?).via_relays;
-        for relay in through.into_iter().take(RELAYS_MAX) {
+        let mut through = Reachability::of(catalog.get(&peer)?).via_relays;
+        through.truncate(RELAYS_MAX);
+        // The peer may still list a relay that has left.
+        through.sort_by_key(|relay| catalog.get(relay).is_none());
+        for relay in through {
             if !self.mode.allows(&relay) || relay == self.discovery.local_id() {
                 continue;
             }
@@ -253,7 +283,7 @@ impl Relays {
         link.send(&RelayMessage::RequestPath(peer)).await.ok()?;
         match link.recv().await {
             Ok(Some(RelayMessage::Path(to, parameters))) if to == peer => {
-                self.open(address, peer, &parameters)
+                self.open((relay, address), peer, &parameters)
             }
             _ => None,
         }

@@ -25,6 +25,9 @@ pub trait RelayPaths: Send + Sync {
     /// its packets are relayed.
     fn direct_address(&self, address: SocketAddr) -> Option<SocketAddr>;
 
+    /// Returns the relay of the virtual address `address`, or `None` while the path is direct.
+    fn relay_address(&self, address: SocketAddr) -> Option<SocketAddr>;
+
     /// Updates the address of a node whose packets this node relays.
     fn moved(&self, from: SocketAddr, to: SocketAddr);
 }

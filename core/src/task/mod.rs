@@ -15,3 +15,11 @@ pub mod watch;
 
 pub(crate) use self::log_limit::warn_limited;
 pub(crate) use self::tasks::Tasks;
+
+/// Awaits `future` if there is one, and otherwise never completes.
+pub(crate) async fn optional<F: Future>(future: Option<F>) -> F::Output {
+    match future {
+        Some(future) => future.await,
+        None => std::future::pending().await,
+    }
+}

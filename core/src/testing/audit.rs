@@ -6,7 +6,6 @@ use std::sync::Arc;
 use smalti_consensus::Storage;
 use smalti_consensus::events::{EventBatch, EventRange, EventWrite};
 
-use crate::groups::Retention;
 use crate::runtime::Disk;
 use crate::store::events::file::{FileRead, READ_LEN, read_range};
 use crate::store::events::files::EventFiles;
@@ -50,7 +49,7 @@ pub fn audit_store(
         for chunk in stored.snapshot.iter().flat_map(|snapshot| &snapshot.chunks) {
             chunk.read()?;
         }
-        let mut files = EventFiles::new(copy.clone(), true, group, Retention::default());
+        let mut files = EventFiles::new(copy.clone(), true, group);
         files.write(&EventWrite::default())?;
         for mut range in status.lineage.ranges_from(status.first) {
             while let EventRange { first, end, .. } = range

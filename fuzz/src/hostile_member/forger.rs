@@ -288,6 +288,7 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
             ..self.member()
         };
         Genesis {
+            retention: smalti_consensus::Retention::default(),
             rules: self.rules(),
             group: GroupId::from("fuzz"),
             nonce: [self.script.byte(); 32],
@@ -349,10 +350,13 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
                     wall: WallTime::from_micros(self.number(1)),
                     elapsed: self.number(1),
                 },
-                smalti_consensus::EventLimits {
+                Box::new(smalti_consensus::EventLimits {
                     floor: self.number(0),
-                    max_count: self.chance(2).then(|| self.number(0)),
-                },
+                    retention: match self.chance(2) {
+                        true => smalti_consensus::Retention::default().max_messages(self.number(0)),
+                        false => smalti_consensus::Retention::default(),
+                    },
+                }),
             ),
             0 => Payload::Genesis(Box::new(self.genesis())),
             1 => Payload::Configuration(self.configuration()),
@@ -429,6 +433,7 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
             zone: (self.status.term.0 % 2 == 1).then(|| smalti_consensus::Zone::of("forged")),
             is_standby: self.status.term.0 % 3 == 2,
             voter_names: Vec::new(),
+            clock: None,
             runs: Runs::NONE.then(self.number(4)),
             recovered: self.index(),
             leader: self.chance(2).then(|| self.member().peer),

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fmt, fs, io};
 
-use crate::log::Appends;
+use crate::log::{Appends, Work};
 use crate::member::{self, Status};
 use crate::options::Options;
 use crate::process::{Process, wait_for};
@@ -261,6 +261,13 @@ impl Cluster {
     /// Starts `appends` on the client if there is one, and otherwise on `member`.
     pub(crate) fn start_appends(&mut self, member: usize, appends: Appends) -> Result<()> {
         self.writer(Some(member)).send(&Command::Append(appends))
+    }
+
+    /// Runs a worker in the producer's process, and returns its outcome.
+    pub(crate) fn work(&mut self, work: Work, timeout: Duration) -> Result<Outcome> {
+        let leader = self.leader()?;
+        self.writer(Some(leader)).send(&Command::Work(work))?;
+        self.finish_appends(leader, timeout)
     }
 
     /// Waits for the outcome of [`start_appends`](Self::start_appends).

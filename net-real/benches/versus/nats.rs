@@ -56,10 +56,19 @@ pub(crate) async fn create_stream(servers: &[SocketAddr], name: &str, mut config
     config["storage"] = "file".into();
     config["num_replicas"] = servers.len().into();
     let subject = format!("$JS.API.STREAM.CREATE.{name}");
+    create_with_retries(servers[0], &subject, &config).await
+}
+
+/// Repeats [`create`] until it succeeds.
+pub(crate) async fn create_with_retries(
+    server: SocketAddr,
+    subject: &str,
+    config: &Value,
+) -> usize {
     loop {
-        match create(servers[0], &subject, &config, CREATE_TIMEOUT).await {
+        match create(server, subject, config, CREATE_TIMEOUT).await {
             Ok(leader) => return leader,
-            Err(error) => eprintln!("failed to create the stream: {error}"),
+            Err(error) => eprintln!("{subject} failed: {error}"),
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }

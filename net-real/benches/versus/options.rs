@@ -27,7 +27,8 @@ Lists are separated by commas. The phases run in the given order.
 
 The log workload omits etcd and ignores --states. These options differ:
 
-  --phases LIST      append, latency, consume, failover, growth [default: all but growth]
+  --phases LIST      append, latency, consume, acknowledge, failover, growth
+                     [default: all but growth]
   --seconds SECONDS  Duration of each measurement of append and latency [default: 3]
   --timeout SECONDS  Time limit of each other step [default: 120]
   --size MB          Size of the log in the growth phase, which only runs smalti [default: 5000]";

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use tokio::runtime::Builder;
 use tokio::sync::mpsc;
 
-use crate::log::{Appends, Received, jetstream, node};
+use crate::log::{Appends, Received, Work, jetstream, node};
 use crate::workload::{Client, Outcome, State, Workload};
 use crate::{Result, etcd, member, nats};
 
@@ -76,6 +76,7 @@ pub(crate) enum Command {
     /// Allows the running workload to end. See [`Workload::awaits_finish`].
     Finish,
     Append(Appends),
+    Work(Work),
     /// Requests a report from a consumer once it has received this number of messages.
     Expect(u64),
 }

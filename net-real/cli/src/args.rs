@@ -12,6 +12,7 @@ use smalti::groups::Cursor;
 
 use crate::data::{CollectionArguments, TapArguments};
 use crate::group::{Action, CredentialArguments, WriteKeyArguments};
+use crate::log::LogCommand;
 use crate::ticket::TicketArguments;
 use crate::{dashboard, secret};
 
@@ -71,6 +72,7 @@ impl Arguments {
             Command::Tap(tap) => (1, tap.observer.common.logging),
             Command::Dashboard(dashboard) => (1, dashboard.observer.common.logging),
             Command::Group { command } => (1, command.arguments().observer.common.logging),
+            Command::Log { command } => (1, command.observer().common.logging),
             Command::Ticket(ticket) => (1, ticket.logging),
             // Use the lowest log level, because logs would corrupt the display.
             Command::Top(top) => (0, top.common.logging),
@@ -174,6 +176,17 @@ pub(crate) enum Command {
     Group {
         #[command(subcommand)]
         command: Box<GroupCommand>,
+    },
+    /// Read logs, and manage their retention and dead letters
+    ///
+    /// Reading requires the same credentials as `smalti get`, and changing a log the same as
+    /// `smalti group`.
+    ///
+    /// Example: smalti log read orders --last 10 -n market -b "$NODE"
+    #[command(after_long_help = EXIT_CODES)]
+    Log {
+        #[command(subcommand)]
+        command: Box<LogCommand>,
     },
     /// Print a shell completion script
     ///

@@ -6,6 +6,7 @@ mod data;
 mod group;
 mod id;
 mod inspect;
+mod log;
 mod node;
 mod observer;
 mod secret;
@@ -38,7 +39,10 @@ fn main() -> ExitCode {
     match arguments.command {
         Command::Node(arguments) => exit_code(runtime.block_on(node::run(arguments))),
         Command::Dashboard(arguments) => exit_code(runtime.block_on(dashboard::run(arguments))),
-        Command::Group { command } => exit_code_of_check(runtime.block_on(group::run(*command))),
+        Command::Group { command } => {
+            exit_code_of_check(runtime.block_on(group::run(command.into_parts())))
+        }
+        Command::Log { command } => exit_code_of_check(runtime.block_on(command.run())),
         Command::Get(arguments) => exit_code_of_check(runtime.block_on(data::get(arguments))),
         Command::Watch(arguments) => exit_code_of_check(runtime.block_on(data::watch(arguments))),
         Command::Tap(arguments) => exit_code_of_check(runtime.block_on(data::tap(arguments))),

@@ -97,7 +97,7 @@ struct IssueArguments {
     expires_in: Duration,
 }
 
-fn parse_time(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_time(text: &str) -> Result<Duration, String> {
     let wrong = || "expected a positive integer followed by s, m, h or d, such as 12h".to_owned();
     let (number, unit) = text
         .split_at_checked(text.len().saturating_sub(1))

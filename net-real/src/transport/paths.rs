@@ -218,6 +218,10 @@ impl RelayPaths for PathSocket {
         self.table().direct_address(&address)
     }
 
+    fn relay_address(&self, address: SocketAddr) -> Option<SocketAddr> {
+        self.table().relay_address(&address)
+    }
+
     fn moved(&self, from: SocketAddr, to: SocketAddr) {
         self.table().moved(from, to);
     }

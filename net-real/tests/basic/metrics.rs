@@ -86,6 +86,16 @@ async fn scrape_contains_exactly_the_documented_metrics() {
         soon("a write", written).await.unwrap();
     }
     soon("a strong read", prices.strong()).await.unwrap();
+    let orders = soon(
+        "the log",
+        smalti::logs::Log::<u8>::builder(&first, "orders").open(),
+    )
+    .await
+    .unwrap();
+    let _worker = soon("a worker", orders.consumer_group("\"mail\"").join())
+        .await
+        .unwrap();
+    soon("an append", orders.append(7)).await.unwrap();
     let mut trades = first.streams().produce::<Trade>();
     let mut consumer = second.streams().consume::<Trade>();
     soon("a consumer", trades.when().online())
@@ -125,6 +135,8 @@ async fn scrape_contains_exactly_the_documented_metrics() {
     assert!(prices("smalti_group_command_seconds_sum") > 0.0);
     assert!(prices("smalti_group_strong_read_seconds_count") >= 1.0);
     assert!(value(&scraped, "smalti_disk_write_seconds_count") > 0.0);
+    let lag = r#"smalti_consumer_group_lag{group="orders",consumer_group="\"mail\""}"#;
+    assert_eq!(value(&scraped, lag), 1.0);
     assert_eq!(value(&scraped, "smalti_peers"), 1.0);
     // Wait for the metrics of the last message, which are updated just after the consumer receives
     // it. The delay is the last metric to be updated.

@@ -110,7 +110,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::SharedFailureEjects
         | Mutant::KeyNotPinned
         | Mutant::KeyNotBoundToRequest
-        | Mutant::SuspicionCancelsCall
+        | Mutant::SuspicionRepeatsCall
         | Mutant::JobSentToFullWorker
         | Mutant::JobRetriedWithoutLimit
         | Mutant::LostJobRetried
@@ -146,6 +146,25 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::SourceDigestIgnored
         | Mutant::ReadErrorIsDamage
         | Mutant::StaleRetryAccepted
+        | Mutant::TimestampFreezes
+        | Mutant::RestartLosesTime
+        | Mutant::DowntimeOfOneClock
+        | Mutant::OutdatedRetentionApplied
+        | Mutant::UnreceivedDeliveryCounted
+        | Mutant::CancelledDeliveryKept
+        | Mutant::ShutdownCountsAttempt
+        | Mutant::DeliveryOutlivesSession
+        | Mutant::SuspectsDeliveredTogether
+        | Mutant::RetryWithoutBackoff
+        | Mutant::FailingWorkerNotSlowed
+        | Mutant::KeyOrderIgnored
+        | Mutant::LateAckReleasesKey
+        | Mutant::DeadLetterHoldsLog
+        | Mutant::DeadLetterNotHeld
+        | Mutant::RetainedProducerExpires
+        | Mutant::EjectedHandlerUnused
+        | Mutant::FirstAttemptAbandoned
+        | Mutant::QueueTimeoutRetried
         // The sans-IO campaigns have no bootstrap peers, readers or members with other options.
         | Mutant::DifferencesIgnored
         | Mutant::LeaversNotReplaced

@@ -42,7 +42,7 @@ impl JobSettings {
     }
 
     pub(super) fn apply_to<S>(self, boot: &mut Boot<S>) {
-        boot.options.max_events = self.max_events.filter(|_| self.has_effects);
+        boot.options.retention.messages = self.max_events.filter(|_| self.has_effects);
         boot.config.blocking_apply = self.blocking_apply;
         if self.is_large {
             boot.config.inline_bytes_max = 64;

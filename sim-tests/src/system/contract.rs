@@ -109,6 +109,8 @@ pub(super) struct Contract {
     links: LinkFaults,
     /// The latest time at which a server was paused, slow, partitioned or had crashed.
     disturbed_at: Option<Duration>,
+    /// The latest time at which the network or the disks were slow.
+    degraded_at: Option<Duration>,
     /// The latest time at which a server had failed or was not healthy.
     unhealthy_at: Duration,
     /// The number of times that the faults have permitted a loss.
@@ -134,6 +136,7 @@ impl Contract {
             partitions: Vec::new(),
             links: LinkFaults::default(),
             disturbed_at: None,
+            degraded_at: None,
             unhealthy_at: Duration::ZERO,
             losses: 0,
             is_loss_permitted: false,
@@ -277,6 +280,9 @@ impl Contract {
     /// Fails if a group has accepted no write for longer than the faults permit.
     pub(super) fn advance(&mut self, now: Duration, current: &[Probed]) -> Result<(), String> {
         self.now = now;
+        if self.is_degraded() {
+            self.degraded_at = Some(now);
+        }
         self.update_servers(current);
         self.retire_servers(current);
         let count = |is_counted: fn(&Server) -> bool| {
@@ -408,16 +414,37 @@ impl Contract {
         self.may_need_operator |= self.is_durable || self.servers.values().any(is_retired);
     }
 
-    fn check_progress(&self) -> Result<(), String> {
+    fn is_degraded(&self) -> bool {
         let links = &self.links;
-        let is_degraded = links.loss_ppm + links.corrupt_ppm > 20_000
+        links.loss_ppm + links.corrupt_ppm > 20_000
             || self.disk_slowdown > 100
             || links.latency.mean > SECOND / 10
-            || links.reorder_delay > SECOND / 5;
-        let limit = match is_degraded {
+            || links.reorder_delay > SECOND / 5
+    }
+
+    fn outage_max(&self) -> Duration {
+        match self.is_degraded() {
             true => DEGRADED_OUTAGE_MAX,
             false => OUTAGE_MAX,
-        };
+        }
+    }
+
+    /// Returns whether a timer of `delay` that existed at `set_at` must have fired by `at`. The
+    /// clock of a group may stop only while the failures are not tolerated.
+    pub(super) fn is_overdue(&self, set_at: Duration, delay: Duration, at: Duration) -> bool {
+        at > set_at.max(self.excused_at) + delay * 102 / 100 + self.outage_max()
+    }
+
+    /// Returns whether servers have only stopped gracefully since `since`, on a good network.
+    pub(super) fn is_calm_since(&self, since: Duration) -> bool {
+        self.disturbed_at
+            .max(self.degraded_at)
+            .max(Some(self.excused_at))
+            < Some(since)
+    }
+
+    fn check_progress(&self) -> Result<(), String> {
+        let limit = self.outage_max();
         for (group, latest) in &self.progress {
             let since = self.excused_at.max(*latest);
             if self.now > since + limit {

@@ -7,7 +7,6 @@
 //! | `run` | The state that the workloads of a run share |
 //! | `contract` | The loss and the unavailability that the injected faults permit |
 //! | `dynamic` | The groups that are created at run time, and when the contract covers them |
-//! | `exclusions` | The outcomes that the contract accepts although a user would not |
 //! | `operations` | Updates, scaling, crash loops and lost disks, and the operator |
 //! | `disks` | Damaged files and failing disks, and the audit of each server's files |
 //! | `writes` | The checker for acknowledged and rejected writes |
@@ -20,7 +19,6 @@
 mod contract;
 mod disks;
 mod dynamic;
-mod exclusions;
 mod feed;
 mod operations;
 mod run;

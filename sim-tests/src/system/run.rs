@@ -1,7 +1,7 @@
 //! The state that the workloads of a run share.
 
 use std::cell::{Cell, OnceCell, RefCell, RefMut};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::fmt::Debug;
 use std::ops::Deref;
@@ -152,6 +152,19 @@ impl SystemRun {
     pub(super) fn now(&self) -> SimTime {
         let now = self.control.get().map_or(Duration::ZERO, Control::elapsed);
         (now + Duration::from_nanos(self.unique())).into()
+    }
+
+    /// Returns the time since the start of the run.
+    pub(super) fn elapsed(&self) -> Duration {
+        self.control().elapsed()
+    }
+
+    /// Returns the delay of a timer or a TTL. Some delays outlast a rolling update.
+    pub(super) fn timer_delay(&self) -> Duration {
+        self.duration(
+            Duration::ZERO,
+            if self.roll(4) == 0 { 30 } else { 8 } * SECOND,
+        )
     }
 
     /// Returns a random number below `bound`.
@@ -339,5 +352,36 @@ impl<T: Default> PerEpoch<T> {
     /// Returns the observations for an operation that began in `epoch`, if that epoch still lasts.
     pub(super) fn since(&self, run: &SystemRun, epoch: Option<Epoch>) -> Option<RefMut<'_, T>> {
         self.current(run).filter(|_| run.is_protected(epoch))
+    }
+}
+
+/// The acknowledged timers or TTLs, each with the time of the acknowledgement and its delay.
+#[derive(Default)]
+pub(super) struct TimerLedger(RefCell<BTreeMap<u64, (Option<Epoch>, Duration, Duration)>>);
+
+impl TimerLedger {
+    pub(super) fn record(&self, run: &SystemRun, epoch: Option<Epoch>, id: u64, delay: Duration) {
+        self.0
+            .borrow_mut()
+            .insert(id, (epoch, run.elapsed(), delay));
+    }
+
+    /// Panics if a timer should have fired before the start of a strong read that found it pending.
+    pub(super) fn check(
+        &self,
+        run: &SystemRun,
+        began: Duration,
+        pending: impl Iterator<Item = u64>,
+    ) {
+        for (id, (epoch, set_at, delay)) in
+            pending.filter_map(|id| Some((id, *self.0.borrow().get(&id)?)))
+        {
+            let is_late =
+                run.is_protected(epoch) && run.contract().is_overdue(set_at, delay, began);
+            assert!(
+                !is_late,
+                "timer {id} of {delay:?} from {set_at:?} is pending at {began:?}"
+            );
+        }
     }
 }

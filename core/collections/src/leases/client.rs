@@ -6,38 +6,17 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use smalti_base::Mutant;
 use smalti_base::id::PeerId;
 use smalti_base::mutant;
-use smalti_base::time::{Duration, Instant, WallTime};
+use smalti_base::time::{Duration, Instant};
 
-use super::expiry::Expiry;
 use super::table::{
-    ClaimId, Header, LeaseOperation, LeaseRequest, LeaseTable, SessionId, Update, UpdateReply,
+    ClaimId, Header, LeaseOperation, LeaseRequest, LeaseTable, Update, UpdateReply,
 };
+use crate::sessions::{Moment, SessionKeeper};
 
 /// The maximum size of the requests in one command, in bytes, unless there is only one.
 pub(super) const REQUEST_BYTES_MAX: usize = 256 << 10;
 /// The maximum number of releases in one command. Each takes at most 10 bytes.
 const RELEASES_MAX: usize = 16_384;
-
-/// A reading of both clocks of a node.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Moment {
-    /// The monotonic clock.
-    pub monotonic: Instant,
-    /// The wall clock.
-    pub wall: WallTime,
-}
-
-impl Moment {
-    /// Returns whether either clock has reached `deadline`.
-    ///
-    /// Safety: neither clock is sufficient alone. The monotonic clock stops while the machine is
-    /// suspended, and the wall clock can be set back. A lease is therefore valid only while both
-    /// clocks are before its deadline.
-    #[must_use]
-    pub fn has_reached(self, deadline: Self) -> bool {
-        self.monotonic >= deadline.monotonic || self.wall >= deadline.wall
-    }
-}
 
 /// The settings of a [`Client`].
 #[derive(Clone, Copy, Debug)]
@@ -82,11 +61,8 @@ type SizedRequest = (LeaseRequest, usize);
 ///
 /// The client has at most one command in flight, which orders its updates and batches its requests.
 pub struct Client {
-    settings: Settings,
-    last_session: SessionId,
-    /// The session that may exist in the table.
-    session: Option<SessionId>,
-    sequence: u64,
+    min_token: u64,
+    session: SessionKeeper,
     unsent: BTreeMap<ClaimId, SizedRequest>,
     /// The requests that are in flight or queued in the table.
     waiting: BTreeMap<ClaimId, SizedRequest>,
@@ -94,14 +70,9 @@ pub struct Client {
     /// The claims that must be removed from the table.
     releases: BTreeSet<ClaimId>,
     in_flight: Option<InFlight>,
-    deadline: Moment,
-    renew_at: Instant,
-    /// No update is sent before this time, because the previous one has failed.
-    retry_at: Instant,
     /// Whether the previous update has failed.
     has_failed: bool,
     is_closed: bool,
-    expiry: Expiry,
     events: VecDeque<Event>,
     #[cfg(feature = "testing")]
     pub(super) mutant: Option<Mutant>,
@@ -110,7 +81,7 @@ pub struct Client {
 impl std::fmt::Debug for Client {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Client")
-            .field("session", &self.session)
+            .field("session", &self.session.current)
             .finish_non_exhaustive()
     }
 }
@@ -120,21 +91,15 @@ impl Client {
     #[must_use]
     pub fn new(settings: Settings, random: u64) -> Self {
         Self {
-            settings,
-            last_session: random,
-            session: None,
-            sequence: 0,
+            min_token: settings.min_token,
+            session: SessionKeeper::new(settings.local, settings.ttl, random),
             unsent: BTreeMap::new(),
             waiting: BTreeMap::new(),
             held: BTreeSet::new(),
             releases: BTreeSet::new(),
             in_flight: None,
-            deadline: Moment::default(),
-            renew_at: Instant::ZERO,
-            retry_at: Instant::ZERO,
             has_failed: false,
             is_closed: false,
-            expiry: Expiry::default(),
             events: VecDeque::new(),
             #[cfg(feature = "testing")]
             mutant: None,
@@ -144,13 +109,13 @@ impl Client {
     /// Returns the time until which the held leases are valid.
     #[must_use]
     pub const fn deadline(&self) -> Moment {
-        self.deadline
+        self.session.deadline
     }
 
     /// Returns whether the client has closed and has nothing left to release.
     #[must_use]
     pub const fn is_finished(&self) -> bool {
-        self.is_closed && self.session.is_none()
+        self.is_closed && self.session.current.is_none()
     }
 
     /// Requests a key. `len` is the encoded size of the request.
@@ -172,7 +137,7 @@ impl Client {
     /// Ends all leases and requests, and makes one attempt to remove the session.
     pub fn close(&mut self) {
         self.is_closed = true;
-        self.retry_at = Instant::ZERO;
+        self.session.skip_delay();
         // Safety: the application must learn of the loss before the next holder is granted the key.
         if !mutant!(self, ReleasedWhileHeld) {
             self.lose_leases();
@@ -194,10 +159,10 @@ impl Client {
 
     /// Reads the local replica of the table. Call this whenever the table changes or a timer fires.
     pub fn observe(&mut self, now: Moment, table: &LeaseTable) {
-        self.expiry.observe(now.monotonic, table, self.session);
+        self.session.observe(now.monotonic, table.sessions.iter());
         if self.has_lapsed(now) {
             self.lose_leases();
-        } else if let Some(session) = self.session {
+        } else if let Some(session) = self.session.current {
             // A lagging replica cannot report a grant that has already ended. A grant ends only if
             // this client releases it or the session expires, and a lapsed session was handled
             // above.
@@ -216,13 +181,13 @@ impl Client {
         if self.in_flight.is_some() || self.is_finished() {
             return None;
         }
-        let must_renew = now.monotonic >= self.renew_at || self.has_lapsed(now);
-        let is_urgent = self.session.is_some() && (must_renew || self.is_closed);
-        let may_update = now.monotonic >= self.retry_at;
+        let must_close = self.is_closed && self.session.current.is_some();
+        let is_urgent = self.session.must_renew(now) || must_close;
+        let may_update = self.session.may_update(now.monotonic);
         // Send expiries before ordinary requests. Otherwise, a busy node would never expire a
         // session.
         if !(is_urgent && may_update) {
-            let due = self.expiry.take_due(now.monotonic, is_leader);
+            let due = self.session.take_expired(now.monotonic, is_leader);
             if !due.is_empty() {
                 self.in_flight = Some(InFlight::Expire);
                 return Some(LeaseOperation::Expire(due));
@@ -235,9 +200,8 @@ impl Client {
     /// Returns the next time at which the client must be polled.
     #[must_use]
     pub fn poll_timeout(&self, now: Instant) -> Option<Instant> {
-        let renewal = self.session.map(|_| self.renew_at);
-        let loss = self.held.first().map(|_| self.deadline.monotonic);
-        let times = [renewal, loss, Some(self.retry_at), self.expiry.next(now)];
+        let loss = self.held.first().map(|_| self.session.deadline.monotonic);
+        let times = [loss, self.session.poll_timeout(now)];
         times.into_iter().flatten().filter(|at| *at > now).min()
     }
 
@@ -278,12 +242,7 @@ impl Client {
         } else {
             sent
         };
-        let ttl = self.settings.ttl;
-        self.deadline = Moment {
-            monotonic: start.monotonic + ttl,
-            wall: start.wall + ttl,
-        };
-        self.renew_at = sent.monotonic + ttl / 3;
+        self.session.renewed(start);
     }
 
     fn failed(&mut self, now: Instant, header: Header, requests: Vec<ClaimId>) {
@@ -302,16 +261,16 @@ impl Client {
         // still be applied later. If this client reused the session, that late update could
         // recreate the session after it had expired. If the abandoned session does exist in the
         // table, it expires because it is no longer renewed.
-        if header.opens.is_some() || self.is_closed {
+        if header.renewal.opens.is_some() || self.is_closed {
             self.end_session();
         }
-        self.retry_at = now + (self.settings.ttl / 12).min(Duration::from_millis(100));
+        self.session.failed(now);
     }
 
     fn has_lapsed(&self, now: Moment) -> bool {
         match mutant!(self, SuspendIgnored) {
-            true => now.monotonic >= self.deadline.monotonic,
-            false => now.has_reached(self.deadline),
+            true => now.monotonic >= self.session.deadline.monotonic,
+            false => now.has_reached(self.session.deadline),
         }
     }
 
@@ -330,33 +289,21 @@ impl Client {
                 .map(Event::Released),
         );
         self.unsent.append(&mut self.waiting);
-        (self.session, self.deadline) = (None, Moment::default());
+        self.session.end();
     }
 
     fn next_update(&mut self, now: Moment) -> Update {
-        let Settings {
-            local,
-            ttl,
-            min_token,
-        } = self.settings;
-        let ttl_ms = u64::try_from(ttl.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX);
-        let opens = self.session.is_none().then_some((local, ttl_ms));
-        self.last_session = self.last_session.wrapping_add(opens.is_some().into());
-        self.session = Some(self.last_session);
-        self.sequence += 1;
+        let renewal = self.session.next_renewal(self.is_closed);
         let releases = std::iter::from_fn(|| self.releases.pop_first());
         let header = Header {
-            session: self.last_session,
-            sequence: self.sequence,
-            opens,
-            closes: self.is_closed,
-            min_token: min_token.max(now.wall.as_micros()),
+            renewal,
+            min_token: self.min_token.max(now.wall.as_micros()),
             releases: releases.take(RELEASES_MAX).collect(),
         };
         let (mut requests, mut bytes) = (Vec::new(), 0);
         // Liveness: after a failed update, renew the session without any requests. Otherwise, a
         // request that the group always rejects would make every renewal fail.
-        let is_renewal_only = self.has_failed && opens.is_none();
+        let is_renewal_only = self.has_failed && renewal.opens.is_none();
         while let Some(next) = self.unsent.first_entry().filter(|_| !is_renewal_only) {
             bytes += next.get().1;
             if bytes > REQUEST_BYTES_MAX

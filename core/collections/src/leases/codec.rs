@@ -4,9 +4,7 @@ use std::sync::Arc;
 
 use smalti_base::id::PeerId;
 
-use super::table::{
-    Claim, ClaimId, LeaseOperation, LeaseRequest, LeaseTable, Session, SessionId, Update,
-};
+use super::table::{Claim, ClaimId, LeaseOperation, LeaseRequest, LeaseTable, Update};
 use crate::caller::CommandCaller;
 use crate::codec::{
     Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder, encoded, field, put,
@@ -16,6 +14,7 @@ use crate::command::OperationFailure;
 use crate::contents::ContentsKind;
 use crate::element::{AnyKey, KeyType};
 use crate::history::ChangeCollector;
+use crate::sessions::{Session, SessionId};
 use crate::value::{AnyValue, ValueType};
 use crate::{AnyChange, Reply};
 

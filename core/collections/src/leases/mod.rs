@@ -1,7 +1,7 @@
 //! Leases as two sans-IO state machines.
 //!
 //! The replicated [`LeaseTable`] has a FIFO queue of *claims* for each key, and the first claim
-//! holds the key. Every claim belongs to the *session* of a node. As in etcd and ZooKeeper, a node
+//! holds the key. Every claim belongs to the [*session*](crate::sessions) of a node. A node
 //! renews its session instead of each key, and the expiry of a session removes all its claims. A
 //! renewal or an expiry therefore has a constant size.
 //!
@@ -17,10 +17,10 @@
 
 mod client;
 mod codec;
-mod expiry;
 mod table;
 #[cfg(test)]
 mod tests;
 
-pub use client::{Client, Event, Moment, Settings};
+pub use crate::sessions::Moment;
+pub use client::{Client, Event, Settings};
 pub use table::{ClaimId, Holder, LeaseOperation, LeaseRequest, LeaseTable, Update, UpdateReply};

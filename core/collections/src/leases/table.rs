@@ -12,14 +12,12 @@ use smalti_base::mutant;
 use crate::contents::Probe;
 use crate::element::{AnyKey, KeyType};
 use crate::history::ChangeCollector;
+use crate::sessions::{Renewal, Session, SessionId};
 use crate::value::{AnyValue, ValueType};
 use crate::{AnyChange, QueueChange};
 
 /// The upper limit of an update's `min_token`. It leaves enough higher tokens for any workload.
 const MIN_TOKEN_MAX: u64 = 1 << 63;
-
-/// A random identifier, which a client never uses for a second session.
-pub(super) type SessionId = u64;
 
 /// Identifies a claim among those of one node.
 pub type ClaimId = u64;
@@ -52,13 +50,7 @@ pub struct LeaseRequest {
 /// The part of an [`Update`] that has no keys or values.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Header {
-    pub(super) session: SessionId,
-    /// Increases with each update of the client.
-    pub(super) sequence: u64,
-    /// The owner and the TTL in milliseconds, if this update creates the session.
-    pub(super) opens: Option<(PeerId, u64)>,
-    /// Whether all claims of the session are released.
-    pub(super) closes: bool,
+    pub(super) renewal: Renewal,
     /// A lower bound for all tokens that are assigned from now on. It keeps tokens increasing even
     /// if the table has been lost.
     pub(super) min_token: u64,
@@ -81,14 +73,8 @@ pub enum LeaseOperation {
     Expire(Vec<(SessionId, u64)>),
 }
 
-#[derive(Clone)]
-pub(super) struct Session {
-    pub(super) owner: PeerId,
-    pub(super) ttl_ms: u64,
-    pub(super) sequence: u64,
-    /// The key and the token of each claim.
-    pub(super) claims: im::OrdMap<ClaimId, (AnyKey, u64)>,
-}
+/// The key and the token of each claim of a session.
+type SessionClaims = im::OrdMap<ClaimId, (AnyKey, u64)>;
 
 #[derive(Clone)]
 pub(super) struct Claim {
@@ -104,7 +90,7 @@ pub(super) struct Claim {
 #[derive(Clone)]
 pub struct LeaseTable {
     pub(super) last_token: u64,
-    pub(super) sessions: im::OrdMap<SessionId, Session>,
+    pub(super) sessions: im::OrdMap<SessionId, Session<SessionClaims>>,
     /// No queue is empty, and each is sorted by token.
     pub(super) queues: im::OrdMap<AnyKey, Arc<VecDeque<Claim>>>,
     /// The number of values that the local type cannot decode.
@@ -199,12 +185,10 @@ impl LeaseTable {
             LeaseOperation::Update(update) => self.update(update, changes),
             LeaseOperation::Expire(sessions) => {
                 for (id, sequence) in sessions {
-                    // Safety: expire the session only if it has not been updated since the sender
-                    // observed it. The sender's replica may not include the latest renewal.
                     let is_unchanged = self
                         .sessions
                         .get(&id)
-                        .is_some_and(|session| session.sequence == sequence);
+                        .is_some_and(|it| it.may_expire(sequence));
                     if is_unchanged || mutant!(self, RenewedSessionExpired) {
                         self.close(id, changes);
                     }
@@ -219,24 +203,13 @@ impl LeaseTable {
         Update { header, requests }: Update,
         changes: &mut ChangeCollector<AnyChange>,
     ) -> UpdateReply {
-        let id = header.session;
-        if let Some((owner, ttl_ms)) = header.opens {
-            let session = Session {
-                owner,
-                ttl_ms,
-                sequence: 0,
-                claims: im::OrdMap::new(),
-            };
+        let (id, renewal) = (header.renewal.session, header.renewal);
+        if let Some(session) = Session::opened_by(renewal) {
             self.sessions.entry(id).or_insert(session);
         }
-        let session = self.sessions.get_mut(&id)?;
-        // Safety: ignore a stale update. An update whose outcome was unknown to the client can be
-        // applied after a later update. The later update has already released the stale update's
-        // requests, so nothing would ever release them if they were queued now.
-        if header.sequence <= session.sequence && !mutant!(self, StaleUpdateApplied) {
+        if !self.sessions.get_mut(&id)?.renew(renewal) && !mutant!(self, StaleUpdateApplied) {
             return None;
         }
-        session.sequence = header.sequence;
         for claim in header.releases {
             self.release(id, claim, changes);
         }
@@ -250,7 +223,7 @@ impl LeaseTable {
                 false => denied.push(request.id),
             }
         }
-        let is_open = !header.closes && !self.sessions.get(&id)?.claims.is_empty();
+        let is_open = !renewal.closes && !self.sessions.get(&id)?.claims.is_empty();
         if !is_open {
             self.close(id, changes);
         }

@@ -3,6 +3,9 @@
 use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
+use smalti_base::mutant;
+use smalti_base::time::Duration;
+use smalti_consensus::{ApplyContext, Config};
 
 /// The maximum number of runs of consecutive offsets that a log remembers for each producer.
 const RUNS_MAX: usize = 128;
@@ -52,6 +55,8 @@ pub(super) struct ProducerProgress {
     pub(super) next: u64,
     /// The sequence number and the offset at which each recent run starts.
     runs: VecDeque<(u64, u64)>,
+    /// The group's time at the producer's last append, which may have been a duplicate.
+    pub(super) active_at: Duration,
 }
 
 impl ProducerProgress {
@@ -59,6 +64,18 @@ impl ProducerProgress {
     pub(super) fn offset_of(&self, sequence: u64) -> Option<u64> {
         let (first, offset) = self.runs.iter().rfind(|(first, _)| *first <= sequence)?;
         Some(offset + (sequence - first))
+    }
+
+    /// Returns whether the log may forget the producer.
+    pub(super) fn has_expired(&self, config: &Config, context: ApplyContext) -> bool {
+        let is_idle =
+            context.elapsed.saturating_sub(self.active_at) >= context.retention().producer_expiry;
+        // Safety: a retry of a retained message must still be recognized as a duplicate.
+        let is_retained = || {
+            let last = self.next.checked_sub(1).and_then(|it| self.offset_of(it));
+            last.is_some_and(|last| last >= context.first_retained(0))
+        };
+        is_idle && (!is_retained() || mutant!(config, RetainedProducerExpires))
     }
 
     /// Records the offset of the next message.

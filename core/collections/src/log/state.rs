@@ -1,89 +1,57 @@
 //! Applies the commands of a log.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 use smalti_base::mutant;
 use smalti_base::time::Duration;
 use smalti_consensus::{ApplyContext, Config};
 
-use super::consumer_group::{Claimed, ConsumerGroup, ConsumerSettings, ConsumerStatus, Queue};
+use super::commands::{
+    CONSUMER_GROUPS_MAX, ClaimRequest, Claimed, Grant, LogControl, LogRefusal, NAME_LEN_MAX,
+    PRODUCERS_MAX, Queue, Release, StoredMessage, UpdateId, WorkerCommand, WorkerOperation,
+    WorkerReply,
+};
+use super::consumer_group::{
+    ConsumerGroup, ConsumerStatus, DeadLetter, DeliveryEnd, DeliveryOwner,
+};
+use super::keys::{MessageKey, split_key};
 use super::producers::{Appended, ProducerProgress, ProducerSequence};
+use crate::sessions::{Renewal, Session, SessionId};
 
-/// The maximum length of the name of a producer or a consumer group, in bytes.
-pub const NAME_LEN_MAX: usize = 255;
-const PRODUCERS_MAX: usize = 4_096;
-const CONSUMER_GROUPS_MAX: usize = 256;
+/// The total size of the copied dead letters in bytes at which no further one is copied.
+const COPIES_LEN_MAX: usize = 64 << 20;
 
-/// A command that concerns a named producer or consumer group.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum LogControl {
-    /// Forgets the sequence numbers of the producer.
-    ForgetProducer,
-    /// Updates the settings of the consumer group. If it does not exist, creates it at this offset,
-    /// or at the oldest retained message.
-    Join(Option<u64>, ConsumerSettings),
-    /// Deletes the consumer group.
-    Delete,
-    /// Delivers up to this many messages.
-    Claim(Queue, u32),
-    /// Completes the messages at these offsets.
-    Acknowledge(Vec<u64>),
-    /// Ends a delivery without an acknowledgement.
-    Retry(Claimed),
-    /// Restarts the timeout of a delivery.
-    Extend(Claimed),
+/// The minimum time between two searches for expired producers.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The maximum number of messages in one [`LogChore`].
+const CHORE_LEN_MAX: usize = 4_096;
+
+/// A part of the messages that the state needs. Only a node can read messages, so a node must
+/// provide it in a command.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LogChore {
+    /// The keys at these offsets, for [`LogControl::Admit`].
+    Admit(Range<u64>),
+    /// The dead letters at these offsets, for [`LogControl::Store`].
+    Store(Vec<u64>),
 }
 
-/// The reason why a log has rejected a command, which had no effect.
-///
-/// # Examples
-/// ```
-/// # mod smalti { pub use smalti_collections::log as logs; }
-/// use smalti::logs::LogRefusal;
-///
-/// fn resume_at(refusal: LogRefusal) -> Option<u64> {
-///     match refusal {
-///         LogRefusal::OutOfSequence { expected } => Some(expected),
-///         _ => None,
-///     }
-/// }
-/// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[non_exhaustive]
-pub enum LogRefusal {
-    /// An earlier message of the producer is not in the log.
-    #[error("the sequence number skips ahead; append the message with number {expected} first")]
-    OutOfSequence {
-        /// The next sequence number of the producer.
-        expected: u64,
-    },
-    /// The name is empty or longer than 255 bytes.
-    #[error("the name must have between 1 and {NAME_LEN_MAX} bytes")]
-    InvalidName,
-    /// The log already has 4,096 named producers.
-    #[error("the log has the maximum of {PRODUCERS_MAX} producers; call `forget_producer`")]
-    TooManyProducers,
-    /// The log already has 256 consumer groups.
-    #[error("the log has the maximum of {CONSUMER_GROUPS_MAX} consumer groups; delete one")]
-    TooManyConsumerGroups,
-    /// The consumer group has been deleted.
-    #[error("the consumer group does not exist")]
-    UnknownConsumerGroup,
-    /// The delivery has timed out or was completed, so another member may have the message.
-    #[error("the delivery has already ended")]
-    DeliveryEnded,
-    /// The encoded message has more than 8 MiB.
-    #[error("the message exceeds the maximum of 8 MiB")]
-    TooLarge,
-}
-
-/// The producers and consumer groups of a log.
+/// The producers, consumer groups and worker sessions of a log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogState {
     producers: BTreeMap<String, ProducerProgress>,
+    /// Whether any producer has ever expired.
+    has_expired_producers: bool,
+    sweep_at: Duration,
     groups: BTreeMap<String, ConsumerGroup>,
+    /// The consumer groups record which deliveries each session holds.
+    pub(super) sessions: BTreeMap<SessionId, Session<()>>,
     next_timer: u64,
+    /// The offset after the last message with a key.
+    keyed_until: u64,
 }
 
 fn check_name(name: &str) -> Result<(), LogRefusal> {
@@ -91,50 +59,91 @@ fn check_name(name: &str) -> Result<(), LogRefusal> {
     is_valid.then_some(()).ok_or(LogRefusal::InvalidName)
 }
 
-/// Makes the timer of `group` fire at `deadline` at the latest.
-fn arm(group: &mut ConsumerGroup, deadline: Duration, context: ApplyContext) {
-    // If the deadline is in the past, an operator has skipped the entry that fired the timer.
-    if group
-        .armed
-        .is_none_or(|armed| deadline < armed || armed <= context.elapsed)
-    {
-        group.armed = Some(deadline);
-        let set = context.set_timer(group.timer, deadline.saturating_sub(context.elapsed));
-        set.expect("a log has only one timer for each consumer group");
-    }
-}
-
 impl LogState {
-    /// Appends a message with `emit`, unless the log has already seen its sequence number.
+    // ---- Producers ----
+
+    /// Appends the encoded `event`, unless the log has already seen its sequence number.
     ///
     /// # Errors
-    /// Fails if the sequence number skips ahead, if a limit is exceeded, or if `emit` fails.
-    pub fn append_once(
+    /// Fails if the sequence number skips ahead or continues an expired producer, or if a limit is
+    /// exceeded.
+    pub fn append(
         &mut self,
         config: &Config,
-        ProducerSequence { producer, sequence }: ProducerSequence,
-        emit: &dyn Fn() -> Result<u64, LogRefusal>,
+        id: Option<ProducerSequence>,
+        event: &[u8],
+        context: ApplyContext,
     ) -> Result<Appended, LogRefusal> {
+        self.expire_producers(config, id.as_ref().map(|id| &*id.producer), context);
+        let Some(ProducerSequence { producer, sequence }) = id else {
+            return self.emit(config, event, context).map(Appended::New);
+        };
         check_name(&producer)?;
-        let progress = self.producers.get(&producer);
-        let expected = progress.map_or(0, |progress| progress.next);
-        if sequence < expected && !mutant!(config, ProducerSequenceIgnored) {
-            let offset = progress.and_then(|progress| progress.offset_of(sequence));
-            return Ok(Appended::Duplicate(offset));
+        let is_full = self.producers.len() >= PRODUCERS_MAX;
+        match self.producers.get_mut(&producer) {
+            Some(progress)
+                if sequence < progress.next && !mutant!(config, ProducerSequenceIgnored) =>
+            {
+                progress.active_at = context.elapsed;
+                return Ok(Appended::Duplicate(progress.offset_of(sequence)));
+            }
+            None if sequence > 0 && self.has_expired_producers => {
+                return Err(LogRefusal::ProducerExpired);
+            }
+            None if is_full && sequence == 0 => return Err(LogRefusal::TooManyProducers),
+            _ => {}
         }
         // If this message were accepted, a retry of the missing one would count as a duplicate.
+        let expected = self.next_sequence(&producer);
         if sequence > expected {
             return Err(LogRefusal::OutOfSequence { expected });
         }
-        if progress.is_none() && self.producers.len() >= PRODUCERS_MAX {
-            return Err(LogRefusal::TooManyProducers);
-        }
-        let offset = emit()?;
-        self.producers.entry(producer).or_default().push(offset);
+        let offset = self.emit(config, event, context)?;
+        let progress = self.producers.entry(producer).or_default();
+        progress.push(offset);
+        progress.active_at = context.elapsed;
         Ok(Appended::New(offset))
     }
 
-    /// Applies a command for the producer or consumer group `name`, and returns any deliveries.
+    /// Forgets the producer `name` if it has expired, and periodically all others. Appends do this
+    /// instead of a timer, so that an idle log causes no writes.
+    fn expire_producers(&mut self, config: &Config, name: Option<&str>, context: ApplyContext) {
+        let before = self.producers.len();
+        let has_expired = |progress: &ProducerProgress| progress.has_expired(config, context);
+        if before > 0 && (context.elapsed >= self.sweep_at || before >= PRODUCERS_MAX) {
+            self.sweep_at = context.elapsed.saturating_add(SWEEP_INTERVAL);
+            self.producers.retain(|_, progress| !has_expired(progress));
+        } else if let Some(name) = name
+            && self.producers.get(name).is_some_and(has_expired)
+        {
+            self.producers.remove(name);
+        }
+        self.has_expired_producers |= self.producers.len() < before;
+    }
+
+    fn emit(
+        &mut self,
+        config: &Config,
+        event: &[u8],
+        context: ApplyContext,
+    ) -> Result<u64, LogRefusal> {
+        let offset = context
+            .emit_encoded(event)
+            .map_err(|_| LogRefusal::TooLarge)?;
+        if let (key @ Some(_), _) = split_key(event) {
+            // A consumer group that keeps up learns the key here, without a further command.
+            for group in self.groups.values_mut() {
+                admit(config, group, self.keyed_until, (offset, &[key]));
+            }
+            self.keyed_until = offset + 1;
+        }
+        Ok(offset)
+    }
+
+    // ---- Consumer groups ----
+
+    /// Applies a command for the producer or consumer group `name`. Returns the number of dead
+    /// letters that the command has requeued or dropped.
     ///
     /// # Errors
     /// Fails if the consumer group or the delivery does not exist, or if a limit is exceeded.
@@ -143,10 +152,11 @@ impl LogState {
         config: &Config,
         (name, control): (String, LogControl),
         context: ApplyContext,
-    ) -> Result<Vec<Claimed>, LogRefusal> {
+    ) -> Result<u64, LogRefusal> {
         check_name(&name)?;
-        let (end, now) = (context.next_offset(), context.elapsed);
+        let (now, mut count) = (context.elapsed, 0);
         let is_full = self.groups.len() >= CONSUMER_GROUPS_MAX;
+        let mut copies_len = matches!(control, LogControl::Store(_)).then(|| self.copies_len());
         match (control, self.groups.get_mut(&name)) {
             (LogControl::ForgetProducer, _) => drop(self.producers.remove(&name)),
             (LogControl::Join(_, settings), Some(group)) => group.configure(settings),
@@ -154,6 +164,7 @@ impl LogState {
                 return Err(LogRefusal::TooManyConsumerGroups);
             }
             (LogControl::Join(start, settings), None) => {
+                let end = context.next_offset();
                 let start = start.map_or_else(|| context.first_retained(0), |it| it.min(end));
                 let mut group = ConsumerGroup::new(self.next_timer, start);
                 group.configure(settings);
@@ -165,66 +176,194 @@ impl LogState {
                 context.cancel_timer(group.timer);
                 self.groups.remove(&name);
             }
-            (LogControl::Claim(queue, limit), Some(group)) => {
-                let (claimed, deadline) = group.claim(queue, limit, context);
-                if !claimed.is_empty() {
-                    arm(group, deadline, context);
-                }
-                return Ok(claimed);
+            (LogControl::Acknowledge(deliveries), Some(group)) => {
+                (deliveries.into_iter()).for_each(|it| group.acknowledge(config, it));
             }
-            (LogControl::Acknowledge(offsets), Some(group)) => {
-                offsets.into_iter().for_each(|it| group.acknowledge(it));
-            }
-            (LogControl::Retry(claimed), Some(group)) => {
-                let queue = queue_of(config, group, claimed)?;
-                group.release(queue, claimed.offset);
+            (LogControl::Discard(offset), Some(group)) => group.complete(offset),
+            (LogControl::Retry(claimed, delay), Some(group)) => {
+                check_owner(config, group, claimed)?;
+                group.release(config, claimed.offset, DeliveryEnd::Retried(delay), now);
             }
             (LogControl::Extend(claimed), Some(group)) => {
-                let queue = queue_of(config, group, claimed)?;
-                let deadline = group.extend(queue, claimed.offset, now);
-                arm(group, deadline, context);
+                check_owner(config, group, claimed)?;
+                group.extend(claimed.offset, now);
+            }
+            (LogControl::Admit(first, mut keys), Some(group)) => {
+                let existing = context.next_offset().saturating_sub(first);
+                keys.truncate(existing.try_into().unwrap_or(usize::MAX));
+                admit(
+                    config,
+                    group,
+                    self.keyed_until,
+                    (first.min(context.next_offset()), &keys),
+                );
+            }
+            (LogControl::Store(copies), Some(group)) => {
+                for (offset, copy) in copies {
+                    let len = copy.event.len();
+                    if let Some(total) = copies_len.as_mut().filter(|it| **it < COPIES_LEN_MAX) {
+                        *total += len * usize::from(group.store(config, offset, copy));
+                    }
+                }
+            }
+            (LogControl::RequeueDeadLetters(offsets), Some(group)) => {
+                count = for_dead_letters(group, offsets, ConsumerGroup::requeue);
+            }
+            (LogControl::DropDeadLetters(offsets), Some(group)) => {
+                count = for_dead_letters(group, offsets, ConsumerGroup::complete);
             }
         }
-        self.update_hold(context);
-        Ok(Vec::new())
+        self.finish(config, context);
+        Ok(count)
     }
 
-    /// Makes the consumer group `name` skip its next messages if they are not retained, and returns
-    /// their number. This must precede each claim.
-    pub fn skip_missing(&mut self, name: &str, context: ApplyContext) -> u64 {
-        let skipped = self
-            .groups
-            .get_mut(name)
-            .map_or(0, |it| it.skip_missing(context));
-        if skipped > 0 {
-            self.update_hold(context);
-        }
-        skipped
+    /// Sets the timers and the first offset that retention must not remove.
+    fn finish(&mut self, config: &Config, context: ApplyContext) {
+        self.groups
+            .values_mut()
+            .for_each(|group| group.arm(context));
+        context.retain_from(self.groups.values().map(|it| it.first_needed(config)).min());
     }
 
-    fn update_hold(&self, context: ApplyContext) {
-        context.retain_from(self.groups.values().map(ConsumerGroup::first_needed).min());
-    }
-
-    /// Redelivers the messages that have timed out in the consumer group with the timer `id`.
-    pub fn on_timer(&mut self, id: u64, context: ApplyContext) {
+    /// Ends the deliveries and backoffs that are due in the consumer group with the timer `id`.
+    pub fn on_timer(&mut self, config: &Config, id: u64, context: ApplyContext) {
         if let Some(group) = self.groups.values_mut().find(|group| group.timer == id) {
-            group.armed = None;
-            if let Some(deadline) = group.expire(context.elapsed) {
-                arm(group, deadline, context);
+            group.expire(config, context.elapsed);
+        }
+        self.finish(config, context);
+    }
+
+    // ---- Workers ----
+
+    /// Applies a command of a node's workers.
+    pub fn work(
+        &mut self,
+        config: &Config,
+        command: WorkerCommand,
+        context: ApplyContext,
+    ) -> WorkerReply {
+        let reply = match command.0 {
+            WorkerOperation::Update(renewal, releases, requests) => {
+                self.update(config, (renewal, releases, requests), context)
+            }
+            WorkerOperation::Expire(sessions) => {
+                for (id, sequence) in sessions {
+                    let is_due = self
+                        .sessions
+                        .get(&id)
+                        .is_some_and(|it| it.may_expire(sequence));
+                    if is_due && !mutant!(config, DeliveryOutlivesSession) {
+                        self.release_all(config, (id, DeliveryEnd::Lost), context, |_| true);
+                        self.sessions.remove(&id);
+                    }
+                }
+                None
+            }
+        };
+        self.finish(config, context);
+        reply.unwrap_or_default()
+    }
+
+    fn update(
+        &mut self,
+        config: &Config,
+        (renewal, releases, requests): (Renewal, Vec<Release>, Vec<ClaimRequest>),
+        context: ApplyContext,
+    ) -> Option<WorkerReply> {
+        let Renewal {
+            session, sequence, ..
+        } = renewal;
+        if let Some(opened) = Session::opened_by(renewal) {
+            self.sessions.entry(session).or_insert(opened);
+        }
+        self.sessions
+            .get_mut(&session)?
+            .renew(renewal)
+            .then_some(())?;
+        let returned = |is_counted| match is_counted {
+            true => DeliveryEnd::Retried(Some(Duration::ZERO)),
+            false => DeliveryEnd::Returned,
+        };
+        let unreceived = returned(mutant!(config, UnreceivedDeliveryCounted));
+        for release in releases {
+            match release {
+                Release::Unreceived(name, deliveries) => {
+                    for claimed in deliveries {
+                        if let Some(group) = self.groups.get_mut(&*name)
+                            && check_owner(config, group, claimed).is_ok()
+                        {
+                            group.release(config, claimed.offset, unreceived, context.elapsed);
+                        }
+                    }
+                }
+                Release::Unanswered(sequence) => {
+                    let is_lost = |it: DeliveryOwner| it.update.sequence == sequence;
+                    self.release_all(config, (session, unreceived), context, is_lost);
+                }
+                Release::Abandoned(consumer) => {
+                    let is_own = |it: DeliveryOwner| it.consumer == consumer;
+                    self.release_all(config, (session, DeliveryEnd::Abandoned), context, is_own);
+                }
+            }
+        }
+        let update = UpdateId { session, sequence };
+        let grant = |request| self.grant(config, update, &request, context);
+        let grants = requests.into_iter().map(grant).collect();
+        if renewal.closes {
+            let end = returned(mutant!(config, ShutdownCountsAttempt));
+            self.release_all(config, (session, end), context, |_| true);
+        }
+        let is_open = (self.groups.values()).any(|it| it.owned_by(session).next().is_some());
+        if !is_open {
+            self.sessions.remove(&session);
+        }
+        Some(WorkerReply { is_open, grants })
+    }
+
+    fn grant(
+        &mut self,
+        config: &Config,
+        update: UpdateId,
+        request: &ClaimRequest,
+        context: ApplyContext,
+    ) -> Grant {
+        let Some(group) = self.groups.get_mut(&*request.group) else {
+            return Grant::UnknownGroup;
+        };
+        if let missed @ 1.. = group.skip_missing(context) {
+            return Grant::Missed(missed);
+        }
+        let consumer = request.consumer;
+        let wanted = (
+            DeliveryOwner { update, consumer },
+            request.queue,
+            request.limit,
+        );
+        let unkeyed = self.keyed_until..context.next_offset();
+        Grant::Messages(
+            group.claim(config, wanted, unkeyed, context),
+            group.ack_timeout,
+        )
+    }
+
+    /// Ends the deliveries of a session whose owner satisfies `is_affected`.
+    fn release_all(
+        &mut self,
+        config: &Config,
+        (session, end): (SessionId, DeliveryEnd),
+        context: ApplyContext,
+        is_affected: impl Fn(DeliveryOwner) -> bool,
+    ) {
+        for group in self.groups.values_mut() {
+            let owned = group.owned_by(session);
+            let owned = owned.filter(|offset| group.owner(*offset).is_some_and(&is_affected));
+            for offset in owned.collect::<Vec<_>>() {
+                group.release(config, offset, end, context.elapsed);
             }
         }
     }
 
-    /// Returns whether a delivery to the consumer group `name` has neither timed out nor completed.
-    #[must_use]
-    pub fn is_in_flight(&self, name: &str, claimed: Claimed) -> bool {
-        let current = self
-            .groups
-            .get(name)
-            .and_then(|it| it.in_flight(claimed.offset));
-        current.is_some_and(|(_, attempt)| attempt == claimed.attempt)
-    }
+    // ---- Reading ----
 
     /// Returns the next sequence number of `producer`.
     #[must_use]
@@ -232,22 +371,112 @@ impl LogState {
         self.producers.get(producer).map_or(0, |it| it.next)
     }
 
-    /// Returns the progress of the consumer group `name`, and the number of messages that `queue`
-    /// can deliver if the log's next offset is `end`.
+    /// Returns the name and the next sequence number of each producer.
+    pub fn producers(&self) -> impl ExactSizeIterator<Item = (&str, u64)> {
+        self.producers.iter().map(|(name, it)| (&**name, it.next))
+    }
+
+    /// Returns the progress of each consumer group, if the log's next offset is `end`.
+    pub fn consumer_groups(&self, end: u64) -> impl Iterator<Item = (&str, ConsumerStatus)> {
+        self.groups
+            .iter()
+            .map(move |(name, group)| (&**name, group.status(end)))
+    }
+
+    /// Returns the progress of the consumer group `name`, if the log's next offset is `end`.
     #[must_use]
-    pub fn status(&self, name: &str, queue: Queue, end: u64) -> Option<(ConsumerStatus, u64)> {
+    pub fn status(&self, name: &str, end: u64) -> Option<ConsumerStatus> {
+        Some(self.groups.get(name)?.status(end))
+    }
+
+    /// Returns the dead letters of the consumer group `name`.
+    #[must_use]
+    pub fn dead_letters(&self, name: &str) -> Option<Vec<DeadLetter>> {
+        Some(self.groups.get(name)?.dead_letters(0..u64::MAX).collect())
+    }
+
+    /// Returns the copy of the message at `offset`, if it is or was a dead letter.
+    #[must_use]
+    pub fn copy(&self, offset: u64) -> Option<StoredMessage> {
+        (self.groups.values()).find_map(|group| group.copies.get(&offset).cloned())
+    }
+
+    fn copies_len(&self) -> usize {
+        let copies = self.groups.values().flat_map(|group| group.copies.values());
+        copies.map(|copy| copy.event.len()).sum()
+    }
+
+    /// Returns the number of messages that `session` can claim, or `None` if the consumer group
+    /// does not exist.
+    pub(super) fn available(
+        &self,
+        (name, queue): (&str, Queue),
+        session: Option<SessionId>,
+        end: u64,
+    ) -> Option<u64> {
         let group = self.groups.get(name)?;
-        Some((group.status(), group.available(queue, end)))
+        let is_unkeyed = group.next >= self.keyed_until;
+        let unkeyed = end.saturating_sub(group.next) * u64::from(is_unkeyed);
+        Some(group.available(queue, session, unkeyed))
+    }
+
+    /// Returns the messages that the consumer group `name` cannot deliver without their keys.
+    #[must_use]
+    pub fn admission(&self, name: &str) -> Option<LogChore> {
+        let group = self.groups.get(name)?;
+        let len = group.room().min(CHORE_LEN_MAX as u64);
+        let offsets = group.next..self.keyed_until.min(group.next.saturating_add(len));
+        (!offsets.is_empty()).then_some(LogChore::Admit(offsets))
+    }
+
+    /// Returns a consumer group whose dead letters still limit the retention.
+    #[must_use]
+    pub fn uncopied(&self) -> Option<(&str, LogChore)> {
+        let mut groups = self.groups.iter();
+        let (name, group) = groups.find(|(_, group)| group.uncopied().next().is_some())?;
+        let chore = || LogChore::Store(group.uncopied().take(CHORE_LEN_MAX).collect());
+        (self.copies_len() < COPIES_LEN_MAX).then(|| (&**name, chore()))
     }
 }
 
-/// Returns the queue of a delivery that is still in flight.
-fn queue_of(config: &Config, group: &ConsumerGroup, claimed: Claimed) -> Result<Queue, LogRefusal> {
+/// Admits the messages up to the end of `keys`, which start at the offset `first`, while the group
+/// has room. The messages from `keyed_until` up to `first` have no key.
+fn admit(
+    config: &Config,
+    group: &mut ConsumerGroup,
+    keyed_until: u64,
+    (first, keys): (u64, &[Option<MessageKey>]),
+) {
+    while group.room() > 0 {
+        let key = match group.next.checked_sub(first) {
+            Some(index) => usize::try_from(index)
+                .ok()
+                .and_then(|it| keys.get(it).copied()),
+            None => (group.next >= keyed_until).then_some(None),
+        };
+        let Some(key) = key else { break };
+        group.admit(config, key);
+    }
+}
+
+/// Calls `change` for the dead letters at `offsets`, and returns their number.
+fn for_dead_letters(
+    group: &mut ConsumerGroup,
+    offsets: Range<u64>,
+    change: fn(&mut ConsumerGroup, u64),
+) -> u64 {
+    let letters: Vec<_> = group.dead_letters(offsets).collect();
+    letters.iter().for_each(|it| change(group, it.offset));
+    letters.len() as u64
+}
+
+/// Checks that a delivery is still in flight.
+fn check_owner(config: &Config, group: &ConsumerGroup, claimed: Claimed) -> Result<(), LogRefusal> {
     // A slow member must not end the later delivery to another member, which would use up one of
     // the message's deliveries.
-    let is_current = |(_, attempt): &(Queue, u32)| {
-        *attempt == claimed.attempt || mutant!(config, StaleRetryAccepted)
+    let is_current = |owner: &DeliveryOwner| {
+        owner.update == claimed.update || mutant!(config, StaleRetryAccepted)
     };
-    let in_flight = group.in_flight(claimed.offset).filter(is_current);
-    Ok(in_flight.ok_or(LogRefusal::DeliveryEnded)?.0)
+    let owner = group.owner(claimed.offset).filter(is_current);
+    owner.map(drop).ok_or(LogRefusal::DeliveryEnded)
 }

@@ -90,6 +90,7 @@ const fn sanitize_hello(hello: &Hello) -> Hello {
         winner: None,
         name: None,
         voter_names: Vec::new(),
+        clock: None,
         zone: None,
         is_standby: hello.is_standby,
     }

@@ -36,7 +36,7 @@ pub struct ApplyContext<'a> {
     /// The term of that entry.
     pub term: Term,
     /// The leader's wall-clock time when it appended the entry, or the previous timestamp if that
-    /// is later. The timestamp therefore never decreases.
+    /// is up to 10 s later. The timestamp therefore decreases only if a clock was wrong by more.
     pub timestamp: WallTime,
     /// The time on the group's monotonic clock, which the leaders' wall clocks do not affect. Use
     /// it to measure durations. It does not advance while all members are down. It decreases only
@@ -174,6 +174,12 @@ impl ApplyContext<'_> {
     pub fn first_retained(&self, from: u64) -> u64 {
         let first = |effects: &Effects| effects.with_state(|state| state.first_retained(from));
         self.effects.map_or(0, first)
+    }
+
+    /// Returns the group's retention limits.
+    #[doc(hidden)]
+    pub fn retention(&self) -> crate::Retention {
+        self.effects.map(Effects::retention).unwrap_or_default()
     }
 
     /// Prevents retention from removing the events from `offset` on, until the next call. `None`

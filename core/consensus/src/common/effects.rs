@@ -13,6 +13,7 @@ use smalti_base::{value, wire};
 
 use super::apply_context::{ApplyContext, EmitError, TIMERS_MAX, TooManyTimers};
 use super::entry::{EventLimits, LogTime};
+use super::retention::Retention;
 use super::types::{Index, Term};
 use crate::events::{
     BatchDigests, EVENT_LEN_MAX, EventBatch, EventDigest, EventEpoch, EventLineage,
@@ -80,6 +81,16 @@ pub(crate) struct StoredEffects {
     timers: Vec<(u64, u64)>,
     hold: Option<u64>,
     end: u64,
+    retention: Retention,
+    /// The timestamp at which the clock showed `elapsed`.
+    wall: WallTime,
+}
+
+impl StoredEffects {
+    /// Advances the clock by the wall-clock time that has passed until `now`.
+    pub(crate) fn count_age(&mut self, now: WallTime) {
+        self.elapsed = self.elapsed.saturating_add(micros(now.since(self.wall)));
+    }
 }
 
 /// Returns the number of events that the group had emitted, according to the `effects` of a backup.
@@ -94,7 +105,7 @@ impl EffectsState {
     /// Returns the first retained offset at or after `from`, or the end.
     pub(crate) fn first_retained(&self, from: u64) -> u64 {
         let end = self.lineage.end();
-        let counted = end.saturating_sub(self.limits.max_count.unwrap_or(u64::MAX));
+        let counted = end.saturating_sub(self.limits.retention.messages.unwrap_or(u64::MAX));
         let excess = self
             .limits
             .floor
@@ -114,6 +125,8 @@ impl EffectsState {
             timers: self.timers.iter().map(|(id, at)| (*id, *at)).collect(),
             hold: self.hold,
             end: self.lineage.end(),
+            retention: self.limits.retention,
+            wall: self.time.wall,
         };
         Bytes::from(wire::encode(&stored).expect("numbers can always be encoded"))
     }
@@ -121,10 +134,19 @@ impl EffectsState {
     /// Replaces the parts that a backup contains. Offsets never decrease.
     pub(crate) fn restore(&mut self, stored: &StoredEffects) {
         (self.elapsed, self.hold) = (stored.elapsed, stored.hold);
+        self.set_retention(stored.retention);
         self.timers = stored.timers.iter().copied().collect();
         self.queue = self.timers.iter().map(|(id, at)| (*at, *id)).collect();
         let skipped = stored.end.saturating_sub(self.lineage.end());
         self.lineage.extend(EventEpoch::NONE, skipped);
+    }
+
+    /// Replaces the limits. The caller must first record the removed events in `trimmed`.
+    fn set_retention(&mut self, retention: Retention) {
+        if self.limits.retention != retention {
+            let floor = 0;
+            self.limits = EventLimits { floor, retention };
+        }
     }
 
     /// Returns the [`LogTime::elapsed`] at which the next timer is due.
@@ -461,13 +483,22 @@ impl Effects {
         (state.trimmed, state.hold) = (state.first_retained(0), hold);
     }
 
-    pub(crate) fn set_limits(&self, limits: EventLimits) {
+    /// Removes the events before `floor`, unless they are held.
+    pub(crate) fn raise_floor(&self, floor: u64) {
         let state = &mut self.0.borrow_mut().state;
-        let floor = limits
-            .floor
-            .min(state.lineage.end())
-            .max(state.limits.floor);
-        (state.trimmed, state.limits) = (state.first_retained(0), EventLimits { floor, ..limits });
+        state.limits.floor = floor.min(state.lineage.end()).max(state.limits.floor);
+    }
+
+    /// Replaces the retention limits. Events that were already removed do not return.
+    #[doc(hidden)]
+    pub fn set_retention(&self, retention: Retention) {
+        let state = &mut self.0.borrow_mut().state;
+        state.trimmed = state.first_retained(0);
+        state.set_retention(retention);
+    }
+
+    pub(crate) fn retention(&self) -> Retention {
+        self.with_state(|state| state.limits.retention)
     }
 
     /// Records that the events at `offsets` are lost.

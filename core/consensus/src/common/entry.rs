@@ -102,22 +102,22 @@ pub enum Payload {
     SharedName(NodeName),
     /// Changes the rules, starting at the next entry.
     Rules(Rules),
-    /// Advances the time without a command, so that timers fire, and sets the retention limits.
-    Tick(LogTime, EventLimits),
+    /// Advances the time without a command, so that timers fire and old events are removed.
+    Tick(LogTime, Box<EventLimits>),
     /// Records that an operator has declared the events at these offsets lost.
     EventsLost(std::ops::Range<u64>),
     /// Deletes the group. No member applies this entry or a later one, so no snapshot covers it.
     Deleted,
 }
 
-/// The retention limits of a leader. They are part of the log, so that all members retain the same
-/// events, and an event that a member lacks is known to be lost.
+/// The retention limits, and the events that exceed them. They are part of the log, so that all
+/// members retain the same events, and an event that a member lacks is known to be lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct EventLimits {
-    /// The offset before which the events exceed the leader's limits on size and age.
+    /// The offset before which the leader's files exceed the limits on size and age.
     pub floor: u64,
-    /// The maximum number of retained events.
-    pub max_count: Option<u64>,
+    /// The limits from which `floor` was computed.
+    pub retention: super::retention::Retention,
 }
 
 /// The time at which the leader has appended an entry.
@@ -205,6 +205,19 @@ pub(crate) enum CommandKind {
     Application,
     /// The [steps](crate::RestoreStep) that restore a backup.
     Restore,
+    /// Each command is a [`Retention`](crate::Retention), which replaces the current one.
+    Retention,
+}
+
+impl CommandKind {
+    /// Returns whether a full disk rejects `command`. `adds_data` decides for the application.
+    fn adds_data(self, command: &[u8], adds_data: fn(&[u8]) -> bool) -> bool {
+        match self {
+            Self::Application => adds_data(command),
+            Self::Restore => true,
+            Self::Retention => false,
+        }
+    }
 }
 
 /// Encoded commands, stored consecutively in one shared buffer.
@@ -277,14 +290,14 @@ impl Commands {
     /// Returns whether any command adds data, according to the function of the replicated state.
     pub(crate) fn adds_data(&self, adds_data: fn(&[u8]) -> bool) -> bool {
         let mut commands = self.iter().flatten();
-        commands.any(|command| self.kind == CommandKind::Restore || adds_data(command))
+        commands.any(|command| self.kind.adds_data(command, adds_data))
     }
 
     /// Replaces the commands that add data with the placeholders of cancelled commands.
     pub(crate) fn without_data(&self, adds_data: fn(&[u8]) -> bool) -> Self {
         let mut commands = CommandsBuilder::with_kind(self.kind);
         for command in self.iter() {
-            match command.filter(|it| self.kind == CommandKind::Application && !adds_data(it)) {
+            match command.filter(|it| !self.kind.adds_data(it, adds_data)) {
                 Some(command) => commands.push(command),
                 None => commands.push_cancelled(),
             }

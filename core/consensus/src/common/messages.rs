@@ -495,6 +495,17 @@ impl Intent {
     }
 }
 
+/// A member's estimate of its group's monotonic clock. All values are in microseconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct ClockReport {
+    /// The last time in the member's log.
+    pub logged: u64,
+    /// The current time, without `downtime`.
+    pub elapsed: u64,
+    /// The time that the member has missed because it was down, if that time counts.
+    pub downtime: u64,
+}
+
 /// A member's identity and status.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Hello {
@@ -539,6 +550,8 @@ pub struct Hello {
     pub name: Option<(NodeName, Duration)>,
     /// The names of the voters, if the addressee is not a voter and may never meet them.
     pub voter_names: Vec<crate::NamedVoter>,
+    /// The sender's estimate of the monotonic clock of its generation.
+    pub clock: Option<ClockReport>,
     /// The zone of the sender's node.
     pub zone: Option<Zone>,
     /// Whether the sender's application does not use the group. Other members are preferred as

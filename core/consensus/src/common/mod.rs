@@ -18,6 +18,7 @@ mod outputs;
 mod placement;
 mod replicated_state;
 mod restoring;
+mod retention;
 mod rules;
 mod status;
 mod store;
@@ -38,20 +39,20 @@ pub use creation::{Claim, Creation, Registration, Unconfirmed};
 pub use deletions::Deletions;
 pub use effects::{Effects, EventCheckpoint, emitted_events};
 pub(crate) use effects::{EffectsState, StoredEffects};
-pub(crate) use entry::SEQUENCE_MAX;
 pub use entry::{
     Batch, COMMAND_LEN_MAX, Commands, CommandsBuilder, CommandsIter, Entry, EventLimits, LogTime,
     Payload, SessionId, SessionOwner,
 };
+pub(crate) use entry::{CommandKind, SEQUENCE_MAX};
 pub use io::{
     CallId, Discarded, Event, Input, LeaveRefusal, Outcome, Output, ReadError, ReadId, Recovery,
     Rejection, Replaced, StopReason, TransferError, WriteId,
 };
 pub use limits::{DiskLevel, DiskLimits, NodeLimits};
 pub use messages::{
-    Append, AppendOutcome, AppendReply, Envelope, EventsReply, ForceReason, Hello, Intent, Merge,
-    Message, Priority, ProbeMessage, RecoveryPromise, Relay, ReplicaDigest, VersionAnnouncement,
-    Vote, VoteRequest,
+    Append, AppendOutcome, AppendReply, ClockReport, Envelope, EventsReply, ForceReason, Hello,
+    Intent, Merge, Message, Priority, ProbeMessage, RecoveryPromise, Relay, ReplicaDigest,
+    VersionAnnouncement, Vote, VoteRequest,
 };
 pub(crate) use name::SharedNames;
 pub use name::{LocalName, NamedVoter, NodeName, Zone};
@@ -61,6 +62,7 @@ pub use replicated_state::{
     ChunkStream, FrozenState, ReplicatedState, RestoreError, StateRefusal, TestDecoder,
 };
 pub use restoring::{RestoreOutcome, RestoreStep};
+pub use retention::Retention;
 pub use rules::{Difference, RULES_RELEASE, Rules, SharedOptions};
 pub use status::{Identity, MemberOptions, Redundancy, Role, Status};
 pub(crate) use store::chunk_digest;

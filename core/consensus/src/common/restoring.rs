@@ -32,6 +32,8 @@ pub enum RestoreStep {
         digest: Digest,
         /// The offset after the last restored event, or `None` if the group retains its own events.
         events_end: Option<u64>,
+        /// Whether the timers of the backup count its age, according to the timestamps.
+        counts_age: bool,
     },
     /// The next events of the backup. Events that an earlier attempt has restored are skipped.
     Events {

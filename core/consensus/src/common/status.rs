@@ -43,8 +43,11 @@ pub struct MemberOptions {
     /// Whether to delay each event that reports a generation change until the change is durable.
     /// Otherwise, an event is reported in the turn that causes it, as invariant checkers require.
     pub holds_events: bool,
-    /// The maximum number of retained events while this member leads.
-    pub max_events: Option<u64>,
+    /// The retention limits of the group, if this member creates it.
+    pub retention: crate::Retention,
+    /// Whether the group's clock counts the time in which all members were down, according to their
+    /// wall clocks.
+    pub counts_downtime: bool,
     /// Whether the member lacks the application's state machine. A passive member votes, stores
     /// and serves the log, but applies no entry. It restores snapshots into the state that it was
     /// given, which may ignore them.
@@ -61,7 +64,8 @@ impl Default for MemberOptions {
             is_read_only: false,
             checks_readiness: false,
             holds_events: false,
-            max_events: None,
+            retention: crate::Retention::default(),
+            counts_downtime: false,
             is_passive: false,
             zone: None,
         }

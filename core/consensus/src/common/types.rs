@@ -271,6 +271,8 @@ pub struct Genesis {
     pub created_at: WallTime,
     /// The initial rules.
     pub rules: Rules,
+    /// The initial limits on the retained events.
+    pub retention: super::retention::Retention,
 }
 
 impl Genesis {

@@ -3,7 +3,7 @@
 use super::batch::EventBatch;
 use super::lineage::EventLineage;
 use super::ranges::EventRange;
-use crate::{Generation, Index};
+use crate::{Generation, Index, Retention};
 
 /// The events of a member's applied state, as the readers on its node may see them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -14,6 +14,8 @@ pub struct EventStatus {
     pub lineage: EventLineage,
     /// The first retained offset.
     pub first: u64,
+    /// The retention limits.
+    pub retention: Retention,
     /// The retained events that this member does not have, in ascending order.
     pub missing: Vec<EventRange>,
     /// The offset from which readers must wait, while a restarted member compares the events that
@@ -43,6 +45,8 @@ pub struct EventWrite {
     pub foreign: ForeignEvents,
     /// The [`LogTime::elapsed`](crate::LogTime::elapsed) of the last applied entry.
     pub elapsed: u64,
+    /// The retention limits of the applied state.
+    pub retention: Retention,
 }
 
 impl EventWrite {
@@ -78,15 +82,17 @@ pub struct EventsWritten {
     pub newest: Option<(EventRange, Option<Index>)>,
     /// The offset of an emitted event that differs from the stored one.
     pub difference: Option<u64>,
-    /// The events that exceed this member's limits.
+    /// The events that exceed the limits.
     pub excess: ExcessEvents,
 }
 
-/// The events that exceed a member's limits on size and age, according to its files.
+/// The events that exceed the limits on size and age, according to a member's files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ExcessEvents {
     /// The offset after the events that exceed the limits.
     pub floor: u64,
+    /// The limits from which `floor` was computed.
+    pub retention: Retention,
     /// The [`LogTime::elapsed`](crate::LogTime::elapsed) at which further events expire.
     pub next_expiry: Option<u64>,
 }

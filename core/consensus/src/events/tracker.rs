@@ -8,7 +8,7 @@ use super::batch::EventBatch;
 use super::lineage::{EventLineage, EventPosition};
 use super::ranges::{EventRange, EventSet};
 use super::store::{EventStatus, EventWrite, EventsWritten, ExcessEvents, ForeignEvents};
-use crate::{Generation, Index, Position, Term};
+use crate::{Generation, Index, Position, Retention, Term};
 
 /// The size in bytes of the queued events above which no further entry is applied and no further
 /// event is fetched. This is the backpressure that bounds the memory if the disk is slow.
@@ -21,6 +21,7 @@ pub(crate) struct EventHistory {
     pub(crate) lineage: EventLineage,
     /// The first retained offset.
     pub(crate) first: u64,
+    pub(crate) retention: Retention,
 }
 
 /// Identifies the events that were queued up to some time.
@@ -206,6 +207,7 @@ impl EventTracker {
             generation: self.applied.generation,
             lineage: self.applied.lineage.clone(),
             first: self.applied.first,
+            retention: self.applied.retention,
             missing: self.missing.clone(),
             unverified_from: self.replay.map(|_| self.replayed_from),
         })
@@ -215,7 +217,7 @@ impl EventTracker {
         &self.applied
     }
 
-    /// Returns the events that exceed this member's limits.
+    /// Returns the events that exceed the limits, according to this member's files.
     pub(crate) const fn excess(&self) -> ExcessEvents {
         self.excess
     }
@@ -399,6 +401,7 @@ impl EventTracker {
             generation,
             lineage: self.applied.lineage.clone(),
             elapsed: self.elapsed,
+            retention: self.applied.retention,
             ..EventWrite::default()
         };
         // No event is written before the end of the stored events has been checked.

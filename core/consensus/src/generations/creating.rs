@@ -66,6 +66,7 @@ impl Group {
             epoch: creation.epoch,
             created_at: creation.time,
             rules: self.first_rules(),
+            retention: self.initial_retention,
         };
         let generation = genesis.generation();
         self.raft.create(&mut self.ctx, now, genesis);

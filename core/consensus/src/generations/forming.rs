@@ -128,6 +128,7 @@ impl Group {
             incarnation: self.next_incarnation(),
         };
         Genesis {
+            retention: crate::Retention::default(),
             group: self.id,
             nonce,
             rules: self.recovery_rules(),

@@ -154,6 +154,7 @@ impl DepartedMember {
             winner: None,
             name: None,
             voter_names: Vec::new(),
+            clock: None,
             zone: None,
             is_standby: true,
         }))

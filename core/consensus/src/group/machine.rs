@@ -194,6 +194,9 @@ impl GroupMachine {
             group.search = GenerationSearch::AwaitingLeader;
         }
         group.is_passive = options.is_passive;
+        group.initial_retention = options.retention;
+        group.time.counts_downtime = options.counts_downtime;
+        group.time.has_restarted = group.raft.generation().is_some();
         group.raft.set_standby(options.is_passive);
         group.raft.set_zone(options.zone);
         if options.is_read_only {
@@ -232,7 +235,7 @@ impl GroupMachine {
             catch_up: None,
             switch: None,
             refresh: SnapshotRefresh::default(),
-            clock: LogClock::new(options.max_events),
+            clock: LogClock::default(),
             saving: SnapshotWriter::new(storage, saved),
             encoder: SnapshotEncoder::new(&group.config),
             state_requests: BTreeMap::new(),
@@ -551,7 +554,8 @@ impl GroupMachine {
         self.encoder.reset(&self.group.config);
         self.transition = None;
         self.update_event_target();
-        self.clock.reset();
+        self.clock = LogClock::default();
+        self.group.time.reset();
         self.backlog = ApplyBacklog::default();
         self.saving = SnapshotWriter::new(self.group.config.storage, Index::ZERO);
     }

@@ -11,6 +11,7 @@
 //! | Readiness and delayed events | `readiness`, `held_events` |
 //! | Counting the copies of the log | `redundancy` |
 //! | Strong reads of this node | `reads` |
+//! | The estimate of the group's monotonic clock | `time` |
 //! | Reaching a leader through another member | `relay` |
 //! | Work that the driver performs in the background | `jobs` |
 //! | Message routing and the work of each turn | `machine` |
@@ -32,6 +33,7 @@ mod relay;
 mod shared_options;
 pub(crate) mod state;
 mod stopping;
+mod time;
 mod versions;
 
 pub use self::departed::{DepartedMember, DepartedReply};

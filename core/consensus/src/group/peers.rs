@@ -185,6 +185,7 @@ impl Group {
             winner: self.generation_status.winner(),
             name: self.name_and_uptime(now),
             voter_names: self.voter_names(now, id),
+            clock: self.time.report(now, self.is_passive),
             zone: raft.zone(),
             is_standby: raft.is_standby(),
         };
@@ -244,6 +245,16 @@ impl Group {
             self.record_name(now, id, named);
         }
         self.ctx.names.insert_reported(now, &hello.voter_names);
+        if let Some(report) = hello.clock
+            && received.generation.is_some()
+            && self
+                .raft
+                .generation()
+                .is_none_or(|own| Some(own) == received.generation)
+            && !mutant!(self.config, RestartLosesTime)
+        {
+            self.time.record_report(now, received.generation, report);
+        }
         let is_certain = self.track_member(now, &received, is_new_run);
         if is_rolled_back || is_certain {
             // Record the rollback beyond the current term, because the lost data affects every

@@ -58,6 +58,9 @@ pub(crate) struct Group {
     pub(crate) merging: MergeState,
     pub(crate) recovering: RecoveryState,
     pub(crate) departure: Departure,
+    /// The retention limits of a group that this member creates.
+    pub(crate) initial_retention: crate::Retention,
+    pub(super) time: super::time::TimeEstimate,
     /// Whether the member still waits for the leader before it first becomes ready.
     pub(super) is_starting: bool,
     /// Whether the member was demoted while it was running, and waits for the leader again.
@@ -340,6 +343,8 @@ impl Group {
             merging: MergeState::default(),
             recovering: RecoveryState::new(now),
             departure: Departure::default(),
+            initial_retention: crate::Retention::default(),
+            time: super::time::TimeEstimate::default(),
             is_starting: false,
             is_rejoining: false,
             demotions: None,

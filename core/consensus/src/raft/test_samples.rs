@@ -72,6 +72,7 @@ pub(super) fn member(entries: &[Entry]) -> (Context, Raft) {
         incarnation: Incarnation::from_bytes([1; 16]),
     };
     let genesis = Genesis {
+        retention: crate::Retention::default(),
         rules: Rules::default(),
         group: GroupId::from("test"),
         nonce: [0; 32],

@@ -32,6 +32,9 @@ const RUN_COUNT: usize = 256;
 /// remaining timers.
 const TIMERS_PER_ENTRY_MAX: usize = 4_096;
 
+/// The largest difference between the wall clocks of two leaders that the timestamp hides.
+const SKEW_MAX: std::time::Duration = std::time::Duration::from_secs(10);
+
 const LENT: &str = "the state is not used while it is lent";
 
 /// The state machine, the sessions and the applied position.
@@ -323,6 +326,7 @@ impl Replica {
             Payload::Genesis(genesis) => {
                 self.generation = Some(genesis.generation());
                 self.rules = genesis.rules;
+                self.effects.set_retention(genesis.retention);
                 self.conflict_state = ConflictState::new(genesis);
                 self.configure(
                     entry.index,
@@ -349,7 +353,12 @@ impl Replica {
             }
             Payload::Tick(time, limits) => {
                 self.advance_time(entry.position(), *time);
-                self.effects.set_limits(*limits);
+                // Safety: a command may have raised the limits after the leader appended the tick.
+                if limits.retention == self.effects.retention()
+                    || mutant!(self.config, OutdatedRetentionApplied)
+                {
+                    self.effects.raise_floor(limits.floor);
+                }
             }
             Payload::Sealed { .. }
             | Payload::Reopened { .. }
@@ -437,9 +446,13 @@ impl Replica {
 
     /// Advances the time to that of the entry at `at`, and fires the timers that are due.
     fn advance_time(&mut self, at: Position, mut time: LogTime) {
-        // The clock of a new leader may be behind the clock of the previous one.
-        if !mutant!(self.config, TimestampDecreases) {
-            time.wall = time.wall.max(self.effects.time().wall);
+        // The clock of a new leader may be behind the clock of the previous one. A larger difference
+        // means that one of them is wrong, and that must not stop the timestamp.
+        let previous = self.effects.time().wall;
+        let is_skew =
+            previous.since(time.wall) <= SKEW_MAX || mutant!(self.config, TimestampFreezes);
+        if is_skew && !mutant!(self.config, TimestampDecreases) {
+            time.wall = time.wall.max(previous);
         }
         if mutant!(self.config, RetentionIgnoresHold) {
             self.effects.set_hold(None);
@@ -537,6 +550,8 @@ impl Replica {
                 let mut outputs = OutputsBuilder::default();
                 commands.by_ref().for_each(|_| outputs.push_cancelled());
                 outputs.finish(context.index)
+            } else if batch.commands.kind() == crate::CommandKind::Retention {
+                set_retention(&self.effects, context.index, &mut commands)
             } else {
                 run(state, context, &mut commands)
             };
@@ -693,6 +708,21 @@ fn backup(
     })
 }
 
+/// Applies commands that replace the retention limits.
+fn set_retention(effects: &Effects, index: Index, commands: &mut CommandsIter<'_>) -> Outputs {
+    let mut outputs = OutputsBuilder::default();
+    for command in commands {
+        match command.and_then(|bytes| smalti_base::wire::decode(bytes).ok()) {
+            Some(retention) => {
+                effects.set_retention(retention);
+                outputs.push(&[]);
+            }
+            None => outputs.push_cancelled(),
+        }
+    }
+    outputs.finish(index)
+}
+
 /// Applies the remaining commands and returns their outputs. Stops early if the outputs are so
 /// large that the first ones may have to be evicted before more are produced.
 fn run(
@@ -814,6 +844,7 @@ pub(crate) mod testing {
     pub(crate) fn genesis_with(config: &Config) -> Entry {
         let machine = Rules::default().machine;
         let genesis = Genesis {
+            retention: crate::Retention::default(),
             rules: Rules::new(1, machine, config),
             group: GroupId::from("group"),
             nonce: [7; 32],

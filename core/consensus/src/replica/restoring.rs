@@ -103,7 +103,11 @@ impl PendingRestore {
             }
             // Without all earlier parts, the restored state could differ from the backup.
             _ if self.session != session => RestoreOutcome::Interrupted,
-            Ok(RestoreStep::Commit { digest, events_end }) => {
+            Ok(RestoreStep::Commit {
+                digest,
+                events_end,
+                counts_age,
+            }) => {
                 let Self { parts, len, .. } = std::mem::take(self);
                 let mut bytes = Vec::with_capacity(usize::try_from(len).unwrap_or_default());
                 parts.iter().for_each(|part| bytes.extend_from_slice(part));
@@ -117,7 +121,10 @@ impl PendingRestore {
                 }
                 let put = decode_backup(&bytes)
                     .map_err(|error| error.to_string())
-                    .and_then(|(stored, chunks)| {
+                    .and_then(|(mut stored, chunks)| {
+                        if counts_age {
+                            stored.count_age(context.timestamp);
+                        }
                         on_replace(state);
                         let restored = state.restore_backup(context, &chunks);
                         restored.map_err(|error| error.0)?;
@@ -274,6 +281,7 @@ mod tests {
         let digest = RestoreStep::digest(&bytes);
         assert_eq!(
             member.step(&RestoreStep::Commit {
+                counts_age: false,
                 digest,
                 events_end: None
             }),
@@ -306,6 +314,7 @@ mod tests {
             &[Bytes::from_static(b"\xff")],
         );
         let put = RestoreStep::Commit {
+            counts_age: false,
             events_end: None,
             digest: RestoreStep::digest(&bytes),
         };

@@ -50,7 +50,7 @@ pub(crate) struct SnapshotHeader {
     /// The first retained offset.
     pub(crate) first_event: u64,
     event_digest: EventDigest,
-    limits: EventLimits,
+    pub(crate) limits: EventLimits,
     /// The backup whose events are being restored.
     restoring: Option<Digest>,
     /// The number of chunks, including the first, that hold the sessions, the timers and any

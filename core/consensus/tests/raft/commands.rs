@@ -292,7 +292,7 @@ impl Interpreter {
             let state = state.with_events_per_command(self.events_per_command);
             let mut boot = Boot::new(group, peer(node), self.config.clone(), state, rng);
             boot.options.supported_release = self.supported_release;
-            boot.options.max_events = self.max_events;
+            boot.options.retention.messages = self.max_events;
             boot.options.checks_readiness = is_probed;
             boot.options.is_passive = is_passive;
             boot.options.zone = value(words, "zone")?.map(|zone| Zone::of(&zone.to_string()));

@@ -251,6 +251,13 @@ impl PathTable {
         self.peers.get(address)?.direct
     }
 
+    /// Returns the relay of the synthetic `address`, while its packets are relayed.
+    #[must_use]
+    pub fn relay_address(&self, address: &SocketAddr) -> Option<SocketAddr> {
+        let peer = self.peers.get(address)?;
+        peer.direct.is_none().then_some(peer.path.relay)
+    }
+
     /// Returns the destination and the header for a QUIC packet to the synthetic `address`, or
     /// `None` if the path has expired.
     pub fn send(

@@ -61,7 +61,7 @@ pub struct Attempt {
     pub connect_by: Instant,
     /// The deadline of the call.
     pub deadline: Instant,
-    /// The phases in which the attempt is cancelled if its handler is suspected.
+    /// The phases in which another handler is tried if this attempt's handler is suspected.
     pub redirect: Redirect,
 }
 
@@ -76,8 +76,8 @@ impl Attempt {
         })
     }
 
-    /// Returns whether the attempt should move to another handler. This requires that its own
-    /// handler is suspected of having failed and that another handler is not.
+    /// Returns whether another handler should be tried. This requires that the attempt's own handler
+    /// is suspected of having failed and that another handler is not.
     #[must_use]
     pub fn should_move(&self, is_sent: bool, candidates: &Candidates<'_>) -> bool {
         let is_healthy = |peer| !candidates.suspects.contains(peer);
@@ -94,7 +94,8 @@ pub enum Redirect {
     Never,
     /// The attempt may move until the request has been sent.
     BeforeSending,
-    /// The attempt may move even while the function is running.
+    /// Another attempt may also start while the function is running. Both attempts then continue,
+    /// and the first reply is used.
     Always,
 }
 
@@ -108,12 +109,12 @@ impl Redirect {
         )
     }
 
-    /// Returns the policy for a call or job.
+    /// Returns the policy for a call.
     ///
     /// Safety: a suspected handler may be alive, so only idempotent work may move after it was
     /// sent.
-    pub(super) fn of(may_run_again: bool, pool: &Pool) -> Self {
-        match may_run_again || mutant!(pool, SuspicionCancelsCall) {
+    fn of(may_run_again: bool, pool: &Pool) -> Self {
+        match may_run_again || mutant!(pool, SuspicionRepeatsCall) {
             true => Self::Always,
             false => Self::BeforeSending,
         }
@@ -129,8 +130,6 @@ pub enum AttemptError {
     Unauthorized,
     /// The handler has not started the function.
     Refused(CallRefusal),
-    /// The request was sent, and was cancelled because the handler is suspected.
-    Suspected,
     /// The stream failed after the request was sent. The tuple holds the incarnation of the
     /// handler's node and the time of sending.
     Lost((Incarnation, Instant), Failure),
@@ -143,8 +142,10 @@ pub enum AttemptError {
 pub enum RouterAction {
     /// Start an attempt. Report its end to [`Pool::end`], and any error to [`Router::report`].
     Send(Attempt),
-    /// Wait for this long, or until a new handler appears.
+    /// Wait for this long, or until a new handler appears or a running attempt ends.
     Wait(Duration),
+    /// Wait until a running attempt ends, or until its handler is suspected.
+    Await,
     /// Return this error.
     Fail(Failure),
 }
@@ -173,6 +174,8 @@ pub struct Router {
     /// used the key.
     has_pinned: bool,
     attempts: u32,
+    /// The handlers of the attempts that have not ended.
+    running: BTreeSet<PeerId>,
     /// The handlers that this call skips because they have failed since the last pause. The next
     /// two fields hold the handlers that had no free slot and those whose queue was full.
     excluded: BTreeSet<PeerId>,
@@ -198,6 +201,7 @@ impl Router {
             first: None,
             has_pinned: false,
             attempts: 0,
+            running: BTreeSet::new(),
             excluded: BTreeSet::new(),
             full: BTreeSet::new(),
             overflowing: BTreeSet::new(),
@@ -230,8 +234,18 @@ impl Router {
             ..
         } = self.options;
         if self.is_over || now >= deadline {
-            return self.fail();
+            return self.fail(pool);
         }
+        let redirect = match key {
+            None => Redirect::of(is_idempotent, pool),
+            Some(_) => Redirect::Never,
+        };
+        let is_suspected = |peer| candidates.suspects.contains(peer);
+        let may_add = redirect == Redirect::Always && self.running.iter().all(is_suspected);
+        if !self.running.is_empty() && (!may_add || candidates.handlers.iter().all(is_suspected)) {
+            return RouterAction::Await;
+        }
+        self.excluded.extend(&self.running);
         let target = match (std::mem::take(&mut self.must_pause), self.first) {
             (true, _) => None,
             (false, Some((peer, _))) => Some((peer, true)),
@@ -240,7 +254,7 @@ impl Router {
         let Some((peer, may_wait)) = target else {
             let may_succeed = std::mem::take(&mut self.may_succeed) || candidates.is_validating;
             if matches!(self.reason, Failure::Rejected(_)) && !may_succeed && self.first.is_none() {
-                return self.fail();
+                return self.fail(pool);
             }
             self.excluded.clear();
             self.full.clear();
@@ -248,11 +262,19 @@ impl Router {
             self.pauses += 1;
             return RouterAction::Wait(RETRY_BACKOFF.nth(self.pauses - 1).min(deadline.since(now)));
         };
-        let redirect = match key {
-            None => Redirect::of(is_idempotent, pool),
-            Some(_) if self.first.is_none() && self.has_pinned => Redirect::BeforeSending,
-            Some(_) => Redirect::Never,
+        // The refusal could not arrive in time, and the call would end with an unknown outcome.
+        let rtt = (candidates.rtt)(&peer).unwrap_or_default();
+        if self.reason == Failure::Busy && deadline.since(now) < 2 * rtt {
+            return self.fail(pool);
+        }
+        let is_new_key = key.is_some() && self.first.is_none() && self.has_pinned;
+        let redirect = if is_new_key {
+            Redirect::BeforeSending
+        } else {
+            redirect
         };
+        let number = self.attempts + self.running.len() as u32;
+        self.running.insert(peer);
         // If other handlers remain, limit the time for connecting, so that an unreachable handler
         // does not use up the whole timeout.
         let has_others =
@@ -260,7 +282,7 @@ impl Router {
         pool.begin(now, peer, candidates);
         RouterAction::Send(Attempt {
             peer,
-            number: self.attempts,
+            number,
             may_wait,
             first: self
                 .first
@@ -277,7 +299,11 @@ impl Router {
         })
     }
 
-    fn fail(&mut self) -> RouterAction {
+    fn fail(&mut self, pool: &Pool) -> RouterAction {
+        // A suspected handler may be alive, and its reply is as good as any other.
+        if !self.running.is_empty() && !mutant!(pool, FirstAttemptAbandoned) {
+            return RouterAction::Await;
+        }
         RouterAction::Fail(self.loss.take().unwrap_or_else(|| self.reason.clone()))
     }
 
@@ -312,14 +338,21 @@ impl Router {
         }
         // Liveness: if there are several handlers, try those with a free slot first. A call that
         // queues at a full handler could time out while another handler is idle.
-        if peers.len() > 1 && !mutant!(pool, QueuedDespiteIdleHandler) {
-            let may_be_free =
-                |peer: &&PeerId| !self.full.contains(peer) && !pool.is_full(now, peer);
-            let free: Vec<PeerId> = peers.iter().filter(may_be_free).copied().collect();
-            if let Some(peer) = pool.choose(now, &free, candidates) {
-                return Some((peer, false));
+        let mut ejected = pool.ejected(now, candidates);
+        ejected.retain(|peer| !self.excluded.contains(peer) && !peers.contains(peer));
+        ejected.retain(|_| !mutant!(pool, EjectedHandlerUnused));
+        if peers.len() + ejected.len() > 1 && !mutant!(pool, QueuedDespiteIdleHandler) {
+            // An ejection can be mistaken, so it must not reduce the capacity.
+            for tier in [&peers, &ejected] {
+                let may_be_free =
+                    |peer: &&PeerId| !self.full.contains(peer) && !pool.is_full(now, peer);
+                let free: Vec<PeerId> = tier.iter().filter(may_be_free).copied().collect();
+                if let Some(peer) = pool.choose(now, &free, candidates) {
+                    return Some((peer, false));
+                }
             }
         }
+        peers.append(&mut ejected);
         peers.retain(|peer| !self.overflowing.contains(peer));
         Some((pool.choose(now, &peers, candidates)?, true))
     }
@@ -333,6 +366,7 @@ impl Router {
         attempt_error: AttemptError,
     ) {
         let (peer, is_repeated) = (attempt.peer, self.first.is_some());
+        self.running.remove(&peer);
         if let (Some(key), None, AttemptError::Refused(_)) =
             (self.options.key, attempt.first, &attempt_error)
         {
@@ -352,7 +386,12 @@ impl Router {
             AttemptError::Refused(_) if is_repeated => self.is_over = true,
             AttemptError::Refused(CallRefusal::Forgotten) => self.end_with(Failure::Unknown),
             AttemptError::Unreachable => self.exclude(peer),
-            AttemptError::Refused(CallRefusal::Busy) => {
+            AttemptError::Refused(CallRefusal::QueueTimeout)
+                if !mutant!(pool, QueueTimeoutRetried) =>
+            {
+                self.abort(Failure::Busy);
+            }
+            AttemptError::Refused(CallRefusal::Busy | CallRefusal::QueueTimeout) => {
                 pool.mark_full(now, peer);
                 self.full.insert(peer);
                 self.overflowing.extend(attempt.may_wait.then_some(peer));
@@ -367,12 +406,6 @@ impl Router {
                 if refusal != CallRefusal::UnknownFunction && self.reason == Failure::Unavailable {
                     self.reason = Failure::Rejected(refusal);
                 }
-            }
-            // This retry is not charged to the retry budget, because every call must be able to
-            // leave a crashed handler.
-            AttemptError::Suspected => {
-                (self.attempts, self.loss) = (self.attempts + 1, Some(Failure::Unknown));
-                self.exclude(peer);
             }
             AttemptError::Lost(first, failure) => {
                 (self.attempts, self.loss) = (self.attempts + 1, Some(failure));

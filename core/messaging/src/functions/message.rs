@@ -131,6 +131,9 @@ pub enum CallRefusal {
     /// The idempotency key has already been used for a different request.
     #[error("the idempotency key has already been used for a different request")]
     KeyReused,
+    /// The call was still in the handler's queue shortly before its deadline.
+    #[error("the handler had no free slot before the deadline")]
+    QueueTimeout,
 }
 
 /// The functions that a node serves according to its catalog entry.

@@ -254,6 +254,20 @@ impl Pool {
         all.filter(|it| Some(rank(it)) == best).copied().collect()
     }
 
+    /// Returns the handlers that are ejected but not suspected.
+    pub(super) fn ejected(&self, now: Instant, candidates: &Candidates<'_>) -> Vec<PeerId> {
+        let is_ejected = |peer: &&PeerId| {
+            let handler = self.handlers.get(peer);
+            handler.is_some_and(|it| it.ejected_until > now) && !candidates.suspects.contains(peer)
+        };
+        candidates
+            .handlers
+            .iter()
+            .filter(is_ejected)
+            .copied()
+            .collect()
+    }
+
     /// Returns the next time at which an ejection ends or a recheck is due.
     pub(super) fn next_return(&self, now: Instant) -> Option<Instant> {
         self.handlers

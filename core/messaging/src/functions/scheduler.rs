@@ -99,12 +99,15 @@ pub struct Scheduler {
     pending: BTreeMap<JobId, Job>,
     /// The jobs that a worker could not decode, with the time of their next attempt.
     delayed: BTreeMap<(Instant, JobId), Job>,
-    /// The running jobs, each with its worker and whether it has used a reservation.
-    running: BTreeMap<JobId, (Job, PeerId, bool)>,
+    /// The running jobs, each with its workers and whether they had reserved a slot. A job has
+    /// several workers only if all but the last were suspected.
+    running: BTreeMap<JobId, (Job, BTreeMap<PeerId, bool>)>,
     workers: BTreeMap<PeerId, Worker>,
     /// The error of a job that times out before it has started.
     reason: Failure,
     is_cancelled: bool,
+    /// Whether a running job may be waiting for a further worker.
+    has_stalled: bool,
     actions: Vec<Action>,
 }
 
@@ -121,6 +124,7 @@ impl Scheduler {
             workers: BTreeMap::new(),
             reason: Failure::Unavailable,
             is_cancelled: false,
+            has_stalled: false,
             actions: Vec::new(),
         }
     }
@@ -166,9 +170,9 @@ impl Scheduler {
         }
     }
 
-    /// Handles a job that its worker has answered.
-    pub fn finished(&mut self, id: JobId) {
-        if let Some((_, peer, _)) = self.running.remove(&id) {
+    /// Handles a job that `peer` has answered. The driver must cancel the job's other attempts.
+    pub fn finished(&mut self, id: JobId, peer: PeerId) {
+        if self.running.remove(&id).is_some() {
             let worker = self.workers.entry(peer).or_default();
             worker.consecutive_errors = 0;
             // Count the freed slot only if the worker has no reservation. If it has one, the slot
@@ -180,10 +184,17 @@ impl Scheduler {
     }
 
     /// Handles an attempt that has ended without an answer.
-    pub fn report(&mut self, now: Instant, pool: &Pool, id: JobId, attempt_error: AttemptError) {
-        let Some((mut job, peer, was_reserved)) = self.running.remove(&id) else {
+    pub fn report(
+        &mut self,
+        now: Instant,
+        pool: &Pool,
+        (id, peer): (JobId, PeerId),
+        attempt_error: AttemptError,
+    ) {
+        let Some((mut job, mut others)) = self.running.remove(&id) else {
             return;
         };
+        let was_reserved = others.remove(&peer).unwrap_or_default();
         self.record_reason(&attempt_error);
         let worker = self.workers.entry(peer).or_default();
         match &attempt_error {
@@ -193,6 +204,23 @@ impl Scheduler {
             )
             | AttemptError::TimedOut => {}
             _ => worker.back_off(now),
+        }
+        if !others.is_empty() && !mutant!(pool, FirstAttemptAbandoned) {
+            match attempt_error {
+                AttemptError::Lost(_, loss) => {
+                    (job.attempts, job.loss) = (job.attempts + 1, Some(loss));
+                }
+                AttemptError::TimedOut => job.loss = Some(Failure::TimedOut),
+                // The job would otherwise be sent to the same worker again without a pause.
+                AttemptError::Refused(
+                    CallRefusal::IncompatibleSchema | CallRefusal::Undecodable(_),
+                ) => {
+                    worker.back_off(now);
+                }
+                _ => {}
+            }
+            self.running.insert(id, (job, others));
+            return;
         }
         let loss = match attempt_error {
             // The job waits in a separate queue, so that it cannot block later jobs.
@@ -210,7 +238,6 @@ impl Scheduler {
             AttemptError::TimedOut => {
                 return self.actions.push(Action::Fail(id, Failure::TimedOut));
             }
-            AttemptError::Suspected => Some(Failure::Unknown),
             AttemptError::Lost(_, failure) => Some(failure),
         };
         if let Some(loss) = loss {
@@ -272,8 +299,10 @@ impl Scheduler {
                 job.loss.unwrap_or_else(|| self.reason.clone()),
             ));
         }
-        if !self.pending.is_empty() {
-            self.assign(now, pool, candidates);
+        let stalled = self.stalled(now, pool, candidates);
+        self.has_stalled = !stalled.is_empty();
+        if !self.pending.is_empty() || self.has_stalled {
+            self.assign(now, pool, candidates, stalled);
         }
         self.workers.retain(|peer, worker| {
             if worker.reservation == Reservation::Granted {
@@ -287,9 +316,31 @@ impl Scheduler {
         std::mem::take(&mut self.actions)
     }
 
+    /// Returns the jobs that run only on suspected workers, and may also start on another one.
+    fn stalled(&self, now: Instant, pool: &Pool, candidates: &Candidates<'_>) -> BTreeSet<JobId> {
+        let is_suspected = |peer: &PeerId| candidates.suspects.contains(peer);
+        if self.is_cancelled
+            || candidates.suspects.is_empty()
+            || candidates.handlers.iter().all(is_suspected)
+        {
+            return BTreeSet::new();
+        }
+        let stalled = self.running.iter().filter(|(_, (job, workers))| {
+            let attempts = job.attempts + workers.len() as u32;
+            workers.keys().all(is_suspected) && now < job.deadline && self.may_retry(pool, attempts)
+        });
+        stalled.map(|(id, _)| *id).collect()
+    }
+
     /// Starts jobs until no worker has a free slot. Then reserves a slot at each worker that is not
     /// known to have a free one.
-    fn assign(&mut self, now: Instant, pool: &mut Pool, candidates: &Candidates<'_>) {
+    fn assign(
+        &mut self,
+        now: Instant,
+        pool: &mut Pool,
+        candidates: &Candidates<'_>,
+        mut stalled: BTreeSet<JobId>,
+    ) {
         let mut peers = pool.healthiest(now, candidates, &BTreeSet::new());
         let new = || Worker {
             awaited_until: now + FIRST_REPLY_GRACE,
@@ -300,15 +351,28 @@ impl Scheduler {
             .iter()
             .any(|peer| self.workers[peer].awaited_until > now);
         let share = (self.pending.len() + self.running.len()).div_ceil(peers.len().max(1));
-        while let Some((_, job)) = self
-            .pending
-            .first_key_value()
-            .filter(|_| self.running.len() < RUNNING_MAX)
-        {
+        loop {
+            let started = stalled
+                .first()
+                .and_then(|id| Some((id, self.running.get(id)?)));
+            let started = started.map(|(id, (job, workers))| (*id, job, workers.len() as u32));
+            let waiting = self
+                .pending
+                .first_key_value()
+                .map(|(id, job)| (*id, job, 0));
+            let waiting = waiting.filter(|_| self.running.len() < RUNNING_MAX);
+            let Some((id, job, workers)) = started.or(waiting) else {
+                break;
+            };
             let is_granted =
                 |peer: &&PeerId| self.workers[peer].reservation == Reservation::Granted;
             let granted = peers.iter().find(is_granted).copied();
-            let load = |peer: &PeerId| self.running.values().filter(|it| it.1 == *peer).count();
+            let load = |peer: &PeerId| {
+                self.running
+                    .values()
+                    .filter(|it| it.1.contains_key(peer))
+                    .count()
+            };
             let has_credit = |peer: &&PeerId| {
                 self.workers[peer].credit > 0 && (!is_awaiting || load(peer) < share)
             };
@@ -318,7 +382,7 @@ impl Scheduler {
             };
             let attempt = Attempt {
                 peer,
-                number: job.attempts,
+                number: job.attempts + workers,
                 // Liveness: a job never queues at a worker, because it could wait there while
                 // another worker is idle.
                 may_wait: mutant!(pool, JobSentToFullWorker),
@@ -326,7 +390,8 @@ impl Scheduler {
                 is_routed: false,
                 connect_by: job.deadline,
                 deadline: job.deadline,
-                redirect: Redirect::of(self.may_retry(pool, job.attempts + 1), pool),
+                // The scheduler itself adds an attempt to a job that has been sent.
+                redirect: Redirect::BeforeSending,
             };
             let worker = self.workers.entry(peer).or_default();
             match granted {
@@ -334,10 +399,14 @@ impl Scheduler {
                 None => worker.credit -= 1,
             }
             pool.begin(now, peer, candidates);
-            if let Some((id, job)) = self.pending.pop_first() {
-                self.running.insert(id, (job, peer, granted.is_some()));
-                self.actions.push(Action::Start(id, attempt));
+            stalled.remove(&id);
+            if let Some(job) = self.pending.remove(&id) {
+                self.running.insert(id, (job, BTreeMap::new()));
             }
+            if let Some((_, workers)) = self.running.get_mut(&id) {
+                workers.insert(peer, granted.is_some());
+            }
+            self.actions.push(Action::Start(id, attempt));
         }
         for peer in peers {
             let worker = self.workers.entry(peer).or_default();
@@ -352,17 +421,15 @@ impl Scheduler {
     #[must_use]
     pub fn poll_timeout(&self, now: Instant, pool: &Pool) -> Option<Instant> {
         let delayed = self.delayed.keys().next().map(|(at, _)| *at);
-        let waiting = self.pending.values().next().and_then(|oldest| {
+        let deadline = self.pending.values().next().map(|oldest| oldest.deadline);
+        let waiting = (deadline.is_some() || self.has_stalled).then(|| {
             let pauses = self
                 .workers
                 .values()
-                .flat_map(|it| [it.paused_until, it.awaited_until])
-                .filter(|at| *at > now);
-            pauses
-                .chain(pool.next_return(now))
-                .chain([oldest.deadline])
-                .min()
+                .flat_map(|it| [it.paused_until, it.awaited_until]);
+            let pauses = pauses.filter(|at| *at > now);
+            pauses.chain(pool.next_return(now)).chain(deadline).min()
         });
-        delayed.into_iter().chain(waiting).min()
+        delayed.into_iter().chain(waiting.flatten()).min()
     }
 }

@@ -138,10 +138,6 @@ fn a_suspicion_moves_only_safe_work(mut pool: Pool) {
             &PEERS,
         );
         let (one, all) = (BTreeSet::from([attempt.peer]), BTreeSet::from(PEERS));
-        let suspecting = |suspects| Candidates {
-            suspects,
-            ..healthy(&PEERS)
-        };
         assert!(attempt.should_move(false, &suspecting(&one)));
         assert_eq!(attempt.should_move(true, &suspecting(&one)), is_idempotent);
         assert!(!attempt.should_move(false, &suspecting(&all)));
@@ -241,7 +237,9 @@ fn starts_of_a_poison_job(mut pool: Pool, is_idempotent: bool) -> usize {
     let job = jobs.submit(NOW);
     let has_started = |_: &u32| {
         let actions = run(&mut jobs, &mut pool, &peers, 0);
-        jobs.report(NOW, &pool, job, LOST);
+        if let Some(Action::Start(_, attempt)) = actions.first() {
+            jobs.report(NOW, &pool, (job, attempt.peer), LOST);
+        }
         actions != [Action::Fail(job, Failure::Unknown)]
     };
     (0..10).take_while(has_started).count()
@@ -250,21 +248,112 @@ fn starts_of_a_poison_job(mut pool: Pool, is_idempotent: bool) -> usize {
 fn cancelling_fails_waiting_jobs(mut pool: Pool) {
     let mut jobs = scheduler(true);
     let running = jobs.submit(NOW);
-    run(&mut jobs, &mut pool, &PEERS, 0);
+    let worker = start(&mut jobs, &mut pool);
     let waiting = jobs.submit(NOW);
     jobs.cancel(Failure::Cancelled);
     assert_eq!(
         jobs.schedule(NOW, &mut pool, &healthy(&PEERS)),
         [Action::Fail(waiting, Failure::Cancelled)]
     );
-    jobs.report(NOW, &pool, running, LOST);
+    jobs.report(NOW, &pool, (running, worker), LOST);
     assert_eq!(
         jobs.schedule(NOW, &mut pool, &healthy(&PEERS)),
         [Action::Fail(running, Failure::Unknown)]
     );
 }
 
-const RULES: [MutantTest<Pool>; 10] = [
+/// Starts the only waiting job, and returns its worker.
+fn start(jobs: &mut Scheduler, pool: &mut Pool) -> PeerId {
+    match run(jobs, pool, &PEERS, 0)[..] {
+        [Action::Start(_, attempt)] => attempt.peer,
+        ref other => panic!("{other:?}"),
+    }
+}
+
+fn suspecting(suspects: &BTreeSet<PeerId>) -> Candidates<'_> {
+    Candidates {
+        suspects,
+        ..healthy(&PEERS)
+    }
+}
+
+fn a_suspected_call_continues(mut pool: Pool) {
+    let options = CallOptions {
+        is_idempotent: true,
+        ..PLAIN
+    };
+    let (mut router, first) = first_attempt(&mut pool, options, &PEERS);
+    assert_eq!(
+        router.next(NOW, &mut pool, &healthy(&PEERS)),
+        RouterAction::Await
+    );
+    let suspects = BTreeSet::from([first.peer]);
+    let second = send(router.next(NOW, &mut pool, &suspecting(&suspects)));
+    assert!(second.peer != first.peer && second.number == 1);
+    router.report(
+        NOW,
+        &mut pool,
+        &second,
+        AttemptError::Refused(CallRefusal::QueueTimeout),
+    );
+    assert_eq!(
+        router.next(NOW, &mut pool, &suspecting(&suspects)),
+        RouterAction::Await
+    );
+}
+
+fn a_suspected_job_continues(mut pool: Pool) {
+    let mut jobs = scheduler(true);
+    let job = jobs.submit(NOW);
+    let first = start(&mut jobs, &mut pool);
+    let suspects = BTreeSet::from([first]);
+    let actions = jobs.schedule(NOW, &mut pool, &suspecting(&suspects));
+    let Action::Start(_, second) = actions[0] else {
+        panic!("{actions:?}");
+    };
+    assert!(second.peer != first && second.number == 1);
+    jobs.report(NOW, &pool, (job, second.peer), LOST);
+    assert_eq!(run(&mut jobs, &mut pool, &PEERS, 0), []);
+    jobs.finished(job, first);
+    assert!(jobs.is_idle());
+}
+
+fn an_ejected_handler_takes_the_overflow(mut pool: Pool) {
+    pool.begin(NOW, PEERS[0], &healthy(&PEERS));
+    pool.end(NOW, PEERS[0], Duration::ZERO, Health::Unreachable);
+    let mut router = Router::new(PLAIN, &mut pool);
+    for is_ejected in [false, false, true] {
+        let attempt = send(router.next(NOW, &mut pool, &healthy(&PEERS)));
+        assert!((attempt.peer == PEERS[0]) == is_ejected && !attempt.may_wait);
+        router.report(NOW, &mut pool, &attempt, BUSY);
+    }
+}
+
+fn a_call_that_never_started_is_busy(mut pool: Pool) {
+    let (mut router, attempt) = first_attempt(&mut pool, PLAIN, &PEERS[..1]);
+    router.report(
+        NOW,
+        &mut pool,
+        &attempt,
+        AttemptError::Refused(CallRefusal::QueueTimeout),
+    );
+    assert_eq!(
+        router.next(NOW, &mut pool, &healthy(&PEERS[..1])),
+        RouterAction::Fail(Failure::Busy)
+    );
+}
+
+const RULES: [MutantTest<Pool>; 14] = [
+    (Mutant::FirstAttemptAbandoned, a_suspected_call_continues),
+    (Mutant::FirstAttemptAbandoned, a_suspected_job_continues),
+    (
+        Mutant::EjectedHandlerUnused,
+        an_ejected_handler_takes_the_overflow,
+    ),
+    (
+        Mutant::QueueTimeoutRetried,
+        a_call_that_never_started_is_busy,
+    ),
     (
         Mutant::QueuedDespiteIdleHandler,
         queues_only_if_all_are_full,
@@ -276,7 +365,7 @@ const RULES: [MutantTest<Pool>; 10] = [
     ),
     (Mutant::KeyNotPinned, a_key_stays_with_its_handler),
     (
-        Mutant::SuspicionCancelsCall,
+        Mutant::SuspicionRepeatsCall,
         a_suspicion_moves_only_safe_work,
     ),
     (Mutant::LostCallRetried, a_lost_call_is_retried_only_if_safe),

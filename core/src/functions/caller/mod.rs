@@ -26,6 +26,7 @@ pub(super) use self::transfer::RunningAttempt;
 use super::error::{CallError, payload};
 use super::serving::CallContext;
 use crate::observer::{Activity, Span};
+use crate::task::future_set::FutureSet;
 use crate::task::stopped::Stopped;
 
 /// The default timeout of a call.
@@ -284,26 +285,36 @@ async fn route(
     let begun = core.now();
     let permit = core.permit(options.deadline).await.ok_or(Failure::Busy)?;
     let mut router = Router::new(options, &mut core.pool());
+    let (mut attempts, stalled) = (FutureSet::default(), Arc::new(tokio::sync::Notify::new()));
     loop {
         if core.functions.0.shutdown.is_cancelled() {
             router.abort(Failure::ShuttingDown);
         }
-        match core.decide(|now, pool, candidates| router.next(now, pool, candidates)) {
+        let pause = match core.decide(|now, pool, candidates| router.next(now, pool, candidates)) {
             RouterAction::Send(attempt) => {
-                let running = RunningAttempt::new(core, attempt, begun);
-                match running.send(None, options.key, request).await {
-                    Ok(answered) => return Ok(answered.holding(permit)),
-                    Err(setback) => router.report(core.now(), &mut core.pool(), &attempt, setback),
-                }
+                let (mut running, request) =
+                    (RunningAttempt::new(core, attempt, begun), request.clone());
+                running.stalled = Some(stalled.clone());
+                attempts.push(Box::pin(async move {
+                    (attempt, running.send(None, options.key, &request).await)
+                }));
+                None
             }
+            RouterAction::Await => None,
             RouterAction::Wait(pause) => {
-                core.functions
-                    .0
-                    .tasks
-                    .timeout(pause, "pause before a call", core.wait_for_new_handler())
-                    .await;
+                let tasks = &core.functions.0.tasks;
+                Some(tasks.timeout(pause, "pause before a call", core.wait_for_new_handler()))
             }
             RouterAction::Fail(failure) => return Err(failure),
+        };
+        crate::select! {
+            (attempt, result) = attempts.next() => match result {
+                // Dropping the other attempts cancels them.
+                Ok(answered) => return Ok(answered.holding(permit)),
+                Err(setback) => router.report(core.now(), &mut core.pool(), &attempt, setback),
+            },
+            () = stalled.notified() => {},
+            _ = crate::task::optional(pause) => {},
         }
     }
 }

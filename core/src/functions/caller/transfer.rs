@@ -11,7 +11,7 @@ use smalti_base::wire::CloseCode;
 use smalti_messaging::functions::call::{Attempt, AttemptError, Failure};
 use smalti_messaging::functions::pool::Health;
 use smalti_messaging::functions::{Call, CallRefusal, Key, Message};
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{Notify, OwnedSemaphorePermit};
 
 use super::CallerCore;
 use crate::connections::LinkError;
@@ -33,6 +33,8 @@ pub(in crate::functions) struct RunningAttempt {
     /// The time until the first answer.
     latency: Option<Duration>,
     pub(super) health: Health,
+    /// Notified whenever another attempt should start alongside this one.
+    pub(super) stalled: Option<Arc<Notify>>,
 }
 
 /// An attempt whose handler has started the function and has answered.
@@ -73,6 +75,7 @@ impl RunningAttempt {
             started_at: core.now(),
             latency: None,
             health: Health::Unknown,
+            stalled: None,
         }
     }
 
@@ -93,9 +96,7 @@ impl RunningAttempt {
                     CallRefusal::IncompatibleSchema | CallRefusal::Undecodable(_),
                 ),
             ) => Health::Failed,
-            Err(AttemptError::Unreachable | AttemptError::Suspected | AttemptError::Lost(..)) => {
-                Health::Unreachable
-            }
+            Err(AttemptError::Unreachable | AttemptError::Lost(..)) => Health::Unreachable,
             Err(AttemptError::Refused(_) | AttemptError::Unauthorized) => Health::Unknown,
         };
         let (answer, sent) = result?;
@@ -174,8 +175,8 @@ impl RunningAttempt {
         }
     }
 
-    /// Runs `future` until `deadline`. Stops earlier if the handler is suspected to have failed and
-    /// the attempt should move to another handler.
+    /// Runs `future` until `deadline`. Stops earlier if the request has not been sent, and the
+    /// attempt should move to another handler.
     async fn supervise<F: Future>(
         &self,
         deadline: Instant,
@@ -193,17 +194,17 @@ impl RunningAttempt {
         {
             return Ok(output);
         }
-        let (timed_out, suspected) = match is_sent {
-            true => (AttemptError::TimedOut, AttemptError::Suspected),
-            false => (AttemptError::Unreachable, AttemptError::Unreachable),
+        let timed_out = match is_sent {
+            true => AttemptError::TimedOut,
+            false => AttemptError::Unreachable,
         };
         crate::select! {
             output = tasks.timeout(left(), "call", future) => output.ok_or(timed_out),
-            () = Box::pin(self.suspected(is_sent)) => Err(suspected),
+            () = Box::pin(self.suspected(is_sent)) => Err(AttemptError::Unreachable),
         }
     }
 
-    /// Watches the handler, and completes if the attempt should move to another one.
+    /// Watches the handler, and completes if the unsent request should move to another one.
     async fn suspected(&self, is_sent: bool) {
         let (liveness, mut watch) = (self.core.functions.0.connections.liveness(), None);
         loop {
@@ -214,8 +215,10 @@ impl RunningAttempt {
                     candidates.handlers.len() > 1,
                 )
             });
-            if should_move {
-                return;
+            match &self.stalled {
+                _ if should_move && !is_sent => return,
+                Some(stalled) if should_move => stalled.notify_one(),
+                _ => {}
             }
             // Watch the handler even if this call cannot move, so that later calls avoid the
             // handler once it is suspected.

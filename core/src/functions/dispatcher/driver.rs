@@ -4,16 +4,17 @@
 //! in a callback. The tasks end on their own once the node's `Functions` are closed.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use smalti_base::id::PeerId;
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Instant;
 use smalti_messaging::datum::Datum;
 use smalti_messaging::functions::call::{Attempt, AttemptError, Failure};
 use smalti_messaging::functions::scheduler::{Action, JobId, Scheduler, SchedulerSettings};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
-use tokio_util::sync::ReusableBoxFuture;
+use tokio_util::sync::{CancellationToken, ReusableBoxFuture};
 
 use super::{OnDone, OnFailed};
 use crate::connections::link::Link;
@@ -47,6 +48,21 @@ impl<Q> DispatchedJob<Q> {
     }
 }
 
+/// A job that several attempts can work on. The first one with an answer takes it.
+struct SharedJob<Q> {
+    request: Bytes,
+    job: Mutex<Option<DispatchedJob<Q>>>,
+    taken: CancellationToken,
+}
+
+impl<Q> SharedJob<Q> {
+    fn take(&self) -> Option<DispatchedJob<Q>> {
+        let job = self.job.lock().ignore_poison().take();
+        self.taken.cancel();
+        job
+    }
+}
+
 pub(super) enum Event<Q> {
     Submitted(DispatchedJob<Q>),
     Closed,
@@ -55,8 +71,8 @@ pub(super) enum Event<Q> {
         PeerId,
         Result<(Box<Link<FunctionProtocol>>, u32), AttemptError>,
     ),
-    Finished(JobId),
-    Returned(JobId, DispatchedJob<Q>, AttemptError),
+    Finished(JobId, PeerId),
+    Returned(JobId, PeerId, AttemptError),
 }
 
 /// Starts the driver, which ends once the dispatcher is closed or cancelled and no job is left.
@@ -74,7 +90,7 @@ pub(super) fn start<Q: Datum, R: Datum, E: Datum>(
         callbacks: Arc::new(callbacks),
         events: events.clone(),
         scheduler: Scheduler::new(settings),
-        waiting: BTreeMap::new(),
+        jobs: BTreeMap::new(),
         slots: BTreeMap::new(),
         is_closed: false,
     };
@@ -89,7 +105,7 @@ struct DispatcherDriver<Q, R, E> {
     callbacks: Arc<Callbacks<Q, R, E>>,
     events: mpsc::UnboundedSender<Event<Q>>,
     scheduler: Scheduler,
-    waiting: BTreeMap<JobId, DispatchedJob<Q>>,
+    jobs: BTreeMap<JobId, Arc<SharedJob<Q>>>,
     /// The link to each worker that has reserved a slot for a job.
     slots: BTreeMap<PeerId, Link<FunctionProtocol>>,
     is_closed: bool,
@@ -163,7 +179,14 @@ impl<Q: Datum, R: Datum, E: Datum> DispatcherDriver<Q, R, E> {
     fn handle(&mut self, event: Event<Q>) {
         let now = self.core.now();
         match event {
-            Event::Submitted(job) => drop(self.waiting.insert(self.scheduler.submit(now), job)),
+            Event::Submitted(job) => {
+                let job = SharedJob {
+                    request: job.request.clone(),
+                    job: Mutex::new(Some(job)),
+                    taken: CancellationToken::new(),
+                };
+                self.jobs.insert(self.scheduler.submit(now), Arc::new(job));
+            }
             Event::Closed => self.is_closed = true,
             Event::Dropped => self.cancel(Failure::Cancelled),
             Event::Reserved(worker, result) => {
@@ -173,10 +196,13 @@ impl<Q: Datum, R: Datum, E: Datum> DispatcherDriver<Q, R, E> {
                 });
                 self.scheduler.reserved(now, worker, spare);
             }
-            Event::Finished(id) => self.scheduler.finished(id),
-            Event::Returned(id, job, setback) => {
-                self.waiting.insert(id, job);
-                self.scheduler.report(now, &self.core.pool(), id, setback);
+            Event::Finished(id, worker) => {
+                self.jobs.remove(&id);
+                self.scheduler.finished(id, worker);
+            }
+            Event::Returned(id, worker, setback) => {
+                self.scheduler
+                    .report(now, &self.core.pool(), (id, worker), setback);
             }
         }
     }
@@ -193,37 +219,42 @@ impl<Q: Datum, R: Datum, E: Datum> DispatcherDriver<Q, R, E> {
     }
 
     fn start(&mut self, id: JobId, attempt: Attempt) {
-        let job = self
-            .waiting
-            .remove(&id)
-            .expect("the scheduler starts only waiting jobs");
+        let shared = self.jobs[&id].clone();
         let (core, slot) = (self.core.clone(), self.slots.remove(&attempt.peer));
         let (events, callbacks) = (self.events.clone(), self.callbacks.clone());
-        let (running, request) = (
-            RunningAttempt::new(&core, attempt, core.now()),
-            job.request.clone(),
-        );
+        let running = RunningAttempt::new(&core, attempt, core.now());
         self.tasks.spawn_until_done("job", async move {
             let mut span = Span::start(Activity::Call(core.function));
-            let sending = running.send(slot, None, &request);
-            let result = match core.functions.0.shutdown.run_until_cancelled(sending).await {
-                Some(Ok(answered)) => {
-                    span.end(answered.outcome());
-                    ReplyReader::<R, E>::new(answered)
-                        .recv()
-                        .await
-                        .unwrap_or(Err(CallError::NoReply))
-                }
-                Some(Err(setback)) => {
+            let sending = running.send(slot, None, &shared.request);
+            let sending = core.functions.0.shutdown.run_until_cancelled(sending);
+            let answered = match shared
+                .taken
+                .run_until_cancelled(sending)
+                .await
+                .flatten()
+                .transpose()
+            {
+                Ok(answered) => answered,
+                Err(setback) => {
                     span.end(Outcome::Failed(&"the attempt ended without an answer"));
                     // The driver runs until all jobs have ended.
-                    let _ = events.send(Event::Returned(id, job, setback));
+                    let _ = events.send(Event::Returned(id, attempt.peer, setback));
                     return;
+                }
+            };
+            let Some(job) = shared.take() else {
+                return span.end(Outcome::Failed(&"another attempt has answered first"));
+            };
+            let result = match answered {
+                Some(answered) => {
+                    span.end(answered.outcome());
+                    let reply = ReplyReader::<R, E>::new(answered).recv().await;
+                    reply.unwrap_or(Err(CallError::NoReply))
                 }
                 None => Err(core.fail(Failure::Unknown, span)),
             };
             // Report the end of the job before the callback runs, because the callback may panic.
-            let _ = events.send(Event::Finished(id));
+            let _ = events.send(Event::Finished(id, attempt.peer));
             match result {
                 Ok(reply) => (callbacks.on_done)(reply),
                 Err(error) => (callbacks.on_failed)(job.value, error),
@@ -232,10 +263,8 @@ impl<Q: Datum, R: Datum, E: Datum> DispatcherDriver<Q, R, E> {
     }
 
     fn fail(&mut self, id: JobId, failure: Failure) {
-        let job = self
-            .waiting
-            .remove(&id)
-            .expect("the scheduler fails only waiting jobs");
+        let job = self.jobs.remove(&id).and_then(|shared| shared.take());
+        let job = job.expect("the scheduler fails only jobs without a running attempt");
         let (core, callbacks) = (self.core.clone(), self.callbacks.clone());
         // A separate task keeps a callback that blocks or panics from stopping the dispatcher.
         self.tasks.spawn_until_done("failed job", async move {

@@ -1,8 +1,8 @@
 //! Admin commands for a group.
 
 use serde::{Deserialize, Serialize};
-use smalti_base::id::PeerId;
-use smalti_consensus::{Generation, Position};
+use smalti_base::id::{PeerId, UniqueId};
+use smalti_consensus::{Generation, Position, Retention};
 
 /// An admin command for a group, which an operator sends with
 /// [`Network::operate`](crate::Network::operate).
@@ -43,6 +43,42 @@ pub enum Operation {
     /// command needs no quorum of the voters. It waits until a quorum of the bootstrap peers has
     /// stored a tombstone, which they forward to the members.
     Delete,
+    /// Replaces the retention limits. See
+    /// [`set_retention`](crate::groups::GroupAdmin::set_retention).
+    SetRetention(Retention),
+    /// Returns dead letters of a log to its workers. See
+    /// [`requeue_dead_letters`](crate::logs::Log::requeue_dead_letters).
+    RequeueDeadLetters {
+        /// The id that is derived from the name of the consumer group.
+        consumer_group: UniqueId,
+        /// The first offset.
+        first: u64,
+        /// The offset after the last one.
+        end: u64,
+    },
+    /// Deletes dead letters of a log. See
+    /// [`drop_dead_letters`](crate::logs::Log::drop_dead_letters).
+    DropDeadLetters {
+        /// The id that is derived from the name of the consumer group.
+        consumer_group: UniqueId,
+        /// The first offset.
+        first: u64,
+        /// The offset after the last one.
+        end: u64,
+    },
+}
+
+impl Operation {
+    /// Returns whether the node answers only after a quorum has stored the operation.
+    pub(crate) const fn waits_for_quorum(self) -> bool {
+        matches!(
+            self,
+            Self::Delete
+                | Self::SetRetention(_)
+                | Self::RequeueDeadLetters { .. }
+                | Self::DropDeadLetters { .. }
+        )
+    }
 }
 
 /// The reason why a node refused an admin command.
@@ -112,7 +148,13 @@ pub enum OperationRefused {
     /// [passive](crate::groups::GroupStatus::is_passive) member.
     #[error("the node is a passive member; use a node whose application has opened the group")]
     Passive,
-    /// The group is a log, or has a custom state machine, whose state has no schema.
-    #[error("the group has no entries to show, because it is a log or a custom state machine")]
+    /// The group has a custom state machine, whose state has no schema.
+    #[error("the group has no entries to show, because it is a custom state machine")]
     NotACollection,
+    /// The group is not a log, or the log has no such consumer group.
+    #[error("the group has no such consumer group")]
+    UnknownConsumerGroup,
+    /// No quorum of the voters has committed the command in time.
+    #[error("no quorum has committed the command in time; it may still take effect")]
+    NotCommitted,
 }

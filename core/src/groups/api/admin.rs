@@ -5,12 +5,12 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use smalti_base::id::{GroupId, PeerId};
-use smalti_consensus::{Generation, LeadershipPreference, TransferError};
+use smalti_consensus::{Generation, LeadershipPreference, Retention, TransferError};
 
 use super::conditions::GroupConditions;
-use super::membership::Membership;
+use super::membership::{Membership, SendMode};
 use crate::groups::admin::operation::OperationRefused;
-use crate::groups::error::{DeleteError, LeaveError};
+use crate::groups::error::{CommandError, DeleteError, LeaveError};
 use crate::groups::status::GroupStatus;
 use crate::groups::status::event::GroupEvent;
 use crate::groups::worker::inbox::Event;
@@ -286,6 +286,52 @@ impl GroupAdmin {
             .membership
             .send_event(Event::DeclareEventsLost(offsets));
         is_sent.then_some(()).ok_or(OperationRefused::NotAMember)
+    }
+
+    /// Returns the limits on the messages of a log, or on the events of a state machine, according
+    /// to this node's replica.
+    pub fn retention(&self) -> Retention {
+        self.membership.outputs.status().retention
+    }
+
+    /// Replaces the limits on the messages of a log, or on the events of a state machine, on all
+    /// members. **Messages that exceed the new limits are removed.** The command also works while
+    /// the disks are full.
+    ///
+    /// # Errors
+    /// Fails if this node is read-only, or if no quorum commits the command in time. Repeating the
+    /// call is safe.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the limits may still be replaced.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
+    /// log.set_retention(log.retention().max_bytes(1 << 30)).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn set_retention(&self, retention: Retention) -> Result<(), CommandError<()>> {
+        let group = &self.membership;
+        let outcomes = group
+            .send(retention.command(), None, 1, SendMode::CancelSafe)
+            .await;
+        let outcomes = outcomes.ok_or_else(|| CommandError::Stopped {
+            command: (),
+            reason: group.stop_reason(),
+        })?;
+        let mut result = Err(CommandError::Unknown);
+        outcomes
+            .await
+            .unwrap_or_default()
+            .for_each_result(1, |ended| {
+                if let Some(ended) = ended {
+                    result = ended
+                        .map(drop)
+                        .map_err(|it| super::pending::error(group, it));
+                }
+            });
+        result
     }
 
     /// Leaves the group permanently, and deletes this node's copy of its data.

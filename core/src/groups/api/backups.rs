@@ -253,7 +253,18 @@ impl Groups {
             steps.send(&part).await?;
         }
         steps.wait_until_at_most(0).await?;
-        let put = self.send(group, &RestoreStep::Commit { digest, events_end })?;
+        let counts_age = self
+            .members()
+            .get(&group)
+            .is_some_and(|it| it.counts_downtime);
+        let put = self.send(
+            group,
+            &RestoreStep::Commit {
+                digest,
+                events_end,
+                counts_age,
+            },
+        )?;
         steps.has_parts = false;
         let version = outcome(put.await.unwrap_or_default())?;
         self.0.creation.send(group, GroupInput::Restored);
@@ -291,19 +302,26 @@ impl Groups {
         group: GroupId,
         step: &RestoreStep,
     ) -> Result<oneshot::ReplyReceiver<Outcomes>, BackupError> {
+        let outcomes = self.submit(group, step.command());
+        outcomes.ok_or(BackupError::NotAMember)
+    }
+
+    /// Submits a command without a handle. Returns `None` if the node is not a member.
+    pub(super) fn submit(
+        &self,
+        group: GroupId,
+        commands: smalti_consensus::Commands,
+    ) -> Option<oneshot::ReplyReceiver<Outcomes>> {
         let (reply, outcomes) = oneshot::channel();
         let event = Event::Execute {
             term: None,
-            commands: step.command(),
-            // Few steps are in flight, so they are not charged to the application's command budget.
+            commands,
+            // Few such commands are in flight, so they are not charged to the application's budget.
             cost: 0,
             reply,
             sent: self.0.tasks.runtime().now(),
         };
-        match self.send_event(group, event) {
-            Some(_) => Ok(outcomes),
-            None => Err(BackupError::NotAMember),
-        }
+        self.send_event(group, event).map(|_| outcomes)
     }
 
     /// Runs `read` on the group's state, and returns the group's name with the result.
@@ -440,6 +458,7 @@ impl Drop for RestoreSteps<'_> {
             // the parts of the backup. If the node has left the group, the step cannot be sent. In
             // that case, the members discard the parts when the node's session ends.
             let step = RestoreStep::Commit {
+                counts_age: false,
                 digest: Digest::from_bytes([0; 32]),
                 events_end: None,
             };

@@ -77,6 +77,7 @@ impl Groups {
                 config: self.default_config().clone(),
                 storage: Storage::InMemory,
                 retention: Retention::default(),
+                counts_downtime: false,
                 join_only: false,
                 command_timeout: COMMAND_TIMEOUT,
                 validators: Validators::default(),
@@ -260,8 +261,9 @@ impl<M: StateMachine> GroupBuilder<M> {
         self
     }
 
-    /// Limits the [emitted events](crate::groups::ApplyContext::emit) that the group retains while
-    /// this member leads. By default, the group retains all of them.
+    /// Limits the [emitted events](crate::groups::ApplyContext::emit) that the group retains, if
+    /// this node creates the group. By default, the group retains all of them. Use
+    /// [`set_retention`](crate::groups::GroupAdmin::set_retention) to change the limits later.
     pub const fn with_retention(mut self, retention: Retention) -> Self {
         self.options.retention = retention;
         self
@@ -368,6 +370,12 @@ impl GroupBuilder<NoOp> {
     /// Joins the group with a state that handles its own encoding, such as a collection.
     pub(crate) async fn join_with(self, replica: LocalReplica) -> Result<Group, JoinError> {
         self.options.join(replica).await.map(Group::new)
+    }
+
+    /// Makes the group's clock count the time in which all members are down.
+    pub(crate) const fn counting_downtime(mut self, counts_downtime: bool) -> Self {
+        self.options.counts_downtime = counts_downtime;
+        self
     }
 
     /// Makes the node stay in the group without a handle. The join then never creates the group.

@@ -80,6 +80,7 @@ pub(in crate::groups) struct JoinOptions {
     pub(in crate::groups) config: Config,
     pub(in crate::groups) storage: Storage,
     pub(in crate::groups) retention: Retention,
+    pub(super) counts_downtime: bool,
     pub(super) join_only: bool,
     pub(in crate::groups) command_timeout: Duration,
     /// The tickets that members must have.
@@ -177,9 +178,9 @@ impl JoinOptions {
                 let _ = worker.send(Event::Damaged(Damage::Events(range)));
             }
         });
-        let limits = (self.retention, &node.resources.events);
+        let budget = &node.resources.events;
         let (event_store, outputs) =
-            EventStore::new(&node.tasks, name, event_disk, limits, report_damage);
+            EventStore::new(&node.tasks, name, event_disk, budget, report_damage);
         self.groups.set_event_store(group, event_store.clone());
         let parts = GroupWorkerParts {
             outputs,
@@ -280,6 +281,7 @@ impl JoinOptions {
             running: None,
             is_passive: self.joiner == Joiner::Store,
             joined_at: runtime.now(),
+            counts_downtime: self.counts_downtime,
             is_durable: self.storage == Storage::Durable,
             has_failed: false,
             outputs: None,
@@ -353,7 +355,8 @@ impl JoinOptions {
             is_read_only: !access.may_write(),
             checks_readiness: true,
             holds_events: true,
-            max_events: self.retention.messages,
+            retention: self.retention,
+            counts_downtime: self.counts_downtime,
             is_passive: self.joiner == Joiner::Store,
             zone: node.zone,
             ..MemberOptions::default()

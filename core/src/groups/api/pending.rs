@@ -106,7 +106,7 @@ fn result<C: CommandCodec>(
 }
 
 /// Converts an outcome without an output into an error.
-fn error(group: &Membership, outcome: Outcome) -> CommandError<()> {
+pub(super) fn error(group: &Membership, outcome: Outcome) -> CommandError<()> {
     match outcome {
         // An applied command only gets here if its output is unavailable.
         Outcome::Applied(..) | Outcome::OutputLost { .. } => CommandError::OutputLost,

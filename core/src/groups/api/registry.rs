@@ -117,6 +117,8 @@ pub(in crate::groups) struct JoinedGroup {
     pub(super) joined_at: Instant,
     /// Whether the node stores the group on disk.
     pub(in crate::groups) is_durable: bool,
+    /// Whether a restore counts the age of its backup.
+    pub(super) counts_downtime: bool,
     /// Whether the group has failed on this node, which may then join it again. The entry is
     /// retained so that operators can see the failure.
     pub(super) has_failed: bool,
@@ -373,10 +375,17 @@ impl Groups {
         self.members().get(&group)?.outputs.clone()
     }
 
-    /// Returns the offset of the next event of a group, or zero if this node is not a member.
-    pub(crate) fn next_offset(&self, group: GroupId) -> u64 {
+    /// Returns the retention limits of a group according to this node's replica.
+    pub(crate) fn retention(&self, group: GroupId) -> crate::groups::Retention {
         let store = self.event_store(group);
-        store.map_or(0, |store| store.status().lineage.end())
+        store
+            .map(|store| store.status().retention)
+            .unwrap_or_default()
+    }
+
+    pub(crate) fn is_online(&self, group: GroupId) -> bool {
+        self.status_and_access(group)
+            .is_some_and(|(status, _)| status.is_online)
     }
 
     /// Returns the event store of each durable group that is running.
@@ -413,6 +422,17 @@ impl Groups {
         operation: Operation,
     ) -> Result<(), OperationRefused> {
         let skips = self.dispatch_operation(group, operation)?;
+        if let Some(commands) = crate::logs::operator_command(self, group, operation)? {
+            let outcomes = self.submit(group, commands);
+            let outcomes = outcomes.ok_or(OperationRefused::NotAMember)?.await;
+            let mut result = Err(OperationRefused::NotCommitted);
+            outcomes.unwrap_or_default().for_each_result(1, |ended| {
+                if matches!(ended, Some(Ok(_))) {
+                    result = Ok(());
+                }
+            });
+            return result;
+        }
         if operation == Operation::Delete {
             // Check this node's own ticket, because the members ignore a deletion from a node
             // without a valid one.
@@ -464,6 +484,13 @@ impl Groups {
             }
             Operation::Delete if joined.has_failed => return Err(OperationRefused::NotAMember),
             Operation::Delete => return Ok(None),
+            Operation::SetRetention(_)
+            | Operation::RequeueDeadLetters { .. }
+            | Operation::DropDeadLetters { .. } => {
+                return (!joined.is_passive)
+                    .then_some(None)
+                    .ok_or(OperationRefused::Passive);
+            }
             // The operator observes the result in the group's status.
             Operation::TransferLeadership if status.is_leader() => {
                 Event::TransferLeadership(None, oneshot::channel().0)

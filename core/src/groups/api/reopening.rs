@@ -19,7 +19,6 @@ use smalti_consensus::{Config, Generation, LeadershipPreference};
 use super::join::{JoinOptions, Joiner, LocalReplica};
 use super::membership::{LocalMember, Membership, Usage};
 use super::registry::{Groups, JoinedGroup};
-use crate::groups::Retention;
 use crate::groups::worker::inbox::Event;
 use crate::tickets::Validators;
 
@@ -29,7 +28,7 @@ pub(super) struct MemberSettings {
     contents: TypeId,
     version: u32,
     config: Config,
-    retention: Retention,
+    counts_downtime: bool,
     command_timeout: Duration,
     validators: Validators,
     may_write: bool,
@@ -48,7 +47,7 @@ impl MemberSettings {
             contents: replica.shared.as_ref()?.0,
             version: replica.version,
             config: options.config.clone(),
-            retention: options.retention,
+            counts_downtime: options.counts_downtime,
             command_timeout: options.command_timeout,
             validators: options.validators.clone(),
             may_write: access.may_write(),

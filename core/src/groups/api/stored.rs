@@ -88,6 +88,7 @@ impl GroupDescriptor {
                 .with_min_replicas(self.min_replicas),
             storage: Storage::Durable,
             retention: Retention::default(),
+            counts_downtime: false,
             join_only: true,
             command_timeout: COMMAND_TIMEOUT,
             validators: Validators::default(),

@@ -27,6 +27,8 @@ pub struct GroupMetrics {
     /// Whether the group is durable and has [lost a replica](GroupStatus::has_lost_replica), or has
     /// a single replica although the network has other nodes.
     pub is_under_replicated: bool,
+    /// The messages and the consumer groups, if the group is a log that is open or hosted.
+    pub log: Option<crate::logs::LogStats>,
     /// The latency of this node's commands, from submission until they are applied locally.
     pub commands: HistogramSnapshot,
     /// The latency of this node's strong reads.

@@ -8,13 +8,12 @@ use std::sync::Arc;
 
 use smalti_base::id::GroupId;
 use smalti_base::{value, wire};
-use smalti_consensus::Generation;
 use smalti_consensus::events::{
     EVENT_LEN_MAX, EventBatch, EventRange, EventWrite, EventsWritten, ExcessEvents, ForeignEvents,
 };
+use smalti_consensus::{Generation, Retention};
 
 use super::file::{EventFile, FileCursor, FileRead, READ_LEN, position_after, read_range};
-use super::retention::Retention;
 use crate::runtime::{Disk, DiskFile};
 use crate::store::files::{create_empty, read_salvaging, remove_if_present, unless_missing};
 use crate::store::records::RecordWriter;
@@ -58,11 +57,30 @@ struct OpenFile {
     writer: RecordWriter,
 }
 
+/// A file is full at a quarter of the size limit, within these bounds in bytes.
+const FILE_LEN_MIN: u64 = 64 << 10;
+const FILE_LEN_MAX: u64 = 16 << 20;
+
+/// Returns the age limit in microseconds.
+fn age_max(retention: Retention) -> Option<u64> {
+    let age = retention.age?.as_micros();
+    Some(u64::try_from(age).unwrap_or(u64::MAX))
+}
+
+/// Returns whether a file with this size, number of events and age takes no further events.
+fn is_full(retention: Retention, len: u64, events: u64, age: u64) -> bool {
+    let len_max = retention.bytes.map_or(FILE_LEN_MAX, |bytes| bytes / 4);
+    len >= len_max.clamp(FILE_LEN_MIN, FILE_LEN_MAX)
+        || age_max(retention).is_some_and(|limit| age > limit / 8)
+        || (len >= FILE_LEN_MIN && retention.messages.is_some_and(|limit| events > limit / 4))
+}
+
 /// The files of one group.
 pub(crate) struct EventFiles {
     disk: Arc<dyn Disk>,
     is_durable: bool,
     prefix: String,
+    /// The limits of the current write.
     retention: Retention,
     is_open: bool,
     /// The written parts of the files, ordered by their first offsets.
@@ -80,17 +98,12 @@ pub(crate) struct EventFiles {
 
 impl EventFiles {
     /// Creates the files of `group`, which are opened by the first write.
-    pub(crate) fn new(
-        disk: Arc<dyn Disk>,
-        is_durable: bool,
-        group: GroupId,
-        retention: Retention,
-    ) -> Self {
+    pub(crate) fn new(disk: Arc<dyn Disk>, is_durable: bool, group: GroupId) -> Self {
         Self {
             disk,
             is_durable,
             prefix: prefix(group),
-            retention,
+            retention: Retention::default(),
             is_open: false,
             files: im::Vector::new(),
             end: 0,
@@ -107,6 +120,7 @@ impl EventFiles {
             self.progress.0 = self.open(write.generation)?;
             self.is_open = true;
         }
+        self.retention = write.retention;
         let difference = self.append_batches(write)?;
         if difference.is_none() {
             if write.sync && write.copied.is_empty() {
@@ -261,7 +275,7 @@ impl EventFiles {
                 let len = open.writer.len();
                 let age = elapsed.saturating_sub(open.oldest);
                 (range.epoch, range.end) == (batch.epoch, batch.first)
-                    && !self.retention.is_full(len, range.end - range.first, age)
+                    && !is_full(self.retention, len, range.end - range.first, age)
             });
         if !has_room || !self.reopen(origin)? {
             self.close(origin)?;
@@ -393,14 +407,13 @@ impl EventFiles {
 
     /// Returns the events that exceed the limits on size and age. The events must be flushed.
     fn excess(&self, write: &EventWrite) -> ExcessEvents {
-        let Retention {
-            bytes: bytes_max,
-            age,
-            ..
-        } = self.retention;
+        let (bytes_max, age) = (write.retention.bytes, age_max(write.retention));
         let own = || self.files.iter().filter(|file| write.is_own(&file.range));
         let mut bytes: u64 = bytes_max.map_or(0, |_| own().map(|file| file.len).sum());
-        let mut excess = ExcessEvents::default();
+        let mut excess = ExcessEvents {
+            retention: write.retention,
+            ..ExcessEvents::default()
+        };
         for file in own() {
             bytes = bytes.saturating_sub(file.len);
             let expiry = age.map(|age| file.newest.saturating_add(age));

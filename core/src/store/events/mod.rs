@@ -5,5 +5,4 @@ pub(crate) mod file;
 pub(crate) mod files;
 pub(crate) mod memory_disk;
 pub(crate) mod reader;
-pub(crate) mod retention;
 pub(crate) mod writer;

@@ -203,6 +203,11 @@ impl EventStore {
         self.view.borrow().status.clone()
     }
 
+    /// Returns the size of the files in bytes.
+    pub(crate) fn stored_len(&self) -> u64 {
+        self.view.borrow().files.iter().map(|file| file.len).sum()
+    }
+
     /// Returns the position of `start` in the applied events, or `None` if this member has not
     /// caught up since it joined.
     pub(crate) fn resolve(&self, start: EventStart) -> Option<EventPosition> {

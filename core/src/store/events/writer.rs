@@ -16,7 +16,6 @@ use crate::store::RETRY_DELAYS;
 use crate::store::events::file::{FileRead, READ_LEN};
 use crate::store::events::files::{EventFiles, remove_all};
 use crate::store::events::memory_disk::MemoryDisk;
-use crate::store::events::retention::Retention;
 use crate::store::files::disk_error;
 use crate::task::{Tasks, warn_limited};
 use crate::watch;
@@ -44,7 +43,7 @@ impl EventStore {
         tasks: &Tasks,
         (group, name): (GroupId, Arc<str>),
         disk: Option<Arc<dyn Disk>>,
-        (retention, budget): (Retention, &EventBudget),
+        budget: &EventBudget,
         report_damage: DamageReporter,
     ) -> (Arc<Self>, EventWriter) {
         let is_durable = disk.is_some();
@@ -62,7 +61,7 @@ impl EventStore {
             pins: std::sync::Mutex::default(),
             report_damage,
         });
-        let files = EventFiles::new(disk.clone(), is_durable, group, retention);
+        let files = EventFiles::new(disk.clone(), is_durable, group);
         let writer = EventWriter {
             store: store.clone(),
             group,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde_json::json;
 
-use super::{Appender, Subscriber, serve_consumer, serve_producer, unix_nanos};
+use super::{Appender, Subscriber, Worker, serve_consumer, serve_producer, unix_nanos};
 use crate::Result;
 use crate::connection::RETRY_DELAY;
 use crate::nats::{self, NatsConnection};
@@ -88,6 +88,50 @@ impl Appender for StreamAppender {
                 }
                 Err(_) => {}
             }
+        }
+    }
+
+    /// Creates a durable pull consumer with three replicas, and connects to its leader.
+    fn join(&self, name: &str) -> impl Future<Output = Result<impl Worker + use<>>> + Send {
+        let config = json!({
+            "stream_name": STREAM,
+            "config": { "durable_name": name, "ack_policy": "explicit", "max_ack_pending": 4_096 },
+        });
+        let create = format!("$JS.API.CONSUMER.DURABLE.CREATE.{STREAM}.{name}");
+        let next = format!("$JS.API.CONSUMER.MSG.NEXT.{STREAM}.{name}");
+        let servers = self.servers.clone();
+        async move {
+            let leader = nats::create_with_retries(servers[0], &create, &config).await;
+            let connection = NatsConnection::open(servers[leader]).await?;
+            Ok(PullConsumer { connection, next })
+        }
+    }
+}
+
+struct PullConsumer {
+    connection: NatsConnection,
+    /// The subject for pull requests.
+    next: String,
+}
+
+impl Worker for PullConsumer {
+    /// Requests a confirmation of only the last acknowledgement, which is JetStream's cheapest way.
+    async fn process(&mut self, limit: usize) -> Result<usize> {
+        let request = json!({ "batch": limit }).to_string();
+        self.connection.publish(&self.next, 0, request.as_bytes());
+        for left in (0..limit).rev() {
+            let subject = self.connection.next_message().await?.reply;
+            let subject = subject.ok_or("the pull request has failed")?;
+            match left {
+                0 => self.connection.publish(&subject, 1, b"+ACK"),
+                _ => self
+                    .connection
+                    .write(format_args!("PUB {subject} 4\r\n+ACK\r\n")),
+            }
+        }
+        match self.connection.next_message().await?.id {
+            Some(1) => Ok(limit),
+            _ => Err("the acknowledgement was not confirmed".into()),
         }
     }
 }

@@ -39,6 +39,39 @@ trait Appender: Send {
 
     /// Sends the queued messages and waits for the next reply.
     fn receive(&mut self) -> impl Future<Output = Result<Reply>> + Send;
+
+    /// Creates a replicated consumer group that starts with the oldest message, and joins it.
+    fn join(&self, name: &str) -> impl Future<Output = Result<impl Worker + use<Self>>> + Send;
+}
+
+/// A member of a consumer group.
+trait Worker: Send {
+    /// Receives up to `limit` messages and acknowledges them. Returns their number once the system
+    /// has confirmed the acknowledgements.
+    fn process(&mut self, limit: usize) -> impl Future<Output = Result<usize>> + Send;
+}
+
+/// A closed loop of one worker.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Work {
+    /// The number of messages in the log.
+    count: u64,
+    batch_len: usize,
+    limit: Duration,
+}
+
+impl Work {
+    async fn run(self, mut worker: impl Worker) -> Result<Outcome> {
+        let (start, mut outcome, mut latencies) = (Instant::now(), Outcome::default(), Vec::new());
+        while outcome.puts < self.count && start.elapsed() < self.limit {
+            let (began, left) = (Instant::now(), (self.count - outcome.puts) as usize);
+            outcome.puts += worker.process(self.batch_len.min(left)).await? as u64;
+            latencies.push(began.elapsed());
+        }
+        outcome.elapsed = start.elapsed();
+        outcome.set_latencies(&mut latencies);
+        Ok(outcome)
+    }
 }
 
 /// A closed loop of appends. Each message starts with its number and the time of its creation.
@@ -107,12 +140,19 @@ impl Appends {
     }
 }
 
-/// Runs the requested appends, and reports their outcomes.
+/// Runs the requested appends and workers, and reports their outcomes.
 async fn serve_producer(mut appender: impl Appender, mut commands: Commands) -> Result<()> {
-    while let Some(Command::Append(appends)) = commands.recv().await {
-        Report::Done(appends.run(&mut appender).await?).send();
+    loop {
+        let outcome = match commands.recv().await {
+            Some(Command::Append(appends)) => appends.run(&mut appender).await?,
+            Some(Command::Work(work)) => {
+                let worker = appender.join(&format!("workers{}", work.batch_len)).await?;
+                work.run(worker).await?
+            }
+            _ => return Ok(()),
+        };
+        Report::Done(outcome).send();
     }
-    Ok(())
 }
 
 /// A consumer of one system, which starts with the oldest message and fails over automatically.

@@ -5,11 +5,11 @@ use std::net::Ipv4Addr;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use smalti::logs::{Log, LogError};
+use smalti::logs::{GroupConsumer, Log, LogError};
 use smalti::streams::Start;
 use smalti::{Consumer, PeerId};
 
-use super::{Appender, Subscriber, serve_consumer, serve_producer};
+use super::{Appender, Subscriber, Worker, serve_consumer, serve_producer};
 use crate::Result;
 use crate::connection::RETRY_DELAY;
 use crate::member::{self, NAME};
@@ -54,6 +54,19 @@ impl Appender for LogAppender {
 
     async fn receive(&mut self) -> Result<Reply> {
         self.pending.next().await.ok_or("no append is pending")?
+    }
+
+    fn join(&self, name: &str) -> impl Future<Output = Result<impl Worker + use<>>> + Send {
+        let builder = self.log.consumer_group(name);
+        async { Ok(builder.join().await?) }
+    }
+}
+
+impl Worker for GroupConsumer<Bytes> {
+    async fn process(&mut self, limit: usize) -> Result<usize> {
+        let deliveries = self.recv_many(limit).await?;
+        self.ack_all(&deliveries).await?;
+        Ok(deliveries.len())
     }
 }
 

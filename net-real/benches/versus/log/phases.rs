@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Appends, FINISH_TIMEOUT, Received};
+use super::{Appends, FINISH_TIMEOUT, Received, Work};
 use crate::Result;
 use crate::cluster::{Cluster, MEMBERS, System};
 use crate::options::Options;
@@ -18,7 +18,8 @@ log. The NATS producer is a client that is connected to the stream's leader. Eac
 separate process that stores nothing and sends no acknowledgements. The NATS consumer is an ordered
 push consumer that is connected to the server that hosts it. NATS clients detect a killed server
 immediately from a closed TCP connection, and retry every 100 ms. Smalti uses its failure
-detector.";
+detector. A worker runs in the producer's process, and waits for the confirmation of each batch's
+acknowledgements. The NATS worker uses a durable pull consumer with three replicas.";
 
 /// The title, the message size and the number of appends in flight of each throughput measurement.
 const THROUGHPUTS: [(&str, usize, usize); 3] = [
@@ -39,26 +40,34 @@ pub(crate) enum LogPhase {
     Append,
     Latency,
     Consume,
+    Acknowledge,
     Failover,
     Growth,
 }
 
 impl LogPhase {
-    pub(crate) const ALL: [Self; 5] = [
+    pub(crate) const ALL: [Self; 6] = [
         Self::Append,
         Self::Latency,
         Self::Consume,
+        Self::Acknowledge,
         Self::Failover,
         Self::Growth,
     ];
-    pub(crate) const DEFAULT: [Self; 4] =
-        [Self::Append, Self::Latency, Self::Consume, Self::Failover];
+    pub(crate) const DEFAULT: [Self; 5] = [
+        Self::Append,
+        Self::Latency,
+        Self::Consume,
+        Self::Acknowledge,
+        Self::Failover,
+    ];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Append => "append",
             Self::Latency => "latency",
             Self::Consume => "consume",
+            Self::Acknowledge => "acknowledge",
             Self::Failover => "failover",
             Self::Growth => "growth",
         }
@@ -93,6 +102,7 @@ pub(crate) fn run(
         LogPhase::Append => turn.throughput(),
         LogPhase::Latency => turn.latency(),
         LogPhase::Consume => turn.consume(),
+        LogPhase::Acknowledge => turn.acknowledge(),
         LogPhase::Failover => [true, false]
             .into_iter()
             .try_for_each(|it| turn.failover(it)),
@@ -156,6 +166,32 @@ impl LogTurn<'_> {
             ("MB/s", rate(self.next * SMALL_LEN as u64, 1e6, &outcome)),
         ];
         self.add("Consuming messages of 100 B, from the oldest", &cells);
+        Ok(())
+    }
+
+    fn acknowledge(&mut self) -> Result<()> {
+        self.fill(CONSUMED_MESSAGES, SMALL_LEN, 4_096)?;
+        for batch_len in [1, 256] {
+            self.settle()?;
+            let (count, limit) = (self.next, self.options.duration);
+            let outcome = self.cluster.work(
+                Work {
+                    count,
+                    batch_len,
+                    limit,
+                },
+                limit + FINISH_TIMEOUT,
+            )?;
+            let cells = [
+                ("Messages/s", rate(outcome.puts, 1.0, &outcome)),
+                ("Median batch (ms)", millis(outcome.median)),
+                ("p99 (ms)", millis(outcome.p99)),
+            ];
+            self.add(
+                &format!("Acknowledged messages of 100 B, in batches of {batch_len}"),
+                &cells,
+            );
+        }
         Ok(())
     }
 

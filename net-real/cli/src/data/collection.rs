@@ -26,7 +26,14 @@ async fn run(arguments: CollectionArguments, watch: bool) -> Result<bool, Failur
     observe(arguments.observer, credentials.key(), async |observer| {
         credentials.tickets.present(observer)?;
         let (claims, read) = (observer.claims().await, Read { watch, allow_stale });
-        let (peer, mut reader) = source::open(observer, &claims, &name, &credentials, read).await?;
+        let (claim, mut reader) =
+            source::open(observer, &claims, &name, &credentials, read).await?;
+        let peer = claim.peer;
+        if reader.kind() == CollectionKind::DeadLetters {
+            return Err(Failure::Impossible(format!(
+                "'{name}' is a log; use `smalti log read`"
+            )));
+        }
         if reader.requires_tickets() && !credentials.covers_tickets() {
             eprintln!("warning: {UNCHECKED_TICKETS}");
         }

@@ -1,6 +1,7 @@
-//! `smalti get`, `watch` and `tap`, which print application data as JSON lines.
+//! The commands that print application data as JSON lines.
 
 mod collection;
+pub(crate) mod log;
 pub(crate) mod source;
 mod tap;
 

@@ -1,6 +1,5 @@
 //! Selects the member from which a collection is read.
 
-use smalti::PeerId;
 use smalti::collections::JsonReader;
 use smalti::groups::{OperationError, OperationRefused};
 
@@ -17,13 +16,13 @@ pub(crate) struct Read {
 
 /// Starts reading the collection `wanted` from the first writer that proves its membership. The
 /// leader is tried first, because it has the latest state.
-pub(crate) async fn open(
+pub(crate) async fn open<'a>(
     observer: &Observer,
-    claims: &[Claim],
+    claims: &'a [Claim],
     wanted: &str,
     credentials: &Credentials,
     read: Read,
-) -> Result<(PeerId, JsonReader), Failure> {
+) -> Result<(&'a Claim, JsonReader), Failure> {
     let (groups, is_by_id) = select(claims, wanted).map_err(Failure::Impossible)?;
     if groups.len() > 1 && (is_by_id || !credentials.has_keys()) {
         return Err(ambiguous(wanted, groups.iter()));
@@ -31,14 +30,14 @@ pub(crate) async fn open(
     let mut claims = Vec::from_iter(claims.iter().filter(|it| groups.contains(&it.group)));
     claims.sort_by_key(|it| !it.is_leader);
     let mut reasons = String::new();
-    for Claim {
-        peer, group, name, ..
-    } in claims
-    {
+    for claim in claims {
+        let Claim {
+            peer, group, name, ..
+        } = claim;
         let of_group = credentials.of(*group, name);
         let opened = observer.network().read_json(*peer, of_group, read.watch);
         match opened.await {
-            Ok(reader) if reader.is_online() || read.allow_stale => return Ok((*peer, reader)),
+            Ok(reader) if reader.is_online() || read.allow_stale => return Ok((claim, reader)),
             Ok(_) => {
                 let peer = peer.short();
                 reasons += &format!(
@@ -59,6 +58,6 @@ pub(crate) async fn open(
             }
         }
     }
-    let message = format!("failed to read collection '{wanted}'{reasons}");
+    let message = format!("failed to read '{wanted}'{reasons}");
     Err(Failure::Impossible(message))
 }

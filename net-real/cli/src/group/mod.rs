@@ -5,6 +5,7 @@
 
 mod backup;
 mod credentials;
+mod log;
 mod plan;
 mod progress;
 mod restore;
@@ -20,11 +21,12 @@ use tokio::sync::oneshot;
 pub(crate) use self::credentials::{
     CredentialArguments, Credentials, TicketOptions, Tickets, WriteKeyArguments, explain,
 };
+pub(crate) use self::log::{RetentionChange, parse_offsets};
 pub(crate) use self::plan::Action;
 use self::plan::Plan;
 use self::target::Target;
 pub(crate) use self::target::{ambiguous, select};
-use crate::args::{GroupCommand, OperatorArguments};
+use crate::args::OperatorArguments;
 use crate::observer::{Observer, observe};
 use crate::{Failure, print};
 
@@ -38,8 +40,7 @@ pub(crate) const UNCHECKED_TICKETS: &str = "the group requires tickets, but the 
     not verified; pass the issuer's public key with --ticket-key, or pass --no-ticket-check";
 
 /// Runs a group command, and returns whether it completed.
-pub(crate) async fn run(command: GroupCommand) -> Result<bool, Failure> {
-    let (arguments, action) = command.into_parts();
+pub(crate) async fn run((arguments, action): (OperatorArguments, Action)) -> Result<bool, Failure> {
     let OperatorArguments {
         observer,
         write_key,
@@ -75,6 +76,11 @@ pub(crate) async fn run(command: GroupCommand) -> Result<bool, Failure> {
             Action::Skip(_) => (observer.observe_group(target.group(), &target.claimants)).await,
             _ => target.observe(observer).await,
         };
+        if matches!(&action, Action::Retention(change) if change.is_empty()) {
+            let group = plan::find(&report, target.group()).map_err(Failure::Impossible)?;
+            print_line(&log::describe(&group.retention))?;
+            return Ok(true);
+        }
         let plan = Plan::new(&report, target.group(), &action).map_err(Failure::Impossible)?;
         print_line(&plan.effect)?;
         if dry_run {
@@ -87,7 +93,13 @@ pub(crate) async fn run(command: GroupCommand) -> Result<bool, Failure> {
         }
         match plan.operation {
             Operation::Skip(_) => skip(observer, &target, &plan).await,
-            Operation::Delete => delete(observer, &target, &plan).await,
+            Operation::Delete => {
+                let outcome = "done: the group is deleted; a node that opens it or is waiting for it creates an empty group";
+                commit(observer, &target, &plan, outcome).await
+            }
+            Operation::SetRetention(_) | Operation::RequeueDeadLetters { .. } | Operation::DropDeadLetters { .. } => {
+                commit(observer, &target, &plan, "done").await
+            }
             _ => execute(observer, &target, &plan).await,
         }
     })
@@ -117,14 +129,17 @@ async fn skip(observer: &Observer, target: &Target, plan: &Plan) -> Result<bool,
     Ok(is_done)
 }
 
-/// Deletes a group. The node replies once a quorum of its bootstrap peers has stored the deletion.
-async fn delete(observer: &Observer, target: &Target, plan: &Plan) -> Result<bool, Failure> {
+/// Sends an operation to which the node replies once a quorum has stored it, and prints `outcome`.
+async fn commit(
+    observer: &Observer,
+    target: &Target,
+    plan: &Plan,
+    outcome: &str,
+) -> Result<bool, Failure> {
     let (network, peer) = (observer.network(), plan.peers[0]);
-    let deleted = network.operate(peer, &target.credentials, plan.operation);
-    (deleted.await).map_err(|error| Failure::Impossible(explain(peer, &error)))?;
-    print_line(
-        "done: the group is deleted; a node that opens it or is waiting for it creates an empty group",
-    )?;
+    let committed = network.operate(peer, &target.credentials, plan.operation);
+    (committed.await).map_err(|error| Failure::Impossible(explain(peer, &error)))?;
+    print_line(outcome)?;
     Ok(true)
 }
 

@@ -2,11 +2,13 @@
 //! completion.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::path::PathBuf;
 
 use smalti::groups::{Cursor, Generation, Operation};
 use smalti::{GroupId, PeerId};
 
+use super::log::{self, RetentionChange};
 use crate::observer::{Group, Report};
 
 /// The action that the operator requested.
@@ -26,6 +28,10 @@ pub(crate) enum Action {
     /// Holds the file, or `None` with `--all`, where the only argument is the file.
     Backup(Option<PathBuf>),
     Restore(Option<PathBuf>),
+    Retention(RetentionChange),
+    /// The name of a consumer group, and the offsets of its dead letters.
+    Requeue(String, Range<u64>),
+    Drop(String, Range<u64>),
 }
 
 #[derive(Debug)]
@@ -187,6 +193,9 @@ impl Plan {
                 );
                 (recipients, Operation::Skip(*entry), effect)
             }
+            Action::Retention(change) => log::plan_retention(group, change)?,
+            Action::Requeue(name, offsets) => log::plan_dead_letters(group, name, offsets, false)?,
+            Action::Drop(name, offsets) => log::plan_dead_letters(group, name, offsets, true)?,
             Action::Backup(_) | Action::Restore(_) => {
                 return Err("backup and restore do not use a plan".to_owned());
             }
@@ -196,7 +205,7 @@ impl Plan {
             peers,
             operation,
             effect,
-            is_dangerous: !matches!(action, Action::Transfer),
+            is_dangerous: !matches!(action, Action::Transfer | Action::Requeue(..)),
         })
     }
 
@@ -238,7 +247,7 @@ fn stranded(group: &Group) -> Vec<PeerId> {
 }
 
 /// Returns the first events that `peer` lacks.
-fn missing_events(group: &Group, peer: PeerId) -> Option<std::ops::Range<u64>> {
+fn missing_events(group: &Group, peer: PeerId) -> Option<Range<u64>> {
     let member = group.members.iter().find(|member| member.peer == peer)?;
     member.unavailable.as_ref()?.missing_events.clone()
 }
@@ -402,7 +411,8 @@ mod tests {
             voters: vec![peer(1), peer(2), peer(3)],
             missing: (!has_quorum).then(|| vec![peer(3)]),
             collection: None,
-            next_offset: 0,
+            log: None,
+            retention: smalti::logs::Retention::default(),
             tolerates: 0,
             replicas: 3,
             under_replicated: false,

@@ -255,7 +255,7 @@ async fn plan(
     let group = find(&report, target.group()).map_err(Failure::Impossible)?;
     let name = group.name.clone();
     let is_restoring = group.members.iter().any(|it| it.reports("restoring"));
-    if info.is_log() && group.next_offset > 0 && !is_restoring {
+    if group.log.as_ref().is_some_and(|log| log.offsets.end > 0) && !is_restoring {
         let error = BackupError::HasMessages;
         return Err(Failure::Impossible(format!("group {name}: {error}")));
     }

@@ -24,6 +24,8 @@ impl Report {
             with_tolerance(MEMBER_COLUMNS, "TOLERATES"),
             groups,
         );
+        let logs = self.groups.iter().flat_map(log_rows).collect();
+        append(&mut text, LOG_COLUMNS, logs);
         let disks = self.peers.iter().filter_map(disk_row).collect();
         append(&mut text, DISK_COLUMNS, disks);
         self.append_leases(&mut text);
@@ -120,6 +122,49 @@ pub(crate) fn peer_row(peer: &Peer) -> [String; 6] {
         list(&peer.tags),
         list(&peer.streams),
     ]
+}
+
+/// The columns of [`log_rows`].
+pub(crate) const LOG_COLUMNS: [&str; 8] = [
+    "LOG",
+    "FIRST",
+    "NEXT",
+    "BYTES",
+    "PRODUCERS",
+    "CONSUMER GROUP",
+    "LAG",
+    "DEAD",
+];
+
+/// Returns one row for each consumer group of a log, or a single row if it has none.
+pub(crate) fn log_rows(group: &Group) -> Vec<[String; 8]> {
+    let Some(log) = &group.log else {
+        return Vec::new();
+    };
+    let row = |[consumer_group, lag, dead_letters]: [String; 3]| {
+        [
+            shortened(&group.name),
+            log.offsets.start.to_string(),
+            log.offsets.end.to_string(),
+            log.bytes.to_string(),
+            log.producers.to_string(),
+            consumer_group,
+            lag,
+            dead_letters,
+        ]
+    };
+    if log.consumer_groups.is_empty() {
+        return vec![row(["-"; 3].map(str::to_owned))];
+    }
+    let rows = log.consumer_groups.iter();
+    rows.map(|(name, it)| {
+        row([
+            name.clone(),
+            it.lag.to_string(),
+            it.dead_letters.to_string(),
+        ])
+    })
+    .collect()
 }
 
 /// The columns of [`disk_row`].
@@ -356,7 +401,8 @@ no problems
             voters: vec![peer(1), peer(2)],
             missing: None,
             collection: None,
-            next_offset: 0,
+            log: None,
+            retention: smalti::logs::Retention::default(),
             tolerates: 0,
             replicas: 3,
             under_replicated: false,

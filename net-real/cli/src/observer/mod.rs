@@ -54,6 +54,7 @@ pub(crate) struct Observer {
 }
 
 /// A peer's unauthenticated report that it is a member of a group.
+#[derive(Clone)]
 pub(crate) struct Claim {
     pub(crate) peer: PeerId,
     pub(crate) group: GroupId,

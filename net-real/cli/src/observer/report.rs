@@ -9,6 +9,7 @@ use smalti::collections::CollectionKind;
 use smalti::discovery::Catalog;
 use smalti::functions::FunctionReport;
 use smalti::groups::{Conflict, GroupReport, Role, Unavailable};
+use smalti::logs::{LogStats, Retention};
 use smalti::network::{Inspection, PeerPath};
 use smalti::primitives::{Duration, WallTime};
 use smalti::streams::{HistoryReport, StreamReport};
@@ -113,9 +114,11 @@ pub(crate) struct Group {
     pub(crate) missing: Option<Vec<PeerId>>,
     /// The kind of the collection, or `None` for a custom state machine.
     pub(crate) collection: Option<CollectionKind>,
-    /// The offset of the next message of a log, or of the next event of a state machine.
+    /// The statistics, if the group is a log.
+    pub(crate) log: Option<LogStats>,
+    /// The limits on the retained messages or events.
     #[serde(skip)]
-    pub(crate) next_offset: u64,
+    pub(crate) retention: Retention,
     /// The number of further voters that can fail before the group loses its quorum.
     pub(crate) tolerates: usize,
     /// The number of replicas that the most up-to-date member can reach.
@@ -367,7 +370,18 @@ impl Group {
                 self.replicas
             )
         });
-        of_group.chain(redundancy).chain(of_members).collect()
+        let consumer_groups = self.log.iter().flat_map(|log| &log.consumer_groups);
+        let dead_letters = consumer_groups.filter(|(_, it)| it.dead_letters > 0).map(|(of, it)| {
+            format!(
+                "log {name}: consumer group {of} has dead letters ({}); run `smalti log dead-letters {name}`",
+                it.dead_letters
+            )
+        });
+        of_group
+            .chain(redundancy)
+            .chain(of_members)
+            .chain(dead_letters)
+            .collect()
     }
 }
 
@@ -429,7 +443,8 @@ fn groups(answers: &InspectionResponses<'_>) -> Vec<Group> {
             voters: latest.voters.to_vec(),
             missing: latest.missing.as_ref().map(|missing| missing.to_vec()),
             collection: latest.collection,
-            next_offset: latest.next_offset,
+            log: latest.log.clone(),
+            retention: latest.retention,
             tolerates: healthy.saturating_sub(latest.voters.len() / 2 + 1),
             replicas: latest.replicas,
             // The node counts this observer as a peer, which could not store a replica.

@@ -8,8 +8,8 @@ use ratatui::text::Line;
 use ratatui::widgets::{Paragraph, Row, Table, TableState};
 
 use crate::inspect::table::{
-    FUNCTION_COLUMNS, MEMBER_COLUMNS, PEER_COLUMNS, STREAM_COLUMNS, function_row, member_row,
-    peer_row, stream_row,
+    FUNCTION_COLUMNS, LOG_COLUMNS, MEMBER_COLUMNS, PEER_COLUMNS, STREAM_COLUMNS, function_row,
+    log_rows, member_row, peer_row, stream_row,
 };
 use crate::observer::Report;
 
@@ -27,6 +27,7 @@ pub(super) enum KeyOutcome {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Tab {
     Groups,
+    Logs,
     Streams,
     Functions,
     Peers,
@@ -91,6 +92,7 @@ impl View {
         match key.code {
             KeyCode::Char('q') => return KeyOutcome::Quit,
             KeyCode::Char('g') => self.switch_to(Tab::Groups),
+            KeyCode::Char('l') => self.switch_to(Tab::Logs),
             KeyCode::Char('s') => self.switch_to(Tab::Streams),
             KeyCode::Char('f') => self.switch_to(Tab::Functions),
             KeyCode::Char('p') => self.switch_to(Tab::Peers),
@@ -127,6 +129,7 @@ impl View {
     const fn columns(&self) -> &'static [&'static str] {
         match self.tab {
             Tab::Groups => &MEMBER_COLUMNS,
+            Tab::Logs => &LOG_COLUMNS,
             Tab::Streams => &STREAM_COLUMNS,
             Tab::Functions => &FUNCTION_COLUMNS,
             Tab::Peers => &PEER_COLUMNS,
@@ -147,6 +150,12 @@ impl View {
                 });
                 members.collect()
             }
+            Tab::Logs => report
+                .groups
+                .iter()
+                .flat_map(log_rows)
+                .map(Vec::from)
+                .collect(),
             Tab::Streams => report
                 .streams
                 .iter()
@@ -192,10 +201,8 @@ impl View {
         self.draw_table(frame, table);
         let keys = match self.is_typing {
             true => format!("/{}_   Enter keeps the filter, Esc clears it", self.filter),
-            false => {
-                "g groups  s streams  f functions  p peers  / filter  o sort  Enter pick  q quit"
-                    .to_owned()
-            }
+            false => "g groups  l logs  s streams  f functions  p peers  / filter  o sort  q quit"
+                .to_owned(),
         };
         frame.render_widget(Line::from(keys).dim(), help);
     }
@@ -311,7 +318,8 @@ mod tests {
             voters: Vec::new(),
             missing: None,
             collection: None,
-            next_offset: 0,
+            log: None,
+            retention: smalti::logs::Retention::default(),
             tolerates: 0,
             replicas: 3,
             under_replicated: false,
@@ -402,7 +410,7 @@ and 3 more: smalti inspect lists all
 GROUP   PEER        ROLE    TERM  COMMITTED  BEHIND  STATE
 prices  0101010101  leader  1     9          3       online
 
-g groups  s streams  f functions  p peers  / filter  o sort  Enter pick  q quit
+g groups  l logs  s streams  f functions  p peers  / filter  o sort  q quit
 ";
         let cells = terminal.backend().buffer().content();
         let lines = cells.chunks(80).map(|line| {

@@ -35,14 +35,14 @@ pub(crate) fn command(node: &Network, arguments: &str) -> Command {
 }
 
 /// Returns the standard output of a command that must succeed.
-async fn output(node: &Network, arguments: &str) -> String {
+pub(crate) async fn output(node: &Network, arguments: &str) -> String {
     let output = command(node, arguments).output().await.unwrap();
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{arguments}: {output:?} {errors}");
     String::from_utf8(output.stdout).unwrap()
 }
 
-async fn fails(node: &Network, arguments: &str, expected: &str) {
+pub(crate) async fn fails(node: &Network, arguments: &str, expected: &str) {
     let output = command(node, arguments).output().await.unwrap();
     let errors = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{arguments}: {errors}");

@@ -6,6 +6,7 @@ mod command;
 mod dashboard;
 mod data;
 mod flood;
+mod logs;
 mod replicas;
 mod secrets;
 #[path = "../../../../examples/tests/terminal/mod.rs"]

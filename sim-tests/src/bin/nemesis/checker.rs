@@ -133,7 +133,11 @@ impl HistoryChecker {
             Event::Stop => self.has_stopped = true,
             Event::Unread(..) | Event::Settled | Event::MayStop | Event::Fault(_) => {}
             // The cluster and the schedules check these events.
-            Event::Failed(_) | Event::Intact | Event::Received(_) | Event::Application(_) => {}
+            Event::Failed(_)
+            | Event::Intact
+            | Event::Received(_)
+            | Event::Application(_)
+            | Event::Processed(_) => {}
         }
     }
 

@@ -53,6 +53,8 @@ pub(crate) enum Event {
     Received(u64),
     /// A report of the application that the schedule `versions` runs.
     Application(NodeReport),
+    /// A worker has processed an order.
+    Processed(crate::orders::ProcessedOrder),
     /// The client has failed with this error.
     Failed(String),
     /// The client is about to be instructed to start the strong read with this number.

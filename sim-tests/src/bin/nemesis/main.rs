@@ -10,6 +10,7 @@ mod history;
 mod hosts;
 mod kill_all;
 mod node;
+mod orders;
 mod runs;
 mod schedule;
 mod settings;
@@ -36,8 +37,8 @@ Each node runs in a network namespace on an isolated bridge, which requires root
 iproute2. The namespaces are removed at the end. If a run fails, its logs and history are retained.
 SMALTI_LOG sets the log filter, for example `smalti_core=debug`.
 
-The schedules kill-all, versions and disks have their own workloads and checks, and always use
-durable storage. They run on loopback and require no network namespaces.
+The schedules kill-all, versions, orders and disks have their own workloads and checks, and always
+use durable storage. They run on loopback and require no network namespaces.
 
 Exit codes:
   0  all runs passed
@@ -59,7 +60,7 @@ struct Cli {
 
 #[derive(Args)]
 struct Options {
-    /// The fault schedule; may be repeated [default: all except disks]
+    /// The fault schedule; may be repeated [default: all except orders and disks]
     #[arg(long, value_enum, value_name = "NAME")]
     schedule: Vec<Schedule>,
     /// The storage of the map; may be repeated [default: both]

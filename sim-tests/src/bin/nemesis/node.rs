@@ -16,7 +16,7 @@ use tracing_subscriber::EnvFilter;
 
 use crate::history::{Event, ranges};
 use crate::settings::Settings;
-use crate::{NodeOptions, Result, disks, kill_all, versions};
+use crate::{NodeOptions, Result, disks, kill_all, orders, versions};
 
 /// The interval between two writes.
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
@@ -42,6 +42,7 @@ pub(crate) enum Workload {
     Map,
     Ledger,
     Stores,
+    Orders,
     OldVersion,
     NewVersion,
 }
@@ -80,6 +81,7 @@ pub(crate) fn run(options: &NodeOptions) -> Result<()> {
                 Workload::Map => client(&network, options, settings.consensus, requests).await,
                 Workload::Ledger => kill_all::client(&network, first, requests).await,
                 Workload::Stores => disks::client::run(&network, options, requests).await,
+                Workload::Orders => orders::client(&network, first, requests).await,
                 Workload::OldVersion => versions::client::<Old>(&network, first, requests).await,
                 Workload::NewVersion => versions::client::<New>(&network, first, requests).await,
             }

@@ -139,7 +139,8 @@ fn selected(options: &Options, seed: u64) -> Vec<(Schedule, Storage)> {
     let has_other = options.other.is_some();
     let schedules = schedules.filter(|it| has_other || !it.needs_other());
     let is_named = !options.schedule.is_empty();
-    let schedules = schedules.filter(|it| is_named || **it != Schedule::Disks);
+    let schedules =
+        schedules.filter(|it| is_named || !matches!(it, Schedule::Orders | Schedule::Disks));
     let storages = some_or_all(&options.storage);
     let pairs = schedules.flat_map(|schedule| {
         let storages = storages.iter();

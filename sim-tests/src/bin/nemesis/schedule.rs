@@ -8,7 +8,7 @@ use smalti_sim::rng::{below, between};
 
 use crate::checker::{CheckReport, check};
 use crate::cluster::{ProcessCluster, RESUME_TIMEOUT, StartParameters};
-use crate::{Failure, disks, kill_all, settings, versions};
+use crate::{Failure, disks, kill_all, orders, settings, versions};
 
 /// How long new faults are injected. The last fault may end later.
 const FAULT_PHASE: Duration = Duration::from_secs(20);
@@ -59,6 +59,9 @@ pub(crate) enum Schedule {
     KillAll,
     /// Upgrade, roll back and upgrade again an application whose types change, one node at a time
     Versions,
+    /// Process keyed orders in a consumer group during a rolling update, a kill and an outage of the
+    /// database; takes two minutes
+    Orders,
     /// Damage each kind of file of one node in each way, and make its disk fail; takes ten minutes,
     /// and requires strace and the permission to trace a process
     Disks,
@@ -73,7 +76,10 @@ impl Schedule {
     /// Returns whether the schedule has its own workload. Such a schedule requires durable storage
     /// and runs on loopback.
     pub(crate) const fn has_own_workload(self) -> bool {
-        matches!(self, Self::KillAll | Self::Versions | Self::Disks)
+        matches!(
+            self,
+            Self::KillAll | Self::Versions | Self::Orders | Self::Disks
+        )
     }
 
     /// Runs the schedule and checks the result.
@@ -86,6 +92,7 @@ impl Schedule {
         match self {
             Self::KillAll => kill_all::run(cluster, rounds),
             Self::Versions => versions::run(cluster),
+            Self::Orders => orders::run(cluster),
             Self::Disks => disks::run(cluster, rng),
             _ => {
                 self.inject_faults(cluster, rng)?;

@@ -1,18 +1,17 @@
 //! A log with producers, consumers, a consumer group and a dead-letter handler.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use smalti_core::logs::{
-    Appended, ConsumerGroupBuilder, ConsumerStatus, Log, LogError, LogRefusal, Retention,
-};
+use smalti_core::logs::{Appended, ConsumerStatus, Log, LogError, LogRefusal, LogStats, Retention};
 use smalti_core::{Network, select};
 use smalti_sim::{
     AppResult, Control, Phase, Replica, Workload, phase, reached, sleep, wait_for_phase,
 };
 
+use super::jobs::{Jobs, WORKERS, WorkerRole};
 use crate::system::contract::Epoch;
 use crate::system::feed::Feed;
 use crate::system::run::{
@@ -23,24 +22,19 @@ use crate::system::{SECOND, SERVERS};
 use crate::values::Payload;
 
 const LOG: &str = "log";
-const WORKERS: &str = "workers";
-/// The settings of the consumer group, unless the run uses the shipped settings.
-const ACK_TIMEOUT: Duration = Duration::from_secs(2);
-const DELIVERIES_MAX: u32 = 3;
-const DELIVERIES_MAX_DEFAULT: u32 = 5;
 /// The number of unprocessed messages at which producers slow down. It exceeds the retention limit.
 const BACKLOG_MAX: usize = 40;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-enum MessageId {
+pub(super) enum MessageId {
     Unique(u64),
     /// A message of `append_once`, with its producer and its sequence number.
     Numbered(Epoch, u32, u64),
 }
 
 #[derive(PartialEq, Serialize, Deserialize)]
-struct LogMessage {
-    id: MessageId,
+pub(super) struct LogMessage {
+    pub(super) id: MessageId,
     payload: Payload,
     padding: String,
 }
@@ -58,8 +52,22 @@ impl LogMessage {
     }
 
     /// Returns whether all workers fail to process the message.
-    const fn is_poison(&self) -> bool {
+    pub(super) const fn is_poison(&self) -> bool {
         self.payload.0 % 32 == 7
+    }
+
+    /// Returns the key, by which the consumer group orders the message.
+    pub(super) const fn key(&self) -> Option<u8> {
+        match self.payload.0 % 7 {
+            0 | 1 => None,
+            key => Some(key as u8),
+        }
+    }
+
+    /// Returns a handle of `log` that appends messages with the key of this one.
+    fn keyed(&self, log: &Log<Self>) -> Log<Self> {
+        self.key()
+            .map_or_else(|| log.clone(), |key| log.with_key([key]))
     }
 }
 
@@ -68,15 +76,17 @@ pub(super) struct LogWorkload {
     retention: Retention,
     appends: WriteLedger,
     feed: Feed<MessageId>,
-    /// The offset and the attempt of each delivery to the consumer group.
-    deliveries: PerEpoch<BTreeSet<(u64, u32)>>,
+    jobs: Jobs,
     /// The acknowledged appends, all of which a worker or a dead-letter handler must process.
     acknowledged: PerEpoch<BTreeSet<MessageId>>,
-    processed: RefCell<BTreeSet<MessageId>>,
     /// The hosts whose producers have stopped.
     stopped: RefCell<BTreeSet<String>>,
     /// The length of the log and the status of the consumer group, read in the final phase.
     status: Cell<Option<(u64, ConsumerStatus)>>,
+    /// The copy of the log on each server, in the final phase.
+    stats: RefCell<BTreeMap<String, LogStats>>,
+    /// Whether the dead-letter handlers run. Otherwise, they start after the check of retention.
+    handles_dead_letters: Cell<bool>,
 }
 
 /// Returns whether a fault explains `error`, so that the operation should be retried.
@@ -84,7 +94,9 @@ const fn is_transient(error: &LogError) -> bool {
     matches!(error, LogError::Command(_) | LogError::Query(_))
 }
 
-async fn retrying<T>(mut call: impl AsyncFnMut() -> Result<T, LogError>) -> Result<T, LogError> {
+pub(super) async fn retrying<T>(
+    mut call: impl AsyncFnMut() -> Result<T, LogError>,
+) -> Result<T, LogError> {
     loop {
         match call().await {
             Err(error) if is_transient(&error) => sleep(POLL_INTERVAL).await,
@@ -98,20 +110,20 @@ impl LogWorkload {
         // Each limit retains the messages of a few seconds, which is less than the longest faults.
         let unlimited = Retention::default();
         let retention = match run.roll(4) {
-            _ if run.setup.has_shipped_settings => unlimited,
             0 => unlimited,
             1 => unlimited.max_messages(20),
             2 => unlimited.max_bytes(64 << 10),
             _ => unlimited.max_age(3 * SECOND),
         };
         Self {
+            jobs: Jobs::new(run.clone()),
+            stats: RefCell::default(),
+            handles_dead_letters: Cell::new(run.roll(2) == 0),
             run,
             retention,
             appends: WriteLedger::default(),
             feed: Feed::new(retention != unlimited),
-            deliveries: PerEpoch::default(),
             acknowledged: PerEpoch::default(),
-            processed: RefCell::default(),
             stopped: RefCell::default(),
             status: Cell::new(None),
         }
@@ -145,7 +157,7 @@ impl LogWorkload {
         let log = opening(replica, async {
             let log = builder.open().await?;
             // All producers start after this point, so the workers must receive all messages.
-            retrying(async || self.workers(&log).join().await).await?;
+            retrying(async || self.jobs.builder(&log).join().await).await?;
             Ok::<_, LogError>(log)
         });
         let log = log.await?;
@@ -153,8 +165,9 @@ impl LogWorkload {
         select! {
             failure = self.produce(replica, &log) => failure,
             failure = self.feed.consume(&self.run, replica, || log.consumer(), identify) => failure,
-            failure = self.work(&log, false) => failure,
-            failure = self.work(&log, true) => failure,
+            failure = self.work(replica, &log, WorkerRole::Quick) => failure,
+            failure = self.work(replica, &log, WorkerRole::Slow) => failure,
+            failure = self.work(replica, &log, WorkerRole::DeadLetters) => failure,
         }
     }
 
@@ -169,6 +182,9 @@ impl LogWorkload {
             let end = retrying(async || log.offsets().await).await?.end;
             tracing::debug!(end, ?status, applied = %log.status().applied, "log audited");
             self.status.set(Some((end, status)));
+            self.stats
+                .borrow_mut()
+                .insert(replica.name().to_owned(), log.stats());
             sleep(SECOND).await;
         }
     }
@@ -178,8 +194,13 @@ impl LogWorkload {
         let run = &self.run;
         while phase() < Phase::Check {
             let epoch = run.epoch();
-            let ids: Vec<_> = (0..=run.roll(5) / 3).map(|_| run.unique()).collect();
+            // The messages of a batch have the same key.
+            let key = run.roll(7);
+            let ids: Vec<_> = (0..=run.roll(5) / 3)
+                .map(|_| run.unique() * 7 + key)
+                .collect();
             let message = |id: &u64| LogMessage::new(MessageId::Unique(*id));
+            let log = message(&ids[0]).keyed(log);
             let results = match &ids[..] {
                 [id] => vec![log.append(message(id)).await],
                 _ => log.append_many(ids.iter().map(message)).await,
@@ -204,7 +225,7 @@ impl LogWorkload {
     /// Returns the acknowledged messages that no worker or dead-letter handler has processed.
     fn backlog(&self) -> Vec<MessageId> {
         let acknowledged = self.acknowledged.current(&self.run);
-        let processed = self.processed.borrow();
+        let processed = self.jobs.processed.borrow();
         acknowledged.map_or(Vec::new(), |ids| {
             ids.difference(&processed).copied().collect()
         })
@@ -223,6 +244,7 @@ impl LogWorkload {
             let mut sequence = retrying(async || log.next_sequence(&name).await).await?;
             while phase() < Phase::Check && run.is_protected(Some(epoch)) {
                 let id = MessageId::Numbered(epoch, producer, sequence);
+                let log = LogMessage::new(id).keyed(log);
                 let append = async || log.append_once(&name, sequence, LogMessage::new(id)).await;
                 let appended = match retrying(append).await {
                     Err(LogError::Refused(_)) if !run.is_protected(Some(epoch)) => break,
@@ -242,21 +264,20 @@ impl LogWorkload {
         Ok(())
     }
 
-    fn workers(&self, log: &Log<LogMessage>) -> ConsumerGroupBuilder<LogMessage> {
-        let builder = log.consumer_group(WORKERS);
-        match self.run.setup.has_shipped_settings {
-            true => builder,
-            false => builder
-                .with_ack_timeout(ACK_TIMEOUT)
-                .with_max_deliveries(DELIVERIES_MAX),
-        }
-    }
-
     /// Runs a worker or a dead-letter handler, and joins again if the consumer group was lost.
-    async fn work(&self, log: &Log<LogMessage>, handles_dead_letters: bool) -> Failure {
+    async fn work(&self, replica: &Replica, log: &Log<LogMessage>, role: WorkerRole) -> Failure {
+        while role == WorkerRole::DeadLetters && !self.handles_dead_letters.get() {
+            sleep(SECOND).await;
+        }
+        let observe = |offset, message: &LogMessage| {
+            let id = self.identify(message);
+            if let Some(mut sequence) = self.feed.sequence.current(&self.run) {
+                sequence.record(offset, id);
+            }
+        };
         loop {
             let epoch = self.run.epoch();
-            let Err(error) = self.receive(log, handles_dead_letters).await;
+            let Err(error) = self.jobs.work(replica, log, role, observe).await;
             let is_loss = matches!(
                 error,
                 LogError::Refused(LogRefusal::UnknownConsumerGroup) | LogError::Missed { .. }
@@ -268,58 +289,36 @@ impl LogWorkload {
         }
     }
 
-    async fn receive(
-        &self,
-        log: &Log<LogMessage>,
-        handles_dead_letters: bool,
-    ) -> Result<std::convert::Infallible, LogError> {
-        let run = &self.run;
-        let join = async || match handles_dead_letters {
-            true => self.workers(log).dead_letters().await,
-            false => self.workers(log).join().await,
+    /// Requires every copy to respect the retention limit, although dead letters may exist.
+    async fn check_retention(&self, control: &Control) -> AppResult {
+        let Retention {
+            messages,
+            bytes,
+            age,
+            ..
+        } = self.retention;
+        let is_bounded = |stats: &LogStats| {
+            let retained = stats.offsets.end - stats.offsets.start;
+            // A file has at least 64 KiB, and can exceed that by one batch of large messages.
+            messages.is_none_or(|limit| retained <= limit)
+                && bytes.is_none_or(|limit| stats.bytes <= limit + 2 * (128 << 10))
+                && age.is_none_or(|_| retained == 0)
         };
-        let mut member = retrying(join).await?;
-        let is_shipped = run.setup.has_shipped_settings;
-        let attempts_max = if is_shipped {
-            DELIVERIES_MAX_DEFAULT
-        } else {
-            DELIVERIES_MAX
+        let servers = control.deployment(SERVERS).replicas();
+        let are_bounded = || {
+            servers
+                .iter()
+                .all(|host| self.stats.borrow().get(host).is_some_and(is_bounded))
         };
-        loop {
-            let delivery = retrying(async || member.recv().await).await?;
-            let (id, offset, attempt) = (
-                self.identify(&delivery.message),
-                delivery.offset,
-                delivery.attempt,
-            );
-            if let Some(mut sequence) = self.feed.sequence.current(run) {
-                sequence.record(offset, id);
-            }
-            if let Some(mut deliveries) = self.deliveries.current(run) {
-                let is_new = deliveries.insert((offset, attempt));
-                assert!(is_new, "attempt {attempt} of offset {offset} was repeated");
-            }
-            assert_eq!(attempt > attempts_max, handles_dead_letters, "{delivery:?}");
-            tracing::debug!(offset, attempt, "message delivered");
-            if attempt > 1 {
-                reached("a message was delivered again");
-            }
-            sleep(run.duration(Duration::ZERO, SECOND / 12)).await;
-            let is_poison = delivery.message.is_poison() && !handles_dead_letters;
-            match run.roll(if is_poison { 2 } else { 25 }) {
-                // Waiting for the default timeout of 30 s would make the run much longer.
-                0 if !is_shipped => drop(delivery),
-                // This call fails if the delivery has already timed out.
-                0 | 1 => drop(delivery.retry().await),
-                _ => {
-                    // The host may crash after the acknowledgement has committed.
-                    self.processed.borrow_mut().insert(id);
-                    // After a failure, the message is delivered again.
-                    let result = delivery.ack().await;
-                    tracing::debug!(offset, ?result, "message acknowledged");
-                }
-            }
+        let goal = format!("all copies respect {:?}", self.retention);
+        self.run
+            .eventually(control, &goal, are_bounded, || self.stats.take())
+            .await?;
+        let has_dead_letters = self.status.get().is_some_and(|(_, it)| it.dead_letters > 0);
+        if has_dead_letters && messages.is_some() {
+            reached("retention removed messages although dead letters existed");
         }
+        Ok(())
     }
 }
 
@@ -362,14 +361,16 @@ impl Workload for LogWorkload {
         .await?;
 
         // A backlog takes long to drain on a slow network, so only a standstill is a failure.
-        let next = || self.status.get().map(|(end, status)| (status.next, end));
-        while let before = next()
-            && before.is_none_or(|(next, end)| next < end)
+        let lag = || self.status.get().map(|(_, status)| status.lag);
+        while let before = lag()
+            && before != Some(0)
         {
-            let goal = "the workers receive further messages";
-            run.eventually(control, goal, || next() != before, next)
+            let goal = "the workers complete further messages";
+            run.eventually(control, goal, || lag() != before, || self.status.get())
                 .await?;
         }
+        self.check_retention(control).await?;
+        self.handles_dead_letters.set(true);
         let known_end = self
             .feed
             .sequence

@@ -14,9 +14,8 @@ use smalti_core::{Consistency, Network, select};
 use smalti_sim::time::SimTime;
 use smalti_sim::{AppResult, Control, Phase, Replica, Workload, phase, reached, wait_for_phase};
 
-use crate::system::exclusions::Exclusion;
 use crate::system::feed::Feed;
-use crate::system::run::{Failure, SystemRun, is_server, opening, serve};
+use crate::system::run::{Failure, SystemRun, TimerLedger, is_server, opening, serve};
 use crate::system::writes::{Confirmation, StrongRead, WriteLedger};
 use crate::system::{SECOND, SERVERS};
 use crate::values::Payload;
@@ -112,6 +111,7 @@ pub(super) struct MachineWorkload {
     commands: WriteLedger,
     /// The earliest time at which each timer may fire.
     deadlines: RefCell<BTreeMap<u64, SimTime>>,
+    timers: TimerLedger,
     feed: Feed<Notice>,
     /// The result of the latest strong read of each server in the final phase.
     finals: RefCell<BTreeMap<String, Reservations>>,
@@ -124,6 +124,7 @@ impl MachineWorkload {
             upgraded: RefCell::default(),
             commands: WriteLedger::default(),
             deadlines: RefCell::default(),
+            timers: TimerLedger::default(),
             feed: Feed::new(false),
             finals: RefCell::default(),
             run,
@@ -177,7 +178,7 @@ impl MachineWorkload {
     fn command(&self, version: u32) -> Reserve {
         let run = &self.run;
         let id = run.unique();
-        let expires_in = (run.roll(3) == 0).then(|| run.duration(Duration::ZERO, 8 * SECOND));
+        let expires_in = (run.roll(3) == 0).then(|| run.timer_delay());
         if let Some(delay) = expires_in {
             // A clock runs at most 1 % fast, and the time of the run lags by at most one step.
             let deadline = run.now() + (delay * 98 / 100).saturating_sub(SECOND / 50);
@@ -200,6 +201,10 @@ impl MachineWorkload {
             .iter()
             .map(|command| command.note.is_some())
             .collect();
+        let delays: BTreeMap<_, _> = commands
+            .iter()
+            .filter_map(|it| Some((it.id.0, it.expires_in?)))
+            .collect();
         let results = group.execute_many(commands).await;
         assert_eq!(results.len(), ids.len(), "a command has no result");
         for ((id, is_new), result) in ids.into_iter().zip(is_new).zip(results) {
@@ -213,6 +218,9 @@ impl MachineWorkload {
                     );
                     let confirmation = Confirmation::new(run, epoch, Some(version.generation));
                     self.commands.confirm(id, confirmation);
+                    if let Some(delay) = delays.get(&id) {
+                        self.timers.record(run, epoch, id, *delay);
+                    }
                     if let Some(mut sequence) = self.feed.sequence.since(run, epoch) {
                         sequence.record(output, Notice::Reserved(id));
                     }
@@ -231,10 +239,12 @@ impl MachineWorkload {
     async fn read<const V: u32>(&self, replica: &Replica, group: &Group<ReservationMachine<V>>) {
         let (run, is_final) = (&self.run, phase() == Phase::Check);
         let read = StrongRead::begin(run);
+        let began = run.elapsed();
         let Ok(queried) = group.query((), Consistency::Strong).await else {
             return;
         };
         let state = queried.result;
+        self.timers.check(run, began, state.pending.iter().copied());
         let ids = state.notices.iter().filter_map(|notice| match notice {
             Notice::Reserved(id) => Some(*id),
             Notice::Expired(_) => None,
@@ -302,7 +312,6 @@ impl Workload for MachineWorkload {
     }
 
     async fn check(&self, control: &Control) -> AppResult {
-        Exclusion::TimersPause.apply();
         let run = &self.run;
         let servers = control.deployment(SERVERS).replicas();
         let has_converged = || {

@@ -17,8 +17,7 @@ use smalti_sim::{AppResult, Control, Phase, Replica, Workload, phase, reached, w
 
 use crate::system::SECOND;
 use crate::system::contract::Epoch;
-use crate::system::exclusions::Exclusion;
-use crate::system::run::{Failure, SystemRun, is_server, opening, serve};
+use crate::system::run::{Failure, SystemRun, TimerLedger, is_server, opening, serve};
 use crate::system::writes::{Confirmation, StrongRead};
 use crate::values::Payload;
 
@@ -46,6 +45,7 @@ pub(super) struct MapWorkload {
     versions: RefCell<BTreeMap<(Generation, Index), PlainMap>>,
     /// The acknowledged keys with a TTL, and the earliest time at which each may expire.
     sessions: RefCell<BTreeMap<MapKey, (Confirmation, SimTime)>>,
+    ttls: TimerLedger,
     /// The version and the contents that the watch of each host has stored outside the cluster.
     watches: RefCell<BTreeMap<String, (Option<Version>, PlainMap)>>,
     /// The result of the latest strong read of each host, after the writes have stopped.
@@ -69,6 +69,7 @@ impl MapWorkload {
             history: RefCell::default(),
             versions: RefCell::default(),
             sessions: RefCell::default(),
+            ttls: TimerLedger::default(),
             watches: RefCell::default(),
             finals: RefCell::default(),
         }
@@ -182,7 +183,7 @@ impl MapWorkload {
     async fn write_session(&self, map: &Writer<Entries>) -> Option<Version> {
         let (run, epoch) = (&self.run, self.run.epoch());
         let id = run.unique();
-        let ttl = run.duration(Duration::ZERO, 8 * SECOND);
+        let ttl = run.timer_delay();
         // A clock runs at most 1 % fast, and the time of the run lags by at most one step.
         let expiry = run.now() + (ttl * 98 / 100).saturating_sub(SECOND / 50);
         let write = map.insert_with_ttl(MapKey::Session(id), Payload(id), ttl);
@@ -191,6 +192,7 @@ impl MapWorkload {
         self.sessions
             .borrow_mut()
             .insert(MapKey::Session(id), (confirmation, expiry));
+        self.ttls.record(run, epoch, id, ttl);
         Some(version)
     }
 
@@ -203,8 +205,14 @@ impl MapWorkload {
     ) -> Option<Version> {
         let (run, is_final) = (&self.run, phase() == Phase::Check);
         let read = StrongRead::begin(run);
+        let began = run.elapsed();
         let view = map.strong().await.ok()?;
         let contents = plain(&view);
+        let sessions = contents.keys().filter_map(|key| match key {
+            MapKey::Session(id) => Some(*id),
+            _ => None,
+        });
+        self.ttls.check(run, began, sessions);
         self.record_contents(view.version(), &contents);
         let now = run.now();
         if run.is_protected(read.epoch) {
@@ -314,7 +322,6 @@ impl Workload for MapWorkload {
     }
 
     async fn check(&self, control: &Control) -> AppResult {
-        Exclusion::TimersPause.apply();
         let hosts = self.run.replicas(control);
         let has_converged = || {
             let (finals, watches) = (self.finals.borrow(), self.watches.borrow());

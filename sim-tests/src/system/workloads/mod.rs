@@ -2,6 +2,7 @@
 
 mod calls;
 mod dynamic;
+mod jobs;
 mod leases;
 mod log;
 mod machine;

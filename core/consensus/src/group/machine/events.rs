@@ -48,6 +48,7 @@ impl GroupMachine {
             generation: self.replica.generation(),
             lineage: state.lineage.clone(),
             first: state.first_retained(0),
+            retention: state.limits.retention,
         });
         self.events
             .record(history, effects.time().elapsed, &batches);

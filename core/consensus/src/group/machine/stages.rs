@@ -51,6 +51,7 @@ impl DownloadedSnapshot {
             generation: Some(self.snapshot.manifest.generation),
             lineage: self.header.lineage.clone(),
             first: self.header.first_event,
+            retention: self.header.limits.retention,
         }
     }
 }

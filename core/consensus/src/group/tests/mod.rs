@@ -214,6 +214,7 @@ fn hello() -> Hello {
         winner: None,
         name: None,
         voter_names: Vec::new(),
+        clock: None,
         zone: None,
         is_standby: false,
         commit: Index::ZERO,

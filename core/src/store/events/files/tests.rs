@@ -58,7 +58,7 @@ fn write_of(generation: Generation, emitted: Vec<EventBatch>) -> EventWrite {
 
 fn open(disk: &Arc<MemoryDisk>) -> (EventFiles, EventsWritten) {
     let group = GroupId::from_bytes([1; 32]);
-    let mut files = EventFiles::new(disk.clone(), true, group, Retention::default());
+    let mut files = EventFiles::new(disk.clone(), true, group);
     let opened = files.write(&write_of(OURS, Vec::new())).unwrap();
     (files, opened)
 }

@@ -56,6 +56,7 @@ pub(crate) const fn member(number: u8) -> Member {
 
 fn genesis() -> Genesis {
     Genesis {
+        retention: crate::Retention::default(),
         rules: Rules::default(),
         group: GroupId::named("catch-up"),
         nonce: [7; 32],

@@ -1,0 +1,190 @@
+//! The commands of a log other than appends, and their replies.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use smalti_base::time::{Duration, WallTime};
+
+use super::keys::MessageKey;
+use crate::sessions::{Renewal, SessionId};
+
+/// The maximum length of the name of a producer or a consumer group, in bytes.
+pub const NAME_LEN_MAX: usize = 255;
+pub(super) const PRODUCERS_MAX: usize = 4_096;
+pub(super) const CONSUMER_GROUPS_MAX: usize = 256;
+
+/// Identifies a member of a consumer group among those of one node.
+pub type ConsumerId = u64;
+
+/// The settings of a consumer group. A field that is `None` keeps its current or default value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConsumerSettings {
+    /// The time within which a delivery must be acknowledged.
+    pub ack_timeout: Option<Duration>,
+    /// The number of deliveries after which a message becomes a dead letter.
+    pub max_deliveries: Option<u32>,
+    /// The maximum number of messages that were delivered but not acknowledged.
+    pub max_pending: Option<u32>,
+}
+
+/// One of the two queues of a consumer group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Queue {
+    /// The messages of the log.
+    Messages,
+    /// The messages that were not acknowledged after their last delivery.
+    DeadLetters,
+}
+
+/// Identifies the deliveries of one update, which delivers each message at most once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct UpdateId {
+    pub(super) session: SessionId,
+    pub(super) sequence: u64,
+}
+
+/// A delivery of a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Claimed {
+    /// The offset of the message.
+    pub offset: u64,
+    pub(super) update: UpdateId,
+}
+
+/// A copy of a message, with which a dead letter survives retention.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredMessage {
+    /// The stored event, including its key.
+    pub event: Bytes,
+    /// The time of the append.
+    pub timestamp: WallTime,
+}
+
+/// A command that concerns a named producer or consumer group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LogControl {
+    /// Forgets the sequence numbers of the producer.
+    ForgetProducer,
+    /// Updates the settings of the consumer group. If it does not exist, creates it at this offset,
+    /// or at the oldest retained message.
+    Join(Option<u64>, ConsumerSettings),
+    /// Deletes the consumer group.
+    Delete,
+    /// Completes the messages of these deliveries.
+    Acknowledge(Vec<Claimed>),
+    /// Completes the pending message or the dead letter at this offset.
+    Discard(u64),
+    /// Ends a delivery without an acknowledgement. The delay replaces the backoff.
+    Retry(Claimed, Option<Duration>),
+    /// Restarts the timeout of a delivery.
+    Extend(Claimed),
+    /// Provides the keys of the messages from this offset on.
+    Admit(u64, Vec<Option<MessageKey>>),
+    /// Provides the payloads of dead letters.
+    Store(Vec<(u64, StoredMessage)>),
+    /// Returns the dead letters at these offsets to the workers.
+    RequeueDeadLetters(Range<u64>),
+    /// Completes the dead letters at these offsets.
+    DropDeadLetters(Range<u64>),
+}
+
+/// The deliveries that a node returns without an acknowledgement.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Release {
+    /// The application has not received these messages.
+    Unreceived(Arc<str>, Vec<Claimed>),
+    /// The node has not received the reply to the update with this sequence number.
+    Unanswered(u64),
+    /// The application has dropped this consumer, and has not completed its other deliveries.
+    Abandoned(ConsumerId),
+}
+
+/// A consumer's request for up to `limit` messages.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ClaimRequest {
+    pub(super) consumer: ConsumerId,
+    pub(super) group: Arc<str>,
+    pub(super) queue: Queue,
+    pub(super) limit: u32,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum WorkerOperation {
+    /// Renews a session, returns deliveries, and then claims messages.
+    Update(Renewal, Vec<Release>, Vec<ClaimRequest>),
+    /// Ends the sessions whose last update still has the given sequence number.
+    Expire(Vec<(SessionId, u64)>),
+}
+
+/// A command of a [`WorkerClient`](super::WorkerClient).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WorkerCommand(pub(super) WorkerOperation);
+
+/// The result of one request for messages.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Grant {
+    /// The offset and the attempt of each delivery, and the time within which they must end.
+    Messages(Vec<(u64, u32)>, Duration),
+    /// The consumer group has skipped this many messages instead of delivering any.
+    Missed(u64),
+    /// The consumer group does not exist.
+    UnknownGroup,
+}
+
+/// The reply to a [`WorkerCommand`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WorkerReply {
+    /// Whether the session exists after the update.
+    pub(super) is_open: bool,
+    /// The result of each request. The list is empty if the update was ignored.
+    pub(super) grants: Vec<Grant>,
+}
+
+/// The reason why a log has rejected a command, which had no effect.
+///
+/// # Examples
+/// ```
+/// # mod smalti { pub use smalti_collections::log as logs; }
+/// use smalti::logs::LogRefusal;
+///
+/// fn resume_at(refusal: LogRefusal) -> Option<u64> {
+///     match refusal {
+///         LogRefusal::OutOfSequence { expected } => Some(expected),
+///         _ => None,
+///     }
+/// }
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[non_exhaustive]
+pub enum LogRefusal {
+    /// An earlier message of the producer is not in the log.
+    #[error("the sequence number skips ahead; append the message with number {expected} first")]
+    OutOfSequence {
+        /// The next sequence number of the producer.
+        expected: u64,
+    },
+    /// The log does not know the producer, and has forgotten idle producers. The earlier messages
+    /// of this producer may have been appended, and its next message must have the number 0.
+    #[error("the producer has expired, because it was idle and none of its messages is retained")]
+    ProducerExpired,
+    /// The name is empty or longer than 255 bytes.
+    #[error("the name must have between 1 and {NAME_LEN_MAX} bytes")]
+    InvalidName,
+    /// The log already has 4,096 named producers.
+    #[error("the log has the maximum of {PRODUCERS_MAX} producers; call `forget_producer`")]
+    TooManyProducers,
+    /// The log already has 256 consumer groups.
+    #[error("the log has the maximum of {CONSUMER_GROUPS_MAX} consumer groups; delete one")]
+    TooManyConsumerGroups,
+    /// The consumer group has been deleted.
+    #[error("the consumer group does not exist")]
+    UnknownConsumerGroup,
+    /// The delivery has timed out or was completed, so another member may have the message.
+    #[error("the delivery has already ended")]
+    DeliveryEnded,
+    /// The encoded message has more than 8 MiB.
+    #[error("the message exceeds the maximum of 8 MiB")]
+    TooLarge,
+}

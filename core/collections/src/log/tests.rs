@@ -1,0 +1,482 @@
+//! Tests of the log's state together with the workers of several nodes, with a deliberate bug for
+//! each rule.
+
+use bytes::Bytes;
+use smalti_base::id::PeerId;
+use smalti_base::time::{Duration, Instant, WallTime};
+use smalti_base::{Mutant, MutantTest, assert_noticed};
+use smalti_consensus::{ApplyContext, Config, Effects, Index, Retention, Term};
+
+use super::*;
+use crate::sessions::Moment;
+
+const GROUP: &str = "workers";
+const SECOND: Duration = Duration::from_secs(1);
+const STEP: Duration = Duration::from_millis(10);
+
+/// A consumer, and the node that runs it.
+type TestWorker = (usize, ConsumerId);
+
+/// A log with a consumer group and three nodes, whose commands commit immediately.
+struct TestLog {
+    config: Config,
+    state: LogState,
+    effects: Effects,
+    nodes: Vec<WorkerClient<()>>,
+    now: Instant,
+    events: Vec<Bytes>,
+}
+
+fn context(effects: &Effects) -> ApplyContext<'_> {
+    effects.context(Index(1), Term(1))
+}
+
+impl TestLog {
+    fn new(mutant: Option<Mutant>) -> Self {
+        let config = Config::default().with_mutant(mutant);
+        let node = |it| {
+            WorkerClient::new(
+                config.clone(),
+                PeerId::from_bytes([it; 32]),
+                u64::from(it) << 32,
+            )
+        };
+        let mut log = Self {
+            nodes: (0..3).map(node).collect(),
+            config,
+            state: LogState::default(),
+            effects: Effects::default(),
+            now: Instant::ZERO,
+            events: Vec::new(),
+        };
+        log.configure(ConsumerSettings::default());
+        log
+    }
+
+    fn configure(&mut self, settings: ConsumerSettings) {
+        self.control(LogControl::Join(None, settings)).unwrap();
+    }
+
+    fn control(&mut self, control: LogControl) -> Result<u64, LogRefusal> {
+        let command = (GROUP.to_owned(), control);
+        self.state
+            .control(&self.config, command, context(&self.effects))
+    }
+
+    /// Appends one message for each character, which is its key. A dot is a message without a key.
+    fn append(&mut self, keys: &str) {
+        for key in keys.bytes() {
+            let prefix = (key != b'.').then(|| MessageKey::of(&[key]).prefix());
+            let event = Vec::from_iter(prefix.into_iter().flatten().chain([0]));
+            let context = context(&self.effects);
+            self.state
+                .append(&self.config, None, &event, context)
+                .unwrap();
+            self.events.push(event.into());
+        }
+    }
+
+    fn append_once(&mut self, producer: &str, sequence: u64) -> Result<Appended, LogRefusal> {
+        let producer = producer.to_owned();
+        let id = Some(ProducerSequence { producer, sequence });
+        self.state
+            .append(&self.config, id, &[0], context(&self.effects))
+    }
+
+    fn moment(&self) -> Moment {
+        let wall = WallTime::from_micros(self.now.as_nanos() / 1_000);
+        Moment {
+            monotonic: self.now,
+            wall,
+        }
+    }
+
+    /// Applies the next command of `node`, and returns its reply.
+    fn apply_next(&mut self, node: usize) -> Option<WorkerReply> {
+        let (now, end) = (self.moment(), self.events.len() as u64);
+        let command = self.nodes[node].poll_command(now, (&self.state, end), true)?;
+        Some(
+            self.state
+                .work(&self.config, command, context(&self.effects)),
+        )
+    }
+
+    fn settle(&mut self) {
+        for node in 0..self.nodes.len() {
+            while let Some(reply) = self.apply_next(node) {
+                self.nodes[node].completed(self.now, Ok(reply));
+            }
+        }
+    }
+
+    fn run(&mut self, duration: Duration) {
+        for _ in 0..duration.as_millis() / STEP.as_millis() {
+            self.now = self.now + STEP;
+            self.effects.advance(STEP);
+            while let Some(id) = self.effects.pop_due_timer() {
+                self.state
+                    .on_timer(&self.config, id, context(&self.effects));
+            }
+            self.settle();
+        }
+    }
+
+    fn join(&mut self, node: usize) -> TestWorker {
+        (node, self.nodes[node].add(GROUP.into(), Queue::Messages))
+    }
+
+    /// Returns up to `limit` messages. The worker continues to wait if there are none.
+    fn recv(&mut self, (node, id): TestWorker, limit: u32) -> Vec<Granted> {
+        self.nodes[node].request(id, limit);
+        self.settle();
+        let granted = self.nodes[node].granted(self.now, id).unwrap();
+        if !granted.is_empty() {
+            self.nodes[node].received(self.now, id, granted.len());
+        }
+        granted
+    }
+
+    /// Like [`recv`](Self::recv), and returns the offsets and the attempts.
+    fn offsets(&mut self, worker: TestWorker, limit: u32) -> Vec<(u64, u32)> {
+        let granted = self.recv(worker, limit);
+        granted
+            .iter()
+            .map(|it| (it.claimed.offset, it.attempt))
+            .collect()
+    }
+
+    fn ack(&mut self, granted: Granted) {
+        self.control(LogControl::Acknowledge(vec![granted.claimed]))
+            .unwrap();
+    }
+
+    fn retry(&mut self, granted: Granted) {
+        self.control(LogControl::Retry(granted.claimed, None))
+            .unwrap();
+    }
+
+    fn crash(&mut self, node: usize) {
+        let (config, peer) = (self.config.clone(), PeerId::from_bytes([9; 32]));
+        self.nodes[node] = WorkerClient::new(config, peer, self.now.as_nanos() + (7 << 40));
+    }
+
+    fn status(&self) -> ConsumerStatus {
+        self.state.status(GROUP, self.events.len() as u64).unwrap()
+    }
+
+    fn do_chore(&mut self, chore: LogChore) {
+        let event = |offset: u64| self.events[offset as usize].clone();
+        let control = match chore {
+            LogChore::Admit(offsets) => LogControl::Admit(
+                offsets.start,
+                offsets.map(|it| split_key(&event(it)).0).collect(),
+            ),
+            LogChore::Store(offsets) => {
+                let timestamp = WallTime::default();
+                let copy = |offset| {
+                    (
+                        offset,
+                        StoredMessage {
+                            event: event(offset),
+                            timestamp,
+                        },
+                    )
+                };
+                LogControl::Store(offsets.into_iter().map(copy).collect())
+            }
+        };
+        self.control(control).unwrap();
+    }
+}
+
+fn a_cancelled_request_returns_its_messages(mut log: TestLog) {
+    let (cancelled, other) = (log.join(0), log.join(1));
+    log.append("..");
+    log.nodes[0].request(cancelled.1, 2);
+    log.settle();
+    log.nodes[0].cancel(log.now, cancelled.1);
+    log.run(SECOND / 2);
+    assert_eq!(log.offsets(other, 2), [(0, 1), (1, 1)]);
+}
+
+#[test]
+fn the_messages_of_an_unanswered_command_return_without_an_attempt() {
+    let mut log = TestLog::new(None);
+    let (unlucky, other) = (log.join(0), log.join(1));
+    log.append(".");
+    log.nodes[0].request(unlucky.1, 1);
+    log.apply_next(0).unwrap();
+    log.nodes[0].completed(log.now, Err(()));
+    assert_eq!(
+        log.nodes[0].granted(log.now, unlucky.1),
+        Err(WorkerFailure::Driver(()))
+    );
+    log.run(SECOND / 5);
+    assert_eq!(log.offsets(other, 1), [(0, 1)]);
+}
+
+fn a_shutdown_counts_no_attempt(mut log: TestLog) {
+    let (dropped, held, other) = (log.join(0), log.join(0), log.join(1));
+    log.append("..");
+    log.recv(dropped, 1);
+    log.recv(held, 1);
+    log.nodes[0].remove(log.now, dropped.1);
+    log.run(SECOND / 10);
+    log.nodes[0].drain(log.now, ());
+    log.run(SECOND);
+    log.nodes[0].close(log.now, ());
+    log.settle();
+    assert!(log.nodes[0].is_finished());
+    assert_eq!(log.offsets(other, 2), [(0, 1), (1, 1)]);
+}
+
+#[test]
+fn a_dropped_consumer_returns_its_deliveries_and_counts_them() {
+    let mut log = TestLog::new(None);
+    let (dropped, other) = (log.join(0), log.join(1));
+    log.append(".");
+    log.recv(dropped, 1);
+    log.nodes[0].remove(log.now, dropped.1);
+    log.run(SECOND / 2);
+    assert_eq!(log.offsets(other, 1), [(0, 2)]);
+    assert!(log.nodes[0].is_finished());
+}
+
+/// A node with four workers crashes whenever it holds message 2.
+fn only_the_message_that_crashes_workers_dies(mut log: TestLog) {
+    let max_deliveries = Some(3);
+    log.configure(ConsumerSettings {
+        max_deliveries,
+        ..ConsumerSettings::default()
+    });
+    log.join(1);
+    log.append("....");
+    for _ in 0..3 {
+        let workers = [(); 4].map(|()| log.join(0));
+        loop {
+            let held = Vec::from_iter(workers.iter().flat_map(|it| log.recv(*it, 1)));
+            assert!(!held.is_empty(), "the session has not expired");
+            if held.iter().any(|it| it.claimed.offset == 2) {
+                break;
+            }
+            held.into_iter().for_each(|it| log.ack(it));
+        }
+        log.crash(0);
+        log.run(13 * SECOND);
+    }
+    let (offset, attempts) = (2, 3);
+    assert_eq!(
+        log.state.dead_letters(GROUP).unwrap(),
+        [DeadLetter { offset, attempts }]
+    );
+}
+
+#[test]
+fn a_session_outlives_its_ttl_while_its_node_runs() {
+    let mut log = TestLog::new(None);
+    let (worker, other) = (log.join(0), log.join(1));
+    log.append(".");
+    let delivery = log.recv(worker, 1)[0];
+    log.run(29 * SECOND);
+    assert!(
+        log.nodes[0]
+            .session_deadline(log.moment(), delivery.claimed)
+            .is_some()
+    );
+    assert_eq!(log.offsets(other, 1), []);
+    log.ack(delivery);
+    log.run(4 * SECOND);
+    assert!(log.state.sessions.is_empty(), "an idle node has no session");
+}
+
+fn the_defaults_survive_an_outage_of_a_minute(mut log: TestLog) {
+    let worker = log.join(0);
+    log.append(".");
+    let mut seconds = Vec::new();
+    for second in 0..70 {
+        for delivery in log.recv(worker, 1) {
+            seconds.push(second);
+            log.retry(delivery);
+        }
+        log.run(SECOND);
+    }
+    assert_eq!(
+        (seconds, log.status().dead_letters),
+        (vec![0, 1, 3, 7, 15, 31, 63], 0)
+    );
+}
+
+fn a_failing_worker_receives_less_work(mut log: TestLog) {
+    let (sick, healthy) = (log.join(0), log.join(1));
+    let mut failed = 0;
+    for _ in 0..100 {
+        log.append(".");
+        for delivery in log.recv(sick, 1) {
+            failed += 1;
+            log.nodes[0].record_outcome(sick.1, delivery.claimed.offset, false);
+            log.retry(delivery);
+        }
+        for _ in 0..10 {
+            log.recv(healthy, 1).into_iter().for_each(|it| log.ack(it));
+            log.run(STEP);
+        }
+    }
+    assert!(failed < 5, "{failed}");
+}
+
+fn a_retry_blocks_only_its_own_key(mut log: TestLog) {
+    let worker = log.join(0);
+    log.append("ab.ab");
+    let first = log.recv(worker, 9);
+    assert_eq!(
+        Vec::from_iter(first.iter().map(|it| it.claimed.offset)),
+        [0, 1, 2]
+    );
+    log.retry(first[0]);
+    log.ack(first[1]);
+    assert_eq!(log.offsets(worker, 9), [(4, 1)]);
+    log.run(SECOND);
+    let again = log.recv(worker, 9);
+    assert_eq!((again.len(), again[0].claimed.offset), (1, 0));
+    log.ack(again[0]);
+    assert_eq!(log.offsets(worker, 9), [(3, 1)]);
+}
+
+#[test]
+fn the_keys_of_a_backlog_are_read_from_its_messages() {
+    let mut log = TestLog::new(None);
+    let max_pending = Some(2);
+    log.configure(ConsumerSettings {
+        max_pending,
+        ..ConsumerSettings::default()
+    });
+    let worker = log.join(0);
+    log.append("abccd.");
+    let mut batches = Vec::new();
+    while log.status().lag > 0 {
+        assert!(log.status().pending <= 2);
+        let batch = log.recv(worker, 9);
+        batches.extend(
+            (!batch.is_empty()).then(|| Vec::from_iter(batch.iter().map(|it| it.claimed.offset))),
+        );
+        batch.into_iter().for_each(|it| log.ack(it));
+        if let Some(chore) = log.state.admission(GROUP) {
+            log.do_chore(chore);
+        }
+    }
+    assert_eq!(batches, [&[0, 1][..], &[2], &[3, 4], &[5]]);
+}
+
+fn a_late_acknowledgement_does_not_free_the_key(mut log: TestLog) {
+    let (slow, second, third) = (log.join(0), log.join(1), log.join(2));
+    log.append("aa");
+    let late = log.recv(slow, 1)[0];
+    log.run(31 * SECOND);
+    let current = log.recv(second, 1)[0];
+    log.ack(late);
+    assert_eq!(log.offsets(third, 1), []);
+    log.retry(current);
+    assert_eq!(log.offsets(third, 1), [(1, 1)]);
+}
+
+fn a_dead_letter_survives_without_later_messages(mut log: TestLog) {
+    log.effects
+        .set_retention(Retention::default().max_messages(1));
+    let max_deliveries = Some(1);
+    log.configure(ConsumerSettings {
+        max_deliveries,
+        ..ConsumerSettings::default()
+    });
+    let worker = log.join(0);
+    log.append("aa.");
+    let first = log.recv(worker, 1)[0];
+    log.retry(first);
+    log.recv(worker, 2).into_iter().for_each(|it| log.ack(it));
+    assert_eq!(context(&log.effects).first_retained(0), 0);
+    let (_, chore) = log.state.uncopied().unwrap();
+    log.do_chore(chore);
+    assert_eq!(context(&log.effects).first_retained(0), 2);
+
+    assert_eq!(
+        log.control(LogControl::RequeueDeadLetters(0..u64::MAX)),
+        Ok(1)
+    );
+    let again = log.recv(worker, 1)[0];
+    assert_eq!((again.claimed.offset, again.attempt), (0, 1));
+    assert_eq!(log.state.copy(0).unwrap().event, log.events[0]);
+    log.ack(again);
+    assert_eq!(log.state.copy(0), None);
+}
+
+fn a_producer_expires_with_its_messages(mut log: TestLog) {
+    log.control(LogControl::Delete).unwrap();
+    log.effects
+        .set_retention(Retention::default().max_messages(1));
+    log.append_once("old", 0).unwrap();
+    log.append_once("retained", 0).unwrap();
+    assert_eq!(log.append_once("old", 0), Ok(Appended::Duplicate(Some(0))));
+    log.effects.advance(3_600 * SECOND);
+    assert_eq!(
+        log.append_once("retained", 0),
+        Ok(Appended::Duplicate(Some(1)))
+    );
+    assert_eq!(log.append_once("old", 1), Err(LogRefusal::ProducerExpired));
+    assert_eq!(Vec::from_iter(log.state.producers()), [("retained", 1)]);
+}
+
+const RULES: [MutantTest<TestLog>; 12] = [
+    (
+        Mutant::CancelledDeliveryKept,
+        a_cancelled_request_returns_its_messages,
+    ),
+    (
+        Mutant::UnreceivedDeliveryCounted,
+        a_cancelled_request_returns_its_messages,
+    ),
+    (Mutant::ShutdownCountsAttempt, a_shutdown_counts_no_attempt),
+    (
+        Mutant::DeliveryOutlivesSession,
+        only_the_message_that_crashes_workers_dies,
+    ),
+    (
+        Mutant::SuspectsDeliveredTogether,
+        only_the_message_that_crashes_workers_dies,
+    ),
+    (
+        Mutant::RetryWithoutBackoff,
+        the_defaults_survive_an_outage_of_a_minute,
+    ),
+    (
+        Mutant::FailingWorkerNotSlowed,
+        a_failing_worker_receives_less_work,
+    ),
+    (Mutant::KeyOrderIgnored, a_retry_blocks_only_its_own_key),
+    (
+        Mutant::LateAckReleasesKey,
+        a_late_acknowledgement_does_not_free_the_key,
+    ),
+    (
+        Mutant::DeadLetterHoldsLog,
+        a_dead_letter_survives_without_later_messages,
+    ),
+    (
+        Mutant::DeadLetterNotHeld,
+        a_dead_letter_survives_without_later_messages,
+    ),
+    (
+        Mutant::RetainedProducerExpires,
+        a_producer_expires_with_its_messages,
+    ),
+];
+
+#[test]
+fn all_rules_hold() {
+    for (_, test) in RULES {
+        test(TestLog::new(None));
+    }
+}
+
+#[test]
+fn deliberate_bugs_are_detected() {
+    assert_noticed(&RULES, |mutant| TestLog::new(Some(mutant)));
+}

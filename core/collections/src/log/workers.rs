@@ -1,0 +1,506 @@
+//! The state machine of the consumers that one node runs for one log.
+//!
+//! The client has at most one command in flight. That command renews the node's
+//! [session](crate::sessions), returns deliveries and claims messages for all waiting consumers.
+//! Acknowledgements and retries do not pass through the client.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use smalti_base::backoff::Backoff;
+use smalti_base::id::PeerId;
+use smalti_base::mutant;
+use smalti_base::time::{Duration, Instant};
+use smalti_consensus::Config;
+
+use super::commands::{
+    ClaimRequest, Claimed, ConsumerId, Grant, Queue, Release, UpdateId, WorkerCommand,
+    WorkerOperation, WorkerReply,
+};
+use super::state::LogState;
+use crate::sessions::{Moment, Renewal, SessionKeeper};
+
+/// The TTL of a session. Other nodes expire the session of a crashed node after 12.5 s.
+const SESSION_TTL: Duration = Duration::from_secs(10);
+
+/// The time for which a consumer keeps its messages after the application has stopped waiting.
+///
+/// A loop that cancels `recv` on each tick would otherwise never receive a message. An application
+/// that drops its consumer and then shuts down would otherwise be charged an attempt.
+const GRACE: Duration = Duration::from_millis(250);
+
+/// The time for which a consumer with consecutive failures leaves a message to the others.
+const HANDICAP: Backoff = Backoff::exponential(Duration::from_millis(20), Duration::from_secs(5));
+
+/// The maximum number of messages that one command claims, which bounds the size of its reply.
+const CLAIMS_MAX: u32 = 8_192;
+
+/// A message that a consumer has claimed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Granted {
+    /// The delivery.
+    pub claimed: Claimed,
+    /// The number of deliveries of the message, including this one.
+    pub attempt: u32,
+    /// The earliest time at which the delivery can time out.
+    pub deadline: Instant,
+    /// The time by which an extension postpones the deadline.
+    pub ack_timeout: Duration,
+}
+
+/// The reason why a consumer's wait ends without a message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WorkerFailure<E> {
+    /// The consumer group has skipped this many messages.
+    Missed(u64),
+    /// The consumer group does not exist.
+    UnknownGroup,
+    /// An error that the driver has reported.
+    Driver(E),
+}
+
+#[derive(Debug)]
+struct LocalConsumer<E> {
+    group: Arc<str>,
+    queue: Queue,
+    /// The number of messages for which the application waits, and its position in the line.
+    wanted: Option<(u32, u64)>,
+    /// The time at which the unreceived messages return, unless the application waits again.
+    returns_at: Option<Instant>,
+    /// Whether the application has dropped the consumer and all of its deliveries.
+    is_dropped: bool,
+    /// The messages that the application has not received yet.
+    granted: VecDeque<Granted>,
+    failure: Option<WorkerFailure<E>>,
+    /// The number of different messages that have failed in a row, and the offset of the last one.
+    failures: (u32, Option<u64>),
+    /// The end of the current handicap.
+    eligible_at: Option<Instant>,
+}
+
+/// The consumers of one log on one node. `E` is the type of the driver's errors.
+#[derive(Debug)]
+pub struct WorkerClient<E> {
+    config: Config,
+    session: SessionKeeper,
+    /// The opening of the session, until an update has succeeded.
+    opens: Option<(PeerId, u64)>,
+    consumers: BTreeMap<ConsumerId, LocalConsumer<E>>,
+    /// The source of consumer ids and of positions in the line.
+    counter: u64,
+    releases: Vec<Release>,
+    /// The update in flight, with the time at which it was sent.
+    in_flight: Option<(Moment, Renewal, Vec<Release>, Vec<ClaimRequest>)>,
+    is_expiring: bool,
+    /// The error for all further requests, once the node has begun to shut down.
+    stopping: Option<E>,
+    is_closed: bool,
+    woken: Vec<ConsumerId>,
+}
+
+impl<E: Clone> WorkerClient<E> {
+    /// Creates a client, whose session identifiers are derived from `random`.
+    #[must_use]
+    pub fn new(config: Config, local: PeerId, random: u64) -> Self {
+        Self {
+            config,
+            session: SessionKeeper::new(local, SESSION_TTL, random),
+            opens: None,
+            consumers: BTreeMap::new(),
+            counter: 0,
+            releases: Vec::new(),
+            in_flight: None,
+            is_expiring: false,
+            stopping: None,
+            is_closed: false,
+            woken: Vec::new(),
+        }
+    }
+
+    // ---- The application ----
+
+    /// Adds a member of the consumer group `group`.
+    pub fn add(&mut self, group: Arc<str>, queue: Queue) -> ConsumerId {
+        self.counter += 1;
+        let consumer = LocalConsumer {
+            group,
+            queue,
+            wanted: None,
+            returns_at: None,
+            is_dropped: false,
+            granted: VecDeque::new(),
+            failure: None,
+            failures: (0, None),
+            eligible_at: None,
+        };
+        self.consumers.insert(self.counter, consumer);
+        self.counter
+    }
+
+    /// Records that the application waits for up to `limit` messages.
+    pub fn request(&mut self, id: ConsumerId, limit: u32) {
+        self.counter += 1;
+        if let Some(consumer) = self.consumers.get_mut(&id) {
+            let position = consumer
+                .wanted
+                .map_or(self.counter, |(_, position)| position);
+            (consumer.wanted, consumer.returns_at) = (Some((limit, position)), None);
+        }
+    }
+
+    /// Records that the application has stopped waiting before it received a message.
+    pub fn cancel(&mut self, now: Instant, id: ConsumerId) {
+        if let Some(consumer) = self.consumers.get_mut(&id) {
+            consumer.returns_at = Some(now + GRACE);
+        }
+    }
+
+    /// Returns the messages that the application may receive next, or why there are none.
+    ///
+    /// # Errors
+    /// Returns each failure once, and fails permanently once the node shuts down.
+    pub fn granted(
+        &mut self,
+        now: Instant,
+        id: ConsumerId,
+    ) -> Result<Vec<Granted>, WorkerFailure<E>> {
+        if let Some(error) = &self.stopping {
+            return Err(WorkerFailure::Driver(error.clone()));
+        }
+        let Some(consumer) = self.consumers.get_mut(&id) else {
+            return Ok(Vec::new());
+        };
+        // Another member may already have processed an expired message and its successors.
+        let is_current = |it: &Granted| Some(it.claimed.update.session) == self.session.current;
+        consumer
+            .granted
+            .retain(|it| is_current(it) && now < it.deadline);
+        let limit = consumer.wanted.map_or(0, |(limit, _)| limit as usize);
+        match consumer.failure.take_if(|_| consumer.granted.is_empty()) {
+            Some(failure) => {
+                consumer.wanted = None;
+                Err(failure)
+            }
+            None => Ok(consumer.granted.iter().take(limit).copied().collect()),
+        }
+    }
+
+    /// Records that the application has received the first `count` granted messages, which ends its
+    /// wait.
+    pub fn received(&mut self, now: Instant, id: ConsumerId, count: usize) {
+        if let Some(consumer) = self.consumers.get_mut(&id) {
+            consumer.granted.drain(..count.min(consumer.granted.len()));
+            consumer.wanted = None;
+            consumer.returns_at = (!consumer.granted.is_empty()).then_some(now + GRACE);
+        }
+    }
+
+    /// Records whether the application has processed the message at `offset`.
+    pub fn record_outcome(&mut self, id: ConsumerId, offset: u64, has_succeeded: bool) {
+        if let Some(LocalConsumer { failures, .. }) = self.consumers.get_mut(&id) {
+            // The retries of a single message do not show that the worker is at fault.
+            let count = failures
+                .0
+                .saturating_add((failures.1 != Some(offset)).into());
+            *failures = if has_succeeded {
+                (0, None)
+            } else {
+                (count, Some(offset))
+            };
+        }
+    }
+
+    /// Returns the unreceived messages of a consumer that the application has dropped.
+    pub fn stop(&mut self, now: Instant, id: ConsumerId) {
+        if let Some(consumer) = self.consumers.get_mut(&id) {
+            (consumer.wanted, consumer.returns_at) = (None, Some(now));
+        }
+    }
+
+    /// Removes a stopped consumer, of which the application has dropped all deliveries too.
+    pub fn remove(&mut self, now: Instant, id: ConsumerId) {
+        self.return_unreceived(id);
+        if let Some(consumer) = self.consumers.get_mut(&id) {
+            (consumer.is_dropped, consumer.returns_at) = (true, Some(now + GRACE));
+        }
+    }
+
+    /// Returns the time until which no other member can receive the message of `claimed` because of
+    /// this node's session, or `None` if that time has passed.
+    #[must_use]
+    pub fn session_deadline(&self, now: Moment, claimed: Claimed) -> Option<Instant> {
+        let is_current = self.session.current == Some(claimed.update.session) && !self.is_closed;
+        let deadline = self.session.deadline;
+        (is_current && !now.has_reached(deadline)).then_some(deadline.monotonic)
+    }
+
+    // ---- The driver ----
+
+    /// Stops claiming messages, because the node has begun to shut down. Requests fail with `error`.
+    pub fn drain(&mut self, now: Instant, error: E) {
+        self.stopping.get_or_insert(error);
+        for id in Vec::from_iter(self.consumers.keys().copied()) {
+            self.stop(now, id);
+            self.woken.push(id);
+        }
+    }
+
+    /// Ends all deliveries without counting them, and makes one attempt to remove the session.
+    pub fn close(&mut self, now: Instant, error: E) {
+        self.drain(now, error);
+        self.is_closed = true;
+        self.session.skip_delay();
+    }
+
+    /// Returns all messages that the application has not received. In another generation, their
+    /// offsets may denote other messages.
+    pub fn discard_granted(&mut self) {
+        for id in Vec::from_iter(self.consumers.keys().copied()) {
+            self.return_unreceived(id);
+        }
+    }
+
+    /// Returns whether the client has no session, and has closed or has no consumers.
+    #[must_use]
+    pub fn is_finished(&self) -> bool {
+        self.session.current.is_none() && (self.is_closed || self.consumers.is_empty())
+    }
+
+    /// Returns the consumers that have new messages or a failure.
+    pub fn take_woken(&mut self) -> Vec<ConsumerId> {
+        std::mem::take(&mut self.woken)
+    }
+
+    /// Returns the consumer groups that have a waiting consumer, but no deliverable message.
+    pub fn starved<'a>(
+        &'a self,
+        state: &'a LogState,
+        end: u64,
+    ) -> impl Iterator<Item = &'a Arc<str>> {
+        let waiting = self.consumers.values().filter(|it| it.is_waiting());
+        let waiting = waiting.filter(|it| it.queue == Queue::Messages);
+        let is_starved = move |name: &&Arc<str>| {
+            state.available((name, Queue::Messages), self.session.current, end) == Some(0)
+        };
+        waiting.map(|it| &it.group).filter(is_starved)
+    }
+
+    /// Ends the wait of the consumers of `group` with `failure`.
+    pub fn fail(&mut self, group: &str, failure: &WorkerFailure<E>) {
+        let waiting = self.consumers.iter_mut().filter(|(_, it)| it.is_waiting());
+        for (id, consumer) in waiting.filter(|(_, it)| *it.group == *group) {
+            consumer.failure = Some(failure.clone());
+            self.woken.push(*id);
+        }
+    }
+
+    /// Reads the local replica, whose next offset is `end`, and returns the next command. Its result
+    /// must be passed to [`completed`](Self::completed). `is_online` is whether the
+    /// replica is current.
+    pub fn poll_command(
+        &mut self,
+        now: Moment,
+        (state, end): (&LogState, u64),
+        is_online: bool,
+    ) -> Option<WorkerCommand> {
+        // No node can renew its session without a quorum, so that time does not count.
+        let sessions = state.sessions.iter().filter(|_| is_online);
+        self.session.observe(now.monotonic, sessions);
+        self.end_grace_periods(now.monotonic);
+        if self.session.current.is_none() {
+            self.releases.clear();
+        }
+        let is_busy = self.in_flight.is_some() || self.is_expiring;
+        if is_busy || self.is_finished() || !self.session.may_update(now.monotonic) {
+            return None;
+        }
+        let must_renew = self.session.must_renew(now) || self.is_closed;
+        if !must_renew && let expired @ [_, ..] = &*self.session.take_expired(now.monotonic, true) {
+            self.is_expiring = true;
+            return Some(WorkerCommand(WorkerOperation::Expire(expired.to_vec())));
+        }
+        let requests = self.next_requests(now.monotonic, state, end);
+        if !must_renew && requests.is_empty() && self.releases.is_empty() {
+            return None;
+        }
+        let mut renewal = self.session.next_renewal(self.is_closed);
+        // An opening update whose outcome is unknown may have claimed messages. Only an update of
+        // the same session can return them without counting an attempt.
+        self.opens = renewal.opens.or(self.opens);
+        renewal.opens = self.opens;
+        let releases = std::mem::take(&mut self.releases);
+        self.in_flight = Some((now, renewal, releases.clone(), requests.clone()));
+        Some(WorkerCommand(WorkerOperation::Update(
+            renewal, releases, requests,
+        )))
+    }
+
+    /// Returns the next time at which the client must be polled.
+    #[must_use]
+    pub fn poll_timeout(&self, now: Instant) -> Option<Instant> {
+        let times = self
+            .consumers
+            .values()
+            .flat_map(|it| [it.returns_at, it.eligible_at]);
+        let times = times.chain([self.session.poll_timeout(now)]).flatten();
+        times.filter(|at| *at > now).min()
+    }
+
+    /// Handles the result of the last command. After an error, the command may have been applied.
+    pub fn completed(&mut self, now: Instant, result: Result<WorkerReply, E>) {
+        self.is_expiring = false;
+        let Some((sent, renewal, releases, requests)) = self.in_flight.take() else {
+            return;
+        };
+        let reply = match result {
+            Ok(reply) => reply,
+            Err(error) => {
+                self.releases.splice(..0, releases);
+                if !requests.is_empty() {
+                    self.releases.push(Release::Unanswered(renewal.sequence));
+                }
+                for request in &requests {
+                    self.fail(&request.group, &WorkerFailure::Driver(error.clone()));
+                }
+                if renewal.closes {
+                    self.session.end();
+                }
+                return self.session.failed(now);
+            }
+        };
+        self.opens = None;
+        match reply.is_open {
+            true => self.session.renewed(sent),
+            false => self.session.end(),
+        }
+        let Renewal {
+            session, sequence, ..
+        } = renewal;
+        for (request, grant) in requests.iter().zip(reply.grants) {
+            self.add_grant(
+                now,
+                request,
+                grant,
+                (UpdateId { session, sequence }, sent.monotonic),
+            );
+        }
+    }
+
+    fn add_grant(
+        &mut self,
+        now: Instant,
+        request: &ClaimRequest,
+        grant: Grant,
+        (update, sent): (UpdateId, Instant),
+    ) {
+        let Some(consumer) = self.consumers.get_mut(&request.consumer) else {
+            return;
+        };
+        match grant {
+            Grant::Messages(messages, ack_timeout) => {
+                let granted = messages.into_iter().map(|(offset, attempt)| Granted {
+                    claimed: Claimed { offset, update },
+                    attempt,
+                    deadline: sent + ack_timeout,
+                    ack_timeout,
+                });
+                consumer.granted.extend(granted);
+            }
+            Grant::Missed(messages) => consumer.failure = Some(WorkerFailure::Missed(messages)),
+            Grant::UnknownGroup => consumer.failure = Some(WorkerFailure::UnknownGroup),
+        }
+        self.woken.push(request.consumer);
+        if consumer.is_dropped {
+            self.return_unreceived(request.consumer);
+        } else if consumer.wanted.is_none() {
+            consumer.returns_at.get_or_insert(now);
+        }
+    }
+
+    fn return_unreceived(&mut self, id: ConsumerId) {
+        if let Some(consumer) = self.consumers.get_mut(&id)
+            && !consumer.granted.is_empty()
+            && !mutant!(self.config, CancelledDeliveryKept)
+        {
+            let deliveries = consumer.granted.drain(..).map(|it| it.claimed).collect();
+            (self.releases).push(Release::Unreceived(consumer.group.clone(), deliveries));
+        }
+    }
+
+    /// Returns the messages for which the application no longer waits.
+    fn end_grace_periods(&mut self, now: Instant) {
+        let due = self
+            .consumers
+            .iter()
+            .filter(|(_, it)| it.returns_at.is_some_and(|at| at <= now));
+        for id in Vec::from_iter(due.map(|(id, _)| *id)) {
+            self.return_unreceived(id);
+            let mut requests = self.in_flight.iter().flat_map(|(.., requests)| requests);
+            let is_claiming = requests.any(|request| request.consumer == id);
+            let Some(consumer) = self.consumers.get_mut(&id) else {
+                continue;
+            };
+            (consumer.wanted, consumer.eligible_at) = (None, None);
+            if !consumer.is_dropped {
+                consumer.returns_at = None;
+            } else if !is_claiming {
+                self.consumers.remove(&id);
+                // The end of the session returns the deliveries without counting them.
+                let release = self.stopping.is_none().then_some(Release::Abandoned(id));
+                self.releases.extend(release);
+            }
+        }
+    }
+
+    /// Returns the requests of the consumers that have waited longest. Claiming is a write, so
+    /// together they request no more messages than the local replica shows.
+    fn next_requests(&mut self, now: Instant, state: &LogState, end: u64) -> Vec<ClaimRequest> {
+        let waiting = self.consumers.iter_mut().filter(|(_, it)| it.is_waiting());
+        let mut waiting: Vec<_> = waiting.collect();
+        waiting.sort_by_key(|(_, consumer)| consumer.wanted.map(|(_, position)| position));
+        let (mut requests, mut total) = (Vec::new(), 0);
+        let mut requested: BTreeMap<(Arc<str>, Queue), u64> = BTreeMap::new();
+        for (id, consumer) in waiting {
+            let (group, queue) = (consumer.group.clone(), consumer.queue);
+            let requested = requested.entry((group.clone(), queue)).or_default();
+            // A claim reports that the consumer group does not exist.
+            let available = state.available((&group, queue), self.session.current, end);
+            if available.is_some_and(|available| available <= *requested) || total >= CLAIMS_MAX {
+                consumer.eligible_at = None;
+                continue;
+            }
+            let mut limit = consumer.wanted.map_or(0, |(limit, _)| limit);
+            // Liveness: a worker that fails fast is always idle, and would otherwise take most
+            // messages and use up their attempts.
+            if let Some(failures) = consumer.failures.0.checked_sub(1)
+                && !mutant!(self.config, FailingWorkerNotSlowed)
+            {
+                if now
+                    < *consumer
+                        .eligible_at
+                        .get_or_insert(now + HANDICAP.nth(failures))
+                {
+                    continue;
+                }
+                limit = (limit >> failures.min(31)).max(1);
+            }
+            consumer.eligible_at = None;
+            *requested += u64::from(limit);
+            total += limit;
+            let consumer = *id;
+            requests.push(ClaimRequest {
+                consumer,
+                group,
+                queue,
+                limit,
+            });
+        }
+        requests
+    }
+}
+
+impl<E> LocalConsumer<E> {
+    fn is_waiting(&self) -> bool {
+        self.wanted.is_some() && self.granted.is_empty() && self.failure.is_none()
+    }
+}

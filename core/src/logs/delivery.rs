@@ -1,0 +1,283 @@
+//! A message that a worker has received, and the commands that end its delivery.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use smalti_base::time::{Duration, Instant, WallTime};
+use smalti_collections::log::{Granted, LogControl, LogRefusal};
+
+use super::error::LogError;
+use super::workers::ConsumerGuard;
+use crate::buggify::BuggifyPoint;
+use crate::groups::{CommandError, Generation};
+
+/// The time after which an acknowledgement that a simulation has dropped fails. Another member can
+/// claim the message in the meantime.
+const LOST_ACK_DELAY: Duration = Duration::from_millis(500);
+
+/// A message that a consumer group has delivered.
+///
+/// If the delivery is dropped without [`ack`](Self::ack), the message is delivered again after the
+/// [timeout](super::ConsumerGroupBuilder::with_ack_timeout), or as soon as its consumer and the
+/// consumer's other deliveries have been dropped too.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(mut worker: smalti::logs::GroupConsumer<String>)
+/// #     -> Result<(), smalti::Error> {
+/// let delivery = worker.recv().await?;
+/// match std::fs::remove_file(&delivery.message) {
+///     Ok(()) => delivery.ack().await?,
+///     Err(_) => delivery.retry().await?,
+/// }
+/// # Ok(()) }
+/// ```
+#[must_use = "the message is delivered again unless it is acknowledged"]
+pub struct LogDelivery<T> {
+    /// The message.
+    pub message: T,
+    /// The offset of the message.
+    pub offset: u64,
+    /// The number of deliveries of the message, including this one.
+    pub attempt: u32,
+    /// The leader's wall-clock time when the message was appended.
+    pub timestamp: WallTime,
+    pub(super) state: Arc<DeliveryState>,
+}
+
+/// The part of a delivery that does not depend on the message type.
+pub(super) struct DeliveryState {
+    pub(super) consumer: Arc<ConsumerGuard>,
+    pub(super) granted: Granted,
+    pub(super) generation: Option<Generation>,
+    /// The earliest time at which the delivery can time out, in nanoseconds.
+    deadline: AtomicU64,
+    /// Whether the application has acknowledged the message or requested a retry.
+    is_decided: AtomicBool,
+}
+
+impl<T> LogDelivery<T> {
+    /// Acknowledges the message, so that it is not delivered again.
+    ///
+    /// An acknowledgement after the timeout also counts, but another member may already have
+    /// received the message. If the consumer group was deleted and created again, the
+    /// acknowledgement applies to the new consumer group.
+    ///
+    /// # Errors
+    /// - [`LogError::Command`] if no quorum commits the acknowledgement in time.
+    /// - [`LogRefusal::UnknownConsumerGroup`] if the consumer group has been deleted.
+    /// - [`LogRefusal::DeliveryEnded`] if the log has changed its generation since the delivery.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(delivery: smalti::logs::LogDelivery<String>)
+    /// #     -> Result<(), smalti::Error> {
+    /// println!("processed {}", delivery.message);
+    /// delivery.ack().await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn ack(&self) -> impl Future<Output = Result<(), LogError>> + Send + use<T> {
+        self.state.decide(true);
+        (self.state.clone()).send(LogControl::Acknowledge(vec![self.state.granted.claimed]))
+    }
+
+    /// Ends this delivery, so that the message is delivered again after a backoff. After the last
+    /// delivery, the message becomes a dead letter instead.
+    ///
+    /// The backoff starts at 1 s, and doubles with each attempt up to 60 s. A worker that retries
+    /// different messages in a row receives fewer messages until it acknowledges one.
+    ///
+    /// # Errors
+    /// [`LogRefusal::DeliveryEnded`] if the delivery has timed out, and otherwise the same errors
+    /// as [`ack`](Self::ack).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(delivery: smalti::logs::LogDelivery<String>)
+    /// #     -> Result<(), smalti::Error> {
+    /// if std::fs::remove_file(&delivery.message).is_err() {
+    ///     delivery.retry().await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub fn retry(&self) -> impl Future<Output = Result<(), LogError>> + Send + use<T> {
+        self.state.decide(false);
+        (self.state.clone()).send(LogControl::Retry(self.state.granted.claimed, None))
+    }
+
+    /// Ends this delivery like [`retry`](Self::retry), with `delay` instead of the backoff.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`retry`](Self::retry).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(delivery: smalti::logs::LogDelivery<String>)
+    /// #     -> Result<(), smalti::Error> {
+    /// // The mail server has asked for a pause.
+    /// delivery.retry_after(std::time::Duration::from_secs(120)).await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn retry_after(
+        &self,
+        delay: Duration,
+    ) -> impl Future<Output = Result<(), LogError>> + Send + use<T> {
+        self.state.decide(false);
+        (self.state.clone()).send(LogControl::Retry(self.state.granted.claimed, Some(delay)))
+    }
+
+    /// Restarts the timeout of this delivery.
+    ///
+    /// # Errors
+    /// [`LogRefusal::DeliveryEnded`] if the delivery has timed out, and otherwise the same errors
+    /// as [`ack`](Self::ack).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(delivery: smalti::logs::LogDelivery<String>)
+    /// #     -> Result<(), smalti::Error> {
+    /// for line in delivery.message.lines() {
+    ///     println!("processing {line}");
+    ///     delivery.extend().await?;
+    /// }
+    /// delivery.ack().await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn extend(&self) -> impl Future<Output = Result<(), LogError>> + Send + use<T> {
+        let state = self.state.clone();
+        async move {
+            let deadline = state.consumer.workers.runtime.now() + state.granted.ack_timeout;
+            state
+                .clone()
+                .send(LogControl::Extend(state.granted.claimed))
+                .await?;
+            state
+                .deadline
+                .fetch_max(deadline.as_nanos(), Ordering::Relaxed);
+            Ok(())
+        }
+    }
+
+    /// Returns whether the consumer group may have delivered the message to another worker.
+    ///
+    /// That is the case after the timeout, if this node has been unable to reach a quorum for 10 s,
+    /// and when this node shuts down. The result is meaningful only until the delivery is
+    /// acknowledged or retried.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(delivery: smalti::logs::LogDelivery<String>) {
+    /// for line in delivery.message.lines().take_while(|_| !delivery.is_expired()) {
+    ///     println!("processing {line}");
+    /// }
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn is_expired(&self) -> bool {
+        self.state.valid_until().is_none()
+    }
+
+    /// Waits until the delivery [has expired](Self::is_expired).
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn send_mail(_: &str) {}
+    /// # async fn example(delivery: smalti::logs::LogDelivery<String>)
+    /// #     -> Result<(), smalti::Error> {
+    /// smalti::select! {
+    ///     () = delivery.expired() => eprintln!("another worker takes over"),
+    ///     () = send_mail(&delivery.message) => delivery.ack().await?,
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub fn expired(&self) -> impl Future<Output = ()> + Send + use<T> {
+        let state = self.state.clone();
+        async move {
+            let workers = &state.consumer.workers;
+            let mut session = workers.session.subscribe();
+            while let Some(until) = state.valid_until() {
+                crate::select! {
+                    _ = session.changed() => {},
+                    () = workers.runtime.sleep_until(until, "end of a delivery") => {},
+                }
+            }
+        }
+    }
+}
+
+impl DeliveryState {
+    pub(super) fn new(
+        consumer: Arc<ConsumerGuard>,
+        granted: Granted,
+        generation: Option<Generation>,
+    ) -> Self {
+        Self {
+            consumer,
+            granted,
+            generation,
+            deadline: AtomicU64::new(granted.deadline.as_nanos()),
+            is_decided: AtomicBool::new(false),
+        }
+    }
+
+    /// Records whether the application has processed the message.
+    pub(super) fn decide(&self, has_succeeded: bool) {
+        self.is_decided.store(true, Ordering::Relaxed);
+        (self.consumer).record_outcome(self.granted.claimed.offset, has_succeeded);
+    }
+
+    /// In another generation, the offset may belong to a different message.
+    fn is_of_current_generation(&self) -> bool {
+        let current = self.consumer.log.group.status().generation;
+        current.is_none() || current == self.generation
+    }
+
+    /// Returns the time until which no other worker can receive the message, unless it has passed.
+    fn valid_until(&self) -> Option<Instant> {
+        let (workers, claimed) = (&self.consumer.workers, self.granted.claimed);
+        let now = workers.now();
+        let session = workers.lock().client.session_deadline(now, claimed)?;
+        let deadline = Instant::from_nanos(self.deadline.load(Ordering::Relaxed));
+        (now.monotonic < deadline && self.is_of_current_generation())
+            .then_some(session.min(deadline))
+    }
+
+    pub(super) async fn send(self: Arc<Self>, control: LogControl) -> Result<(), LogError> {
+        let ConsumerGuard {
+            log, name, workers, ..
+        } = &*self.consumer;
+        if !self.is_of_current_generation() {
+            return Err(LogRefusal::DeliveryEnded.into());
+        }
+        if matches!(control, LogControl::Acknowledge(_)) && BuggifyPoint::Redelivery.fires() {
+            let retry = LogControl::Retry(self.granted.claimed, Some(Duration::ZERO));
+            // If this fails, the delivery has already ended or will time out as usual.
+            let _ = log.control(name, retry).await;
+            let until = workers.runtime.now() + LOST_ACK_DELAY;
+            workers.runtime.sleep_until(until, "lost ack").await;
+            return Err(CommandError::<()>::Unknown.into());
+        }
+        log.control(name, control).await.map(drop)
+    }
+}
+
+impl Drop for DeliveryState {
+    fn drop(&mut self) {
+        if !*self.is_decided.get_mut() {
+            self.decide(false);
+        }
+    }
+}
+
+impl<T> fmt::Debug for LogDelivery<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LogDelivery")
+            .field("offset", &self.offset)
+            .field("attempt", &self.attempt)
+            .finish_non_exhaustive()
+    }
+}

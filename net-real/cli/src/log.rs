@@ -1,0 +1,104 @@
+//! `smalti log`, whose commands either print data or change a log like `smalti group`.
+
+use std::ops::Range;
+
+use clap::{Args, Subcommand};
+
+use crate::args::{ObserverArguments, OperatorArguments};
+use crate::data::log::{LogArguments, MessageSelection};
+use crate::group::{Action, RetentionChange, parse_offsets};
+use crate::{Failure, data, group};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum LogCommand {
+    /// Print the messages of a log as JSON lines
+    ///
+    /// The command does not join the log, and has no effect on its consumer groups.
+    ///
+    /// Example: smalti log read orders --last 10 --follow
+    Read {
+        #[command(flatten)]
+        arguments: LogArguments,
+
+        #[command(flatten)]
+        selection: MessageSelection,
+    },
+    /// Show or change the retention limits of a log
+    ///
+    /// Without a limit, the command prints the current limits. Limits that are not given keep their
+    /// values. The command also works if the disks are full.
+    ///
+    /// Example: smalti log retention orders --max-bytes 10GiB --max-age 7d
+    Retention {
+        #[command(flatten)]
+        arguments: OperatorArguments,
+
+        #[command(flatten)]
+        change: RetentionChange,
+    },
+    /// Print the dead letters of a log as JSON lines
+    ///
+    /// Example: smalti log dead-letters orders
+    DeadLetters {
+        #[command(flatten)]
+        arguments: LogArguments,
+
+        /// Print only the dead letters of this consumer group
+        consumer_group: Option<String>,
+    },
+    /// Deliver dead letters to the workers again
+    ///
+    /// Each message starts again with its first attempt.
+    ///
+    /// Example: smalti log requeue orders billing all
+    Requeue(DeadLetterSelection),
+    /// Delete dead letters
+    ///
+    /// Example: smalti log drop orders billing 17
+    Drop(DeadLetterSelection),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct DeadLetterSelection {
+    #[command(flatten)]
+    arguments: OperatorArguments,
+
+    /// The name of the consumer group
+    consumer_group: String,
+
+    /// `all`, an offset, or a range such as 17..20, which excludes its end
+    #[arg(value_parser = parse_offsets)]
+    offsets: Range<u64>,
+}
+
+impl LogCommand {
+    pub(crate) const fn observer(&self) -> &ObserverArguments {
+        match self {
+            Self::Read { arguments, .. } | Self::DeadLetters { arguments, .. } => {
+                &arguments.observer
+            }
+            Self::Retention { arguments, .. } => &arguments.observer,
+            Self::Requeue(it) | Self::Drop(it) => &it.arguments.observer,
+        }
+    }
+
+    /// Runs the command, and returns whether it completed.
+    pub(crate) async fn run(self) -> Result<bool, Failure> {
+        let change = match self {
+            Self::Read {
+                arguments,
+                selection,
+            } => return data::log::read(arguments, selection).await,
+            Self::DeadLetters {
+                arguments,
+                consumer_group,
+            } => {
+                return data::log::dead_letters(arguments, consumer_group).await;
+            }
+            Self::Retention { arguments, change } => (arguments, Action::Retention(change)),
+            Self::Requeue(it) => (it.arguments, Action::Requeue(it.consumer_group, it.offsets)),
+            Self::Drop(it) => (it.arguments, Action::Drop(it.consumer_group, it.offsets)),
+        };
+        group::run(change).await
+    }
+}

@@ -1,0 +1,112 @@
+//! `smalti log`, and the logs in `smalti inspect`.
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use smalti::collections::Map;
+use smalti::logs::{Log, Retention};
+use smalti::{Network, SecretKey};
+
+use crate::authorization::{OPERATOR, node};
+use crate::command::bounded;
+use crate::data::{command, fails, output};
+
+/// Starts a node whose log `orders` has the messages `a` to `d`.
+async fn start() -> (Network, Log<String>) {
+    let node = node().with_operators([SecretKey::from(OPERATOR).peer_id()]);
+    let node = node.build().await.unwrap();
+    let log = Log::builder(&node, "orders").open().await.unwrap();
+    for message in ["a", "b", "c", "d"] {
+        log.with_key(message)
+            .append(message.to_owned())
+            .await
+            .unwrap();
+    }
+    (node, log)
+}
+
+/// Runs a command as an operator, and returns its output.
+async fn operate(node: &Network, arguments: &str) -> String {
+    output(
+        node,
+        &format!("log {arguments} --yes --operator-key {OPERATOR}"),
+    )
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_log_is_read_and_its_retention_is_changed() {
+    let (node, log) = start().await;
+    let last_two = "{\"offset\":2,\"value\":\"c\"}\n{\"offset\":3,\"value\":\"d\"}\n";
+    assert_eq!(output(&node, "log read orders --last 2").await, last_two);
+    let second = output(&node, "log read orders --from 1 --count 1").await;
+    assert_eq!(second, "{\"offset\":1,\"value\":\"b\"}\n");
+    fails(&node, "log read orders --from 9", "only the offsets 0..4").await;
+    fails(&node, "get orders", "is a log; use `smalti log read`").await;
+    let _map = Map::<u8, u8>::builder(&node, "stock")
+        .online_writer()
+        .await
+        .unwrap();
+    fails(&node, "log read stock", "is a collection").await;
+
+    operate(&node, "retention orders --max-bytes 1GiB").await;
+    operate(&node, "retention orders --max-messages 2").await;
+    assert_eq!(
+        log.retention(),
+        Retention::default().max_bytes(1 << 30).max_messages(2)
+    );
+    let limits = operate(&node, "retention orders").await;
+    assert!(limits.starts_with("max-messages: 2, max-bytes: 1073741824, max-age: unlimited"));
+    bounded(async { while log.offsets().await.unwrap() != (2..4) {} }).await;
+    assert_eq!(output(&node, "log read orders --from 0").await, last_two);
+    fails(
+        &node,
+        "log retention orders --max-messages 1 --yes",
+        "operator",
+    )
+    .await;
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dead_letters_are_shown_requeued_and_dropped() {
+    let (node, log) = start().await;
+    let mut worker = log
+        .consumer_group("billing")
+        .with_max_deliveries(1)
+        .join()
+        .await
+        .unwrap();
+    for _ in 0..3 {
+        worker.recv().await.unwrap().retry().await.unwrap();
+    }
+    let inspected = command(&node, "inspect").output().await.unwrap();
+    let text = String::from_utf8(inspected.stdout).unwrap();
+    let row = text
+        .lines()
+        .find(|line| line.starts_with("orders") && line.contains("billing"));
+    let cells = Vec::from_iter(row.unwrap().split_whitespace());
+    assert_eq!(
+        [&cells[1..3], &cells[4..]].concat(),
+        ["0", "4", "0", "billing", "1", "3"]
+    );
+    assert!(
+        text.contains("consumer group billing has dead letters (3)"),
+        "{text}"
+    );
+    let listed = output(&node, "log dead-letters orders billing").await;
+    let first = r#"{"consumer_group":"billing","offset":0,"attempts":1,"value":"a"}"#;
+    assert_eq!(
+        (listed.lines().next(), listed.lines().count()),
+        (Some(first), 3)
+    );
+
+    operate(&node, "drop orders billing 0..2").await;
+    operate(&node, "requeue orders billing all").await;
+    assert_eq!(output(&node, "log dead-letters orders").await, "");
+    let mut messages =
+        [worker.recv().await.unwrap(), worker.recv().await.unwrap()].map(|it| it.message);
+    messages.sort();
+    assert_eq!(messages, ["c", "d"]);
+    let unknown = format!("log drop orders mail all --operator-key {OPERATOR}");
+    fails(&node, &unknown, "has no consumer group 'mail'").await;
+    node.shutdown().await;
+}

@@ -1,0 +1,230 @@
+//! The workers of the log's consumer group, with long jobs, a sick server and a failing dependency.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::ops::Range;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use smalti_core::logs::{ConsumerGroupBuilder, Log, LogDelivery, LogError};
+use smalti_sim::{NodeIndex, Phase, Replica, phase, reached, sleep};
+use tokio::task::coop::unconstrained;
+
+use super::log::{LogMessage, MessageId, retrying};
+use crate::system::SECOND;
+use crate::system::run::{PerEpoch, SystemRun, server_index};
+
+pub(super) const WORKERS: &str = "workers";
+/// The settings of the consumer group, unless the run uses the shipped settings.
+const ACK_TIMEOUT: Duration = Duration::from_secs(2);
+const DELIVERIES_MAX: u32 = 3;
+const DELIVERIES_MAX_DEFAULT: u32 = 10;
+/// The time after a graceful stop within which another worker must receive the server's messages.
+/// It is shorter than the expiry of a session, and includes the time that the shutdown takes.
+const HANDOVER_MAX: Duration = Duration::from_secs(8);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum WorkerRole {
+    Quick,
+    /// A worker that needs up to 40 s for some messages.
+    Slow,
+    DeadLetters,
+}
+
+/// What only one worker at a time may process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Exclusive {
+    Key(u8),
+    Offset(u64),
+}
+
+pub(super) struct Jobs {
+    run: SystemRun,
+    /// The period in which all workers fail, relative to the first delivery.
+    outage: Range<Duration>,
+    /// A server whose workers fail until the faults end.
+    sick: Option<NodeIndex>,
+    first_delivery: std::cell::OnceCell<Duration>,
+    /// The offset and a unique number of the latest delivery.
+    holders: PerEpoch<BTreeMap<Exclusive, (u64, u64)>>,
+    /// The times at which graceful stops have interrupted jobs, by offset.
+    interrupted: PerEpoch<BTreeMap<u64, Duration>>,
+    pub(super) processed: RefCell<BTreeSet<MessageId>>,
+}
+
+/// Records the interruption of a job when it is dropped.
+struct JobGuard<'a>(&'a Jobs, &'a Replica, &'a LogDelivery<LogMessage>);
+
+impl Drop for JobGuard<'_> {
+    fn drop(&mut self) {
+        let Self(jobs, replica, delivery) = self;
+        let is_graceful = unconstrained(replica.terminated()).now_or_never().is_some();
+        if is_graceful && let Some(mut interrupted) = jobs.interrupted.current(&jobs.run) {
+            interrupted.insert(delivery.offset, jobs.run.elapsed());
+        }
+    }
+}
+
+impl Jobs {
+    pub(super) fn new(run: SystemRun) -> Self {
+        let start = run.duration(Duration::ZERO, 20 * SECOND);
+        let length = run.duration(SECOND, 30 * SECOND) * u32::from(run.roll(3) == 0);
+        Self {
+            outage: start..start + length,
+            sick: (run.roll(3) == 0).then(|| NodeIndex(run.roll(3) as u32)),
+            first_delivery: std::cell::OnceCell::new(),
+            holders: PerEpoch::default(),
+            interrupted: PerEpoch::default(),
+            processed: RefCell::default(),
+            run,
+        }
+    }
+
+    pub(super) fn builder(&self, log: &Log<LogMessage>) -> ConsumerGroupBuilder<LogMessage> {
+        let builder = log.consumer_group(WORKERS);
+        match self.run.setup.has_shipped_settings {
+            true => builder,
+            false => builder
+                .with_ack_timeout(ACK_TIMEOUT)
+                .with_max_deliveries(DELIVERIES_MAX),
+        }
+    }
+
+    /// Processes messages, and passes each one with its offset to `observe`.
+    pub(super) async fn work(
+        &self,
+        replica: &Replica,
+        log: &Log<LogMessage>,
+        role: WorkerRole,
+        observe: impl Fn(u64, &LogMessage),
+    ) -> Result<Infallible, LogError> {
+        let join = async || match role {
+            WorkerRole::DeadLetters => self.builder(log).dead_letters().await,
+            _ => self.builder(log).join().await,
+        };
+        let mut member = retrying(join).await?;
+        loop {
+            let delivery = retrying(async || member.recv().await).await?;
+            observe(delivery.offset, &delivery.message);
+            tracing::debug!(delivery.offset, delivery.attempt, "message delivered");
+            self.check_attempt(&delivery, role);
+            match role {
+                WorkerRole::DeadLetters if self.run.roll(10) == 0 => drop(delivery.retry().await),
+                WorkerRole::DeadLetters => self.acknowledge(&delivery).await,
+                _ => self.process(replica, &delivery, role).await,
+            }
+        }
+    }
+
+    fn check_attempt(&self, delivery: &LogDelivery<LogMessage>, role: WorkerRole) {
+        let (run, is_dead) = (&self.run, role == WorkerRole::DeadLetters);
+        let is_shipped = run.setup.has_shipped_settings;
+        let attempts_max = if is_shipped {
+            DELIVERIES_MAX_DEFAULT
+        } else {
+            DELIVERIES_MAX
+        };
+        assert_eq!(delivery.attempt > attempts_max, is_dead, "{delivery:?}");
+        let is_innocent = is_shipped && !delivery.message.is_poison();
+        assert!(
+            !(is_dead && is_innocent),
+            "{delivery:?} is a dead letter, but not poison"
+        );
+        if delivery.attempt > 1 {
+            reached("a message was delivered again");
+        }
+        let stopped_at = self
+            .interrupted
+            .current(run)
+            .and_then(|mut it| it.remove(&delivery.offset));
+        // Workers that keep failing wait before they take further messages.
+        let are_healthy = self.sick.is_none() && self.outage.is_empty();
+        if let Some(at) = stopped_at.filter(|_| are_healthy && !is_dead)
+            && run.contract().is_calm_since(at.saturating_sub(15 * SECOND))
+        {
+            reached("a graceful stop returned a message");
+            let delay = run.elapsed() - at;
+            assert!(
+                delay < HANDOVER_MAX,
+                "{delivery:?} came {delay:?} after a graceful stop"
+            );
+        }
+    }
+
+    async fn process(
+        &self,
+        replica: &Replica,
+        delivery: &LogDelivery<LogMessage>,
+        role: WorkerRole,
+    ) {
+        let (run, epoch, offset) = (&self.run, self.run.epoch(), delivery.offset);
+        let is_shipped = run.setup.has_shipped_settings;
+        let exclusive = delivery
+            .message
+            .key()
+            .map_or(Exclusive::Offset(offset), Exclusive::Key);
+        let holder = (offset, run.unique());
+        if let Some(mut holders) = self.holders.current(run).filter(|_| !delivery.is_expired()) {
+            let previous = holders.insert(exclusive, holder).unwrap_or_default().0;
+            assert!(
+                previous <= offset,
+                "{delivery:?} follows offset {previous} of {exclusive:?}"
+            );
+        }
+        let since_first = run.elapsed() - *self.first_delivery.get_or_init(|| run.elapsed());
+        let is_sick = phase() == Phase::Faults && self.sick == server_index(replica.name());
+        if is_sick || self.outage.contains(&since_first) {
+            reached("a worker failed because of its dependency");
+            // This call fails if the delivery has already timed out.
+            return drop(delivery.retry().await);
+        }
+
+        let guard = JobGuard(self, replica, delivery);
+        sleep(run.duration(Duration::ZERO, SECOND / 12)).await;
+        if role == WorkerRole::Slow && phase() == Phase::Faults && run.roll(4) == 0 {
+            // With the default settings, the longest jobs must extend their deliveries.
+            for _ in 0..if is_shipped { 1 + run.roll(4) / 3 } else { 1 } {
+                let timeout = if is_shipped {
+                    20 * SECOND
+                } else {
+                    2 * ACK_TIMEOUT
+                };
+                sleep(run.duration(timeout / 4, timeout)).await;
+                drop(delivery.extend().await);
+            }
+        }
+        std::mem::forget(guard);
+        if let Some(holders) = self
+            .holders
+            .since(run, epoch)
+            .filter(|_| !delivery.is_expired())
+        {
+            let latest = holders.get(&exclusive);
+            assert_eq!(
+                latest,
+                Some(&holder),
+                "{exclusive:?} was delivered during {delivery:?}"
+            );
+        }
+
+        if delivery.message.is_poison() {
+            // The default backoff would take four minutes.
+            drop(
+                delivery
+                    .retry_after(run.duration(Duration::ZERO, SECOND / 4))
+                    .await,
+            );
+        } else if is_shipped || run.roll(25) > 0 {
+            self.acknowledge(delivery).await;
+        }
+    }
+
+    async fn acknowledge(&self, delivery: &LogDelivery<LogMessage>) {
+        // The host may crash after the acknowledgement has committed.
+        self.processed.borrow_mut().insert(delivery.message.id);
+        // After a failure, the message is delivered again.
+        let result = delivery.ack().await;
+        tracing::debug!(delivery.offset, ?result, "message acknowledged");
+    }
+}
