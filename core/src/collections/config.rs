@@ -408,7 +408,7 @@ impl CollectionConfig {
             group = group.join_only();
         }
         // The clock of a map's group measures nothing except TTLs.
-        let is_map = kind == <super::Map<(), ()> as smalti_collections::Collection>::KIND;
+        let is_map = kind == <Map<(), ()> as Collection>::KIND;
         Ok(group
             .counting_downtime(self.counts_downtime && is_map)
             .with_validators(self.validators.clone())

@@ -331,7 +331,7 @@ impl MachineHost for DiscoveryWorker {
 /// Takes the first RTT sample of each peer from its handshake, instead of waiting for a probe.
 fn sample_handshakes(
     connections: Connections,
-    catalog: crate::watch::Receiver<Catalog>,
+    catalog: watch::Receiver<Catalog>,
     events: mpsc::Sender<Event>,
 ) -> impl Future<Output = ()> {
     let mut handshakes = connections.handshakes();

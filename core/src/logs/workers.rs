@@ -98,7 +98,7 @@ impl ConsumerGuard {
         let (runtime, is_first) = (log.sessions.tasks.runtime(), slot.is_none());
         let random = || u64::from_le_bytes(runtime.seed("worker sessions").as_chunks().0[0]);
         let workers = slot.get_or_insert_with(|| {
-            let (config, local) = (log.group.config().clone(), log.group.groups().0.local);
+            let (config, local) = (log.group.config().clone(), log.group.groups().local_id());
             Arc::new(NodeWorkers {
                 runtime: runtime.clone(),
                 state: Mutex::new(WorkersState {
@@ -179,21 +179,23 @@ impl WorkersDriver {
         loop {
             let status = self.log.group.status();
             let (seen, stopped) = (progress(&status), status.stopped.clone());
-            let mut state = self.workers.lock();
             let now = self.workers.runtime.now();
             if !is_draining && sessions.draining.is_cancelled() {
-                state.client.drain(now, Stopped::ShutDown.into());
+                self.workers
+                    .lock()
+                    .client
+                    .drain(now, Stopped::ShutDown.into());
                 is_draining = true;
             }
             if !is_closed && (stopped.is_some() || sessions.stopping.is_cancelled()) {
                 // Safety: the application can learn of the end before another worker has the message.
-                state
+                self.workers
+                    .lock()
                     .client
                     .close(now, stopped.unwrap_or(Stopped::ShutDown).into());
                 self.workers.session.send_replace(());
                 is_closed = true;
             }
-            drop(state);
             let timeout = self.turn(&status).map(|at| (at, "consumer groups"));
             if self.has_finished() {
                 return;
@@ -207,10 +209,15 @@ impl WorkersDriver {
                 &sessions.draining
             };
             let [admission, copy] = &mut self.chores;
+            let chore = async {
+                crate::select! {
+                    () = optional(admission.as_mut()) => 0,
+                    () = optional(copy.as_mut()) => 1,
+                }
+            };
             crate::select! {
                 result = optional(self.command.as_mut()) => self.complete(result),
-                () = optional(admission.as_mut()) => self.chores[0] = None,
-                () = optional(copy.as_mut()) => self.chores[1] = None,
+                index = chore => self.chores[index] = None,
                 () = optional((!is_closed).then(|| next_phase.cancelled())) => {},
                 () = self.workers.changed.notified() => {},
                 _ = optional(progressed) => {},
@@ -313,12 +320,8 @@ fn copy_dead_letters(log: LogMember, delay: Duration) -> BoxFuture<'static, ()> 
     Box::pin(async move {
         sleep(&log, delay).await;
         let next = || {
-            Some(
-                log.shared
-                    .state()
-                    .uncopied()
-                    .map(|(name, it)| (name.to_owned(), it))?,
-            )
+            let state = log.shared.state();
+            state.uncopied().map(|(name, it)| (name.to_owned(), it))
         };
         while let Some((consumer_group, chore)) = next() {
             let (tasks, name) = (&log.sessions.tasks, log.group.name());

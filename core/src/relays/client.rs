@@ -213,7 +213,7 @@ impl Relays {
         while let Ok(Some(message)) = link.recv().await {
             match message {
                 RelayMessage::Path(peer, parameters) => {
-                    drop(self.open((relay, address), peer, &parameters))
+                    self.open((relay, address), peer, &parameters);
                 }
                 RelayMessage::ObservedAddress(address) => {
                     let observed = Input::Observed { link: id, address };
@@ -259,8 +259,8 @@ impl Relays {
     /// relay provides a path.
     async fn find(&self, peer: PeerId) -> Option<SocketAddr> {
         let catalog = self.discovery.catalog();
-        let mut through = Reachability::of(catalog.get(&peer)?).via_relays;
-        through.truncate(RELAYS_MAX);
+        let listed = Reachability::of(catalog.get(&peer)?).via_relays;
+        let mut through = Vec::from_iter(listed.into_iter().take(RELAYS_MAX));
         // The peer may still list a relay that has left.
         through.sort_by_key(|relay| catalog.get(relay).is_none());
         for relay in through {

@@ -355,9 +355,12 @@ impl<T: Default> PerEpoch<T> {
     }
 }
 
-/// The acknowledged timers or TTLs, each with the time of the acknowledgement and its delay.
+/// The epoch of a timer, the time of its acknowledgement, and its delay.
+type ConfirmedTimer = (Option<Epoch>, Duration, Duration);
+
+/// The acknowledged timers or TTLs.
 #[derive(Default)]
-pub(super) struct TimerLedger(RefCell<BTreeMap<u64, (Option<Epoch>, Duration, Duration)>>);
+pub(super) struct TimerLedger(RefCell<BTreeMap<u64, ConfirmedTimer>>);
 
 impl TimerLedger {
     pub(super) fn record(&self, run: &SystemRun, epoch: Option<Epoch>, id: u64, delay: Duration) {

@@ -111,7 +111,7 @@ impl TestLog {
 
     fn run(&mut self, duration: Duration) {
         for _ in 0..duration.as_millis() / STEP.as_millis() {
-            self.now = self.now + STEP;
+            self.now += STEP;
             self.effects.advance(STEP);
             while let Some(id) = self.effects.pop_due_timer() {
                 self.state

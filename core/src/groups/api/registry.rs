@@ -367,6 +367,10 @@ impl Groups {
         self.members().get(&group).map(|it| it.keyring.clone())
     }
 
+    pub(crate) fn local_id(&self) -> PeerId {
+        self.0.local
+    }
+
     pub(crate) fn streams(&self) -> &Streams {
         &self.0.streams
     }
