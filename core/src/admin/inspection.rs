@@ -225,7 +225,8 @@ impl GroupReport {
             replicas: status.replicas,
             is_under_replicated: metrics.is_under_replicated,
             retention: groups.retention(metrics.group),
-            log: metrics.log.map(|mut log| {
+            log: crate::logs::ExportedLog::find(groups, metrics.group).map(|log| {
+                let mut log = log.stats();
                 for (name, _) in &mut log.consumer_groups {
                     *name = truncate_name(name).into();
                 }

@@ -32,6 +32,7 @@ use crate::discovery::Discovery;
 use crate::functions::Functions;
 use crate::groups::Groups;
 pub use crate::groups::metrics::{DiskMetrics, GroupMetrics};
+use crate::logs::ExportedLog;
 pub use crate::meters::{
     Direction, FunctionMetrics, FunctionRole, HistogramSnapshot, Retained, StreamMetrics,
 };
@@ -155,7 +156,9 @@ impl Metrics {
             disk_writes: self.store.as_ref().map(Store::writes),
             disk: self.groups.disk_metrics(),
             streams: self.streams.metrics(),
-            groups: groups.groups,
+            groups: (groups.groups.into_iter())
+                .map(|it| ExportedLog::complete(&self.groups, it))
+                .collect(),
             is_joining_groups: groups.is_joining,
             functions: self.functions.metrics(),
         }

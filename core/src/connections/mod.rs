@@ -81,6 +81,8 @@ struct ConnectionsShared {
 
 #[derive(Default)]
 struct ConnectionTable {
+    /// The addresses of the relays that have shut down most recently.
+    stopped_relays: std::collections::VecDeque<std::net::SocketAddr>,
     /// The connection in use for each peer and protocol.
     open: BTreeMap<(PeerId, Alpn), Arc<AdmittedConnection>>,
     /// The dials in progress. All callers that need the same connection share one dial.
@@ -406,6 +408,7 @@ impl Connections {
         match result {
             Ok(peer_hello) => {
                 self.0.addresses.observe(peer, connection.remote_address());
+                self.close_if_relay_has_stopped(&*connection);
                 let (violations, tasks) = (self.0.violations.clone(), self.tasks().clone());
                 self.install(&AdmittedConnection::new(
                     connection, peer_hello, violations, tasks,

@@ -17,6 +17,9 @@ use crate::runtime::{Connection, oneshot};
 /// with exponential backoff.
 const RELAY_AFTER: Duration = Duration::from_millis(500);
 
+/// The number of stopped relays that a node remembers.
+const STOPPED_RELAYS_MAX: usize = 64;
+
 /// A request for a relayed path to `peer`. The result is a synthetic address, which is not a real
 /// network address but stands for that path.
 pub(crate) struct RelayRequest {
@@ -52,15 +55,37 @@ impl Connections {
     /// Closes the connections that depend on the relay at `relay`, because the relay has stopped.
     /// They would otherwise remain in use until their idle timeout.
     pub(crate) fn close_relayed_by(&self, relay: SocketAddr) {
-        let Some(paths) = self.0.endpoint.relay_paths() else {
-            return;
-        };
-        let open = Vec::from_iter(self.table().open.values().map(|it| it.connection().clone()));
-        for connection in open {
-            if paths.relay_address(connection.remote_address()) == Some(relay) {
-                connection.close(CloseCode::CANCELLED, "the relay has stopped");
-            }
+        let mut table = self.table();
+        if table.stopped_relays.len() == STOPPED_RELAYS_MAX {
+            table.stopped_relays.pop_front();
         }
+        table.stopped_relays.push_back(relay);
+        let open = Vec::from_iter(table.open.values().map(|it| it.connection().clone()));
+        drop(table);
+        open.iter()
+            .for_each(|it| self.close_if_relay_has_stopped(&**it));
+    }
+
+    /// Records that the relay at `relay` has provided a path, so it has restarted if it had stopped.
+    pub(crate) fn record_running_relay(&self, relay: SocketAddr) {
+        self.table().stopped_relays.retain(|it| *it != relay);
+    }
+
+    pub(super) fn close_if_relay_has_stopped(&self, connection: &dyn Connection) {
+        if self.uses_stopped_relay(connection.remote_address()) {
+            connection.close(CloseCode::CANCELLED, "the relay has stopped");
+        }
+    }
+
+    /// A relay forwards packets until the end of its shutdown, so a dial could still succeed.
+    fn uses_stopped_relay(&self, address: SocketAddr) -> bool {
+        let paths = self
+            .0
+            .endpoint
+            .relay_paths()
+            .filter(|_| is_synthetic(&address));
+        let relay = paths.and_then(|paths| paths.relay_address(address));
+        relay.is_some_and(|relay| self.table().stopped_relays.contains(&relay))
     }
 
     /// Dials `peer` at its known addresses. If new addresses of the peer become known during the
@@ -101,6 +126,7 @@ impl Connections {
         protocol: Alpn,
     ) -> Result<Arc<dyn Connection>, LinkError> {
         let mut addresses = self.0.addresses.addresses(peer);
+        addresses.retain(|address| !self.uses_stopped_relay(*address));
         let hosts = self.0.addresses.hosts(peer);
         if protocol == RELAY_ALPN {
             // A node must connect to a relay directly, because the relay reports the node's source

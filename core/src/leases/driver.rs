@@ -21,36 +21,12 @@ use crate::groups::{CommandError, Stopped};
 use crate::observer::{self, Activity, Outcome, Span};
 use crate::runtime::{BoxFuture, Runtime, oneshot};
 use crate::task::timer::Timer;
-use crate::task::{Tasks, optional, warn_limited};
+use crate::task::{SessionTasks, Tasks, optional, warn_limited};
 use crate::watch;
 
-/// The tasks that hold the sessions of a node, for leases and for consumer groups.
-#[derive(Clone)]
-pub(crate) struct SessionTasks {
-    pub(crate) tasks: Tasks,
-    /// Cancelled when the node begins to shut down.
-    pub(crate) draining: CancellationToken,
-    /// Cancelled when the sessions must end.
-    pub(crate) stopping: CancellationToken,
-}
-
 impl SessionTasks {
-    pub(crate) fn new(tasks: &Tasks) -> Self {
-        Self {
-            tasks: tasks.child(),
-            draining: CancellationToken::new(),
-            stopping: CancellationToken::new(),
-        }
-    }
-
-    /// Ends all sessions of the node, and waits until their keys and messages have been released.
-    pub(crate) async fn shut_down(&self) {
-        self.stopping.cancel();
-        self.tasks.ended().await;
-    }
-
     /// Starts the task for `table`. The task ends when the returned handle is dropped.
-    pub(super) fn start<K: Key, V: Value>(
+    pub(super) fn start_leases<K: Key, V: Value>(
         &self,
         table: Writer<TypedLeases<K, V>>,
         settings: Settings,

@@ -197,7 +197,9 @@ impl<K: Key, V: Value> Leases<K, V> {
             ttl: config.time_to_live,
             min_token: config.min_token,
         };
-        let task = network.session_tasks().start(table.clone(), settings);
+        let task = network
+            .session_tasks()
+            .start_leases(table.clone(), settings);
         Ok(Self { table, task })
     }
 

@@ -45,7 +45,6 @@ mod lease;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use driver::SessionTasks;
 pub use handle::{LeaseConfig, LeaseError, Leases};
 pub use lease::Lease;
 

@@ -1,54 +1,27 @@
 //! The statistics of a log, and the commands with which an operator manages it.
 
-use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use smalti_base::id::{GroupId, UniqueId};
 use smalti_base::value;
-use smalti_collections::log::{ConsumerStatus, DeadLetter, LogControl, split_key};
+use smalti_collections::log::{DeadLetter, LogControl, LogStats, split_key};
 use smalti_collections::{ChangeKind, Row};
 use smalti_consensus::{Commands, CommandsBuilder};
 
 use super::fetch::MessageFetcher;
 use super::machine::{LogCommand, LogOperation, LogShared};
+use crate::groups::metrics::GroupMetrics;
 use crate::groups::{CommandCodec, Groups, Operation, OperationRefused};
 use crate::store::events::reader::EventStore;
 
-/// The state of one member's copy of a log.
-///
-/// # Examples
-/// ```
-/// fn dead_letters(stats: &smalti::logs::LogStats) -> u64 {
-///     stats.consumer_groups.iter().map(|(_, status)| status.dead_letters).sum()
-/// }
-/// ```
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct LogStats {
-    /// The offsets of the retained messages.
-    pub offsets: Range<u64>,
-    /// The size in bytes of the files that hold the messages, on disk or in memory.
-    pub bytes: u64,
-    /// The number of named producers.
-    pub producers: u64,
-    /// The name and the progress of each consumer group, in the order of the names.
-    pub consumer_groups: Vec<(String, ConsumerStatus)>,
-}
-
-impl LogStats {
-    pub(super) fn of(shared: &LogShared, store: &EventStore) -> Self {
-        let (status, bytes) = (store.status(), store.stored_len());
-        let (state, end) = (shared.state(), status.lineage.end());
-        let groups = state.consumer_groups(end);
-        Self {
-            offsets: status.first..end,
-            bytes,
-            producers: state.producers().len() as u64,
-            consumer_groups: groups.map(|(name, it)| (name.to_owned(), it)).collect(),
-        }
-    }
+/// Returns the statistics of this node's copy of a log.
+pub(super) fn stats(shared: &LogShared, store: &EventStore) -> LogStats {
+    let (status, bytes) = (store.status(), store.stored_len());
+    shared
+        .state()
+        .stats(status.first..status.lineage.end(), bytes)
 }
 
 /// A log of this node that metrics and operators can access without a handle.
@@ -71,8 +44,14 @@ impl ExportedLog {
         groups.attachment(group)?.downcast().ok()
     }
 
+    /// Adds the statistics to the metrics of a group that is a log.
+    pub(crate) fn complete(groups: &Groups, mut metrics: GroupMetrics) -> GroupMetrics {
+        metrics.log = Self::find(groups, metrics.group).map(|log| log.stats());
+        metrics
+    }
+
     pub(crate) fn stats(&self) -> LogStats {
-        LogStats::of(&self.shared, &self.store)
+        stats(&self.shared, &self.store)
     }
 
     /// Returns one row for each dead letter. A row has no value if its message cannot be read.

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use smalti_base::id::StoreId;
 use smalti_collections::log::{Appended, LogControl, MessageKey, ProducerSequence};
 
-use super::admin::LogStats;
+use super::LogStats;
 use super::error::LogError;
 use super::machine::Message;
 use super::member::{LogMember, offset};
@@ -358,7 +358,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// ```
     #[must_use]
     pub fn stats(&self) -> LogStats {
-        LogStats::of(&self.member.shared, self.member.group.event_store())
+        super::admin::stats(&self.member.shared, self.member.group.event_store())
     }
 
     /// Forgets the sequence numbers of `producer`, whose next message must then have the number 0.

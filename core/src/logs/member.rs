@@ -19,7 +19,7 @@ use crate::groups::{
     CommandError, Consistency, Executed, Group, GroupBuilder, GroupStatus, Groups, JoinError,
     LocalReplica, NoOp, Retention, Stopped,
 };
-use crate::leases::SessionTasks;
+use crate::task::SessionTasks;
 use crate::task::warn_limited;
 
 /// This node's membership in the group of a log.

@@ -43,7 +43,6 @@ mod member;
 mod outputs;
 mod workers;
 
-pub use admin::LogStats;
 pub(crate) use admin::{ExportedLog, operator_command};
 pub use consumer_group::{ConsumerGroupBuilder, GroupConsumer};
 pub use delivery::LogDelivery;
@@ -51,6 +50,6 @@ pub use error::LogError;
 pub use handle::{Log, LogBuilder};
 pub(crate) use member::join;
 pub use outputs::OutputConsumerBuilder;
-pub use smalti_collections::log::{Appended, ConsumerStatus, DeadLetter, LogRefusal};
+pub use smalti_collections::log::{Appended, ConsumerStatus, DeadLetter, LogRefusal, LogStats};
 
 pub use crate::groups::Retention;

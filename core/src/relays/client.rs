@@ -241,6 +241,7 @@ impl Relays {
     ) -> Option<SocketAddr> {
         let paths = self.endpoint.relay_paths()?;
         self.used.lock().ignore_poison().insert(id, relay);
+        self.connections.record_running_relay(relay);
         let mut candidates = self.connections.addresses().addresses(peer);
         candidates.insert(0, parameters.observed);
         candidates.retain(|address| !is_synthetic(address));

@@ -8,12 +8,14 @@ pub(crate) mod events;
 pub(crate) mod future_set;
 pub(crate) mod log_limit;
 pub mod select;
+mod sessions;
 pub(crate) mod stopped;
 pub(crate) mod tasks;
 pub(crate) mod timer;
 pub mod watch;
 
 pub(crate) use self::log_limit::warn_limited;
+pub(crate) use self::sessions::SessionTasks;
 pub(crate) use self::tasks::Tasks;
 
 /// Awaits `future` if there is one, and otherwise never completes.

@@ -34,4 +34,5 @@ mod threat_model;
 mod ticket_calls;
 mod ticket_renewal;
 mod tickets;
+mod undisturbed_calls;
 mod waits;

@@ -20,5 +20,5 @@ pub use self::commands::{
 pub use self::consumer_group::{ConsumerStatus, DeadLetter};
 pub use self::keys::{MessageKey, split_key};
 pub use self::producers::{Appended, ProducerSequence};
-pub use self::state::{LogChore, LogState};
+pub use self::state::{LogChore, LogState, LogStats};
 pub use self::workers::{Granted, WorkerClient, WorkerFailure};

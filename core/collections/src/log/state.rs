@@ -54,6 +54,28 @@ pub struct LogState {
     keyed_until: u64,
 }
 
+/// The state of one member's copy of a log.
+///
+/// # Examples
+/// ```
+/// # mod smalti { pub use smalti_collections::log as logs; }
+/// fn dead_letters(stats: &smalti::logs::LogStats) -> u64 {
+///     stats.consumer_groups.iter().map(|(_, status)| status.dead_letters).sum()
+/// }
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LogStats {
+    /// The offsets of the retained messages.
+    pub offsets: Range<u64>,
+    /// The size in bytes of the files that hold the messages, on disk or in memory.
+    pub bytes: u64,
+    /// The number of named producers.
+    pub producers: u64,
+    /// The name and the progress of each consumer group, in the order of the names.
+    pub consumer_groups: Vec<(String, ConsumerStatus)>,
+}
+
 fn check_name(name: &str) -> Result<(), LogRefusal> {
     let is_valid = (1..=NAME_LEN_MAX).contains(&name.len());
     is_valid.then_some(()).ok_or(LogRefusal::InvalidName)
@@ -376,11 +398,18 @@ impl LogState {
         self.producers.iter().map(|(name, it)| (&**name, it.next))
     }
 
-    /// Returns the progress of each consumer group, if the log's next offset is `end`.
-    pub fn consumer_groups(&self, end: u64) -> impl Iterator<Item = (&str, ConsumerStatus)> {
-        self.groups
-            .iter()
-            .map(move |(name, group)| (&**name, group.status(end)))
+    /// Returns the statistics of a copy that retains `offsets` in `bytes` bytes.
+    #[must_use]
+    pub fn stats(&self, offsets: Range<u64>, bytes: u64) -> LogStats {
+        let groups = self.groups.iter();
+        LogStats {
+            consumer_groups: groups
+                .map(|(name, it)| (name.clone(), it.status(offsets.end)))
+                .collect(),
+            producers: self.producers().len() as u64,
+            offsets,
+            bytes,
+        }
     }
 
     /// Returns the progress of the consumer group `name`, if the log's next offset is `end`.

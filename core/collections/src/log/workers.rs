@@ -398,6 +398,8 @@ impl<E: Clone> WorkerClient<E> {
         };
         match grant {
             Grant::Messages(messages, ack_timeout) => {
+                // The clock of the leader may run faster than the local one.
+                let ack_timeout = ack_timeout - ack_timeout / 50;
                 let granted = messages.into_iter().map(|(offset, attempt)| Granted {
                     claimed: Claimed { offset, update },
                     attempt,

@@ -245,7 +245,11 @@ impl Effects {
     /// ```
     #[must_use]
     pub fn context(&self, index: Index, term: Term) -> ApplyContext<'_> {
-        let state = &self.0.borrow().state;
+        let EffectsInner { state, epoch, .. } = &mut *self.0.borrow_mut();
+        // Only a test emits events outside of a log entry. Events without an epoch count as lost.
+        if *epoch == EventEpoch::NONE {
+            *epoch = EventEpoch([1; 32]);
+        }
         ApplyContext {
             timestamp: state.time.wall,
             elapsed: Duration::from_micros(state.elapsed),

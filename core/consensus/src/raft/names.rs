@@ -101,7 +101,7 @@ impl Names {
         self.of_peer.insert(peer, name);
     }
 
-    /// Records the names and the signs of life of the voters, as another member reports them.
+    /// Records the names of the voters and their last contact, as another member reports them.
     pub(crate) fn insert_reported(&mut self, now: Instant, voters: &[NamedVoter]) {
         for voter in voters.iter().take(REPORTED_MAX) {
             let alive_at = now - voter.silence;

@@ -42,6 +42,9 @@ pub enum Action {
     Release(PeerId),
     /// Send a job, on the worker's granted reservation if there is one.
     Start(JobId, Attempt),
+    /// Cancel the attempt of a job at this worker, and [report](Scheduler::report) it as
+    /// [`Unreachable`](AttemptError::Unreachable) unless it has an answer.
+    Cancel(JobId, PeerId),
     /// Pass a job to the failure callback.
     Fail(JobId, Failure),
 }
@@ -54,6 +57,8 @@ struct Job {
     rejections: u32,
     /// The error of the last attempt that may have run the job.
     loss: Option<Failure>,
+    /// The worker of the oldest attempt, while the job has further ones that were not cancelled.
+    original: Option<PeerId>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -142,6 +147,7 @@ impl Scheduler {
             attempts: 0,
             rejections: 0,
             loss: None,
+            original: None,
         };
         self.next_job += 1;
         self.pending.insert(self.next_job, job);
@@ -195,6 +201,7 @@ impl Scheduler {
             return;
         };
         let was_reserved = others.remove(&peer).unwrap_or_default();
+        job.original.take_if(|it| *it == peer);
         self.record_reason(&attempt_error);
         let worker = self.workers.entry(peer).or_default();
         match &attempt_error {
@@ -299,6 +306,7 @@ impl Scheduler {
                 job.loss.unwrap_or_else(|| self.reason.clone()),
             ));
         }
+        self.cancel_duplicates(candidates);
         let stalled = self.stalled(now, pool, candidates);
         self.has_stalled = !stalled.is_empty();
         if !self.pending.is_empty() || self.has_stalled {
@@ -314,6 +322,21 @@ impl Scheduler {
                 || candidates.handlers.binary_search(peer).is_ok()
         });
         std::mem::take(&mut self.actions)
+    }
+
+    /// Cancels the later attempts of each job whose first worker is no longer suspected. After a
+    /// brief outage, long jobs would otherwise occupy twice as many slots.
+    fn cancel_duplicates(&mut self, candidates: &Candidates<'_>) {
+        for (id, (job, workers)) in &mut self.running {
+            let is_back = |it: &mut PeerId| {
+                !candidates.suspects.contains(it) && candidates.handlers.binary_search(it).is_ok()
+            };
+            if let Some(original) = job.original.take_if(is_back) {
+                let later = workers.keys().filter(|it| **it != original);
+                self.actions
+                    .extend(later.map(|it| Action::Cancel(*id, *it)));
+            }
+        }
     }
 
     /// Returns the jobs that run only on suspected workers, and may also start on another one.
@@ -403,7 +426,8 @@ impl Scheduler {
             if let Some(job) = self.pending.remove(&id) {
                 self.running.insert(id, (job, BTreeMap::new()));
             }
-            if let Some((_, workers)) = self.running.get_mut(&id) {
+            if let Some((job, workers)) = self.running.get_mut(&id) {
+                job.original = job.original.or(workers.keys().next().copied());
                 workers.insert(peer, granted.is_some());
             }
             self.actions.push(Action::Start(id, attempt));

@@ -312,6 +312,8 @@ fn a_suspected_job_continues(mut pool: Pool) {
         panic!("{actions:?}");
     };
     assert!(second.peer != first && second.number == 1);
+    let actions = jobs.schedule(NOW, &mut pool, &healthy(&PEERS));
+    assert_eq!(actions, [Action::Cancel(job, second.peer)]);
     jobs.report(NOW, &pool, (job, second.peer), LOST);
     assert_eq!(run(&mut jobs, &mut pool, &PEERS, 0), []);
     jobs.finished(job, first);

@@ -53,6 +53,8 @@ struct SharedJob<Q> {
     request: Bytes,
     job: Mutex<Option<DispatchedJob<Q>>>,
     taken: CancellationToken,
+    /// Cancels the latest attempt at each worker.
+    attempts: Mutex<BTreeMap<PeerId, CancellationToken>>,
 }
 
 impl<Q> SharedJob<Q> {
@@ -165,6 +167,9 @@ impl<Q: Datum, R: Datum, E: Datum> DispatcherDriver<Q, R, E> {
                 Action::Reserve(worker) => self.reserve(worker),
                 Action::Release(worker) => drop(self.slots.remove(&worker)),
                 Action::Start(id, attempt) => self.start(id, attempt),
+                Action::Cancel(id, worker) => {
+                    self.jobs[&id].attempts.lock().ignore_poison()[&worker].cancel()
+                }
                 Action::Fail(id, failure) => self.fail(id, failure),
             }
         }
@@ -184,6 +189,7 @@ impl<Q: Datum, R: Datum, E: Datum> DispatcherDriver<Q, R, E> {
                     request: job.request.clone(),
                     job: Mutex::new(Some(job)),
                     taken: CancellationToken::new(),
+                    attempts: Mutex::default(),
                 };
                 self.jobs.insert(self.scheduler.submit(now), Arc::new(job));
             }
@@ -223,15 +229,15 @@ impl<Q: Datum, R: Datum, E: Datum> DispatcherDriver<Q, R, E> {
         let (core, slot) = (self.core.clone(), self.slots.remove(&attempt.peer));
         let (events, callbacks) = (self.events.clone(), self.callbacks.clone());
         let running = RunningAttempt::new(&core, attempt, core.now());
+        let cancelled = shared.taken.child_token();
+        (shared.attempts.lock().ignore_poison()).insert(attempt.peer, cancelled.clone());
         self.tasks.spawn_until_done("job", async move {
             let mut span = Span::start(Activity::Call(core.function));
             let sending = running.send(slot, None, &shared.request);
             let sending = core.functions.0.shutdown.run_until_cancelled(sending);
-            let answered = match shared
-                .taken
-                .run_until_cancelled(sending)
-                .await
-                .flatten()
+            let sent = cancelled.run_until_cancelled(sending).await;
+            let answered = match sent
+                .unwrap_or(Some(Err(AttemptError::Unreachable)))
                 .transpose()
             {
                 Ok(answered) => answered,

@@ -89,10 +89,8 @@ impl Groups {
             };
             let blocks = |reason: &Unavailable| reason.blocks_readiness(&status, scope);
             let lacks_copies = status.has_lost_replica || (status.replicas == 1 && !is_alone);
-            let attachment = joined.attachment.as_deref();
-            let log = attachment.and_then(|it| it.downcast_ref::<crate::logs::ExportedLog>());
             GroupMetrics {
-                log: log.map(crate::logs::ExportedLog::stats),
+                log: None,
                 group: *group,
                 name: joined.name.clone(),
                 blocks_readiness: unavailable.as_ref().is_some_and(blocks),

@@ -419,14 +419,16 @@ impl Groups {
         self.members().get(&group)?.attachment.clone()
     }
 
-    /// Runs an admin command. The caller must have authorized the operator.
+    /// Runs an admin command, and commits the `commands` that carry it out, if it has any. The
+    /// caller must have authorized the operator.
     pub(crate) async fn operate(
         &self,
         group: GroupId,
         operation: Operation,
+        commands: Option<smalti_consensus::Commands>,
     ) -> Result<(), OperationRefused> {
         let skips = self.dispatch_operation(group, operation)?;
-        if let Some(commands) = crate::logs::operator_command(self, group, operation)? {
+        if let Some(commands) = commands {
             let outcomes = self.submit(group, commands);
             let outcomes = outcomes.ok_or(OperationRefused::NotAMember)?.await;
             let mut result = Err(OperationRefused::NotCommitted);

@@ -28,7 +28,7 @@ pub struct GroupMetrics {
     /// a single replica although the network has other nodes.
     pub is_under_replicated: bool,
     /// The messages and the consumer groups, if the group is a log that is open or hosted.
-    pub log: Option<crate::logs::LogStats>,
+    pub log: Option<smalti_collections::log::LogStats>,
     /// The latency of this node's commands, from submission until they are applied locally.
     pub commands: HistogramSnapshot,
     /// The latency of this node's strong reads.

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
-use smalti_core::groups::ConsensusConfig;
+use smalti_core::groups::{Backup, ConsensusConfig};
 use smalti_core::logs::{GroupConsumer, Log, LogDelivery, LogRefusal, Retention};
 use smalti_sim::{sleep, timeout};
 
-use super::cluster::{MEMBERS, run, run_with};
-use super::{SECOND, append, in_memory, soon};
+use super::cluster::{LOG, MEMBERS, run, run_with};
+use super::{SECOND, append, compacting, durable, in_memory, soon, until};
 use crate::cancel::at_every_poll;
 
 const WORKERS: &str = "workers";
@@ -98,7 +98,10 @@ fn a_message_becomes_a_dead_letter_after_its_last_delivery() {
         let mut worker = join(&log).await;
         let builder = log.consumer_group(WORKERS).with_max_deliveries(2);
         let mut handler = builder.dead_letters().await?;
-        next(&mut worker, 0, 1).await.retry().await?;
+        next(&mut worker, 0, 1)
+            .await
+            .retry_after(Duration::ZERO)
+            .await?;
         drop(next(&mut worker, 0, 2).await);
         next(&mut worker, 1, 1).await.ack().await?;
         assert_eq!(progress(&log).await, (2, 1, 0));
@@ -233,12 +236,135 @@ fn the_delivery_of_a_cancelled_call_is_dropped_after_its_timeout() {
         append(&log, 1..2).await;
         // A worker also makes progress if each of its calls is cancelled.
         let mut received = None;
-        super::until(|| {
+        until(|| {
             received = slow.recv().now_or_never();
             received.is_some()
         })
         .await;
         assert_eq!(received.unwrap()?.offset, 1);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_shutdown_returns_its_deliveries_and_a_crash_after_the_session() {
+    for (is_graceful, attempt, limit) in [(true, 1, SECOND), (false, 2, 15 * SECOND)] {
+        run(3, async move |cluster| {
+            let [a, b, _c] = cluster.open(MEMBERS, &durable()).await;
+            append(&a, 0..1).await;
+            let mut stopping = a.consumer_group(WORKERS).join().await?;
+            let delivery = next(&mut stopping, 0, 1).await;
+            let (mut other, before) = (b.consumer_group(WORKERS).join().await?, cluster.now());
+            match is_graceful {
+                true => cluster.node("a").shutdown().await,
+                false => cluster.control().crash("a"),
+            }
+            drop(next(&mut other, 0, attempt).await);
+            assert!(cluster.now() - before < limit);
+            assert!(!is_graceful || delivery.is_expired());
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn a_partitioned_worker_learns_of_the_expiry_before_another_one_receives_its_message() {
+    run(3, async |cluster| {
+        let [a, b, _c] = cluster.open(MEMBERS, &durable()).await;
+        append(&a, 0..1).await;
+        let mut isolated = a.consumer_group(WORKERS).join().await?;
+        let mut other = b.consumer_group(WORKERS).join().await?;
+        let delivery = next(&mut isolated, 0, 1).await;
+        assert!(timeout(12 * SECOND, delivery.expired()).await.is_none());
+        cluster.control().partition(["a"], ["b", "c"]);
+        smalti_core::select! {
+            _ = other.recv() => panic!("two workers hold the message"),
+            () = soon(delivery.expired()) => {},
+        }
+        drop(next(&mut other, 0, 2).await);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_retry_delays_only_its_key_even_if_the_group_starts_with_a_backlog() {
+    run(3, async |cluster| {
+        let [a, b, _c] = cluster.open(MEMBERS, &durable()).await;
+        for (offset, key) in (0..).zip(["x", "x", "y", "y"]) {
+            append(&a.with_key(key), offset..offset + 1).await;
+        }
+        let mut worker = join(&b).await;
+        next(&mut worker, 0, 1).await.retry().await?;
+        for (offset, attempt) in [(2, 1), (3, 1), (0, 2), (1, 1)] {
+            next(&mut worker, offset, attempt).await.ack().await?;
+        }
+        assert_eq!(b.read(1).await?, 1);
+        super::receive(&mut cluster.consumer(durable()).start_at(0).build()?, 0..4).await;
+        Ok(())
+    });
+}
+
+#[test]
+fn a_dead_letter_survives_retention_a_transfer_and_a_backup() {
+    run_with(3, compacting(ConsensusConfig::default()), async |cluster| {
+        let retention = Retention::default().max_messages(2);
+        let [a] = cluster.open_with(["a"], &durable(), retention).await;
+        let mut worker = a
+            .consumer_group(WORKERS)
+            .with_max_deliveries(1)
+            .join()
+            .await?;
+        append(&a.with_key("x"), 0..20).await;
+        next(&mut worker, 0, 1).await.retry().await?;
+        for offset in 1..20 {
+            next(&mut worker, offset, 1).await.ack().await?;
+        }
+        until(|| a.stats().offsets == (18..20)).await;
+
+        let [b] = cluster.open(["b"], &durable()).await;
+        assert_eq!(b.read(0).await?, 0);
+        let mut backup = Vec::new();
+        cluster
+            .node("b")
+            .groups()
+            .backup(b.group_id(), &mut backup)
+            .await?;
+        b.delete().await?;
+        sleep(5 * SECOND).await;
+
+        let [c] = cluster.open(["c"], &durable()).await;
+        let backup = Backup::open(&backup[..]).await?;
+        cluster
+            .node("c")
+            .groups()
+            .restore(c.group_id(), backup)
+            .await?;
+        assert_eq!(
+            (c.retention(), c.list_dead_letters(WORKERS).await?.len()),
+            (retention, 1)
+        );
+        assert_eq!(c.requeue_dead_letters(WORKERS, ..).await?, 1);
+        next(&mut join(&c).await, 0, 1).await.ack().await?;
+        assert_eq!(progress(&c).await, (20, 0, 0));
+        Ok(())
+    });
+}
+
+#[test]
+fn a_log_without_a_quorum_can_be_opened_and_recovered() {
+    run(3, async |cluster| {
+        let [_a, _b, c] = cluster.open(MEMBERS, &durable()).await;
+        append(&c, 0..3).await;
+        sleep(SECOND).await;
+        cluster.control().crash(["a", "b"]);
+        cluster.reboot(&["c"]).await;
+        let node = cluster.node("c");
+        let builder = Log::<u64>::builder(&node, LOG).with_config(durable());
+        let log = builder.open_without_waiting().await?;
+        soon(log.when().quorum_lost()).await?;
+        log.recover()?;
+        soon(log.when().online()).await?;
+        append(&log, 3..4).await;
         Ok(())
     });
 }

@@ -100,9 +100,10 @@ fn nodes_start_and_apply_a_retention_limit_although_another_process_has_filled_t
             disk.put("other", vec![0; usize::try_from((8 << 20) - used)?]);
         }
         cluster.reboot(&MEMBERS).await;
-        let logs = cluster
-            .open_texts(MEMBERS, Retention::default().max_messages(1))
-            .await;
+        let logs = cluster.open_texts(MEMBERS, Retention::default()).await;
+        logs[2]
+            .set_retention(Retention::default().max_messages(1))
+            .await?;
         while logs[0].append(String::new()).await == Err(FULL) {
             sleep(SECOND).await;
         }

@@ -4,7 +4,8 @@ use smalti_base::{Mutant, assert_noticed};
 use smalti_core::groups::ConsensusConfig;
 
 use super::{
-    appending, backups, consumer_groups, event_digests, failover, reused_offsets, storage, timers,
+    appending, backups, consumer_groups, event_digests, failover, retention, reused_offsets,
+    storage, timers,
 };
 
 fn assert_detected(mutant: Mutant, test: fn(ConsensusConfig)) {
@@ -146,5 +147,37 @@ fn commands_during_restore() {
     assert_detected(
         Mutant::CommandsDuringRestore,
         backups::assert_interrupted_restore_continues,
+    );
+}
+
+#[test]
+fn timestamp_freezes() {
+    assert_detected(
+        Mutant::TimestampFreezes,
+        timers::assert_tolerates_backward_jump,
+    );
+}
+
+#[test]
+fn restart_loses_time() {
+    assert_detected(
+        Mutant::RestartLosesTime,
+        timers::assert_rolling_restarts_do_not_delay_timers,
+    );
+}
+
+#[test]
+fn downtime_of_one_clock() {
+    assert_detected(
+        Mutant::DowntimeOfOneClock,
+        timers::assert_downtime_counts_on_request,
+    );
+}
+
+#[test]
+fn outdated_retention_applied() {
+    assert_detected(
+        Mutant::OutdatedRetentionApplied,
+        retention::assert_lifted_limit_removes_nothing,
     );
 }

@@ -1,8 +1,9 @@
 //! The limits on the number, the size and the age of messages.
 
 use smalti_core::groups::ConsensusConfig;
-use smalti_core::logs::{Log, LogError, Retention};
+use smalti_core::logs::{Log, LogError, LogRefusal, Retention};
 use smalti_core::streams::{ConsumerEvent, Start};
+use smalti_sim::faults::LinkFaults;
 use smalti_sim::sleep;
 
 use super::cluster::{LOG, MEMBERS, run, run_with};
@@ -92,7 +93,7 @@ fn an_idle_log_expires_its_messages_on_time_despite_a_wrong_wall_clock() {
 }
 
 #[test]
-fn removed_messages_stay_removed_if_the_limit_is_lifted() {
+fn only_an_explicit_call_lifts_a_limit_and_removed_messages_stay_removed() {
     run(2, async |cluster| {
         let retention = Retention::default().max_messages(10);
         let [log] = cluster.open_with(["a"], &durable(), retention).await;
@@ -100,6 +101,8 @@ fn removed_messages_stay_removed_if_the_limit_is_lifted() {
         cluster.reboot(&["a"]).await;
         let [a] = cluster.open(["a"], &durable()).await;
         let [b] = cluster.open(["b"], &durable()).await;
+        assert_eq!((a.retention(), b.retention()), (retention, retention));
+        b.set_retention(Retention::default()).await?;
         append(&a, 25..30).await;
         assert_eq!((a.offsets().await?, b.offsets().await?), (15..30, 15..30));
         let mut worker = b.consumer_group("workers").join().await?;
@@ -121,6 +124,62 @@ fn a_restart_does_not_extend_the_age_limit() {
         assert_eq!(log.offsets().await?, 0..60);
         sleep(15 * SECOND).await;
         assert_eq!(log.offsets().await?, 20..60);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_new_leader_does_not_apply_its_own_limit() {
+    run(3, async |cluster| {
+        let [a] = cluster.open(["a"], &durable()).await;
+        append(&a, 0..20).await;
+        let outdated = Retention::default().max_messages(1);
+        let [b, _c] = cluster.open_with(["b", "c"], &durable(), outdated).await;
+        soon(a.when().safe_to_stop()).await?;
+        cluster.node("a").shutdown().await;
+        append(&b, 20..21).await;
+        sleep(5 * SECOND).await;
+        assert_eq!(b.offsets().await?, 0..21);
+        Ok(())
+    });
+}
+
+/// Lifts the age limit just before the leader applies it, so that the command commits afterwards.
+pub(super) fn assert_lifted_limit_removes_nothing(config: ConsensusConfig) {
+    run_with(3, config, async |cluster| {
+        let retention = Retention::default().max_age(10 * SECOND);
+        let logs = cluster.open_with(MEMBERS, &durable(), retention).await;
+        let leader = &logs[cluster.index_of(logs[0].status().leader)];
+        let due = cluster.now() + 10 * SECOND;
+        append(leader, 0..1).await;
+        cluster.control().links(LinkFaults::constant(SECOND / 10));
+        sleep(due + SECOND / 20 - cluster.now()).await;
+        leader.set_retention(Retention::default()).await?;
+        sleep(SECOND).await;
+        assert_eq!(leader.offsets().await?, 0..1);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_limit_that_has_been_lifted_removes_nothing() {
+    assert_lifted_limit_removes_nothing(ConsensusConfig::default());
+}
+
+#[test]
+fn an_expired_producer_cannot_continue_its_sequence() {
+    run(1, async |cluster| {
+        let retention = Retention::default()
+            .max_age(10 * SECOND)
+            .expire_producers_after(30 * SECOND);
+        let [log] = cluster.open_with(["a"], &in_memory(), retention).await;
+        log.append_once("importer", 0, 0).await?;
+        sleep(20 * SECOND).await;
+        assert_eq!(log.producers().await?, [("importer".to_owned(), 1)].into());
+        sleep(60 * SECOND).await;
+        let continued = log.append_once("importer", 1, 1).await;
+        assert_eq!(continued, Err(LogRefusal::ProducerExpired.into()));
+        assert_eq!(log.stats().producers, 0);
         Ok(())
     });
 }

@@ -140,6 +140,7 @@ fn assert_other_member_serves(damage: FileDamage) {
             assert_eq!(log.read(offset).await, Ok(offset));
             let delivery = worker.recv().await?;
             assert_eq!((delivery.message, delivery.attempt), (offset, 1));
+            delivery.ack().await?;
         }
 
         // The member has repaired its copy.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use smalti_core::collections::Map;
 use smalti_core::groups::Backup;
 use smalti_core::groups::{ConsensusConfig, Group, Storage};
 use smalti_core::streams::Start;
@@ -11,7 +12,9 @@ use smalti_sim::sleep;
 use super::cluster::{LogCluster, MEMBERS, run, run_with};
 use super::sequencer::Sequencer;
 use super::sequencer::SequencerCommand::{Block, CancelTimer, SetTimer};
-use super::{SECOND, YEAR_MICROS, compacting, is_compacted, soon, until};
+use super::{SECOND, YEAR_MICROS, compacting, durable, is_compacted, soon, until};
+
+const SMALL_SKEW: i64 = -5_000_000;
 
 async fn fired(group: &Group<Sequencer>) -> Vec<u64> {
     let queried = group.query((), Consistency::Weak).await;
@@ -111,6 +114,70 @@ fn a_timer_fires_although_the_only_member_restarts_more_often() {
     assert_restarts_do_not_stop_timers(ConsensusConfig::default());
 }
 
+pub(super) fn assert_rolling_restarts_do_not_delay_timers(config: ConsensusConfig) {
+    run_with(3, config, async |cluster| {
+        let mut groups = cluster.join(MEMBERS, Storage::Durable).await;
+        let due = set_timer(cluster, &groups[0], 28).await;
+        for index in [0, 1, 2, 0, 1, 2] {
+            sleep(3 * SECOND).await;
+            cluster.node(MEMBERS[index]).shutdown().await;
+            cluster.reboot(&[MEMBERS[index]]).await;
+            [groups[index]] = cluster.join([MEMBERS[index]], Storage::Durable).await;
+        }
+        assert_fires_at(cluster, &groups[0], due).await;
+        Ok(())
+    });
+}
+
+#[test]
+fn a_timer_fires_on_time_during_rolling_restarts() {
+    assert_rolling_restarts_do_not_delay_timers(ConsensusConfig::default());
+}
+
+/// Stops all members for 100 s. The clocks of two members are a year ahead afterwards.
+pub(super) fn assert_downtime_counts_on_request(config: ConsensusConfig) {
+    for (counts, correct) in [(false, 0), (true, 0), (true, 1), (true, 2)] {
+        run_with(3, config.clone(), async move |cluster| {
+            let open = async |node| {
+                let config = if counts {
+                    durable().expire_during_downtime()
+                } else {
+                    durable()
+                };
+                let builder = Map::<u8, u8>::builder(&node, "map").with_config(config);
+                let map = builder
+                    .online_writer()
+                    .await
+                    .expect("the settings are valid");
+                until(|| map.status().voters.len() == 3).await;
+                map
+            };
+            let [map, _b, _c] = cluster.on_each(MEMBERS, open).await;
+            map.insert_with_ttl(1, 1, 60 * SECOND).await?;
+            map.insert_with_ttl(2, 2, 200 * SECOND).await?;
+            sleep(SECOND).await;
+            cluster.control().crash(MEMBERS);
+            sleep(100 * SECOND).await;
+            for host in MEMBERS.into_iter().filter(|it| *it != MEMBERS[correct]) {
+                cluster.control().jump(host, YEAR_MICROS);
+            }
+            cluster.reboot(&MEMBERS).await;
+            let [map, _b, _c] = cluster.on_each(MEMBERS, open).await;
+            sleep(SECOND).await;
+            assert_eq!(
+                (map.contains_key(&1), map.contains_key(&2)),
+                (!counts, true)
+            );
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn the_downtime_of_all_members_counts_only_on_request() {
+    assert_downtime_counts_on_request(ConsensusConfig::default());
+}
+
 #[test]
 fn a_restored_timer_fires_after_the_time_that_remained_at_the_backup() {
     run(1, async |cluster| {
@@ -145,7 +212,8 @@ fn assert_tolerates_jump(config: ConsensusConfig, micros: i64) {
         let after = groups[0].execute(Block).await?.output;
         match u64::try_from(micros) {
             Ok(forward) => assert!(after > before + forward),
-            Err(_) => assert_eq!(after, before),
+            Err(_) if micros == SMALL_SKEW => assert_eq!(after, before),
+            Err(_) => assert!(after < before),
         }
         assert_fires_at(cluster, &groups[0], due).await;
         Ok(())
@@ -157,6 +225,7 @@ pub(super) fn assert_tolerates_forward_jump(config: ConsensusConfig) {
 }
 
 pub(super) fn assert_tolerates_backward_jump(config: ConsensusConfig) {
+    assert_tolerates_jump(config.clone(), SMALL_SKEW);
     assert_tolerates_jump(config, -YEAR_MICROS);
 }
 
@@ -166,6 +235,6 @@ fn a_wall_clock_that_jumps_forward_fires_no_timer() {
 }
 
 #[test]
-fn a_wall_clock_that_jumps_backward_stops_the_timestamp_but_no_timer() {
+fn a_wall_clock_that_jumps_backward_stops_no_timer_and_only_briefly_the_timestamp() {
     assert_tolerates_backward_jump(ConsensusConfig::default());
 }
