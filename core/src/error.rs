@@ -452,7 +452,7 @@ classify! {
         | Self::NoConflict
         | Self::NotInConflict
         | Self::NotACollection
-        | Self::UnknownConsumerGroup
+        | Self::UnknownConsumerGroup | Self::NoDeadLetters
         | Self::NotMissing | Self::NotPoisoned
         | Self::Passive
         | Self::NotWaiting => FailedPrecondition,

@@ -277,6 +277,7 @@ mutants! {
     RetryWithoutBackoff: "a failed message is delivered again only after a delay",
     FailingWorkerNotSlowed: "a worker whose deliveries fail lets other workers take a message first",
     KeyOrderIgnored: "at most one message of a key is in flight",
+    RetriesStarveNewMessages: "a failing worker receives new messages before retries",
     LateAckReleasesKey: "a key stays blocked while a redelivery of its message is in flight",
     DeadLetterHoldsLog: "a dead letter with a copy of its payload retains no later message",
     DeadLetterNotHeld: "a dead letter is retained until its payload has been copied",

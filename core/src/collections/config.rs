@@ -97,8 +97,8 @@ impl CollectionConfig {
     /// collections, logs or leases.
     ///
     /// The downtime is measured with wall clocks, and the lowest result among the restarted members
-    /// applies. Set the option on all of them. **Keys expire early if all of those clocks are ahead,
-    /// or if the leader's clock was behind before the downtime.**
+    /// applies. Set the option on all of them. **Keys expire early if all of those clocks are
+    /// ahead, or if the leader's clock was behind before the downtime.**
     ///
     /// # Examples
     /// ```

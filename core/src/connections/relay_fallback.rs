@@ -66,7 +66,8 @@ impl Connections {
             .for_each(|it| self.close_if_relay_has_stopped(&**it));
     }
 
-    /// Records that the relay at `relay` has provided a path, so it has restarted if it had stopped.
+    /// Records that the relay at `relay` has provided a path, so it has restarted if it had
+    /// stopped.
     pub(crate) fn record_running_relay(&self, relay: SocketAddr) {
         self.table().stopped_relays.retain(|it| *it != relay);
     }

@@ -337,7 +337,8 @@ fn sample_handshakes(
     let mut handshakes = connections.handshakes();
     async move {
         loop {
-            // The periodic probe measures a peer whose handshake was missed. The channel stays open.
+            // The periodic probe measures a peer whose handshake was missed. The channel stays
+            // open.
             if let Ok(peer) = handshakes.recv().await
                 && catalog.borrow().rtt(&peer).is_none()
                 && let sample @ Some(_) = connections.rtt(peer)

@@ -122,10 +122,18 @@ pub(crate) fn operator_command(
         } => (consumer_group, LogControl::DropDeadLetters(first..end)),
         _ => return Ok(None),
     };
-    let known = ExportedLog::find(groups, group).into_iter();
-    let mut known = known.flat_map(|log| log.stats().consumer_groups);
+    let log = ExportedLog::find(groups, group).ok_or(OperationRefused::UnknownConsumerGroup)?;
+    let mut known = log.stats().consumer_groups.into_iter();
     let found = known.find(|(name, _)| UniqueId::from(name) == id);
     let (name, _) = found.ok_or(OperationRefused::UnknownConsumerGroup)?;
+    let letters = log.shared.state().dead_letters(&name).unwrap_or_default();
+    if let LogControl::RequeueDeadLetters(offsets) | LogControl::DropDeadLetters(offsets) = &control
+        && !letters
+            .iter()
+            .any(|letter| offsets.contains(&letter.offset))
+    {
+        return Err(OperationRefused::NoDeadLetters);
+    }
     let (command, mut commands) = (
         LogOperation::Control(name, control),
         CommandsBuilder::default(),

@@ -237,9 +237,9 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
     /// Joins the consumer group as a dead-letter handler, which receives the messages that were not
     /// acknowledged after their last delivery.
     ///
-    /// A dead letter is delivered again, with a backoff and without a limit, until a handler acknowledges it. Like
-    /// [`join`](Self::join), this method creates the consumer group if it does not exist, so pass
-    /// the same [`start_at`](Self::start_at) to both.
+    /// A dead letter is delivered again, with a backoff and without a limit, until a handler
+    /// acknowledges it. Like [`join`](Self::join), this method creates the consumer group if it
+    /// does not exist, so pass the same [`start_at`](Self::start_at) to both.
     ///
     /// # Errors
     /// Fails under the same conditions as [`join`](Self::join).
@@ -489,7 +489,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
                 Ok::<_, LogError>((count, state.generation))
             })?;
             match failure {
-                _ if count == 0 => {}
+                None if count == 0 => {}
                 // The delivery has timed out, and another member has completed the message.
                 Some(LogError::NotRetained { .. }) => {}
                 Some(error) => {
@@ -510,8 +510,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
         }
     }
 
-    /// Reads the longest readable prefix of `granted` into `fetched`. Fails if that prefix is empty.
-    /// Cancel safe.
+    /// Reads the longest readable prefix of `granted` into `fetched`. Fails if that prefix is
+    /// empty. Cancel safe.
     async fn fetch(&mut self, granted: &[Granted]) -> Result<(), LogError> {
         let known = self.fetched.iter().zip(granted);
         self.fetched

@@ -55,6 +55,8 @@ pub(super) struct DeliveryState {
     deadline: AtomicU64,
     /// Whether the application has acknowledged the message or requested a retry.
     is_decided: AtomicBool,
+    /// Whether the application has learned that the session may have expired.
+    has_lapsed: AtomicBool,
 }
 
 impl<T> LogDelivery<T> {
@@ -147,11 +149,12 @@ impl<T> LogDelivery<T> {
     pub fn extend(&self) -> impl Future<Output = Result<(), LogError>> + Send + use<T> {
         let state = self.state.clone();
         async move {
-            let deadline = state.consumer.workers.runtime.now() + state.granted.ack_timeout;
-            state
-                .clone()
-                .send(LogControl::Extend(state.granted.claimed))
-                .await?;
+            let (sent, extend) = (
+                state.consumer.workers.runtime.now(),
+                LogControl::Extend(state.granted.claimed),
+            );
+            let timeout = Duration::from_micros(state.clone().execute(extend).await?);
+            let deadline = sent + Granted::reliable(timeout);
             state
                 .deadline
                 .fetch_max(deadline.as_nanos(), Ordering::Relaxed);
@@ -221,6 +224,7 @@ impl DeliveryState {
             generation,
             deadline: AtomicU64::new(granted.deadline.as_nanos()),
             is_decided: AtomicBool::new(false),
+            has_lapsed: AtomicBool::new(false),
         }
     }
 
@@ -240,13 +244,22 @@ impl DeliveryState {
     fn valid_until(&self) -> Option<Instant> {
         let (workers, claimed) = (&self.consumer.workers, self.granted.claimed);
         let now = workers.now();
-        let session = workers.lock().client.session_deadline(now, claimed)?;
         let deadline = Instant::from_nanos(self.deadline.load(Ordering::Relaxed));
-        (now.monotonic < deadline && self.is_of_current_generation())
-            .then_some(session.min(deadline))
+        if now.monotonic >= deadline || !self.is_of_current_generation() {
+            return None;
+        }
+        let session = workers.lock().client.session_deadline(now, claimed);
+        let had_lapsed = self
+            .has_lapsed
+            .fetch_or(session.is_none(), Ordering::Relaxed);
+        Some(session.filter(|_| !had_lapsed)?.min(deadline))
     }
 
     pub(super) async fn send(self: Arc<Self>, control: LogControl) -> Result<(), LogError> {
+        self.execute(control).await.map(drop)
+    }
+
+    async fn execute(self: Arc<Self>, control: LogControl) -> Result<u64, LogError> {
         let ConsumerGuard {
             log, name, workers, ..
         } = &*self.consumer;
@@ -261,14 +274,19 @@ impl DeliveryState {
             workers.runtime.sleep_until(until, "lost ack").await;
             return Err(CommandError::<()>::Unknown.into());
         }
-        log.control(name, control).await.map(drop)
+        log.control(name, control).await
     }
 }
 
 impl Drop for DeliveryState {
     fn drop(&mut self) {
-        if !*self.is_decided.get_mut() {
-            self.decide(false);
+        let ConsumerGuard { workers, name, .. } = &*self.consumer;
+        match (*self.is_decided.get_mut(), *self.has_lapsed.get_mut()) {
+            (true, _) => {}
+            // Liveness: if the session has survived, the message would wait for its timeout.
+            (false, true) => workers
+                .update(|state, _| state.client.give_back(name.clone(), self.granted.claimed)),
+            (false, false) => self.decide(false),
         }
     }
 }

@@ -63,7 +63,8 @@ impl MessageFetcher {
         }
     }
 
-    /// Returns the encoded message at `offset`, which may be the copy of a dead letter. Cancel safe.
+    /// Returns the encoded message at `offset`, which may be the copy of a dead letter. Cancel
+    /// safe.
     pub(super) async fn fetch_stored(&mut self, offset: u64) -> Result<StoredMessage, LogError> {
         match self.fetch_event(offset).await {
             Ok((event, timestamp)) => Ok(StoredMessage { event, timestamp }),

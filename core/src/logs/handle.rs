@@ -80,8 +80,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> LogBuilder<'_, T> {
     /// Limits the messages that the log retains, if this node creates the log. By default, the log
     /// retains all of them.
     ///
-    /// An existing log keeps its own limits, and [`open`](Self::open) logs a warning if they differ.
-    /// Use [`set_retention`](GroupAdmin::set_retention) to change them.
+    /// An existing log keeps its own limits, and [`open`](Self::open) logs a warning if they
+    /// differ. Use [`set_retention`](GroupAdmin::set_retention) to change them.
     pub const fn with_retention(mut self, retention: Retention) -> Self {
         self.retention = retention;
         self
@@ -182,9 +182,10 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
 
     /// Returns a handle that appends its messages with `key`.
     ///
-    /// A consumer group delivers the messages of one key in order, and one at a time. A message that
-    /// waits for a retry delays only the later messages of its key, unless the consumer group has
-    /// reached its [limit](super::ConsumerGroupBuilder::with_max_pending). A dead letter delays none.
+    /// A consumer group delivers the messages of one key in order, and one at a time. A message
+    /// that waits for a retry delays only the later messages of its key, unless the consumer group
+    /// has reached its [limit](super::ConsumerGroupBuilder::with_max_pending). A dead letter delays
+    /// none.
     ///
     /// The log stores a hash of 8 bytes, and not the key. Ordinary consumers ignore it.
     ///
@@ -210,7 +211,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     ///
     /// # Errors
     /// [`LogError::Command`] if the message cannot be encoded and decoded again, if it exceeds
-    /// 8 MiB, if a voter lacks this node's [version](CollectionConfig::with_version), or if no
+    /// 8,191 KiB, if a voter lacks this node's [version](CollectionConfig::with_version), or if no
     /// quorum commits the message in time. Unless the error
     /// [is a rejection](crate::groups::CommandError::is_rejected), the message may be in the log.
     /// Use [`append_once`](Self::append_once) to retry safely.

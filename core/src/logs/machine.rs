@@ -202,7 +202,12 @@ impl ReplicatedState for LogMachine {
     }
 
     fn adds_data(&self) -> fn(&[u8]) -> bool {
-        |mut command| matches!(wire::take(&mut command), Ok(LogOperation::Append { .. }))
+        |mut command| {
+            matches!(
+                wire::take(&mut command),
+                Ok(LogOperation::Append { .. } | LogOperation::Control(_, LogControl::Store(_)))
+            )
+        }
     }
 
     fn is_canonical(&self) -> bool {

@@ -103,7 +103,8 @@ impl Groups {
     ///
     /// # Examples
     /// ```no_run
-    /// # fn example(network: smalti::Network, group: smalti::GroupId) -> Result<(), smalti::Error> {
+    /// # fn example(network: smalti::Network, group: smalti::GroupId)
+    /// #     -> Result<(), smalti::Error> {
     /// let messages = network.groups().outputs::<smalti::streams::Json>(group).build()?;
     /// # Ok(()) }
     /// ```

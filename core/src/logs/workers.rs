@@ -188,7 +188,8 @@ impl WorkersDriver {
                 is_draining = true;
             }
             if !is_closed && (stopped.is_some() || sessions.stopping.is_cancelled()) {
-                // Safety: the application can learn of the end before another worker has the message.
+                // Safety: the application can learn of the end before another worker has the
+                // message.
                 self.workers
                     .lock()
                     .client

@@ -582,9 +582,9 @@ impl Network {
 
     /// Shuts the node down gracefully, and waits until its socket and tasks are released.
     ///
-    /// The node drains its streams and calls, releases its leases and deliveries, transfers leadership, announces
-    /// its departure and closes all connections. Afterwards, no clone of the handle is usable.
-    /// Repeated calls wait for the same shutdown.
+    /// The node drains its streams and calls, releases its leases and deliveries, transfers
+    /// leadership, announces its departure and closes all connections. Afterwards, no clone of the
+    /// handle is usable. Repeated calls wait for the same shutdown.
     ///
     /// The shutdown takes at most the [graceful departure
     /// window](crate::discovery::ConfigBuilder::with_graceful_departure_window), which is 15 s by

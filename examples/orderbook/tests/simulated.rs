@@ -20,7 +20,9 @@ const PACE: Duration = Duration::from_millis(400);
 async fn run_matcher(network: Network, promotions: Arc<AtomicUsize>) -> AppResult {
     let group = matcher::join(&network).await?;
     let report_promotion = async {
-        while !group.status().voters.contains(&network.local().id()) {
+        // A node that restarts with its key is listed as a voter before it has been promoted again.
+        let is_listed = || group.status().voters.contains(&network.local().id());
+        while !is_listed() || network.metrics().read().not_ready().is_some() {
             tokio::time::sleep(PACE).await;
         }
         promotions.fetch_add(1, Ordering::Relaxed);

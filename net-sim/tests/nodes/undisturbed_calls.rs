@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use smalti_core::declare::FunctionDef;
 use smalti_core::functions::CallError;
-use smalti_core::{Network, function};
+use smalti_core::{Network, NetworkBuilder, function};
 use smalti_sim::faults::LinkFaults;
 use smalti_sim::{AppResult, Nat, Simulation, sleep};
 
@@ -89,7 +89,7 @@ fn calls_move_to_another_relay_if_theirs_shuts_down() {
         let mut simulation = simulation(0);
         for name in ["relay 1", "relay 2"] {
             let run = move |network| relay(network, name == stopped);
-            simulation = simulation.service_with(name, |node| node.with_relaying(), run);
+            simulation = simulation.service_with(name, NetworkBuilder::with_relaying, run);
         }
         let simulation = simulation.service("handler", |network| serve(network, 1));
         let simulation = simulation

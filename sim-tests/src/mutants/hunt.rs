@@ -158,6 +158,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::RetryWithoutBackoff
         | Mutant::FailingWorkerNotSlowed
         | Mutant::KeyOrderIgnored
+        | Mutant::RetriesStarveNewMessages
         | Mutant::LateAckReleasesKey
         | Mutant::DeadLetterHoldsLog
         | Mutant::DeadLetterNotHeld

@@ -109,6 +109,8 @@ pub(super) struct Contract {
     links: LinkFaults,
     /// The latest time at which a server was paused, slow, partitioned or had crashed.
     disturbed_at: Option<Duration>,
+    /// The sum of the steps of all wall clocks.
+    clock_steps: Duration,
     /// The latest time at which the network or the disks were slow.
     degraded_at: Option<Duration>,
     /// The latest time at which a server had failed or was not healthy.
@@ -137,6 +139,7 @@ impl Contract {
             links: LinkFaults::default(),
             disturbed_at: None,
             degraded_at: None,
+            clock_steps: Duration::ZERO,
             unhealthy_at: Duration::ZERO,
             losses: 0,
             is_loss_permitted: false,
@@ -216,6 +219,9 @@ impl Contract {
     pub(super) fn record_fault(&mut self, fault: &Fault) {
         match fault {
             Fault::Links(links) => self.links = *links,
+            Fault::Jump(_, micros) => {
+                self.clock_steps += Duration::from_micros(micros.unsigned_abs())
+            }
             Fault::Partition(left, right) | Fault::PartitionOneWay(left, right) => {
                 self.partitions.push([left.clone(), right.clone()]);
             }
@@ -433,6 +439,12 @@ impl Contract {
     /// clock of a group may stop only while the failures are not tolerated.
     pub(super) fn is_overdue(&self, set_at: Duration, delay: Duration, at: Duration) -> bool {
         at > set_at.max(self.excused_at) + delay * 102 / 100 + self.outage_max()
+    }
+
+    /// Returns whether two wall clocks may differ by more than 10 s, so that timestamps may step
+    /// back. Each clock drifts by at most 1 %.
+    pub(super) fn has_wrong_clock(&self) -> bool {
+        self.clock_steps + self.now / 50 > 10 * SECOND
     }
 
     /// Returns whether servers have only stopped gracefully since `since`, on a good network.

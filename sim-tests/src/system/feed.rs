@@ -49,15 +49,19 @@ impl<M: Copy + Ord + Debug> Sequence<M> {
         );
     }
 
-    /// Records the timestamp of a message. All hosts must see equal timestamps that never decrease.
-    fn record_timestamp(&mut self, offset: u64, timestamp: WallTime) {
+    /// Records the timestamp of a message. All hosts must see equal timestamps, which decrease
+    /// only if a clock is wrong.
+    fn record_timestamp(&mut self, run: &SystemRun, offset: u64, timestamp: WallTime) {
         let first = *self.timestamps.entry(offset).or_insert(timestamp);
         assert_eq!(first, timestamp, "offset {offset} has two timestamps");
         let earlier = self.timestamps.range(..offset).next_back();
         let later = self.timestamps.range(offset + 1..).next();
         let is_ordered = earlier.is_none_or(|(_, earlier)| *earlier <= timestamp)
             && later.is_none_or(|(_, later)| timestamp <= *later);
-        assert!(is_ordered, "the timestamps decrease around offset {offset}");
+        assert!(
+            is_ordered || run.contract().has_wrong_clock(),
+            "the timestamps decrease around offset {offset}"
+        );
     }
 
     pub(super) fn end(&self) -> u64 {
@@ -189,7 +193,7 @@ impl<M: Copy + Ord + Debug> Feed<M> {
                 let message = identify(message);
                 if let Some(mut sequence) = self.sequence.current(run) {
                     sequence.record(meta.sequence, message);
-                    sequence.record_timestamp(meta.sequence, meta.timestamp);
+                    sequence.record_timestamp(run, meta.sequence, meta.timestamp);
                 }
                 if self.progress.borrow().contains_key(host) {
                     let position = consumer.position();

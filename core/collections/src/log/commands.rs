@@ -108,6 +108,8 @@ pub(super) struct ClaimRequest {
     pub(super) group: Arc<str>,
     pub(super) queue: Queue,
     pub(super) limit: u32,
+    /// Whether messages that have never been delivered come first.
+    pub(super) prefers_new: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -184,7 +186,7 @@ pub enum LogRefusal {
     /// The delivery has timed out or was completed, so another member may have the message.
     #[error("the delivery has already ended")]
     DeliveryEnded,
-    /// The encoded message has more than 8 MiB.
-    #[error("the message exceeds the maximum of 8 MiB")]
+    /// The encoded message has more than 8 MiB minus 1 KiB.
+    #[error("the message exceeds the maximum of 8,191 KiB")]
     TooLarge,
 }

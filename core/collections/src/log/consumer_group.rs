@@ -17,7 +17,9 @@ use smalti_base::mutant;
 use smalti_base::time::Duration;
 use smalti_consensus::{ApplyContext, Config};
 
-use super::commands::{Claimed, ConsumerId, ConsumerSettings, Queue, StoredMessage, UpdateId};
+use super::commands::{
+    ClaimRequest, Claimed, ConsumerId, ConsumerSettings, Queue, StoredMessage, UpdateId,
+};
 use super::keys::MessageKey;
 use crate::sessions::SessionId;
 
@@ -198,26 +200,20 @@ impl ConsumerGroup {
         }
     }
 
-    /// Returns the suspect message that `session` may receive next.
-    ///
-    /// Liveness: a node holds one suspect message at a time. A message that crashes its node would
-    /// otherwise use up the attempts of the messages that were in flight with it.
-    fn next_suspect(&self, queue: Queue, session: Option<SessionId>) -> Option<u64> {
-        let holds_one = |id| {
-            self.in_flight
-                .range((id, true, 0)..=(id, true, u64::MAX))
-                .next()
-        };
-        let first = self.ready[queue as usize][1].first().copied();
-        first.filter(|_| session.and_then(holds_one).is_none())
+    /// Returns whether a suspect message is in flight in `session`.
+    pub(super) fn has_suspect_in(&self, session: SessionId) -> bool {
+        let mut suspects = self
+            .in_flight
+            .range((session, true, 0)..=(session, true, u64::MAX));
+        suspects.next().is_some()
     }
 
-    /// Returns the number of messages that `session` can claim from `queue`. `unkeyed` is the
-    /// number of new messages that need no admission.
-    pub(super) fn available(&self, queue: Queue, session: Option<SessionId>, unkeyed: u64) -> u64 {
+    /// Returns the number of messages that a node can claim from `queue`. `unkeyed` is the number
+    /// of new messages that need no admission.
+    pub(super) fn available(&self, queue: Queue, accepts_suspect: bool, unkeyed: u64) -> u64 {
+        let [ready, suspects] = &self.ready[queue as usize];
         let new = unkeyed.min(self.room()) * u64::from(queue == Queue::Messages);
-        let suspect = u64::from(self.next_suspect(queue, session).is_some());
-        self.ready[queue as usize][0].len() as u64 + suspect + new
+        ready.len() as u64 + u64::from(accepts_suspect && !suspects.is_empty()) + new
     }
 
     /// Returns the owner of a delivery that is in flight.
@@ -311,25 +307,39 @@ impl ConsumerGroup {
     pub(super) fn claim(
         &mut self,
         config: &Config,
-        (owner, queue, limit): (DeliveryOwner, Queue, u32),
+        (owner, request, accepts_suspect): (DeliveryOwner, &ClaimRequest, bool),
         unkeyed: Range<u64>,
         context: ApplyContext,
     ) -> Vec<(u64, u32)> {
-        let deadline = context.elapsed.saturating_add(self.ack_timeout);
-        let session =
-            Some(owner.update.session).filter(|_| !mutant!(config, SuspectsDeliveredTogether));
+        let (queue, deadline) = (
+            request.queue,
+            context.elapsed.saturating_add(self.ack_timeout),
+        );
+        let oldest = |group: &Self| {
+            let [ready, suspects] = &group.ready[queue as usize];
+            suspects
+                .first()
+                .filter(|_| accepts_suspect)
+                .or(ready.first())
+                .copied()
+        };
+        // Liveness: a failing worker claims few messages. If retries took all of them, a few bad
+        // messages would starve the others, and the worker could never show that it is healthy.
+        let preferred = |group: &Self| match request.prefers_new {
+            true => group.ready[queue as usize][0]
+                .iter()
+                .copied()
+                .find(|it| group.messages[it].attempts == 0),
+            false => oldest(group),
+        };
         let mut claimed = Vec::new();
-        while claimed.len() < limit as usize {
-            let suspect = self.next_suspect(queue, session);
-            let is_empty = suspect.is_none() && self.ready[queue as usize][0].is_empty();
-            if is_empty
-                && queue == Queue::Messages
-                && unkeyed.contains(&self.next)
-                && self.room() > 0
-            {
+        while claimed.len() < request.limit as usize {
+            let can_admit =
+                queue == Queue::Messages && unkeyed.contains(&self.next) && self.room() > 0;
+            if can_admit && preferred(self).is_none() {
                 self.admit(config, None);
             }
-            let next = suspect.or_else(|| self.ready[queue as usize][0].first().copied());
+            let next = preferred(self).or_else(|| oldest(self));
             let next = next.filter(|offset| self.is_readable(*offset, context));
             let Some((offset, mut message)) = next.and_then(|it| Some((it, self.take(it)?))) else {
                 break;
@@ -337,9 +347,10 @@ impl ConsumerGroup {
             message.attempts = message.attempts.saturating_add(1);
             (message.owner, message.deadline) = (Some(owner), Some(deadline));
             claimed.push((offset, message.attempts));
+            let is_suspect = message.is_suspect;
             self.insert(offset, message);
             // A suspect message has a batch to itself.
-            if suspect.is_some() && session.is_some() {
+            if is_suspect {
                 break;
             }
         }
@@ -400,9 +411,18 @@ impl ConsumerGroup {
 
     /// Restarts the timeout of a message that is in flight.
     pub(super) fn extend(&mut self, offset: u64, now: Duration) {
-        let owner = self.owner(offset);
+        let (owner, extended) = (
+            self.owner(offset),
+            Some(now.saturating_add(self.ack_timeout)),
+        );
+        // Safety: the worker relies on the old deadline, even if the timeout has been lowered.
+        let deadline = self
+            .messages
+            .get(&offset)
+            .and_then(|it| it.deadline)
+            .max(extended);
         if let Some(mut message) = self.take(offset) {
-            (message.owner, message.deadline) = (owner, Some(now.saturating_add(self.ack_timeout)));
+            (message.owner, message.deadline) = (owner, deadline);
             self.insert(offset, message);
         }
     }
@@ -440,7 +460,7 @@ impl ConsumerGroup {
             DeliveryEnd::Abandoned => (backoff(2), true),
             DeliveryEnd::Lost => (None, true),
         };
-        message.is_suspect = is_suspect;
+        message.is_suspect = is_suspect && !mutant!(config, SuspectsDeliveredTogether);
         if message.queue == Queue::Messages && message.attempts >= self.max_deliveries {
             (message.queue, delay) = (Queue::DeadLetters, None);
             self.dead_letters.insert(offset);

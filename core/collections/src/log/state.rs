@@ -23,6 +23,9 @@ use crate::sessions::{Renewal, Session, SessionId};
 /// The total size of the copied dead letters in bytes at which no further one is copied.
 const COPIES_LEN_MAX: usize = 64 << 20;
 
+/// The maximum size of a message in bytes. Its copy must fit into a command too.
+const MESSAGE_LEN_MAX: usize = (8 << 20) - 1_024;
+
 /// The minimum time between two searches for expired producers.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -127,18 +130,17 @@ impl LogState {
         Ok(Appended::New(offset))
     }
 
-    /// Forgets the producer `name` if it has expired, and periodically all others. Appends do this
+    /// Periodically forgets the expired producers, except the one that appends. Appends do this
     /// instead of a timer, so that an idle log causes no writes.
     fn expire_producers(&mut self, config: &Config, name: Option<&str>, context: ApplyContext) {
         let before = self.producers.len();
-        let has_expired = |progress: &ProducerProgress| progress.has_expired(config, context);
-        if before > 0 && (context.elapsed >= self.sweep_at || before >= PRODUCERS_MAX) {
+        let needs_room =
+            before >= PRODUCERS_MAX && name.is_some_and(|it| !self.producers.contains_key(it));
+        if context.elapsed >= self.sweep_at || needs_room {
             self.sweep_at = context.elapsed.saturating_add(SWEEP_INTERVAL);
-            self.producers.retain(|_, progress| !has_expired(progress));
-        } else if let Some(name) = name
-            && self.producers.get(name).is_some_and(has_expired)
-        {
-            self.producers.remove(name);
+            self.producers.retain(|other, progress| {
+                Some(&**other) == name || !progress.has_expired(config, context)
+            });
         }
         self.has_expired_producers |= self.producers.len() < before;
     }
@@ -149,6 +151,9 @@ impl LogState {
         event: &[u8],
         context: ApplyContext,
     ) -> Result<u64, LogRefusal> {
+        if event.len() > MESSAGE_LEN_MAX {
+            return Err(LogRefusal::TooLarge);
+        }
         let offset = context
             .emit_encoded(event)
             .map_err(|_| LogRefusal::TooLarge)?;
@@ -165,7 +170,7 @@ impl LogState {
     // ---- Consumer groups ----
 
     /// Applies a command for the producer or consumer group `name`. Returns the number of dead
-    /// letters that the command has requeued or dropped.
+    /// letters that the command has requeued or dropped, or the microseconds of an extension.
     ///
     /// # Errors
     /// Fails if the consumer group or the delivery does not exist, or if a limit is exceeded.
@@ -209,6 +214,7 @@ impl LogState {
             (LogControl::Extend(claimed), Some(group)) => {
                 check_owner(config, group, claimed)?;
                 group.extend(claimed.offset, now);
+                count = u64::try_from(group.ack_timeout.as_micros()).unwrap_or(u64::MAX);
             }
             (LogControl::Admit(first, mut keys), Some(group)) => {
                 let existing = context.next_offset().saturating_sub(first);
@@ -349,6 +355,7 @@ impl LogState {
         request: &ClaimRequest,
         context: ApplyContext,
     ) -> Grant {
+        let accepts_suspect = self.accepts_suspect(Some(update.session));
         let Some(group) = self.groups.get_mut(&*request.group) else {
             return Grant::UnknownGroup;
         };
@@ -356,16 +363,18 @@ impl LogState {
             return Grant::Missed(missed);
         }
         let consumer = request.consumer;
-        let wanted = (
-            DeliveryOwner { update, consumer },
-            request.queue,
-            request.limit,
-        );
+        let wanted = (DeliveryOwner { update, consumer }, request, accepts_suspect);
         let unkeyed = self.keyed_until..context.next_offset();
         Grant::Messages(
             group.claim(config, wanted, unkeyed, context),
             group.ack_timeout,
         )
+    }
+
+    /// Liveness: a node holds one suspect message at a time. A message that crashes its node would
+    /// otherwise use up the attempts of the messages that were in flight with it.
+    fn accepts_suspect(&self, session: Option<SessionId>) -> bool {
+        session.is_none_or(|id| !self.groups.values().any(|it| it.has_suspect_in(id)))
     }
 
     /// Ends the deliveries of a session whose owner satisfies `is_affected`.
@@ -446,7 +455,7 @@ impl LogState {
         let group = self.groups.get(name)?;
         let is_unkeyed = group.next >= self.keyed_until;
         let unkeyed = end.saturating_sub(group.next) * u64::from(is_unkeyed);
-        Some(group.available(queue, session, unkeyed))
+        Some(group.available(queue, self.accepts_suspect(session), unkeyed))
     }
 
     /// Returns the messages that the consumer group `name` cannot deliver without their keys.

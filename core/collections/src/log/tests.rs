@@ -324,6 +324,57 @@ fn a_failing_worker_receives_less_work(mut log: TestLog) {
     assert!(failed < 5, "{failed}");
 }
 
+/// The only worker polls with a timeout, and always fails on the first 20 messages.
+fn failing_messages_do_not_starve_others(mut log: TestLog) {
+    let worker = log.join(0);
+    log.append("abcdefghijklmnopqrstu");
+    while log.now < Instant::ZERO + 30 * SECOND {
+        for delivery in log.recv(worker, 1) {
+            if delivery.claimed.offset == 20 {
+                return;
+            }
+            log.nodes[0].record_outcome(worker.1, delivery.claimed.offset, false);
+            log.retry(delivery);
+        }
+        log.nodes[0].cancel(log.now, worker.1);
+        log.run(SECOND * 3 / 10);
+    }
+    panic!("the healthy message was not delivered");
+}
+
+#[test]
+fn a_message_that_its_node_cannot_read_returns_without_an_attempt() {
+    let mut log = TestLog::new(None);
+    let (hanging, other) = (log.join(0), log.join(1));
+    log.append(".");
+    log.nodes[0].request(hanging.1, 1);
+    log.run(40 * SECOND);
+    assert_eq!(log.offsets(other, 1), [(0, 1)]);
+}
+
+#[test]
+fn a_node_holds_one_suspect_message_of_all_consumer_groups() {
+    let mut log = TestLog::new(None);
+    let join = (
+        "others".to_owned(),
+        LogControl::Join(None, ConsumerSettings::default()),
+    );
+    log.state
+        .control(&log.config, join, context(&log.effects))
+        .unwrap();
+    log.join(1);
+    log.append(".");
+    for expected in [2, 1] {
+        let workers = [
+            log.join(0),
+            (0, log.nodes[0].add("others".into(), Queue::Messages)),
+        ];
+        assert_eq!(workers.map(|it| log.recv(it, 1)).concat().len(), expected);
+        log.crash(0);
+        log.run(13 * SECOND);
+    }
+}
+
 fn a_retry_blocks_only_its_own_key(mut log: TestLog) {
     let worker = log.join(0);
     log.append("ab.ab");
@@ -416,6 +467,8 @@ fn a_producer_expires_with_its_messages(mut log: TestLog) {
     log.append_once("retained", 0).unwrap();
     assert_eq!(log.append_once("old", 0), Ok(Appended::Duplicate(Some(0))));
     log.effects.advance(3_600 * SECOND);
+    // Any append triggers the expiry, even a rejected one.
+    log.append_once("other", 1).unwrap_err();
     assert_eq!(
         log.append_once("retained", 0),
         Ok(Appended::Duplicate(Some(1)))
@@ -424,7 +477,11 @@ fn a_producer_expires_with_its_messages(mut log: TestLog) {
     assert_eq!(Vec::from_iter(log.state.producers()), [("retained", 1)]);
 }
 
-const RULES: [MutantTest<TestLog>; 12] = [
+const RULES: [MutantTest<TestLog>; 13] = [
+    (
+        Mutant::RetriesStarveNewMessages,
+        failing_messages_do_not_starve_others,
+    ),
     (
         Mutant::CancelledDeliveryKept,
         a_cancelled_request_returns_its_messages,

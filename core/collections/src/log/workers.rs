@@ -30,7 +30,7 @@ const SESSION_TTL: Duration = Duration::from_secs(10);
 const GRACE: Duration = Duration::from_millis(250);
 
 /// The time for which a consumer with consecutive failures leaves a message to the others.
-const HANDICAP: Backoff = Backoff::exponential(Duration::from_millis(20), Duration::from_secs(5));
+const HANDICAP: Backoff = Backoff::exponential(Duration::from_millis(20), Duration::from_secs(1));
 
 /// The maximum number of messages that one command claims, which bounds the size of its reply.
 const CLAIMS_MAX: u32 = 8_192;
@@ -44,8 +44,15 @@ pub struct Granted {
     pub attempt: u32,
     /// The earliest time at which the delivery can time out.
     pub deadline: Instant,
-    /// The time by which an extension postpones the deadline.
-    pub ack_timeout: Duration,
+    ack_timeout: Duration,
+}
+
+impl Granted {
+    /// Returns the part of a timeout that a worker can rely on, if the leader's clock runs faster.
+    #[must_use]
+    pub fn reliable(timeout: Duration) -> Duration {
+        timeout - timeout / 50
+    }
 }
 
 /// The reason why a consumer's wait ends without a message.
@@ -167,6 +174,10 @@ impl<E: Clone> WorkerClient<E> {
         if let Some(error) = &self.stopping {
             return Err(WorkerFailure::Driver(error.clone()));
         }
+        // Safety: after a pause of this process, the session may have expired.
+        if now >= self.session.deadline.monotonic {
+            self.return_unreceived(id);
+        }
         let Some(consumer) = self.consumers.get_mut(&id) else {
             return Ok(Vec::new());
         };
@@ -210,6 +221,12 @@ impl<E: Clone> WorkerClient<E> {
         }
     }
 
+    /// Returns a delivery that the application has given up because the session seemed lost.
+    pub fn give_back(&mut self, group: Arc<str>, claimed: Claimed) {
+        self.releases
+            .push(Release::Unreceived(group, vec![claimed]));
+    }
+
     /// Returns the unreceived messages of a consumer that the application has dropped.
     pub fn stop(&mut self, now: Instant, id: ConsumerId) {
         if let Some(consumer) = self.consumers.get_mut(&id) {
@@ -236,7 +253,8 @@ impl<E: Clone> WorkerClient<E> {
 
     // ---- The driver ----
 
-    /// Stops claiming messages, because the node has begun to shut down. Requests fail with `error`.
+    /// Stops claiming messages, because the node has begun to shut down. Requests fail with
+    /// `error`.
     pub fn drain(&mut self, now: Instant, error: E) {
         self.stopping.get_or_insert(error);
         for id in Vec::from_iter(self.consumers.keys().copied()) {
@@ -271,7 +289,7 @@ impl<E: Clone> WorkerClient<E> {
         std::mem::take(&mut self.woken)
     }
 
-    /// Returns the consumer groups that have a waiting consumer, but no deliverable message.
+    /// Returns the consumer groups that have a consumer which waits for new messages.
     pub fn starved<'a>(
         &'a self,
         state: &'a LogState,
@@ -279,10 +297,11 @@ impl<E: Clone> WorkerClient<E> {
     ) -> impl Iterator<Item = &'a Arc<str>> {
         let waiting = self.consumers.values().filter(|it| it.is_waiting());
         let waiting = waiting.filter(|it| it.queue == Queue::Messages);
-        let is_starved = move |name: &&Arc<str>| {
-            state.available((name, Queue::Messages), self.session.current, end) == Some(0)
+        let is_starved = move |it: &&LocalConsumer<E>| {
+            let available = state.available((&it.group, it.queue), self.session.current, end);
+            available == Some(0) || it.failures.0 > 0
         };
-        waiting.map(|it| &it.group).filter(is_starved)
+        waiting.filter(is_starved).map(|it| &it.group)
     }
 
     /// Ends the wait of the consumers of `group` with `failure`.
@@ -294,9 +313,9 @@ impl<E: Clone> WorkerClient<E> {
         }
     }
 
-    /// Reads the local replica, whose next offset is `end`, and returns the next command. Its result
-    /// must be passed to [`completed`](Self::completed). `is_online` is whether the
-    /// replica is current.
+    /// Reads the local replica, whose next offset is `end`, and returns the next command. Its
+    /// result must be passed to [`completed`](Self::completed). `is_online` is whether the replica
+    /// is current.
     pub fn poll_command(
         &mut self,
         now: Moment,
@@ -341,7 +360,7 @@ impl<E: Clone> WorkerClient<E> {
         let times = self
             .consumers
             .values()
-            .flat_map(|it| [it.returns_at, it.eligible_at]);
+            .flat_map(|it| [it.next_return(), it.eligible_at]);
         let times = times.chain([self.session.poll_timeout(now)]).flatten();
         times.filter(|at| *at > now).min()
     }
@@ -398,8 +417,7 @@ impl<E: Clone> WorkerClient<E> {
         };
         match grant {
             Grant::Messages(messages, ack_timeout) => {
-                // The clock of the leader may run faster than the local one.
-                let ack_timeout = ack_timeout - ack_timeout / 50;
+                let ack_timeout = Granted::reliable(ack_timeout);
                 let granted = messages.into_iter().map(|(offset, attempt)| Granted {
                     claimed: Claimed { offset, update },
                     attempt,
@@ -434,7 +452,7 @@ impl<E: Clone> WorkerClient<E> {
         let due = self
             .consumers
             .iter()
-            .filter(|(_, it)| it.returns_at.is_some_and(|at| at <= now));
+            .filter(|(_, it)| it.next_return().is_some_and(|at| at <= now));
         for id in Vec::from_iter(due.map(|(id, _)| *id)) {
             self.return_unreceived(id);
             let mut requests = self.in_flight.iter().flat_map(|(.., requests)| requests);
@@ -442,7 +460,7 @@ impl<E: Clone> WorkerClient<E> {
             let Some(consumer) = self.consumers.get_mut(&id) else {
                 continue;
             };
-            (consumer.wanted, consumer.eligible_at) = (None, None);
+            consumer.wanted = None;
             if !consumer.is_dropped {
                 consumer.returns_at = None;
             } else if !is_claiming {
@@ -489,12 +507,15 @@ impl<E: Clone> WorkerClient<E> {
             consumer.eligible_at = None;
             *requested += u64::from(limit);
             total += limit;
+            let prefers_new =
+                consumer.failures.0 > 0 && !mutant!(self.config, RetriesStarveNewMessages);
             let consumer = *id;
             requests.push(ClaimRequest {
                 consumer,
                 group,
                 queue,
                 limit,
+                prefers_new,
             });
         }
         requests
@@ -502,6 +523,16 @@ impl<E: Clone> WorkerClient<E> {
 }
 
 impl<E> LocalConsumer<E> {
+    /// Returns when the unreceived messages return. If their node cannot read them, that happens
+    /// before their timeout, which would count as an attempt.
+    fn next_return(&self) -> Option<Instant> {
+        let late = self
+            .granted
+            .front()
+            .map(|it| it.deadline - it.ack_timeout / 4);
+        self.returns_at.or(late)
+    }
+
     fn is_waiting(&self) -> bool {
         self.wanted.is_some() && self.granted.is_empty() && self.failure.is_none()
     }

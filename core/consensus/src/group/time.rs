@@ -91,14 +91,16 @@ impl TimeEstimate {
 
     /// Returns the estimate for a hello.
     pub(super) fn report(&self, now: Instant, is_passive: bool) -> Option<ClockReport> {
+        // A passive member does not know whether its application counts the downtime.
+        let own = match is_passive && self.has_restarted {
+            true => u64::MAX,
+            false => self.downtime(now),
+        };
         Some(ClockReport {
             logged: self.logged()?.elapsed,
             elapsed: self.anchor(now)?.at(now),
-            // A passive member does not know whether its application counts the downtime.
-            downtime: match is_passive && self.has_restarted {
-                true => u64::MAX,
-                false => self.downtime(now),
-            },
+            // Safety: an estimate from a running member already includes this member's downtime.
+            downtime: self.reported.map_or(own, |it| own.min(it.downtime)),
         })
     }
 

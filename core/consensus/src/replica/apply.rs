@@ -446,8 +446,8 @@ impl Replica {
 
     /// Advances the time to that of the entry at `at`, and fires the timers that are due.
     fn advance_time(&mut self, at: Position, mut time: LogTime) {
-        // The clock of a new leader may be behind the clock of the previous one. A larger difference
-        // means that one of them is wrong, and that must not stop the timestamp.
+        // The clock of a new leader may be behind the clock of the previous one. A larger
+        // difference means that one of them is wrong, and that must not stop the timestamp.
         let previous = self.effects.time().wall;
         let is_skew =
             previous.since(time.wall) <= SKEW_MAX || mutant!(self.config, TimestampFreezes);

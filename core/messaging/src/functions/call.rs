@@ -76,8 +76,8 @@ impl Attempt {
         })
     }
 
-    /// Returns whether another handler should be tried. This requires that the attempt's own handler
-    /// is suspected of having failed and that another handler is not.
+    /// Returns whether another handler should be tried. This requires that the attempt's own
+    /// handler is suspected of having failed and that another handler is not.
     #[must_use]
     pub fn should_move(&self, is_sent: bool, candidates: &Candidates<'_>) -> bool {
         let is_healthy = |peer| !candidates.suspects.contains(peer);

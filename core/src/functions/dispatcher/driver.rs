@@ -168,7 +168,7 @@ impl<Q: Datum, R: Datum, E: Datum> DispatcherDriver<Q, R, E> {
                 Action::Release(worker) => drop(self.slots.remove(&worker)),
                 Action::Start(id, attempt) => self.start(id, attempt),
                 Action::Cancel(id, worker) => {
-                    self.jobs[&id].attempts.lock().ignore_poison()[&worker].cancel()
+                    self.jobs[&id].attempts.lock().ignore_poison()[&worker].cancel();
                 }
                 Action::Fail(id, failure) => self.fail(id, failure),
             }

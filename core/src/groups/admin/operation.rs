@@ -154,6 +154,9 @@ pub enum OperationRefused {
     /// The group is not a log, or the log has no such consumer group.
     #[error("the group has no such consumer group")]
     UnknownConsumerGroup,
+    /// The consumer group has no dead letter at the given offsets.
+    #[error("the consumer group has no dead letter at these offsets")]
+    NoDeadLetters,
     /// No quorum of the voters has committed the command in time.
     #[error("no quorum has committed the command in time; it may still take effect")]
     NotCommitted,

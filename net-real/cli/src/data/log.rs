@@ -3,13 +3,14 @@
 use clap::Args;
 use serde::Deserialize;
 use smalti::collections::{CollectionKind, JsonEvent, JsonReader};
+use smalti::logs::LogStats;
 use smalti::streams::{Consumer, ConsumerEvent, Json};
 
 use super::source::{self, Read};
 use super::{Line, finish};
 use crate::Failure;
 use crate::args::ObserverArguments;
-use crate::group::{CredentialArguments, Credentials, UNCHECKED_TICKETS, explain};
+use crate::group::{CredentialArguments, Credentials, UNCHECKED_TICKETS, consumer_group, explain};
 use crate::observer::{Claim, Observer, observe};
 
 /// The options of all commands that read from a log.
@@ -86,6 +87,20 @@ async fn open(
     Ok((claim.clone(), reader))
 }
 
+async fn stats(observer: &mut Observer, claim: &Claim) -> Result<LogStats, Failure> {
+    let report = observer
+        .observe_group(claim.group, &[claim.peer].into())
+        .await;
+    let group = report.groups.into_iter().find(|it| it.id == claim.group);
+    let failure = || {
+        Failure::Impossible(format!(
+            "peer {} has not reported the log",
+            claim.peer.short()
+        ))
+    };
+    group.and_then(|it| it.log).ok_or_else(failure)
+}
+
 /// Prints the dead letters of the consumer group `wanted`, or of all consumer groups.
 pub(crate) async fn dead_letters(
     arguments: LogArguments,
@@ -94,6 +109,10 @@ pub(crate) async fn dead_letters(
     let credentials = Credentials::new(arguments.credentials, None)?;
     let listed = observe(arguments.observer, credentials.key(), async |observer| {
         let (claim, mut reader) = open(observer, &arguments.name, &credentials).await?;
+        if let Some(wanted) = &wanted {
+            consumer_group(&arguments.name, &stats(observer, &claim).await?, wanted)
+                .map_err(Failure::Impossible)?;
+        }
         let lost = |error| Failure::Impossible(explain(claim.peer, &error));
         while let Some(event) = reader.recv().await.map_err(lost)? {
             let JsonEvent::Change(change) = event else {
@@ -131,21 +150,7 @@ pub(crate) async fn read(
     );
     let printed = observe(arguments.observer, credentials.key(), async |observer| {
         let (claim, _) = open(observer, &name, &credentials).await?;
-        let report = observer
-            .observe_group(claim.group, &[claim.peer].into())
-            .await;
-        let log = report
-            .groups
-            .into_iter()
-            .find_map(|it| it.log.filter(|_| it.id == claim.group));
-        let offsets = log
-            .ok_or_else(|| {
-                Failure::Impossible(format!(
-                    "peer {} has not reported '{name}'",
-                    claim.peer.short()
-                ))
-            })?
-            .offsets;
+        let offsets = stats(observer, &claim).await?.offsets;
         let last = selection
             .last
             .map_or(0, |count| offsets.end.saturating_sub(count));
@@ -160,7 +165,7 @@ pub(crate) async fn read(
             .groups()
             .outputs::<Json>(credentials.of(claim.group, &claim.name));
         let consumer = builder
-            .start_at(first)
+            .start_at(first.max(offsets.start))
             .build()
             .map_err(|error| Failure::Impossible(error.to_string()))?;
         let end = if selection.follow {

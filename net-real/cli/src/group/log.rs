@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use smalti::PeerId;
 use smalti::groups::Operation;
-use smalti::logs::Retention;
+use smalti::logs::{ConsumerStatus, LogStats, Retention};
 use smalti_base::text;
 
 use super::plan::leader;
@@ -142,11 +142,7 @@ pub(super) fn plan_dead_letters(
 ) -> Result<(Vec<PeerId>, Operation, String), String> {
     let (name, peer) = (&group.name, active_member(group)?);
     let log = (group.log.as_ref()).ok_or_else(|| format!("group {name} is not a log"))?;
-    let shown = text::escape_within(wanted, REPORTED_NAME_LEN);
-    let found = log.consumer_groups.iter().find(|(it, _)| *it == shown);
-    let (_, status) = found.ok_or_else(|| {
-        format!("log {name} has no consumer group '{shown}'; `smalti inspect` lists them")
-    })?;
+    let (shown, status) = consumer_group(name, log, wanted)?;
     let (consumer_group, first, end) = (wanted.into(), offsets.start, offsets.end);
     let (operation, outcome) = match is_drop {
         true => (
@@ -180,6 +176,19 @@ pub(super) fn plan_dead_letters(
         )),
         _ => Ok((vec![peer], operation, effect)),
     }
+}
+
+/// Returns the printable name and the status of the consumer group `wanted` of the log `name`.
+pub(crate) fn consumer_group(
+    name: &str,
+    log: &LogStats,
+    wanted: &str,
+) -> Result<(String, ConsumerStatus), String> {
+    let shown = text::escape_within(wanted, REPORTED_NAME_LEN);
+    let found = log.consumer_groups.iter().find(|(it, _)| *it == shown);
+    found.cloned().ok_or_else(|| {
+        format!("log {name} has no consumer group '{shown}'; `smalti inspect` lists them")
+    })
 }
 
 /// Returns a member that can submit a command, and prefers the leader.

@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 pub(crate) use self::credentials::{
     CredentialArguments, Credentials, TicketOptions, Tickets, WriteKeyArguments, explain,
 };
-pub(crate) use self::log::{RetentionChange, parse_offsets};
+pub(crate) use self::log::{RetentionChange, consumer_group, parse_offsets};
 pub(crate) use self::plan::Action;
 use self::plan::Plan;
 use self::target::Target;

@@ -23,13 +23,18 @@ async fn start() -> (Network, Log<String>) {
     (node, log)
 }
 
-/// Runs a command as an operator, and returns its output.
-async fn operate(node: &Network, arguments: &str) -> String {
-    output(
-        node,
-        &format!("log {arguments} --yes --operator-key {OPERATOR}"),
-    )
-    .await
+/// Runs a command as an operator, and returns its output if it succeeds, or its errors.
+async fn operate(node: &Network, arguments: &str) -> Result<String, String> {
+    let mut command = command(node, &format!("log {arguments} --yes"));
+    let output = command
+        .env("SMALTI_OPERATOR_KEY", OPERATOR)
+        .output()
+        .await
+        .unwrap();
+    match output.status.success() {
+        true => Ok(String::from_utf8(output.stdout).unwrap()),
+        false => Err(String::from_utf8(output.stderr).unwrap()),
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -47,13 +52,17 @@ async fn a_log_is_read_and_its_retention_is_changed() {
         .unwrap();
     fails(&node, "log read stock", "is a collection").await;
 
-    operate(&node, "retention orders --max-bytes 1GiB").await;
-    operate(&node, "retention orders --max-messages 2").await;
+    operate(&node, "retention orders --max-bytes 1GiB")
+        .await
+        .unwrap();
+    operate(&node, "retention orders --max-messages 2")
+        .await
+        .unwrap();
     assert_eq!(
         log.retention(),
         Retention::default().max_bytes(1 << 30).max_messages(2)
     );
-    let limits = operate(&node, "retention orders").await;
+    let limits = operate(&node, "retention orders").await.unwrap();
     assert!(limits.starts_with("max-messages: 2, max-bytes: 1073741824, max-age: unlimited"));
     bounded(async { while log.offsets().await.unwrap() != (2..4) {} }).await;
     assert_eq!(output(&node, "log read orders --from 0").await, last_two);
@@ -99,14 +108,22 @@ async fn dead_letters_are_shown_requeued_and_dropped() {
         (Some(first), 3)
     );
 
-    operate(&node, "drop orders billing 0..2").await;
-    operate(&node, "requeue orders billing all").await;
+    fails(
+        &node,
+        "log dead-letters orders biling",
+        "has no consumer group",
+    )
+    .await;
+    let error = operate(&node, "drop orders billing 17").await.unwrap_err();
+    assert!(error.contains("no dead letter at these offsets"), "{error}");
+    operate(&node, "drop orders billing 0..2").await.unwrap();
+    operate(&node, "requeue orders billing all").await.unwrap();
     assert_eq!(output(&node, "log dead-letters orders").await, "");
     let mut messages =
         [worker.recv().await.unwrap(), worker.recv().await.unwrap()].map(|it| it.message);
     messages.sort();
     assert_eq!(messages, ["c", "d"]);
-    let unknown = format!("log drop orders mail all --operator-key {OPERATOR}");
-    fails(&node, &unknown, "has no consumer group 'mail'").await;
+    let error = operate(&node, "drop orders mail all").await.unwrap_err();
+    assert!(error.contains("has no consumer group 'mail'"), "{error}");
     node.shutdown().await;
 }

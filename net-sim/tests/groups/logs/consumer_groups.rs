@@ -368,3 +368,22 @@ fn a_log_without_a_quorum_can_be_opened_and_recovered() {
         Ok(())
     });
 }
+
+#[test]
+fn a_delivery_that_expires_during_an_outage_returns_once_it_is_dropped() {
+    run(3, async |cluster| {
+        let [a, _b, _c] = cluster.open(MEMBERS, &durable()).await;
+        append(&a, 0..1).await;
+        let builder = a.consumer_group(WORKERS).with_ack_timeout(3_600 * SECOND);
+        let mut worker = builder.join().await?;
+        let delivery = next(&mut worker, 0, 1).await;
+        cluster.control().partition("a", ["b", "c"]);
+        soon(delivery.expired()).await;
+        cluster.control().repair_all();
+        sleep(15 * SECOND).await;
+        assert!(delivery.is_expired());
+        drop(delivery);
+        drop(next(&mut worker, 0, 1).await);
+        Ok(())
+    });
+}

@@ -177,6 +177,7 @@ fn an_expired_producer_cannot_continue_its_sequence() {
         sleep(20 * SECOND).await;
         assert_eq!(log.producers().await?, [("importer".to_owned(), 1)].into());
         sleep(60 * SECOND).await;
+        append(&log, 1..2).await;
         let continued = log.append_once("importer", 1, 1).await;
         assert_eq!(continued, Err(LogRefusal::ProducerExpired.into()));
         assert_eq!(log.stats().producers, 0);

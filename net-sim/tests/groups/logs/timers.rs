@@ -136,8 +136,9 @@ fn a_timer_fires_on_time_during_rolling_restarts() {
 
 /// Stops all members for 100 s. The clocks of two members are a year ahead afterwards.
 pub(super) fn assert_downtime_counts_on_request(config: ConsensusConfig) {
-    for (counts, correct) in [(false, 0), (true, 0), (true, 1), (true, 2)] {
-        run_with(3, config.clone(), async move |cluster| {
+    let cases = [(false, 0), (true, 0), (true, 1), (true, 2)];
+    for (config, (counts, correct)) in std::iter::repeat_n(config, cases.len()).zip(cases) {
+        run_with(3, config, async move |cluster| {
             let open = async |node| {
                 let config = if counts {
                     durable().expire_during_downtime()
@@ -176,6 +177,35 @@ pub(super) fn assert_downtime_counts_on_request(config: ConsensusConfig) {
 #[test]
 fn the_downtime_of_all_members_counts_only_on_request() {
     assert_downtime_counts_on_request(ConsensusConfig::default());
+}
+
+#[test]
+fn the_downtime_of_one_member_does_not_count() {
+    run(3, async |cluster| {
+        let open = async |node| {
+            let config = durable().expire_during_downtime();
+            let builder = Map::<u8, u8>::builder(&node, "map").with_config(config);
+            let map = builder
+                .online_writer()
+                .await
+                .expect("the settings are valid");
+            until(|| map.status().voters.len() == 3).await;
+            map
+        };
+        let [map, _b, _c] = cluster.on_each(MEMBERS, open).await;
+        let due = cluster.now() + 60 * SECOND;
+        map.insert_with_ttl(1, 1, 60 * SECOND).await?;
+        sleep(SECOND).await;
+        cluster.control().crash("b");
+        sleep(20 * SECOND).await;
+        cluster.reboot(&["b"]).await;
+        let [map] = cluster.on_each(["b"], open).await;
+        cluster.reboot(&["a", "c"]).await;
+        let _others = cluster.on_each(["a", "c"], open).await;
+        until(|| !map.contains_key(&1)).await;
+        assert!(cluster.now() >= due - SECOND);
+        Ok(())
+    });
 }
 
 #[test]

@@ -59,8 +59,8 @@ pub(crate) enum Schedule {
     KillAll,
     /// Upgrade, roll back and upgrade again an application whose types change, one node at a time
     Versions,
-    /// Process keyed orders in a consumer group during a rolling update, a kill and an outage of the
-    /// database; takes two minutes
+    /// Process keyed orders in a consumer group during a rolling update, a kill and an outage of
+    /// the database; takes two minutes
     Orders,
     /// Damage each kind of file of one node in each way, and make its disk fail; takes ten minutes,
     /// and requires strace and the permission to trace a process

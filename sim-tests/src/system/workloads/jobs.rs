@@ -21,7 +21,7 @@ const ACK_TIMEOUT: Duration = Duration::from_secs(2);
 const DELIVERIES_MAX: u32 = 3;
 const DELIVERIES_MAX_DEFAULT: u32 = 10;
 /// The time after a graceful stop within which another worker must receive the server's messages.
-/// It is shorter than the expiry of a session, and includes the time that the shutdown takes.
+/// This limit is shorter than the expiry of a session, and includes the time of the shutdown.
 const HANDOVER_MAX: Duration = Duration::from_secs(8);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub(super) enum WorkerRole {
     DeadLetters,
 }
 
-/// What only one worker at a time may process.
+/// A key or a message, which only one worker at a time may process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Exclusive {
     Key(u8),
