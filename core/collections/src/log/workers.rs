@@ -81,7 +81,7 @@ struct LocalConsumer<E> {
     failure: Option<WorkerFailure<E>>,
     /// The number of different messages that have failed in a row, and the offset of the last one.
     failures: (u32, Option<u64>),
-    /// The end of the current handicap.
+    /// The end of the current handicap, which applies until the application receives a message.
     eligible_at: Option<Instant>,
 }
 
@@ -201,7 +201,7 @@ impl<E: Clone> WorkerClient<E> {
     pub fn received(&mut self, now: Instant, id: ConsumerId, count: usize) {
         if let Some(consumer) = self.consumers.get_mut(&id) {
             consumer.granted.drain(..count.min(consumer.granted.len()));
-            consumer.wanted = None;
+            (consumer.wanted, consumer.eligible_at) = (None, None);
             consumer.returns_at = (!consumer.granted.is_empty()).then_some(now + GRACE);
         }
     }
@@ -504,7 +504,6 @@ impl<E: Clone> WorkerClient<E> {
                 }
                 limit = (limit >> failures.min(31)).max(1);
             }
-            consumer.eligible_at = None;
             *requested += u64::from(limit);
             total += limit;
             let prefers_new =
