@@ -56,14 +56,6 @@ fn of(mut reading: MetricsSnapshot) -> String {
         (direction, it.function.short(), &mut it.name)
     });
     disambiguate(functions.collect());
-    // The encoder does not escape labels, and the name of a consumer group can be any string.
-    let logs = reading.groups.iter_mut().filter_map(|it| it.log.as_mut());
-    for (name, _) in logs.flat_map(|it| &mut it.consumer_groups) {
-        *name = name
-            .replace('\\', r"\\")
-            .replace('"', r#"\""#)
-            .replace('\n', r"\n");
-    }
     let mut registry = Registry::with_prefix("smalti");
     registry.register_collector(Box::new(SnapshotCollector(reading)));
     let mut text = String::new();
