@@ -220,7 +220,7 @@ impl Contract {
         match fault {
             Fault::Links(links) => self.links = *links,
             Fault::Jump(_, micros) => {
-                self.clock_steps += Duration::from_micros(micros.unsigned_abs())
+                self.clock_steps += Duration::from_micros(micros.unsigned_abs());
             }
             Fault::Partition(left, right) | Fault::PartitionOneWay(left, right) => {
                 self.partitions.push([left.clone(), right.clone()]);
