@@ -97,6 +97,13 @@ pub enum Input {
         /// The round-trip time, or `None` if the probe failed.
         sample: Option<Duration>,
     },
+    /// A connection to a peer has completed its handshake.
+    Handshake {
+        /// The peer.
+        peer: PeerId,
+        /// The round-trip time of the handshake.
+        rtt: Duration,
+    },
     /// A local request, which is completed by exactly one [`Output::Done`].
     Request {
         /// The id that identifies the request in the response.

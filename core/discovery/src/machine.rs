@@ -444,6 +444,17 @@ impl Discovery {
         }
     }
 
+    fn sample_rtt(&mut self, now: Instant, peer: PeerId, sample: Option<Duration>) {
+        if let Some(smoothed) = self.prober.sample(now, &peer, sample) {
+            let content = self.records.set_rtt(peer, smoothed);
+            self.change(if content {
+                CatalogChange::Content
+            } else {
+                CatalogChange::Timestamps
+            });
+        }
+    }
+
     fn sync_message(&mut self, now: Instant, session: SessionId, message: SyncMessage) {
         let Some(peer) = self.sessions.peer(session) else {
             return;
@@ -709,14 +720,12 @@ impl Machine for Discovery {
                 }
             }
             Input::Wall(wall) => self.set_wall(now, wall),
-            Input::Rtt { peer, sample } => {
-                if let Some(smoothed) = self.prober.sample(now, &peer, sample) {
-                    let content = self.records.set_rtt(peer, smoothed);
-                    self.change(if content {
-                        CatalogChange::Content
-                    } else {
-                        CatalogChange::Timestamps
-                    });
+            Input::Rtt { peer, sample } => self.sample_rtt(now, peer, sample),
+            // Without a sample, a peer ranks last until its first probe. Later handshakes are
+            // ignored, because a burst of them would outweigh the periodic probes.
+            Input::Handshake { peer, rtt } => {
+                if !self.prober.has_estimate(&peer) && !mutant!(self.config, HandshakeNotSampled) {
+                    self.sample_rtt(now, peer, Some(rtt));
                 }
             }
             Input::Request { request, command } => self.request(now, request, command),

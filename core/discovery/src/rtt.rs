@@ -79,6 +79,10 @@ impl Prober {
         self.update_deadline();
     }
 
+    pub(super) fn has_estimate(&self, peer: &PeerId) -> bool {
+        self.peers.get(peer).is_some_and(|it| it.estimate.is_some())
+    }
+
     /// Records a solicited or unsolicited sample. Returns the new smoothed RTT, or `None` if the
     /// probe failed or the peer is unknown.
     pub(super) fn sample(

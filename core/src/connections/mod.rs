@@ -81,8 +81,7 @@ struct ConnectionsShared {
 
 #[derive(Default)]
 struct ConnectionTable {
-    /// The addresses of the relays that have shut down most recently.
-    stopped_relays: std::collections::VecDeque<std::net::SocketAddr>,
+    relays: smalti_discovery::relays::RelayUsage,
     /// The connection in use for each peer and protocol.
     open: BTreeMap<(PeerId, Alpn), Arc<AdmittedConnection>>,
     /// The dials in progress. All callers that need the same connection share one dial.

@@ -9,6 +9,7 @@ use smalti_base::id::PeerId;
 use smalti_base::time::Duration;
 use smalti_base::wire::{Alpn, CloseCode};
 use smalti_discovery::paths::{RELAY_ALPN, is_synthetic};
+use smalti_discovery::relays::RelayUsage;
 
 use super::{Connections, LinkError};
 use crate::runtime::{Connection, oneshot};
@@ -16,9 +17,6 @@ use crate::runtime::{Connection, oneshot};
 /// The delay after which a dial also tries the peer's relays. If that fails, the relays are retried
 /// with exponential backoff.
 const RELAY_AFTER: Duration = Duration::from_millis(500);
-
-/// The number of stopped relays that a node remembers.
-const STOPPED_RELAYS_MAX: usize = 64;
 
 /// A request for a relayed path to `peer`. The result is a synthetic address, which is not a real
 /// network address but stands for that path.
@@ -52,24 +50,21 @@ impl Connections {
         Some(direct.map_or(PeerPath::Relayed, PeerPath::Direct))
     }
 
-    /// Closes the connections that depend on the relay at `relay`, because the relay has stopped.
-    /// They would otherwise remain in use until their idle timeout.
-    pub(crate) fn close_relayed_by(&self, relay: SocketAddr) {
+    /// Passes an input to the [`RelayUsage`]. If it returns that a relay has stopped, closes the
+    /// connections through that relay.
+    pub(crate) fn update_relays(&self, input: impl FnOnce(&mut RelayUsage) -> bool) {
         let mut table = self.table();
-        if table.stopped_relays.len() == STOPPED_RELAYS_MAX {
-            table.stopped_relays.pop_front();
+        if input(&mut table.relays) {
+            let open = Vec::from_iter(table.open.values().map(|it| it.connection().clone()));
+            drop(table);
+            open.iter()
+                .for_each(|it| self.close_if_relay_has_stopped(&**it));
         }
-        table.stopped_relays.push_back(relay);
-        let open = Vec::from_iter(table.open.values().map(|it| it.connection().clone()));
-        drop(table);
-        open.iter()
-            .for_each(|it| self.close_if_relay_has_stopped(&**it));
     }
 
-    /// Records that the relay at `relay` has provided a path, so it has restarted if it had
-    /// stopped.
-    pub(crate) fn record_running_relay(&self, relay: SocketAddr) {
-        self.table().stopped_relays.retain(|it| *it != relay);
+    /// Records that `relay` has provided a path.
+    pub(crate) fn record_relayed_path(&self, relay: PeerId, address: SocketAddr) {
+        self.table().relays.path_opened(relay, address);
     }
 
     pub(super) fn close_if_relay_has_stopped(&self, connection: &dyn Connection) {
@@ -78,7 +73,6 @@ impl Connections {
         }
     }
 
-    /// A relay forwards packets until the end of its shutdown, so a dial could still succeed.
     fn uses_stopped_relay(&self, address: SocketAddr) -> bool {
         let paths = self
             .0
@@ -86,7 +80,7 @@ impl Connections {
             .relay_paths()
             .filter(|_| is_synthetic(&address));
         let relay = paths.and_then(|paths| paths.relay_address(address));
-        relay.is_some_and(|relay| self.table().stopped_relays.contains(&relay))
+        relay.is_some_and(|relay| self.table().relays.has_stopped(relay))
     }
 
     /// Dials `peer` at its known addresses. If new addresses of the peer become known during the

@@ -61,6 +61,7 @@ pub(super) enum Event {
         peer: PeerId,
         sample: Option<Duration>,
     },
+    Handshake(PeerId, Duration),
     /// A handle has changed the node's entry, which moves the state machine's next timeout.
     LocalChanged,
     Request {
@@ -103,8 +104,8 @@ pub(crate) fn start(
     // deliver the leave message.
     let receiving = tasks.child();
     accept(&receiving, listeners, &events);
-    let sampling = sample_handshakes(connections.clone(), catalog.clone(), events.clone());
-    receiving.spawn("sample handshakes", sampling);
+    let sampling = report_handshakes(connections.clone(), events.clone());
+    receiving.spawn("report handshakes", sampling);
     let watched = catalog.clone();
     let clock = ClockSkewReport::default();
     let worker = DiscoveryWorker {
@@ -248,6 +249,10 @@ impl MachineHost for DiscoveryWorker {
                 .sessions
                 .close(session)
                 .then_some(Input::SyncClosed { session, cause }),
+            Event::Handshake(peer, rtt) => {
+                self.rtt_measured = true;
+                Some(Input::Handshake { peer, rtt })
+            }
             Event::Rtt { peer, sample } => {
                 self.rtt_measured |= sample.is_some();
                 Some(Input::Rtt { peer, sample })
@@ -328,10 +333,9 @@ impl MachineHost for DiscoveryWorker {
     }
 }
 
-/// Takes the first RTT sample of each peer from its handshake, instead of waiting for a probe.
-fn sample_handshakes(
+/// Reports the round-trip time of each handshake to the state machine.
+fn report_handshakes(
     connections: Connections,
-    catalog: watch::Receiver<Catalog>,
     events: mpsc::Sender<Event>,
 ) -> impl Future<Output = ()> {
     let mut handshakes = connections.handshakes();
@@ -340,10 +344,9 @@ fn sample_handshakes(
             // The periodic probe measures a peer whose handshake was missed. The channel stays
             // open.
             if let Ok(peer) = handshakes.recv().await
-                && catalog.borrow().rtt(&peer).is_none()
-                && let sample @ Some(_) = connections.rtt(peer)
+                && let Some(rtt) = connections.rtt(peer)
             {
-                let _ = events.send(Event::Rtt { peer, sample }).await;
+                let _ = events.send(Event::Handshake(peer, rtt)).await;
             }
         }
     }

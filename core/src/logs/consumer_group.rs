@@ -423,7 +423,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
             batch
                 .iter()
                 .for_each(|delivery| delivery.state.decide(true));
-            let claimed = batch.iter().map(|it| it.state.granted.claimed).collect();
+            let claimed = batch.iter().map(|it| it.state.claimed).collect();
             batch[0]
                 .state
                 .clone()

@@ -1,11 +1,11 @@
 //! A message that a worker has received, and the commands that end its delivery.
 
 use std::fmt;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant, WallTime};
-use smalti_collections::log::{Granted, LogControl, LogRefusal};
+use smalti_collections::log::{Claimed, Granted, HeldDelivery, LogControl, LogRefusal};
 
 use super::error::LogError;
 use super::workers::ConsumerGuard;
@@ -49,14 +49,9 @@ pub struct LogDelivery<T> {
 /// The part of a delivery that does not depend on the message type.
 pub(super) struct DeliveryState {
     pub(super) consumer: Arc<ConsumerGuard>,
-    pub(super) granted: Granted,
+    pub(super) claimed: Claimed,
     pub(super) generation: Option<Generation>,
-    /// The earliest time at which the delivery can time out, in nanoseconds.
-    deadline: AtomicU64,
-    /// Whether the application has acknowledged the message or requested a retry.
-    is_decided: AtomicBool,
-    /// Whether the application has learned that the session may have expired.
-    has_lapsed: AtomicBool,
+    held: Mutex<HeldDelivery>,
 }
 
 impl<T> LogDelivery<T> {
@@ -81,7 +76,7 @@ impl<T> LogDelivery<T> {
     /// ```
     pub fn ack(&self) -> impl Future<Output = Result<(), LogError>> + Send + use<T> {
         self.state.decide(true);
-        (self.state.clone()).send(LogControl::Acknowledge(vec![self.state.granted.claimed]))
+        (self.state.clone()).send(LogControl::Acknowledge(vec![self.state.claimed]))
     }
 
     /// Ends this delivery, so that the message is delivered again after a backoff. After the last
@@ -105,7 +100,7 @@ impl<T> LogDelivery<T> {
     /// ```
     pub fn retry(&self) -> impl Future<Output = Result<(), LogError>> + Send + use<T> {
         self.state.decide(false);
-        (self.state.clone()).send(LogControl::Retry(self.state.granted.claimed, None))
+        (self.state.clone()).send(LogControl::Retry(self.state.claimed, None))
     }
 
     /// Ends this delivery like [`retry`](Self::retry), with `delay` instead of the backoff.
@@ -126,7 +121,7 @@ impl<T> LogDelivery<T> {
         delay: Duration,
     ) -> impl Future<Output = Result<(), LogError>> + Send + use<T> {
         self.state.decide(false);
-        (self.state.clone()).send(LogControl::Retry(self.state.granted.claimed, Some(delay)))
+        (self.state.clone()).send(LogControl::Retry(self.state.claimed, Some(delay)))
     }
 
     /// Restarts the timeout of this delivery.
@@ -151,13 +146,10 @@ impl<T> LogDelivery<T> {
         async move {
             let (sent, extend) = (
                 state.consumer.workers.runtime.now(),
-                LogControl::Extend(state.granted.claimed),
+                LogControl::Extend(state.claimed),
             );
             let timeout = Duration::from_micros(state.clone().execute(extend).await?);
-            let deadline = sent + Granted::reliable(timeout);
-            state
-                .deadline
-                .fetch_max(deadline.as_nanos(), Ordering::Relaxed);
+            state.held().extended(sent, timeout);
             Ok(())
         }
     }
@@ -219,19 +211,21 @@ impl DeliveryState {
         generation: Option<Generation>,
     ) -> Self {
         Self {
+            held: Mutex::new(HeldDelivery::new(consumer.id, granted)),
             consumer,
-            granted,
+            claimed: granted.claimed,
             generation,
-            deadline: AtomicU64::new(granted.deadline.as_nanos()),
-            is_decided: AtomicBool::new(false),
-            has_lapsed: AtomicBool::new(false),
         }
+    }
+
+    fn held(&self) -> MutexGuard<'_, HeldDelivery> {
+        self.held.lock().ignore_poison()
     }
 
     /// Records whether the application has processed the message.
     pub(super) fn decide(&self, has_succeeded: bool) {
-        self.is_decided.store(true, Ordering::Relaxed);
-        (self.consumer).record_outcome(self.granted.claimed.offset, has_succeeded);
+        let client = &mut self.consumer.workers.lock().client;
+        client.decide(&mut self.held(), has_succeeded);
     }
 
     /// In another generation, the offset may belong to a different message.
@@ -242,17 +236,9 @@ impl DeliveryState {
 
     /// Returns the time until which no other worker can receive the message, unless it has passed.
     fn valid_until(&self) -> Option<Instant> {
-        let (workers, claimed) = (&self.consumer.workers, self.granted.claimed);
-        let now = workers.now();
-        let deadline = Instant::from_nanos(self.deadline.load(Ordering::Relaxed));
-        if now.monotonic >= deadline || !self.is_of_current_generation() {
-            return None;
-        }
-        let session = workers.lock().client.session_deadline(now, claimed);
-        let had_lapsed = self
-            .has_lapsed
-            .fetch_or(session.is_none(), Ordering::Relaxed);
-        Some(session.filter(|_| !had_lapsed)?.min(deadline))
+        let workers = &self.consumer.workers;
+        let now = self.is_of_current_generation().then(|| workers.now())?;
+        workers.lock().client.valid_until(now, &mut self.held())
     }
 
     pub(super) async fn send(self: Arc<Self>, control: LogControl) -> Result<(), LogError> {
@@ -267,7 +253,7 @@ impl DeliveryState {
             return Err(LogRefusal::DeliveryEnded.into());
         }
         if matches!(control, LogControl::Acknowledge(_)) && BuggifyPoint::Redelivery.fires() {
-            let retry = LogControl::Retry(self.granted.claimed, Some(Duration::ZERO));
+            let retry = LogControl::Retry(self.claimed, Some(Duration::ZERO));
             // If this fails, the delivery has already ended or will time out as usual.
             let _ = log.control(name, retry).await;
             let until = workers.runtime.now() + LOST_ACK_DELAY;
@@ -280,13 +266,9 @@ impl DeliveryState {
 
 impl Drop for DeliveryState {
     fn drop(&mut self) {
-        let ConsumerGuard { workers, name, .. } = &*self.consumer;
-        match (*self.is_decided.get_mut(), *self.has_lapsed.get_mut()) {
-            (true, _) => {}
-            // Liveness: if the session has survived, the message would wait for its timeout.
-            (false, true) => workers
-                .update(|state, _| state.client.give_back(name.clone(), self.granted.claimed)),
-            (false, false) => self.decide(false),
+        let workers = &self.consumer.workers;
+        if workers.lock().client.dropped(&mut self.held()) {
+            workers.wake();
         }
     }
 }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::UniqueId;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::value::{self, DecodeError, EncodeError};
-use smalti_base::wire;
+use smalti_base::{mutant, wire};
 use smalti_collections::log::{
     Appended, LogControl, LogRefusal, LogState, MessageKey, ProducerSequence, WorkerCommand,
     WorkerReply,
@@ -164,14 +164,6 @@ impl LogMachine {
     }
 }
 
-impl crate::groups::BackupInfo {
-    /// Returns whether this is the backup of a [`Log`](super::Log).
-    #[must_use]
-    pub fn is_log(&self) -> bool {
-        self.machine == UniqueId::from(LOG_KIND)
-    }
-}
-
 impl ReplicatedState for LogMachine {
     fn signature(&self) -> UniqueId {
         UniqueId::from(LOG_KIND)
@@ -202,6 +194,11 @@ impl ReplicatedState for LogMachine {
     }
 
     fn adds_data(&self) -> fn(&[u8]) -> bool {
+        if mutant!(self.config, DeadLetterUsesReserve) {
+            return |mut command| {
+                matches!(wire::take(&mut command), Ok(LogOperation::Append { .. }))
+            };
+        }
         |mut command| {
             matches!(
                 wire::take(&mut command),
@@ -299,6 +296,27 @@ mod tests {
             apply(&mut log, malformed);
         }
         assert_eq!(log.freeze().to_chunks(4), before);
+    }
+
+    fn assert_only_copies_add_data(config: ConsensusConfig) {
+        let adds_data = |control| {
+            let command = wire::encode(&LogOperation::Control("workers".into(), control)).unwrap();
+            LogMachine::new(config.clone()).adds_data()(&command)
+        };
+        assert!(adds_data(LogControl::Store(Vec::new())));
+        assert!(!adds_data(LogControl::Acknowledge(Vec::new())));
+    }
+
+    #[test]
+    fn a_full_disk_admits_acknowledgements_but_no_copies_of_dead_letters() {
+        assert_only_copies_add_data(ConsensusConfig::default());
+        smalti_base::assert_noticed(
+            &[(
+                smalti_base::Mutant::DeadLetterUsesReserve,
+                assert_only_copies_add_data,
+            )],
+            |mutant| ConsensusConfig::default().with_mutant(Some(mutant)),
+        );
     }
 
     #[test]

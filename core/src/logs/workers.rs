@@ -60,8 +60,12 @@ impl NodeWorkers {
     /// Passes an input to the client, and wakes the task.
     pub(super) fn update<T>(&self, input: impl FnOnce(&mut WorkersState, Instant) -> T) -> T {
         let output = input(&mut self.lock(), self.runtime.now());
-        self.changed.notify_one();
+        self.wake();
         output
+    }
+
+    pub(super) fn wake(&self) {
+        self.changed.notify_one();
     }
 }
 

@@ -3,14 +3,12 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::ControlFlow;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::PeerId;
-use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
-use smalti_base::wire::CloseCode;
 use smalti_discovery::paths::{Reachability, RelayedPath, is_synthetic};
 use smalti_discovery::relays::{Input, LinkId, Output, RELAYS_MAX, RelaySelection};
 use smalti_discovery::{Catalog, LocalChange, Selection};
@@ -39,8 +37,6 @@ pub(crate) struct Relays {
     mode: Arc<RelayMode>,
     /// Whether this node is a relay itself, and therefore needs no relay.
     relays: bool,
-    /// The address of each running relay through which this node has opened a path.
-    used: Arc<Mutex<BTreeMap<PeerId, SocketAddr>>>,
 }
 
 enum Event {
@@ -64,9 +60,10 @@ impl MachineHost for RelayWorker {
     fn input(&mut self, event: Event) -> Option<Input> {
         Some(match event {
             Event::Catalog(catalog) => {
-                // A node also uses the relays of its peers, with which it has no link.
+                let is_listed = |relay: &PeerId| catalog.get(relay).is_some();
                 self.client
-                    .leave_relays(|relay| catalog.get(relay).is_none());
+                    .connections
+                    .update_relays(|it| it.catalog_changed(is_listed));
                 self.candidates.update(&catalog, |entry| {
                     Reachability::of(entry).is_relay && self.client.mode.allows(entry.id())
                 });
@@ -132,18 +129,7 @@ impl Relays {
             endpoint,
             mode: Arc::new(mode),
             relays,
-            used: Arc::default(),
         }
-    }
-
-    /// Closes the connections through the relays that `has_stopped` selects.
-    fn leave_relays(&self, has_stopped: impl Fn(&PeerId) -> bool) {
-        self.used.lock().ignore_poison().retain(|relay, address| {
-            if has_stopped(relay) {
-                self.connections.close_relayed_by(*address);
-            }
-            !has_stopped(relay)
-        });
     }
 
     /// Serves the requests of dials that need a relayed path.
@@ -225,10 +211,9 @@ impl Relays {
             }
         }
         let reason = link.guard().connection().close_reason();
-        if let Some(ConnectionError::ClosedByPeer { code, .. }) = reason
-            && code == CloseCode::GRACEFUL_SHUTDOWN
-        {
-            self.leave_relays(|other| *other == relay);
+        if let Some(ConnectionError::ClosedByPeer { code, .. }) = reason {
+            self.connections
+                .update_relays(|it| it.link_closed(relay, code));
         }
     }
 
@@ -240,8 +225,7 @@ impl Relays {
         parameters: &PathParameters,
     ) -> Option<SocketAddr> {
         let paths = self.endpoint.relay_paths()?;
-        self.used.lock().ignore_poison().insert(id, relay);
-        self.connections.record_running_relay(relay);
+        self.connections.record_relayed_path(id, relay);
         let mut candidates = self.connections.addresses().addresses(peer);
         candidates.insert(0, parameters.observed);
         candidates.retain(|address| !is_synthetic(address));

@@ -165,6 +165,15 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::RetainedProducerExpires
         | Mutant::EjectedHandlerUnused
         | Mutant::FirstAttemptAbandoned
+        | Mutant::DuplicateJobKept
+        | Mutant::LapsedDeliveryKept
+        | Mutant::UnreadableMessageKept
+        | Mutant::PausedWorkerReceives
+        | Mutant::UncopyableMessageAccepted
+        | Mutant::DeadLetterUsesReserve
+        | Mutant::DowntimeCountedTwice
+        | Mutant::HandshakeNotSampled
+        | Mutant::StoppedRelayUsed
         | Mutant::QueueTimeoutRetried
         // The sans-IO campaigns have no bootstrap peers, readers or members with other options.
         | Mutant::DifferencesIgnored

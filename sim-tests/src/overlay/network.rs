@@ -308,6 +308,7 @@ impl Environment<Node> for OverlayEnvironment {
                 placeholder: stand_in,
                 peer,
             } => trace::digest(&(11u8, stand_in, peer)),
+            Input::Handshake { peer, rtt } => trace::digest(&(12u8, peer, rtt)),
         }
     }
 

@@ -21,4 +21,4 @@ pub use self::consumer_group::{ConsumerStatus, DeadLetter};
 pub use self::keys::{MessageKey, split_key};
 pub use self::producers::{Appended, ProducerSequence};
 pub use self::state::{LogChore, LogState, LogStats};
-pub use self::workers::{Granted, WorkerClient, WorkerFailure};
+pub use self::workers::{Granted, HeldDelivery, WorkerClient, WorkerFailure};

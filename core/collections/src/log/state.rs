@@ -151,7 +151,7 @@ impl LogState {
         event: &[u8],
         context: ApplyContext,
     ) -> Result<u64, LogRefusal> {
-        if event.len() > MESSAGE_LEN_MAX {
+        if event.len() > MESSAGE_LEN_MAX && !mutant!(config, UncopyableMessageAccepted) {
             return Err(LogRefusal::TooLarge);
         }
         let offset = context

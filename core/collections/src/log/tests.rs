@@ -5,7 +5,7 @@ use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant, WallTime};
 use smalti_base::{Mutant, MutantTest, assert_noticed};
-use smalti_consensus::{ApplyContext, Config, Effects, Index, Retention, Term};
+use smalti_consensus::{ApplyContext, COMMAND_LEN_MAX, Config, Effects, Index, Retention, Term};
 
 use super::*;
 use crate::sessions::Moment;
@@ -278,11 +278,8 @@ fn a_session_outlives_its_ttl_while_its_node_runs() {
     log.append(".");
     let delivery = log.recv(worker, 1)[0];
     log.run(29 * SECOND);
-    assert!(
-        log.nodes[0]
-            .session_deadline(log.moment(), delivery.claimed)
-            .is_some()
-    );
+    let mut held = HeldDelivery::new(worker.1, delivery);
+    assert!(log.nodes[0].valid_until(log.moment(), &mut held).is_some());
     assert_eq!(log.offsets(other, 1), []);
     log.ack(delivery);
     log.run(4 * SECOND);
@@ -342,14 +339,74 @@ fn failing_messages_do_not_starve_others(mut log: TestLog) {
     panic!("the healthy message was not delivered");
 }
 
-#[test]
-fn a_message_that_its_node_cannot_read_returns_without_an_attempt() {
-    let mut log = TestLog::new(None);
+fn an_unreadable_message_returns_without_an_attempt(mut log: TestLog) {
     let (hanging, other) = (log.join(0), log.join(1));
     log.append(".");
     log.nodes[0].request(hanging.1, 1);
     log.run(40 * SECOND);
     assert_eq!(log.offsets(other, 1), [(0, 1)]);
+}
+
+/// No node reaches a quorum for 11 s, so the session survives although its node cannot know that.
+fn a_lapsed_delivery_returns_once_it_is_dropped(mut log: TestLog) {
+    let (worker, other) = (log.join(0), log.join(1));
+    log.append(".");
+    let mut held = HeldDelivery::new(worker.1, log.recv(worker, 1)[0]);
+    log.now += 11 * SECOND;
+    assert_eq!(log.nodes[0].valid_until(log.moment(), &mut held), None);
+    log.run(SECOND);
+    assert_eq!(log.nodes[0].valid_until(log.moment(), &mut held), None);
+    log.nodes[0].dropped(&mut held);
+    log.settle();
+    assert_eq!(log.offsets(other, 1), [(0, 1)]);
+}
+
+fn a_paused_worker_receives_nothing(mut log: TestLog) {
+    let (_, worker) = log.join(0);
+    log.append(".");
+    log.nodes[0].request(worker, 1);
+    log.settle();
+    assert_eq!(log.nodes[0].granted(log.now, worker).unwrap().len(), 1);
+    assert_eq!(
+        log.nodes[0].granted(log.now + 13 * SECOND, worker),
+        Ok(Vec::new())
+    );
+}
+
+#[test]
+fn a_lowered_timeout_does_not_shorten_an_extended_delivery() {
+    let mut log = TestLog::new(None);
+    let (worker, other) = (log.join(0), log.join(1));
+    log.append(".");
+    let granted = log.recv(worker, 1)[0];
+    let mut held = HeldDelivery::new(worker.1, granted);
+    let ack_timeout = Some(SECOND);
+    log.configure(ConsumerSettings {
+        ack_timeout,
+        ..ConsumerSettings::default()
+    });
+    let timeout = log.control(LogControl::Extend(granted.claimed)).unwrap();
+    held.extended(log.now, Duration::from_micros(timeout));
+    log.run(20 * SECOND);
+    assert!(log.nodes[0].valid_until(log.moment(), &mut held).is_some());
+    assert_eq!(log.offsets(other, 1), []);
+}
+
+fn the_copy_of_the_largest_message_fits_into_a_command(mut log: TestLog) {
+    let is_accepted = |len: &usize| {
+        let appended = log
+            .state
+            .append(&log.config, None, &vec![0; *len], context(&log.effects));
+        appended.is_ok()
+    };
+    let mut lengths = [0, 16, 1_023, 1_024]
+        .map(|less| COMMAND_LEN_MAX - less)
+        .into_iter();
+    let event = Bytes::from(vec![0; lengths.find(is_accepted).unwrap()]);
+    let timestamp = WallTime::from_micros(u64::MAX);
+    let copy = LogControl::Store(vec![(u64::MAX, StoredMessage { event, timestamp })]);
+    let command = smalti_base::wire::encode(&("n".repeat(NAME_LEN_MAX), copy)).unwrap();
+    assert!(command.len() < COMMAND_LEN_MAX);
 }
 
 #[test]
@@ -477,7 +534,23 @@ fn a_producer_expires_with_its_messages(mut log: TestLog) {
     assert_eq!(Vec::from_iter(log.state.producers()), [("retained", 1)]);
 }
 
-const RULES: [MutantTest<TestLog>; 13] = [
+const RULES: [MutantTest<TestLog>; 17] = [
+    (
+        Mutant::LapsedDeliveryKept,
+        a_lapsed_delivery_returns_once_it_is_dropped,
+    ),
+    (
+        Mutant::UnreadableMessageKept,
+        an_unreadable_message_returns_without_an_attempt,
+    ),
+    (
+        Mutant::PausedWorkerReceives,
+        a_paused_worker_receives_nothing,
+    ),
+    (
+        Mutant::UncopyableMessageAccepted,
+        the_copy_of_the_largest_message_fits_into_a_command,
+    ),
     (
         Mutant::RetriesStarveNewMessages,
         failing_messages_do_not_starve_others,

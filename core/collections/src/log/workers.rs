@@ -43,15 +43,41 @@ pub struct Granted {
     /// The number of deliveries of the message, including this one.
     pub attempt: u32,
     /// The earliest time at which the delivery can time out.
-    pub deadline: Instant,
+    deadline: Instant,
     ack_timeout: Duration,
 }
 
-impl Granted {
-    /// Returns the part of a timeout that a worker can rely on, if the leader's clock runs faster.
+/// Returns the part of a timeout that a worker can rely on, if the leader's clock runs faster.
+fn reliable(timeout: Duration) -> Duration {
+    timeout - timeout / 50
+}
+
+/// A message that the application has received and not dropped yet.
+#[derive(Debug)]
+pub struct HeldDelivery {
+    consumer: ConsumerId,
+    granted: Granted,
+    /// Whether the application has acknowledged the message or requested a retry.
+    is_decided: bool,
+    /// Whether the application has learned that the session may have expired.
+    has_lapsed: bool,
+}
+
+impl HeldDelivery {
+    /// Creates the state of a message that the application has received from `consumer`.
     #[must_use]
-    pub fn reliable(timeout: Duration) -> Duration {
-        timeout - timeout / 50
+    pub const fn new(consumer: ConsumerId, granted: Granted) -> Self {
+        Self {
+            consumer,
+            granted,
+            is_decided: false,
+            has_lapsed: false,
+        }
+    }
+
+    /// Records that an extension, which was sent at `sent`, has restarted the `timeout`.
+    pub fn extended(&mut self, sent: Instant, timeout: Duration) {
+        self.granted.deadline = self.granted.deadline.max(sent + reliable(timeout));
     }
 }
 
@@ -175,7 +201,7 @@ impl<E: Clone> WorkerClient<E> {
             return Err(WorkerFailure::Driver(error.clone()));
         }
         // Safety: after a pause of this process, the session may have expired.
-        if now >= self.session.deadline.monotonic {
+        if now >= self.session.deadline.monotonic && !mutant!(self.config, PausedWorkerReceives) {
             self.return_unreceived(id);
         }
         let Some(consumer) = self.consumers.get_mut(&id) else {
@@ -221,10 +247,33 @@ impl<E: Clone> WorkerClient<E> {
         }
     }
 
-    /// Returns a delivery that the application has given up because the session seemed lost.
-    pub fn give_back(&mut self, group: Arc<str>, claimed: Claimed) {
-        self.releases
-            .push(Release::Unreceived(group, vec![claimed]));
+    /// Records that the application has acknowledged `delivery` or requested a retry.
+    pub fn decide(&mut self, delivery: &mut HeldDelivery, has_succeeded: bool) {
+        delivery.is_decided = true;
+        self.record_outcome(
+            delivery.consumer,
+            delivery.granted.claimed.offset,
+            has_succeeded,
+        );
+    }
+
+    /// Records that the application has dropped `delivery`. Returns whether a command may be due.
+    pub fn dropped(&mut self, delivery: &mut HeldDelivery) -> bool {
+        if delivery.is_decided {
+            return false;
+        }
+        // Liveness: if the session has survived, the message would wait for its timeout.
+        if delivery.has_lapsed
+            && let Some(consumer) = self.consumers.get(&delivery.consumer)
+            && !mutant!(self.config, LapsedDeliveryKept)
+        {
+            let claimed = vec![delivery.granted.claimed];
+            self.releases
+                .push(Release::Unreceived(consumer.group.clone(), claimed));
+            return true;
+        }
+        self.decide(delivery, false);
+        false
     }
 
     /// Returns the unreceived messages of a consumer that the application has dropped.
@@ -242,13 +291,18 @@ impl<E: Clone> WorkerClient<E> {
         }
     }
 
-    /// Returns the time until which no other member can receive the message of `claimed` because of
-    /// this node's session, or `None` if that time has passed.
-    #[must_use]
-    pub fn session_deadline(&self, now: Moment, claimed: Claimed) -> Option<Instant> {
+    /// Returns the time until which no other member can receive the message of `delivery`, or `None`
+    /// if that time has passed. A delivery that has lapsed stays invalid if the session survives.
+    pub fn valid_until(&self, now: Moment, delivery: &mut HeldDelivery) -> Option<Instant> {
+        let Granted {
+            claimed, deadline, ..
+        } = delivery.granted;
+        if now.monotonic >= deadline {
+            return None;
+        }
         let is_current = self.session.current == Some(claimed.update.session) && !self.is_closed;
-        let deadline = self.session.deadline;
-        (is_current && !now.has_reached(deadline)).then_some(deadline.monotonic)
+        delivery.has_lapsed |= !is_current || now.has_reached(self.session.deadline);
+        (!delivery.has_lapsed).then_some(deadline.min(self.session.deadline.monotonic))
     }
 
     // ---- The driver ----
@@ -360,7 +414,7 @@ impl<E: Clone> WorkerClient<E> {
         let times = self
             .consumers
             .values()
-            .flat_map(|it| [it.next_return(), it.eligible_at]);
+            .flat_map(|it| [it.next_return(&self.config), it.eligible_at]);
         let times = times.chain([self.session.poll_timeout(now)]).flatten();
         times.filter(|at| *at > now).min()
     }
@@ -417,7 +471,7 @@ impl<E: Clone> WorkerClient<E> {
         };
         match grant {
             Grant::Messages(messages, ack_timeout) => {
-                let ack_timeout = Granted::reliable(ack_timeout);
+                let ack_timeout = reliable(ack_timeout);
                 let granted = messages.into_iter().map(|(offset, attempt)| Granted {
                     claimed: Claimed { offset, update },
                     attempt,
@@ -452,7 +506,7 @@ impl<E: Clone> WorkerClient<E> {
         let due = self
             .consumers
             .iter()
-            .filter(|(_, it)| it.next_return().is_some_and(|at| at <= now));
+            .filter(|(_, it)| it.next_return(&self.config).is_some_and(|at| at <= now));
         for id in Vec::from_iter(due.map(|(id, _)| *id)) {
             self.return_unreceived(id);
             let mut requests = self.in_flight.iter().flat_map(|(.., requests)| requests);
@@ -524,12 +578,13 @@ impl<E: Clone> WorkerClient<E> {
 impl<E> LocalConsumer<E> {
     /// Returns when the unreceived messages return. If their node cannot read them, that happens
     /// before their timeout, which would count as an attempt.
-    fn next_return(&self) -> Option<Instant> {
+    fn next_return(&self, config: &Config) -> Option<Instant> {
         let late = self
             .granted
             .front()
             .map(|it| it.deadline - it.ack_timeout / 4);
-        self.returns_at.or(late)
+        self.returns_at
+            .or(late.filter(|_| !mutant!(config, UnreadableMessageKept)))
     }
 
     fn is_waiting(&self) -> bool {

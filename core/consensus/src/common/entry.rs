@@ -402,6 +402,14 @@ impl CommandsBuilder {
         }
     }
 
+    /// Returns `command`, which has only numbers and byte strings, as the only command of a batch.
+    pub(crate) fn single(kind: CommandKind, command: &impl Serialize) -> Commands {
+        let mut builder = Self::with_kind(kind);
+        let written = builder.push_with(|buffer| smalti_base::wire::encode_into(command, buffer));
+        written.expect("numbers and byte strings can always be encoded");
+        builder.take()
+    }
+
     /// Adds a command. The caller must ensure that it has at most [`COMMAND_LEN_MAX`] bytes.
     pub fn push(&mut self, command: &[u8]) {
         debug_assert!(

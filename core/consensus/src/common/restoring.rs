@@ -86,10 +86,7 @@ impl RestoreStep {
     /// Never panics, because a step can always be encoded.
     #[must_use]
     pub fn command(&self) -> Commands {
-        let mut command = CommandsBuilder::with_kind(CommandKind::Restore);
-        let written = command.push_with(|buffer| wire::encode_into(self, buffer));
-        written.expect("numbers and byte strings can always be encoded");
-        command.take()
+        CommandsBuilder::single(CommandKind::Restore, self)
     }
 
     /// Returns whether `commands` are restore steps.

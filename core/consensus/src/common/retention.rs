@@ -2,7 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 use smalti_base::time::Duration;
-use smalti_base::wire;
 
 use super::entry::{CommandKind, Commands, CommandsBuilder};
 
@@ -87,9 +86,6 @@ impl Retention {
     #[doc(hidden)]
     #[must_use]
     pub fn command(&self) -> Commands {
-        let mut command = CommandsBuilder::with_kind(CommandKind::Retention);
-        let written = command.push_with(|buffer| wire::encode_into(self, buffer));
-        written.expect("numbers can always be encoded");
-        command.take()
+        CommandsBuilder::single(CommandKind::Retention, self)
     }
 }

@@ -185,7 +185,7 @@ impl Group {
             winner: self.generation_status.winner(),
             name: self.name_and_uptime(now),
             voter_names: self.voter_names(now, id),
-            clock: self.time.report(now, self.is_passive),
+            clock: self.time.report(now, self.is_passive, &self.config),
             zone: raft.zone(),
             is_standby: raft.is_standby(),
         };

@@ -6,9 +6,10 @@
 //! lacks that moment, and adopts the estimates in the hellos of the others. Every value is received
 //! after it was measured, so no estimate is ahead of real time, apart from clock drift.
 
+use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant, WallTime};
 
-use crate::{ClockReport, Generation, LogTime};
+use crate::{ClockReport, Config, Generation, LogTime};
 
 /// A value of the group's clock in microseconds, and the local time at which the clock showed it.
 #[derive(Clone, Copy, Debug)]
@@ -90,17 +91,25 @@ impl TimeEstimate {
     }
 
     /// Returns the estimate for a hello.
-    pub(super) fn report(&self, now: Instant, is_passive: bool) -> Option<ClockReport> {
+    pub(super) fn report(
+        &self,
+        now: Instant,
+        is_passive: bool,
+        config: &Config,
+    ) -> Option<ClockReport> {
         // A passive member does not know whether its application counts the downtime.
         let own = match is_passive && self.has_restarted {
             true => u64::MAX,
             false => self.downtime(now),
         };
+        // Safety: an estimate from a running member already includes this member's downtime.
+        let adopted = self
+            .reported
+            .filter(|_| !mutant!(config, DowntimeCountedTwice));
         Some(ClockReport {
             logged: self.logged()?.elapsed,
             elapsed: self.anchor(now)?.at(now),
-            // Safety: an estimate from a running member already includes this member's downtime.
-            downtime: self.reported.map_or(own, |it| own.min(it.downtime)),
+            downtime: adopted.map_or(own, |it| own.min(it.downtime)),
         })
     }
 

@@ -7,6 +7,7 @@
 
 #[cfg(test)]
 mod tests;
+mod usage;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -16,6 +17,8 @@ use smalti_base::Machine;
 use smalti_base::backoff::Backoff;
 use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};
+
+pub use self::usage::RelayUsage;
 
 /// The maximum number of relays to which a node maintains links.
 pub const RELAYS_MAX: usize = 2;

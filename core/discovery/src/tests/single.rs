@@ -455,6 +455,33 @@ fn leave_message_is_sent_before_links_close() {
     assert_eq!(single.neighbour(9, Priority::Join), []);
 }
 
+fn assert_first_handshake_is_sampled(config: Config) {
+    let mut single = SingleNode::new(config);
+    single
+        .request(Command::Feed(entry(1, 0, 0, 0, false)))
+        .unwrap();
+    let (peer, first) = (peer(1).id, Duration::from_millis(5));
+    for rtt in [first, 9 * first] {
+        single.input(Input::Handshake { peer, rtt });
+        assert_eq!(single.machine.catalog().rtt(&peer), Some(first));
+    }
+}
+
+#[test]
+fn a_handshake_provides_only_the_first_rtt_sample() {
+    assert_first_handshake_is_sampled(Config::default());
+    smalti_base::assert_noticed(
+        &[(
+            smalti_base::Mutant::HandshakeNotSampled,
+            assert_first_handshake_is_sampled,
+        )],
+        |mutant| Config {
+            mutant: Some(mutant),
+            ..Config::default()
+        },
+    );
+}
+
 #[test]
 fn peers_are_hidden_while_they_exceed_max_rtt() {
     let limit = Duration::from_millis(100);

@@ -306,7 +306,9 @@ impl Scheduler {
                 job.loss.unwrap_or_else(|| self.reason.clone()),
             ));
         }
-        self.cancel_duplicates(candidates);
+        if !mutant!(pool, DuplicateJobKept) {
+            self.cancel_duplicates(candidates);
+        }
         let stalled = self.stalled(now, pool, candidates);
         self.has_stalled = !stalled.is_empty();
         if !self.pending.is_empty() || self.has_stalled {

@@ -345,9 +345,10 @@ fn a_call_that_never_started_is_busy(mut pool: Pool) {
     );
 }
 
-const RULES: [MutantTest<Pool>; 14] = [
+const RULES: [MutantTest<Pool>; 15] = [
     (Mutant::FirstAttemptAbandoned, a_suspected_call_continues),
     (Mutant::FirstAttemptAbandoned, a_suspected_job_continues),
+    (Mutant::DuplicateJobKept, a_suspected_job_continues),
     (
         Mutant::EjectedHandlerUnused,
         an_ejected_handler_takes_the_overflow,

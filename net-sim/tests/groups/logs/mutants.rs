@@ -175,6 +175,14 @@ fn downtime_of_one_clock() {
 }
 
 #[test]
+fn downtime_counted_twice() {
+    assert_detected(
+        Mutant::DowntimeCountedTwice,
+        timers::assert_downtime_of_one_member_does_not_count,
+    );
+}
+
+#[test]
 fn outdated_retention_applied() {
     assert_detected(
         Mutant::OutdatedRetentionApplied,

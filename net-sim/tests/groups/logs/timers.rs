@@ -179,9 +179,8 @@ fn the_downtime_of_all_members_counts_only_on_request() {
     assert_downtime_counts_on_request(ConsensusConfig::default());
 }
 
-#[test]
-fn the_downtime_of_one_member_does_not_count() {
-    run(3, async |cluster| {
+pub(super) fn assert_downtime_of_one_member_does_not_count(config: ConsensusConfig) {
+    run_with(3, config, async |cluster| {
         let open = async |node| {
             let config = durable().expire_during_downtime();
             let builder = Map::<u8, u8>::builder(&node, "map").with_config(config);
@@ -206,6 +205,11 @@ fn the_downtime_of_one_member_does_not_count() {
         assert!(cluster.now() >= due - SECOND);
         Ok(())
     });
+}
+
+#[test]
+fn the_downtime_of_one_member_does_not_count() {
+    assert_downtime_of_one_member_does_not_count(ConsensusConfig::default());
 }
 
 #[test]
