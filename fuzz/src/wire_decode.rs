@@ -31,9 +31,12 @@ use smalti_discovery::{
     Aged, Catalog, EntryId, Fingerprint, Message, PeerEntry, Priority, SignedPeerEntry, StreamInfo,
     SyncMessage, VerifiedEntry,
 };
+use smalti_messaging::datum::Raw;
+use smalti_messaging::streams::criteria::CriteriaIndex;
 use smalti_messaging::streams::segment::{
     DatumTooLarge, Header, Progress, Segment, SegmentWriter, marker, parse_marker,
 };
+use smalti_messaging::streams::sharing::{self, ChannelId};
 use smalti_messaging::streams::{
     ConsumerNumber, Criteria, Marker, ProducerPosition, Reply, StartAt, Subscribe, SubscribeFrom,
     SubscriptionRefusal,
@@ -174,14 +177,19 @@ fn entry(input: &[u8]) {
 
 /// Decodes a subscription and evaluates its criteria, as a producer does.
 fn subscribe(input: &[u8]) {
-    round_trip::<SubscribeFrom>(input);
+    round_trip::<sharing::Request>(input);
     let Some(subscribe) = round_trip::<Subscribe>(input) else {
         return;
     };
     if let Some(criteria) = subscribe.criteria {
-        // The results do not matter, but evaluation must not panic.
-        let _ = criteria.selects(&(7, "text", [Some(true), None]));
-        let _ = criteria.selects_bytes(input);
+        let mut index = CriteriaIndex::default();
+        index.insert(criteria.clone().into(), || ());
+        let mut matching = Vec::new();
+        let message = (7, "text".to_owned(), [Some(true), None], 0.5);
+        index.select(&message, &mut matching);
+        assert_eq!(matching.len(), usize::from(criteria.selects(&message)));
+        index.select(&Raw::from(input.to_vec()), &mut matching);
+        assert_eq!(matching.len(), usize::from(criteria.selects_bytes(input)));
     }
 }
 
@@ -408,15 +416,21 @@ pub fn seeds() -> Vec<Seed> {
         start_at: StartAt::At(position),
         tickets: None,
     };
+    let open = sharing::Request::Open(ChannelId(3), Box::new(from));
     add(
         "subscribe-from",
-        &encode(&from).expect("the message can be encoded"),
+        &encode(&open).expect("the message can be encoded"),
     );
     let until = Marker::Until {
         end: 9,
         is_live: true,
     };
     add("segment-marker", &marker(7, &until)[FRAME_HEADER_LEN..]);
+    let recipients = Marker::Recipients([ChannelId(3), ChannelId(300)].into());
+    add(
+        "segment-recipients",
+        &marker(0, &recipients)[FRAME_HEADER_LEN..],
+    );
     for (name, reply) in replies() {
         add(name, &encode(&reply).expect("the reply can be encoded"));
     }

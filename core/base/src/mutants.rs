@@ -220,6 +220,11 @@ mutants! {
         "a consumer waits for the reply of a producer that the catalog no longer lists",
     JoinsQueueBeforeCaughtUp:
         "a late consumer joins the send queue only after it has replayed the whole history",
+    AlternativeNotIndexed: "criteria are indexed under each of their alternatives",
+    SlowChannelNotPaused: "a consumer that does not read is paused before it blocks its node",
+    PausedProgressNotReported: "a paused consumer that still reads is not lagging",
+    DifferentBatchesMerged: "consumers share a transmission only if they have the same messages",
+    FinishedChannelReset: "a subscription is not reset while a complete stream is in flight",
     BackupLostInSnapshot:
         "a snapshot includes the received part of a backup that is being restored",
     StaleRoundEchoed: "a reply to an append of an earlier term confirms no read",

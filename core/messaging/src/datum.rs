@@ -9,7 +9,7 @@ use smalti_base::id::{Digest, StreamId};
 use smalti_base::value;
 pub use smalti_base::value::{DecodeError, EncodeError};
 
-use crate::streams::Criteria;
+use crate::streams::criteria::Fields;
 
 /// A message of a stream, or a request, reply or error of a function.
 ///
@@ -93,14 +93,14 @@ pub trait Datum: Send + Sized + 'static {
     /// Returns [`DecodeError`] if the bytes are not a valid encoding of this type.
     fn decode(bytes: Bytes) -> Result<Self, DecodeError>;
 
-    /// Returns whether this message matches a consumer's criteria.
+    /// Provides the fields of this message to the [criteria](crate::streams::Criteria) of
+    /// consumers.
     ///
-    /// The producer calls this method once per message for each distinct set of criteria. The
-    /// default implementation treats every comparison as false. To support filtering with a custom
-    /// encoding, call [`Criteria::selects`] or [`Criteria::selects_bytes`].
-    #[must_use]
-    fn is_wanted(&self, criteria: &Criteria) -> bool {
-        criteria.selects_unknown()
+    /// The producer can call this method several times per message, and each call must provide the
+    /// same fields. The default implementation provides none, so every comparison is false. To
+    /// support filtering with a custom encoding, call [`Fields::serialize`] or [`Fields::bytes`].
+    fn visit_fields(&self, fields: &mut Fields<'_>) {
+        let _ = fields;
     }
 
     /// Returns the encoded message if it is already available as [`Bytes`], so that a large message
@@ -133,8 +133,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Datum for T {
         value::decode(&bytes)
     }
 
-    fn is_wanted(&self, criteria: &Criteria) -> bool {
-        criteria.selects(self)
+    fn visit_fields(&self, fields: &mut Fields<'_>) {
+        fields.serialize(self);
     }
 }
 
@@ -147,7 +147,8 @@ pub fn serde_schema() -> Digest {
 /// A message of raw bytes, which is sent without serialization.
 ///
 /// A received message is a view of the receive buffer, not a copy, and large messages are also sent
-/// without a copy. In [criteria](Criteria::field), the empty field name refers to the bytes.
+/// without a copy. In [criteria](crate::streams::Criteria::field), the empty field name refers to
+/// the bytes.
 ///
 /// A received `Raw` keeps its whole segment (a batch of up to about 64 KiB of small messages) in
 /// memory. Copy the bytes if you store them for a long time.
@@ -177,8 +178,8 @@ impl Datum for Raw {
         Ok(Self(bytes))
     }
 
-    fn is_wanted(&self, criteria: &Criteria) -> bool {
-        criteria.selects_bytes(&self.0)
+    fn visit_fields(&self, fields: &mut Fields<'_>) {
+        fields.bytes(&self.0);
     }
 
     fn encoded(&self) -> Option<&Bytes> {

@@ -18,10 +18,13 @@ use crate::functions::Functions;
 use crate::groups::metrics::{DiskMetrics, GroupMetrics};
 use crate::groups::{Conflict, Groups, Unavailable};
 use crate::meters::{Direction, FunctionMetrics, FunctionRole, StreamMetrics};
-use crate::streams::Streams;
+use crate::streams::{Streams, SubscriptionRefusal};
 
 /// The maximum number of reports of all kinds that are sent or accepted in one inspection.
 const REPORTS_MAX: usize = 10_000;
+
+/// The maximum number of reasons for refused subscriptions that are reported per stream.
+const REFUSALS_MAX: usize = 8;
 
 /// The maximum length of a reported name, in bytes. Longer names are truncated.
 pub(crate) const NAME_LEN_MAX: usize = 100;
@@ -144,6 +147,9 @@ pub struct StreamReport {
     pub bytes: u64,
     /// The number of messages that the node's consumers have missed.
     pub missed: u64,
+    /// The number of subscriptions of the node's consumers that are currently refused, for up to
+    /// eight reasons.
+    pub refused: Vec<(SubscriptionRefusal, u64)>,
 }
 
 /// The status that an inspected node reports for one of its groups.
@@ -252,6 +258,7 @@ impl From<StreamMetrics> for StreamReport {
             messages: metrics.messages,
             bytes: metrics.bytes,
             missed: metrics.missed,
+            refused: metrics.refused.into_iter().take(REFUSALS_MAX).collect(),
         }
     }
 }

@@ -166,6 +166,11 @@ pub struct LinkSender<P: Protocol> {
 }
 
 impl<P: Protocol> LinkSender<P> {
+    /// Returns the raw stream and its connection, for protocols that frame their own responses.
+    pub(crate) fn into_stream(self) -> (Arc<ConnectionGuard>, Box<dyn SendStream>) {
+        (self.guard, self.stream)
+    }
+
     /// Returns the id of the remote peer.
     #[must_use]
     pub fn peer(&self) -> PeerId {

@@ -1,10 +1,12 @@
 //! Metrics of streams.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
 use smalti_base::id::StreamId;
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
+use smalti_messaging::streams::SubscriptionRefusal;
 
 use super::table::{Meter, Meters};
 use super::{Histogram, HistogramSnapshot};
@@ -36,6 +38,9 @@ pub struct StreamMetrics {
     pub bytes: u64,
     /// The number of messages that this node's consumers are known to have missed.
     pub missed: u64,
+    /// The number of subscriptions of this node's consumers that are currently refused, by reason.
+    /// Refusals of producers that are closing are omitted.
+    pub refused: Vec<(SubscriptionRefusal, u64)>,
     /// The size of the producer's history, or `None` if this node currently has no producer with a
     /// history for the stream.
     pub retained: Option<Retained>,
@@ -61,6 +66,7 @@ pub(crate) struct StreamCounters {
     messages: AtomicU64,
     bytes: AtomicU64,
     missed: AtomicU64,
+    refused: Mutex<Vec<(SubscriptionRefusal, u64)>>,
     delays: Histogram,
 }
 
@@ -78,6 +84,25 @@ impl StreamCounters {
 
     pub(crate) fn record_missed(&self, messages: u64) {
         self.missed.fetch_add(messages, Ordering::Relaxed);
+    }
+
+    /// Records that the refusal of one subscription has changed from `old` to `new`.
+    pub(crate) fn replace_refusal(
+        &self,
+        old: Option<&SubscriptionRefusal>,
+        new: Option<&SubscriptionRefusal>,
+    ) {
+        let mut refused = self.refused.lock().ignore_poison();
+        if let Some(new) = new.filter(|new| !new.is_closing()) {
+            match refused.iter_mut().find(|it| it.0 == *new) {
+                Some((_, count)) => *count += 1,
+                None => refused.push((new.clone(), 1)),
+            }
+        }
+        refused.retain_mut(|(refusal, count)| {
+            *count -= u64::from(old == Some(&*refusal));
+            *count > 0
+        });
     }
 
     pub(crate) fn record_delay(&self, delay: Duration, messages: u64) {
@@ -98,6 +123,7 @@ impl StreamMetrics {
             messages: counters.messages.load(Ordering::Relaxed),
             bytes: counters.bytes.load(Ordering::Relaxed),
             missed: counters.missed.load(Ordering::Relaxed),
+            refused: counters.refused.lock().ignore_poison().clone(),
             retained: None,
             delays: counters.delays.read(),
         }

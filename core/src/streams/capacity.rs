@@ -62,9 +62,14 @@ impl Capacity {
         )
     }
 
+    /// Returns whether a queue has reached the message limit.
+    pub(super) const fn is_long(self, messages: u64) -> bool {
+        messages >= self.messages
+    }
+
     /// Returns whether a queue with this number of messages and bytes is full.
     pub(super) const fn is_reached(self, messages: u64, bytes: usize) -> bool {
-        bytes >= BYTES_MAX || (messages >= self.messages && bytes >= self.bytes)
+        bytes >= BYTES_MAX || (self.is_long(messages) && bytes >= self.bytes)
     }
 }
 

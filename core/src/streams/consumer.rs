@@ -591,8 +591,10 @@ impl<D: Datum> ConsumerBuilder<D> {
     /// Producers evaluate the criteria, so other messages are not sent over the network. Filtered
     /// messages leave gaps in the sequence numbers, but are not counted as missing.
     ///
-    /// A producer evaluates up to 64 distinct criteria, and refuses consumers that would exceed
-    /// this limit. Consumers with equal criteria share one evaluation.
+    /// Producers index criteria that require [`is`](super::Field::is) or
+    /// [`starts_with`](super::Field::starts_with), so a node can have a consumer for each of
+    /// thousands of topics. A producer evaluates up to 64 [other criteria](Criteria#limits), and
+    /// refuses consumers that would exceed this limit. [`Consumer::stats`] reports the refusal.
     ///
     /// # Examples
     /// ```no_run
@@ -805,6 +807,7 @@ impl Streams {
                 gate: self.0.gates.open(&*name, settings.validators),
                 preferences: settings.preferences,
                 online_when: settings.online_when,
+                receivers: self.0.receivers.clone(),
                 inbox: parts.inbox.clone(),
                 table: parts.table.clone(),
                 app_events,

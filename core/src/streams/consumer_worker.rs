@@ -22,6 +22,7 @@ use super::preference;
 use super::preference::Preference;
 use super::reader::SubscriptionReader;
 use super::shared::stop_reason;
+use super::shared_receiver::SharedReceivers;
 use super::subscription::{Event, Subscription};
 use super::subscription_table::{
     SubscriptionCounters, SubscriptionRow, SubscriptionState, SubscriptionTable, entry,
@@ -31,8 +32,8 @@ use crate::discovery::{CatalogWatch, Discovery, PeerPredicate, satisfies};
 use crate::meters::StreamMeter;
 use crate::observer;
 use crate::runtime::TimeSource;
-use crate::task::Tasks;
 use crate::task::driver::{MachineHost, drive};
+use crate::task::{Tasks, warn_limited};
 use crate::tickets::{Decisions, Gate, changes};
 use crate::watch;
 
@@ -49,6 +50,7 @@ pub(super) struct ConsumerWorkerParams {
     pub(super) gate: Option<Gate>,
     pub(super) preferences: Vec<Preference>,
     pub(super) online_when: Subscribers,
+    pub(super) receivers: SharedReceivers,
     pub(super) inbox: Arc<ConsumerInbox>,
     pub(super) table: watch::Sender<SubscriptionTable>,
     pub(super) app_events: broadcast::Sender<machine::Event>,
@@ -111,6 +113,7 @@ pub(super) fn start(
         decisions: Decisions::new(),
         preferences: start.preferences,
         online_when: start.online_when,
+        receivers: start.receivers,
         inbox: start.inbox,
         published: start.table,
         app_events: start.app_events,
@@ -166,6 +169,7 @@ struct ConsumerWorker {
     decisions: Decisions,
     preferences: Vec<Preference>,
     online_when: Subscribers,
+    receivers: SharedReceivers,
     inbox: Arc<ConsumerInbox>,
     published: watch::Sender<SubscriptionTable>,
     app_events: broadcast::Sender<machine::Event>,
@@ -282,6 +286,10 @@ impl MachineHost for ConsumerWorker {
                         observer::report(observer::Event::MessagesMissed(stream));
                         self.counters(*peer).miss(*messages);
                     }
+                    machine::Event::Refused { peer, refusal } if !refusal.is_closing() => {
+                        let (stream, peer, reason) = (stream.label(), peer.short(), refusal);
+                        warn_limited!(self.tasks, %stream, %peer, %reason, "subscription refused");
+                    }
                     machine::Event::HistoryLost { peer } => tracing::info!(
                         stream = %stream.label(),
                         peer = %peer.short(),
@@ -371,7 +379,7 @@ impl ConsumerWorker {
         self.attempts.insert(attempt, subscription.clone());
         let reader = SubscriptionReader {
             tasks: self.tasks.clone(),
-            connections: self.connections.clone(),
+            receivers: self.receivers.clone(),
             subscribe: self.subscribe.clone(),
             start_at,
             tickets: self.discovery.ticket_version(),
@@ -388,9 +396,19 @@ impl ConsumerWorker {
         for peer in std::mem::take(&mut self.changed) {
             let Some(state) = machine.state(&peer) else {
                 self.table.remove(&(peer, 0));
-                self.counters.remove(&peer);
+                if let Some(counters) = self.counters.remove(&peer) {
+                    counters.set_refusal(None);
+                }
                 continue;
             };
+            match &state {
+                State::BackingOff { refusal, .. } => {
+                    self.counters(peer).set_refusal(refusal.clone())
+                }
+                // A refusal applies until the next attempt has a result.
+                State::Connecting => {}
+                _ => self.counters(peer).set_refusal(None),
+            }
             let state = match state {
                 State::Standby => SubscriptionState::Standby,
                 State::Connecting => SubscriptionState::Connecting,
@@ -419,6 +437,7 @@ impl Drop for ConsumerWorker {
         for subscription in self.attempts.values() {
             subscription.cancelled.cancel();
         }
+        self.counters.values().for_each(|it| it.set_refusal(None));
         self.published.send_replace(SubscriptionTable::default());
         // Set the stop reason before closing the inbox, so that the reason is available as soon as
         // the application sees that the inbox is closed.

@@ -14,18 +14,18 @@ use smalti_base::value;
 use smalti_base::wire::Alpn;
 use smalti_discovery::{EntryVersion, LocalChange};
 use smalti_messaging::datum::{Datum, serde_schema};
-use smalti_messaging::streams::{
-    HANDSHAKE_LEN_MAX, STREAMS_ALPN, StartAt, SubscribeFrom, SubscriptionRefusal,
-};
+use smalti_messaging::streams::sharing::Request;
+use smalti_messaging::streams::{HANDSHAKE_LEN_MAX, STREAMS_ALPN, StartAt, SubscriptionRefusal};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::json::Json;
-use super::reply_writer::ReplyWriter;
 use super::request::{Event, SubscriptionRequest};
 use super::shared::ProducerGuard;
-use crate::connections::link::{Access, Link, Protocol};
-use crate::connections::{Connections, Listener, Permit};
+use super::shared_receiver::SharedReceivers;
+use super::shared_sender::serve;
+use crate::connections::link::{Access, Protocol};
+use crate::connections::{Connections, Listener};
 use crate::discovery::Discovery;
 use crate::meters::{Direction, StreamMeters, StreamMetrics};
 use crate::task::{Tasks, warn_limited};
@@ -35,7 +35,7 @@ use crate::tickets::{Gate, Gates};
 /// than the consumer's reply timeout.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The subscription protocol. Only the consumer's request is a typed message, and the producer
+/// The subscription protocol. Only the consumers' requests are typed messages, and the producer
 /// writes raw frames.
 pub(crate) struct Subscriptions;
 
@@ -43,7 +43,7 @@ impl Protocol for Subscriptions {
     const ALPN: Alpn = STREAMS_ALPN;
     const ACCESS: Access = Access::Tickets;
     const MESSAGE_LEN_MAX: usize = HANDSHAKE_LEN_MAX;
-    type Message = SubscribeFrom;
+    type Message = Request;
 }
 
 /// The entry point for creating producers, consumers and views.
@@ -75,6 +75,7 @@ pub(super) struct StreamsShared {
     pub(super) discovery: Discovery,
     pub(super) gates: Gates,
     registry: Mutex<ProducerRegistry>,
+    pub(super) receivers: SharedReceivers,
     pub(super) consumers: AtomicU64,
     pub(super) meters: StreamMeters,
     pub(super) shutdown: CancellationToken,
@@ -125,8 +126,10 @@ pub(crate) fn start(
     gates: &Gates,
     listener: Listener<Subscriptions>,
 ) -> Streams {
+    let workers = tasks.child();
     let streams = Streams(Arc::new(StreamsShared {
-        tasks: tasks.child(),
+        receivers: SharedReceivers::new(workers.clone(), connections.clone()),
+        tasks: workers,
         connections: connections.clone(),
         discovery: discovery.clone(),
         gates: gates.clone(),
@@ -189,77 +192,62 @@ impl Streams {
     /// Accepts incoming subscription requests.
     async fn accept(self, listener: Listener<Subscriptions>) {
         let tasks = self.0.tasks.clone();
-        let answer = |link, request, permit| self.answer(link, request, permit);
+        let answer = |link, request, permit| serve(self, link, request, permit);
         listener.serve(tasks, "answer a subscription", answer).await;
     }
 
-    async fn answer(self, link: Link<Subscriptions>, request: SubscribeFrom, permit: Permit) {
-        let peer = link.peer();
-        let (guard, send, frames) = link.into_parts();
-        let SubscribeFrom {
-            subscribe,
-            start_at,
-            tickets,
-        } = request;
-        let produced = self.produced(&subscribe.stream);
-        let request = SubscriptionRequest {
-            peer,
-            subscribe,
-            start_at,
-            guard,
-            reply_writer: ReplyWriter::new(send),
-            frames,
-            permit: Some(permit),
+    /// Refuses a request or passes it to the producer. `timed_out` is the ticket version for which
+    /// the admission of the same node has last timed out.
+    pub(super) async fn answer(
+        &self,
+        request: SubscriptionRequest,
+        tickets: Option<EntryVersion>,
+        timed_out: &mut Option<Option<EntryVersion>>,
+    ) {
+        let (peer, channel) = (request.peer, request.channel.clone());
+        let Some(produced) = self.produced(&request.subscribe.stream) else {
+            return channel.refuse(SubscriptionRefusal::UnknownStream);
         };
-        let Some(produced) = produced else {
-            request
-                .refuse(SubscriptionRefusal::UnknownStream, &self.0.tasks)
-                .await;
-            return;
-        };
-        if let StartAt::State(requested) = start_at
+        if let StartAt::State(requested) = request.start_at
             && produced.state != Some(requested)
         {
-            request
-                .refuse(SubscriptionRefusal::NoState, &self.0.tasks)
-                .await;
-            return;
+            return channel.refuse(SubscriptionRefusal::NoState);
         }
         // Bytes of another encoding could be misinterpreted without an error.
         if ![produced.schema, Json::schema()].contains(&request.subscribe.schema) {
             let stream = request.subscribe.stream.label();
             let peer = peer.short();
             warn_limited!(self.0.tasks, %stream, %peer, "consumer uses another encoding");
-            request
-                .refuse(SubscriptionRefusal::IncompatibleSchema, &self.0.tasks)
-                .await;
-            return;
+            return channel.refuse(SubscriptionRefusal::IncompatibleSchema);
         }
-        self.await_admission(&peer, tickets, &produced.admission)
-            .await;
+        // The requests of a node are handled in turn, so their timeouts must not add up.
+        if *timed_out != Some(tickets)
+            && !self
+                .await_admission(&peer, tickets, &produced.admission)
+                .await
+        {
+            *timed_out = Some(tickets);
+        }
         let event = Event::SubscriptionRequest(Box::new(request));
-        let sent = produced.requests.send(event).await;
-        if let Err(mpsc::error::SendError(Event::SubscriptionRequest(request))) = sent {
-            request
-                .refuse(SubscriptionRefusal::ShuttingDown, &self.0.tasks)
-                .await;
+        if produced.requests.send(event).await.is_err() {
+            channel.refuse(SubscriptionRefusal::ShuttingDown);
         }
     }
 
-    /// Waits until the consumer's node can be accepted or rejected. After a timeout, the worker
-    /// rejects a node that is still unknown.
+    /// Waits until the consumer's node can be accepted or rejected. Returns `false` after a
+    /// timeout, and the worker then rejects a node that is still unknown.
     async fn await_admission(
         &self,
         peer: &PeerId,
         tickets: Option<EntryVersion>,
         admission: &Admission,
-    ) {
+    ) -> bool {
         let Admission {
             gate,
             reads_entries,
         } = admission;
         if gate.is_none() && !reads_entries {
-            return;
+            return true;
         }
         let decided = async {
             // The request of a newly started node can arrive before its catalog entry.
@@ -270,11 +258,8 @@ impl Streams {
             }
         };
         let reason = "consumer authorization";
-        let _ = self
-            .0
-            .tasks
-            .timeout(ADMISSION_TIMEOUT, reason, decided)
-            .await;
+        let decided = self.0.tasks.timeout(ADMISSION_TIMEOUT, reason, decided);
+        decided.await.is_some()
     }
 
     fn produced(&self, stream: &StreamId) -> Option<ProducerInfo> {

@@ -5,7 +5,7 @@
 //! [`Datum`], which includes all serde types. By default, the stream id is derived from the name of
 //! that type.
 //!
-//! - [`Criteria`] filter messages at the producer.
+//! - [`Criteria`] filter messages at the producer, and divide a stream into topics.
 //! - A [`History`] retains messages in memory, for late and slow consumers.
 //! - A [`StreamView`] replicates a state that a producer computes from its messages with a
 //!   [`Fold`].
@@ -42,11 +42,11 @@
 //!   default, a consumer that blocks the queue for 1 s is disconnected, or served from the history
 //!   if there is one.
 
-// A message is encoded once into its producer's fan-out queue. One writer task per subscription
-// sends the message to the consumer's node, where a reader task puts it into the consumer's inbox.
-// The message is decoded when the application receives it. Each queue is bounded, and a full queue
-// blocks the stage before it, so backpressure propagates from the receiving application to the
-// producer.
+// A message is encoded once into its producer's fan-out queue. One writer task per consumer passes
+// the message to the subscription that the consumers of a node share. On that node, one reader task
+// per consumer and producer puts the message into the consumer's inbox. The message is decoded when
+// the application receives it. Each queue is bounded, and a full queue blocks the stage before it,
+// so backpressure propagates from the receiving application to the producer.
 
 mod capacity;
 mod condition;
@@ -63,9 +63,10 @@ mod preference;
 mod producer;
 mod producer_worker;
 mod reader;
-mod reply_writer;
 mod request;
 mod shared;
+mod shared_receiver;
+mod shared_sender;
 mod subscription;
 mod subscription_table;
 mod undelivered;
@@ -85,7 +86,7 @@ pub use json::Json;
 pub use producer::{Producer, ProducerBuilder, ProducerError};
 pub use smalti_messaging::datum::{Datum, DecodeError, EncodeError, Raw};
 pub use smalti_messaging::streams::consumer::Event as ConsumerEvent;
-pub use smalti_messaging::streams::criteria::{Field, Value};
+pub use smalti_messaging::streams::criteria::{Field, Fields, Value};
 pub use smalti_messaging::streams::history::{History, Position, Start};
 pub use smalti_messaging::streams::producer::{Event as ProducerEvent, SubscriptionId};
 pub use smalti_messaging::streams::segment::DATUM_LEN_MAX;

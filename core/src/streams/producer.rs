@@ -447,7 +447,7 @@ impl<D: Datum> ProducerBuilder<D> {
         self
     }
 
-    /// Sets the maximum number of consumers. The default and upper bound is 16,384.
+    /// Sets the maximum number of consumers. The default and upper bound is 131,072.
     ///
     /// Further consumers wait for a free slot in FIFO order.
     pub const fn with_max_consumers(mut self, max: usize) -> Self {

@@ -1,6 +1,6 @@
 //! The task that drives a producer's state machine and spawns a writer for each subscription.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -9,9 +9,7 @@ use smalti_base::time::WallTime;
 use smalti_base::wire::CloseCode;
 use smalti_discovery::Catalog;
 use smalti_messaging::streams::producer::{Input, Output, ProducerMachine, SubscriptionId};
-use smalti_messaging::streams::{
-    Criteria, ProducerPosition, StartAt, Subscribe, producer as machine,
-};
+use smalti_messaging::streams::{Criteria, ProducerPosition, Reply, StartAt, producer as machine};
 use tokio::sync::{broadcast, mpsc};
 
 use super::condition::Subscribers;
@@ -22,12 +20,12 @@ use super::subscription_table::{
     SubscriptionCounters, SubscriptionKey, SubscriptionRow, SubscriptionState, SubscriptionTable,
     entry,
 };
-use super::writer::{AcceptedSubscription, WaitlistDecision, WriterControl, serve, wait};
+use super::writer::{AcceptedSubscription, WriterControl, serve, wait};
 use crate::discovery::{CatalogWatch, Discovery, PeerPredicate, satisfies};
 use crate::meters::StreamMeter;
 use crate::runtime::{TimeSource, oneshot};
-use crate::task::Tasks;
 use crate::task::driver::{MachineHost, drive};
+use crate::task::{Tasks, warn_limited};
 use crate::tickets::Gate;
 
 /// The capacity of the worker's event queue. Subscription requests wait while it is full.
@@ -149,14 +147,6 @@ enum HistoryStart {
     From(u64),
 }
 
-/// A consumer on the waiting list.
-struct WaitingConsumer {
-    peer: PeerId,
-    subscribe: Subscribe,
-    start_at: StartAt,
-    decision: oneshot::Sender<WaitlistDecision>,
-}
-
 struct ProducerWorker {
     tasks: Tasks,
     core: Arc<ProducerCore>,
@@ -169,10 +159,10 @@ struct ProducerWorker {
     online_when: Subscribers,
     catalog: Catalog,
     events: mpsc::Sender<Event>,
-    /// The requests that the state machine has not answered yet.
+    /// The requests that the state machine has neither accepted nor refused yet.
     requests: BTreeMap<SubscriptionId, SubscriptionRequest>,
-    /// The consumers on the waiting list.
-    waiting: BTreeMap<SubscriptionId, WaitingConsumer>,
+    /// The tasks of the requests that are on the waiting list.
+    waiting: BTreeMap<SubscriptionId, oneshot::Sender<AcceptedSubscription>>,
     live: BTreeMap<SubscriptionId, ActiveSubscription>,
     /// The subscriptions that began a graceful close in this turn.
     finishing: Vec<SubscriptionId>,
@@ -206,6 +196,7 @@ impl MachineHost for ProducerWorker {
                 Some(input)
             }
             Event::Ended(id) => {
+                self.requests.remove(&id);
                 self.waiting.remove(&id);
                 self.live.remove(&id);
                 self.leaving.push(id);
@@ -248,33 +239,29 @@ impl MachineHost for ProducerWorker {
                 self.core.fanout.switch_to_history(id);
             }
             Output::Refuse { id, refusal } => {
-                if let Some(waiting) = self.waiting.remove(&id) {
-                    // Sending fails if the consumer has just left.
-                    let _ = waiting.decision.send(WaitlistDecision::Refused(refusal));
-                } else if let Some(request) = self.requests.remove(&id) {
-                    let tasks = self.tasks.clone();
-                    self.tasks.spawn("refuse", async move {
-                        request.refuse(refusal, &tasks).await;
-                    });
+                if let Some(request) = self.requests.remove(&id) {
+                    request.channel.refuse(refusal);
                 }
+                self.waiting.remove(&id);
             }
             Output::Disconnect { id, code } => {
-                if let Some(waiting) = self.waiting.remove(&id) {
-                    let _ = waiting.decision.send(WaitlistDecision::Ended(code));
+                if let Some(request) = self.requests.remove(&id) {
+                    request.channel.end(code);
                 }
                 if let Some(live) = self.live.remove(&id) {
-                    live.control.close(code);
+                    live.control.channel.end(code);
                 }
+                self.waiting.remove(&id);
                 self.leaving.push(id);
             }
             Output::Examine => {
                 let (full, waiting) = self.core.fanout.examine();
-                let bytes_sent = self.bytes_sent_by_node();
+                let progress = self.progress_by_node();
                 let waiting = waiting.into_iter().filter_map(|id| {
                     let ActiveSubscription { peer, control } = self.live.get(&id)?;
-                    let bytes_sent = *bytes_sent.get(peer)?;
+                    let progress = *progress.get(peer)?;
                     // A consumer that is throttled by the egress limit is not lagging.
-                    (!control.is_throttled()).then(|| (id, bytes_sent, control.drain_time()))
+                    (!control.is_throttled()).then(|| (id, progress, control.channel.drain_time()))
                 });
                 let waiting = waiting.collect();
                 self.follow_ups.push_back(Input::Examined { full, waiting });
@@ -290,6 +277,12 @@ impl MachineHost for ProducerWorker {
                 if let machine::Event::Unsubscribed { id, peer, .. } = &event {
                     self.table.remove(&key(*peer, *id));
                     self.table_changed = true;
+                }
+                if let machine::Event::Refused { peer, refusal } = &event
+                    && !refusal.is_closing()
+                {
+                    let (stream, peer, reason) = (self.core.stream.label(), peer.short(), refusal);
+                    warn_limited!(self.tasks, %stream, %peer, %reason, "refused a consumer");
                 }
                 tracing::debug!(stream = %self.core.stream.short(), ?event, "producer");
                 // Sending fails only if there are no receivers.
@@ -327,33 +320,32 @@ impl MachineHost for ProducerWorker {
 }
 
 impl ProducerWorker {
-    /// Returns the bytes that the transport has accepted for each node, excluding consumers that
-    /// are reading from the history.
+    /// Returns a progress counter for each node, excluding consumers that are reading from the
+    /// history.
     ///
-    /// Lag detection uses these counts as its measure of progress. Progress is measured in bytes
-    /// instead of segments, because a writer takes a batch immediately but may need a long time to
-    /// write it. The counts are per node, because a node's consumers share a connection, and QUIC
-    /// gives the send window to the first writer that requests it. A healthy consumer can therefore
-    /// receive nothing for seconds while the node's other consumers use the whole window. Counting
+    /// Progress is measured in writes to the transport instead of segments, because a writer takes
+    /// a batch immediately but may need a long time to write it. The counts are per node, because a
+    /// node's consumers share a subscription and take turns. A healthy consumer can therefore
+    /// receive nothing for seconds while the node's other consumers use the connection. Counting
     /// per node still detects a consumer that really blocks the queue. In that case, the node's
     /// other consumers run out of messages, so the node's count stops growing.
-    fn bytes_sent_by_node(&self) -> BTreeMap<PeerId, u64> {
-        let mut bytes_sent = BTreeMap::new();
+    fn progress_by_node(&self) -> BTreeMap<PeerId, u64> {
+        let mut progress = BTreeMap::new();
         for id in self.core.fanout.queued() {
             if let Some(ActiveSubscription { peer, control }) = self.live.get(&id) {
-                *bytes_sent.entry(*peer).or_default() += control.bytes_sent();
+                *progress.entry(*peer).or_default() += control.channel.progress();
             }
         }
-        bytes_sent
+        progress
     }
 
     /// Evaluates the predicates and tickets of the consumers whose node satisfies
     /// `should_evaluate`.
     fn evaluate_consumers(&self, should_evaluate: impl Fn(&PeerId) -> bool) -> Input {
-        let waiting = self.waiting.values().map(|waiting| waiting.peer);
+        let waiting = self.requests.values().map(|request| request.peer);
         let peers = self.live.values().map(|live| live.peer).chain(waiting);
-        let peers = peers.filter(|peer| should_evaluate(peer));
-        Input::PredicateResults(peers.map(|peer| (peer, self.accepts(&peer))).collect())
+        let peers: BTreeSet<PeerId> = peers.filter(|peer| should_evaluate(peer)).collect();
+        Input::PredicateResults(peers.iter().map(|it| (*it, self.accepts(it))).collect())
     }
 
     fn accepts(&self, peer: &PeerId) -> bool {
@@ -364,19 +356,17 @@ impl ProducerWorker {
     }
 
     fn accept(&mut self, id: SubscriptionId, instance: UniqueId) {
-        let waiting = self.waiting.remove(&id);
-        let (peer, subscribe, start_at, decision) = match (waiting, self.requests.get(&id)) {
-            (Some(waiting), _) => {
-                let decision = Some(waiting.decision);
-                (waiting.peer, waiting.subscribe, waiting.start_at, decision)
-            }
-            (None, Some(request)) => {
-                let subscribe = request.subscribe.clone();
-                (request.peer, subscribe, request.start_at, None)
-            }
-            (None, None) => return,
+        let Some(SubscriptionRequest {
+            peer,
+            subscribe,
+            start_at,
+            channel,
+        }) = self.requests.remove(&id)
+        else {
+            return;
         };
-        let control = Arc::new(WriterControl::default());
+        channel.admit();
+        let control = Arc::new(WriterControl::new(channel));
         let counters = Arc::new(SubscriptionCounters::new(self.meter.clone()));
         let criteria = subscribe.criteria;
         let history_start = self.start_in_history(id, criteria.as_ref(), start_at, instance);
@@ -410,14 +400,13 @@ impl ProducerWorker {
             lacks_history: matches!(history_start, HistoryStart::Unavailable),
             folding: (self.core.folding.clone()).filter(|_| matches!(start_at, StartAt::State(_))),
             counters,
-            end: control,
+            control,
             events: self.events.clone(),
         };
-        if let Some(decision) = decision {
+        match self.waiting.remove(&id) {
             // Sending fails if the consumer has just left, and its task then reports the end.
-            let _ = decision.send(WaitlistDecision::Accepted(Box::new(grant)));
-        } else if let Some(request) = self.requests.remove(&id) {
-            self.tasks.spawn("stream writer", serve(request, grant));
+            Some(waiting) => drop(waiting.send(grant)),
+            None => self.tasks.spawn("stream writer", serve(grant)),
         }
     }
 
@@ -447,22 +436,16 @@ impl ProducerWorker {
     }
 
     fn add_to_waiting_list(&mut self, id: SubscriptionId, max: u64) {
-        let Some(request) = self.requests.remove(&id) else {
+        let Some(channel) = self.requests.get(&id).map(|it| it.channel.clone()) else {
             return;
         };
-        let (decision, decided) = oneshot::channel();
-        self.waiting.insert(
-            id,
-            WaitingConsumer {
-                peer: request.peer,
-                subscribe: request.subscribe.clone(),
-                start_at: request.start_at,
-                decision,
-            },
-        );
-        let (tasks, events) = (self.tasks.clone(), self.events.clone());
+        channel.admit();
+        channel.reply(Reply::Waiting { max });
+        let (accept, accepted) = oneshot::channel();
+        self.waiting.insert(id, accept);
+        let events = self.events.clone();
         self.tasks.spawn("waiting consumer", async move {
-            wait(request, max, decided, &tasks).await;
+            wait(&channel, accepted).await;
             // This event is redundant if the state machine ended the request.
             let _ = events.send(Event::Ended(id)).await;
         });
@@ -475,7 +458,7 @@ impl Drop for ProducerWorker {
         self.streams.retired(self.core.stream, self.generation);
         self.core.fanout.close();
         for (id, live) in &self.live {
-            live.control.close(CloseCode::CANCELLED);
+            live.control.channel.end(CloseCode::CANCELLED);
             self.core.fanout.unsubscribe(*id);
         }
         for id in &self.leaving {

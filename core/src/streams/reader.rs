@@ -6,27 +6,25 @@ use std::sync::Arc;
 
 use bytes::{Buf, BytesMut};
 use smalti_base::time::Duration;
-use smalti_base::wire::{Chunks, CloseCode, decode, encode_frame};
+use smalti_base::wire::CloseCode;
 use smalti_discovery::EntryVersion;
 use smalti_messaging::datum::serde_schema;
-use smalti_messaging::streams::segment::{
-    FRAME_LEN_MAX, Progress, Segment, has_messages, parse_marker,
-};
+use smalti_messaging::streams::segment::{Progress, Segment};
+use smalti_messaging::streams::sharing::ChannelFrame;
 use smalti_messaging::streams::{
-    HANDSHAKE_LEN_MAX, Marker, ProducerPosition, Reply, STREAMS_ALPN, StartAt, Subscribe,
-    SubscribeFrom, SubscriptionRefusal,
+    Marker, ProducerPosition, Reply, StartAt, Subscribe, SubscribeFrom, SubscriptionRefusal,
 };
 use tokio::sync::mpsc;
 
 use super::folding::STATE_LEN_MAX;
 use super::inbox::{ConsumerInbox, Delivery};
+use super::shared_receiver::{RecvChannel, SharedReceivers};
 use super::subscription::{Event, Subscription};
-use crate::connections::framed::{FrameReadError, FrameReader, write_all};
-use crate::connections::{ConnectionGuard, Connections, LinkError};
-use crate::runtime::{ConnectionError, RecvStream, SendStream, StreamError};
-use crate::task::{Tasks, warn_limited};
+use crate::connections::{ConnectionGuard, LinkError};
+use crate::runtime::StreamError;
+use crate::task::Tasks;
 
-/// The time within which a connected producer must reply.
+/// The time within which a connected producer must reply or send other frames.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum number of buffered bytes that may still reference the network packets in which they
@@ -40,7 +38,7 @@ const DELAY_MAX: Duration = Duration::from_secs(3_600);
 /// The reader of one subscription.
 pub(super) struct SubscriptionReader {
     pub(super) tasks: Tasks,
-    pub(super) connections: Connections,
+    pub(super) receivers: SharedReceivers,
     pub(super) subscribe: Subscribe,
     pub(super) start_at: StartAt,
     /// The version of this node's tickets.
@@ -69,24 +67,6 @@ impl From<LinkError> for SubscriptionEnd {
     }
 }
 
-impl From<StreamError> for SubscriptionEnd {
-    fn from(error: StreamError) -> Self {
-        LinkError::from(error).into()
-    }
-}
-
-impl From<ConnectionError> for SubscriptionEnd {
-    fn from(error: ConnectionError) -> Self {
-        LinkError::from(error).into()
-    }
-}
-
-/// Both halves of a subscription's stream. The sending half stays open until the consumer leaves.
-struct SubscriptionStream {
-    send: Box<dyn SendStream>,
-    frames: FrameReader,
-}
-
 impl SubscriptionReader {
     pub(super) async fn run(mut self) {
         let cancelled = self.subscription.cancelled.clone();
@@ -96,7 +76,7 @@ impl SubscriptionReader {
             () = cancelled.cancelled() => return,
             () = invalidated.cancelled() => SubscriptionEnd::Code(CloseCode::STREAM_SCHEMA_DIFFERS),
             result = self.read() => match result {
-                Ok(()) => SubscriptionEnd::Code(CloseCode::STREAM_ENDED),
+                Ok(()) => return,
                 Err(end) => end,
             },
         };
@@ -119,15 +99,18 @@ impl SubscriptionReader {
         self.emit(event).await;
     }
 
-    /// Subscribes, and reads until the producer ends the subscription.
+    /// Subscribes, and reads until the subscription ends. Returns `Ok` if it was cancelled.
     async fn read(&mut self) -> Result<(), SubscriptionEnd> {
-        let guard = self
-            .connections
-            .guard(self.subscription.peer, STREAMS_ALPN)
-            .await?;
-        let guard = (self.subscription.guard.get_or_init(|| Arc::new(guard))).clone();
+        let request = SubscribeFrom {
+            subscribe: self.subscribe.clone(),
+            start_at: self.start_at,
+            tickets: self.tickets,
+        };
+        let channel = self.receivers.open(self.subscription.peer, request);
+        let guard = channel.connected().await?;
+        let _ = self.subscription.guard.set(guard.clone());
         let guard = &*guard;
-        let (mut halves, accepted) = self.handshake(guard).await?;
+        let accepted = self.handshake(&channel, guard).await?;
         // The run must be set before the first message is delivered.
         let _ = self.subscription.instance.set(accepted.instance);
         self.inbox.begin(self.subscription.attempt, accepted);
@@ -152,30 +135,27 @@ impl SubscriptionReader {
             let frame = poll_fn(|cx| {
                 if !has_left && leave.as_mut().poll(cx).is_ready() {
                     has_left = true;
-                    halves.send.finish();
+                    channel.leave();
                 }
-                halves.frames.poll_next_in_chunks(cx)
+                channel.poll_next(cx)
             });
-            let Some(frame) = checked(frame.await, guard)? else {
-                return Ok(());
-            };
-            self.take(frame, &mut progress, guard).await?;
+            self.take(frame.await?, &mut progress, guard).await?;
         }
     }
 
     /// Processes a frame, and waits for capacity in the inbox.
     async fn take(
         &mut self,
-        frame: Chunks,
+        frame: ChannelFrame,
         progress: &mut Progress,
         guard: &ConnectionGuard,
     ) -> Result<(), SubscriptionEnd> {
-        if !has_messages(&frame)
-            && let Some((first, marker)) = parse_marker(&frame.clone().into_bytes())
-                .map_err(|error| violation(guard, &error))?
-        {
-            return self.handle_marker(first, marker, progress, guard).await;
-        }
+        let frame = match frame {
+            ChannelFrame::Segment(frame) => frame,
+            ChannelFrame::Marker(first, marker) => {
+                return self.handle_marker(first, marker, progress, guard).await;
+            }
+        };
         let len = frame.remaining();
         let segment = if self.subscribe.criteria.is_some() {
             Segment::parse_selected(frame)
@@ -223,6 +203,10 @@ impl SubscriptionReader {
                 }
                 return Ok(());
             }
+            Marker::End(code) => return Err(SubscriptionEnd::Code(code)),
+            Marker::Recipients(_) | Marker::Reply(_) => {
+                return Err(violation(guard, &"the producer repeated a handshake reply"));
+            }
         };
         let missing = progress
             .skip(first, end)
@@ -262,57 +246,38 @@ impl SubscriptionReader {
     /// Performs the handshake, including any time on the producer's waiting list.
     async fn handshake(
         &self,
+        channel: &RecvChannel,
         guard: &ConnectionGuard,
-    ) -> Result<(SubscriptionStream, ProducerPosition), SubscriptionEnd> {
-        let request =
-            self.tasks
-                .timeout(REPLY_TIMEOUT, "reply to a subscription", self.open(guard));
-        let Some(request) = request.await else {
-            return Err(StreamError::Reset(CloseCode::TIMED_OUT).into());
+    ) -> Result<ProducerPosition, SubscriptionEnd> {
+        let mut reply = loop {
+            // On a slow path, the reply can wait a long time behind the frames of other consumers.
+            let before = channel.shared_progress();
+            let reply = read_reply(channel, guard);
+            match (self
+                .tasks
+                .timeout(REPLY_TIMEOUT, "reply to a subscription", reply))
+            .await
+            {
+                Some(reply) => break reply?,
+                None if channel.shared_progress() != before => {}
+                None => return Err(SubscriptionEnd::Code(CloseCode::TIMED_OUT)),
+            }
         };
-        let (mut halves, mut reply) = request?;
         if let Reply::Waiting { max } = reply {
             let attempt = self.subscription.attempt;
             self.emit(Event::Waiting { attempt, max }).await;
-            reply = read_reply(&mut halves.frames, guard).await?;
+            reply = read_reply(channel, guard).await?;
         }
         match reply {
             Reply::Accepted(accepted, schema) => {
                 let _ = self.subscription.is_opaque.set(schema != serde_schema());
-                Ok((halves, accepted))
+                Ok(accepted)
             }
-            Reply::Refused(refusal) => {
-                if refusal == SubscriptionRefusal::IncompatibleSchema {
-                    let stream = self.subscribe.stream.label();
-                    let peer = self.subscription.peer.short();
-                    warn_limited!(self.tasks, %stream, %peer, "producer uses another encoding");
-                }
-                Err(SubscriptionEnd::Refused(refusal))
-            }
+            Reply::Refused(refusal) => Err(SubscriptionEnd::Refused(refusal)),
             Reply::Waiting { .. } => {
                 Err(violation(guard, &"the producer repeated a handshake reply"))
             }
         }
-    }
-
-    /// Sends the request and returns the first reply.
-    async fn open(
-        &self,
-        guard: &ConnectionGuard,
-    ) -> Result<(SubscriptionStream, Reply), SubscriptionEnd> {
-        let stream = guard.connection().open().await?;
-        let (mut send, recv): (Box<dyn SendStream>, Box<dyn RecvStream>) = stream;
-        let mut frame = BytesMut::new();
-        let request = SubscribeFrom {
-            subscribe: self.subscribe.clone(),
-            start_at: self.start_at,
-            tickets: self.tickets,
-        };
-        encode_frame(&request, HANDSHAKE_LEN_MAX, &mut frame).map_err(LinkError::from)?;
-        write_all(&mut send, &mut frame.freeze()).await?;
-        let mut frames = FrameReader::new(recv, FRAME_LEN_MAX);
-        let reply = read_reply(&mut frames, guard).await?;
-        Ok((SubscriptionStream { send, frames }, reply))
     }
 
     async fn emit(&self, event: Event) {
@@ -322,31 +287,13 @@ impl SubscriptionReader {
 }
 
 async fn read_reply(
-    frames: &mut FrameReader,
+    channel: &RecvChannel,
     guard: &ConnectionGuard,
 ) -> Result<Reply, SubscriptionEnd> {
-    let Some(reply) = checked(frames.next().await, guard)? else {
-        return Err(StreamError::Reset(CloseCode::CANCELLED).into());
-    };
-    decode(&reply).map_err(|error| violation(guard, &error))
-}
-
-fn checked<T>(
-    frame: Result<T, FrameReadError>,
-    guard: &ConnectionGuard,
-) -> Result<T, SubscriptionEnd> {
-    match frame {
-        Ok(frame) => Ok(frame),
-        Err(FrameReadError::Stream(error)) => Err(error.into()),
-        Err(FrameReadError::Frame(error)) => {
-            let error = LinkError::from(error);
-            guard.report_violation(&error);
-            Err(error.into())
-        }
-        Err(FrameReadError::Truncated) => {
-            guard.report_violation(&LinkError::Truncated);
-            Err(LinkError::Truncated.into())
-        }
+    match poll_fn(|cx| channel.poll_next(cx)).await? {
+        ChannelFrame::Marker(_, Marker::Reply(reply)) => Ok(reply),
+        ChannelFrame::Marker(_, Marker::End(code)) => Err(SubscriptionEnd::Code(code)),
+        _ => Err(violation(guard, &"the producer sent data before its reply")),
     }
 }
 

@@ -76,7 +76,7 @@ pub(super) struct ProducerCoreConfig {
 
 /// Returns whether `criteria` match an encoded message, or `None` if it cannot be decoded.
 pub(super) fn selects<D: Datum>(criteria: &Criteria, encoded: Bytes) -> Option<bool> {
-    Some(D::decode(encoded).ok()?.is_wanted(criteria))
+    Some(criteria.matches(&D::decode(encoded).ok()?))
 }
 
 impl ProducerCoreConfig {

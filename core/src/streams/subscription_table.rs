@@ -2,14 +2,16 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
 use im::OrdMap;
 use im::ordmap::DiffItem;
 use smalti_base::id::PeerId;
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_discovery::{Catalog, PeerEntry};
+use smalti_messaging::streams::SubscriptionRefusal;
 
 use crate::meters::StreamMeter;
 
@@ -58,6 +60,7 @@ pub(super) struct SubscriptionCounters {
     bytes: AtomicU64,
     missing: AtomicU64,
     undecodable: AtomicU64,
+    refusal: Mutex<Option<SubscriptionRefusal>>,
     /// The node's totals for all subscriptions of the stream.
     meter: Arc<StreamMeter>,
 }
@@ -86,6 +89,14 @@ impl SubscriptionCounters {
     pub(super) fn skip_undecodable(&self) {
         self.miss(1);
         self.undecodable.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Sets the reason why the producer currently refuses the consumer.
+    pub(super) fn set_refusal(&self, refusal: Option<SubscriptionRefusal>) {
+        let mut current = self.refusal.lock().ignore_poison();
+        self.meter
+            .replace_refusal(current.as_ref(), refusal.as_ref());
+        *current = refusal;
     }
 
     pub(super) fn has_missed(&self) -> bool {
@@ -191,6 +202,7 @@ impl SubscriptionTable {
             lagged: row.counters.missing.load(Ordering::Relaxed),
             undecodable: row.counters.undecodable.load(Ordering::Relaxed),
             uptime: row.since.map(|since| now.since(since)),
+            refusal: row.counters.refusal.lock().ignore_poison().clone(),
         });
         Stats(rows.collect())
     }
@@ -327,6 +339,9 @@ pub struct SubscriptionStats {
     pub undecodable: u64,
     /// The age of the subscription, or `None` if it is not active.
     pub uptime: Option<Duration>,
+    /// The reason why the producer has refused the consumer's last attempt to subscribe. Always
+    /// `None` for a producer.
+    pub refusal: Option<SubscriptionRefusal>,
 }
 
 impl fmt::Display for SubscriptionStats {
@@ -339,6 +354,7 @@ impl fmt::Display for SubscriptionStats {
             lagged,
             undecodable,
             uptime,
+            refusal,
         } = self;
         write!(
             f,
@@ -351,6 +367,9 @@ impl fmt::Display for SubscriptionStats {
         }
         if *undecodable > 0 {
             write!(f, " ({undecodable} undecodable)")?;
+        }
+        if let Some(refusal) = refusal {
+            write!(f, ", refused: {refusal}")?;
         }
         match uptime {
             Some(uptime) => write!(f, ", for {:.1} s", uptime.as_secs_f64()),
@@ -392,6 +411,7 @@ mod tests {
             lagged: 0,
             undecodable: 0,
             uptime: Some(Duration::from_millis(3_440)),
+            refusal: None,
         };
         let ended = SubscriptionStats {
             state: SubscriptionState::BackingOff,
@@ -399,12 +419,14 @@ mod tests {
             lagged: 7,
             undecodable: 2,
             uptime: None,
+            refusal: Some(SubscriptionRefusal::ShuttingDown),
             ..stats.clone()
         };
         assert_eq!(
             Stats(vec![stats, ended]).to_string(),
             "ababababab subscribed, 1234 messages, 5.3 MiB, for 3.4 s\n\
-             ababababab backing off, 1234 messages, 1023 B, 7 missed (2 undecodable)"
+             ababababab backing off, 1234 messages, 1023 B, 7 missed (2 undecodable), \
+             refused: the producer is shutting down"
         );
     }
 }

@@ -3,12 +3,14 @@
 //!
 //! - `throughput`: one and four consumers. Includes NATS if `nats-server` is on the `PATH`.
 //! - `latency`: one-way latency.
+//! - `topics`: CPU time per message with one topic and with 10,000.
 //!
-//! `cargo bench -p smalti --bench streams [throughput|latency]`
+//! `cargo bench -p smalti --bench streams [throughput|latency|topics]`
 
 #[path = "../common/cpu.rs"]
 mod cpu;
 mod nats;
+mod topics;
 
 use std::future::Future;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -30,7 +32,11 @@ const HEADER_LEN: usize = 4;
 const ROUNDS: usize = 7;
 
 fn main() {
-    let modes: [(&str, fn()); 2] = [("throughput", throughput), ("latency", latencies)];
+    let modes: [(&str, fn()); 3] = [
+        ("throughput", throughput),
+        ("latency", latencies),
+        ("topics", topics::compare),
+    ];
     let is_named = |mode: &str| std::env::args().any(|argument| argument == mode);
     let runs_all = !modes.iter().any(|(mode, _)| is_named(mode));
     for (mode, measure) in modes {

@@ -26,6 +26,7 @@ mod stream_history;
 mod stream_positions;
 mod stream_sinks;
 mod stream_switch;
+mod stream_topics;
 mod stream_types;
 mod stream_violations;
 mod streams;

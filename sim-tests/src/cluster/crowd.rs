@@ -28,7 +28,8 @@ const READERS: usize = 499;
 const LIMIT: Duration = Duration::from_secs(120);
 
 /// An upper bound of the unread bytes that the transport and the queues accept for one consumer.
-const IN_FLIGHT_MAX: usize = STREAM_WINDOW as usize + (256 << 10);
+/// Its channel buffers one window before it is paused, and another window can be in flight then.
+const IN_FLIGHT_MAX: usize = 2 * STREAM_WINDOW as usize + (512 << 10);
 
 /// The interval between progress checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -132,6 +132,11 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::ReceivedMessagesRequestedAgain
         | Mutant::PendingSubscriptionCancelled
         | Mutant::JoinsQueueBeforeCaughtUp
+        | Mutant::AlternativeNotIndexed
+        | Mutant::SlowChannelNotPaused
+        | Mutant::PausedProgressNotReported
+        | Mutant::DifferentBatchesMerged
+        | Mutant::FinishedChannelReset
         | Mutant::BackupLostInSnapshot
         | Mutant::ReaderMessagesUnrestricted
         // These need a wrong clock, a recovery or a slow member at a particular moment.

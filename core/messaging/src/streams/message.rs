@@ -1,5 +1,7 @@
 //! The control messages of the subscription protocol.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, StreamId, UniqueId};
@@ -7,11 +9,12 @@ use smalti_base::wire::{Alpn, CloseCode};
 use smalti_discovery::EntryVersion;
 
 use super::Criteria;
+use super::sharing::ChannelId;
 
 /// The ALPN of the subscription protocol.
 pub const STREAMS_ALPN: Alpn = Alpn::new("/smalti/streams/1");
 
-/// The maximum size in bytes of a [`SubscribeFrom`] or a [`Reply`].
+/// The maximum size in bytes of a [`Request`](super::sharing::Request).
 pub const HANDSHAKE_LEN_MAX: usize = 4_096;
 
 /// The id of a consumer within its node. The numbering restarts when the node restarts.
@@ -22,10 +25,6 @@ pub struct ConsumerNumber(pub u64);
 pub type ProducerInstance = UniqueId;
 
 /// A subscription request.
-///
-/// The request is the only frame that a consumer sends. To unsubscribe gracefully, the consumer
-/// finishes its half of the stream. The producer then sends the messages that are already queued
-/// and ends the subscription.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subscribe {
     /// The stream.
@@ -86,6 +85,13 @@ pub enum Marker {
         /// Whether this is the last chunk.
         is_last: bool,
     },
+    /// The following frames belong to these channels.
+    Recipients(BTreeSet<ChannelId>),
+    /// The reply to the request that has opened the channel.
+    Reply(Reply),
+    /// The channel has ended. The stream is complete only if the code is
+    /// [`STREAM_ENDED`](CloseCode::STREAM_ENDED).
+    End(CloseCode),
 }
 
 /// The producer's reply to a request. Another reply follows [`Waiting`](Self::Waiting).
@@ -99,7 +105,7 @@ pub enum Reply {
         /// The producer's maximum number of consumers.
         max: u64,
     },
-    /// The request is refused, and the stream ends.
+    /// The request is refused, and the channel ends.
     Refused(SubscriptionRefusal),
 }
 
@@ -136,10 +142,14 @@ pub enum SubscriptionRefusal {
     /// The producer is shutting down.
     #[error("the producer is shutting down")]
     ShuttingDown,
-    /// The producer already evaluates the maximum number of distinct criteria.
-    #[error("the producer has reached its maximum of {max} distinct criteria")]
+    /// The producer cannot index the criteria, and already evaluates the maximum number of such
+    /// criteria for every message.
+    #[error(
+        "the producer has reached its maximum of {max} criteria that cannot be indexed; select \
+         topics with `is` or `starts_with`"
+    )]
     TooManyCriteria {
-        /// The maximum number of distinct criteria.
+        /// The maximum number of distinct criteria that are not indexed.
         max: u64,
     },
     /// The producer does not fold its messages into the state type that the view requested.
@@ -148,6 +158,13 @@ pub enum SubscriptionRefusal {
 }
 
 impl SubscriptionRefusal {
+    /// Returns whether the refusal only means that the producer is closing or has closed, which is
+    /// normal until the consumer's catalog has been updated.
+    #[must_use]
+    pub const fn is_closing(&self) -> bool {
+        matches!(self, Self::UnknownStream | Self::ShuttingDown)
+    }
+
     /// Returns the close code that corresponds to this refusal.
     #[must_use]
     pub const fn code(&self) -> CloseCode {
@@ -167,6 +184,7 @@ mod tests {
 
     use super::*;
     use crate::streams::criteria::CRITERIA_LEN_MAX;
+    use crate::streams::sharing::Request;
 
     #[test]
     fn the_longest_request_fits_its_limit() {
@@ -188,6 +206,7 @@ mod tests {
                 sequence: u64::MAX,
             }),
         };
-        assert!(wire::encoded_len(&from).unwrap() + CRITERIA_LEN_MAX <= HANDSHAKE_LEN_MAX);
+        let open = Request::Open(ChannelId(u64::MAX), Box::new(from));
+        assert!(wire::encoded_len(&open).unwrap() + CRITERIA_LEN_MAX <= HANDSHAKE_LEN_MAX);
     }
 }

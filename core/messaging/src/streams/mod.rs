@@ -1,13 +1,13 @@
 //! The protocol and the sans-IO state machines of typed pub/sub.
 //!
-//! A *subscription* is a bidirectional stream that a consumer opens on the [`STREAMS_ALPN`]
-//! connection to a producer's node:
+//! All consumers of a stream on one node [share](sharing) one bidirectional stream on the
+//! [`STREAMS_ALPN`] connection to a producer's node. Each consumer subscribes in a channel of it:
 //!
-//! 1. The consumer sends a [`SubscribeFrom`].
+//! 1. The consumer opens a channel with a [`SubscribeFrom`].
 //! 2. The producer accepts or refuses with a [`Reply`]. If it is at capacity, it first puts the
 //!    consumer on its waiting list.
-//! 3. The producer sends [`segment`]s until it finishes or resets the stream. The consumer can stop
-//!    the stream, or finish its own half to unsubscribe gracefully.
+//! 3. The producer sends [`segment`]s until it ends the channel. The consumer can close the
+//!    channel, or leave it to unsubscribe gracefully.
 //!
 //! The [`producer`] state machine admits and disconnects consumers. The [`consumer`] state machine
 //! selects producers and schedules retries. Messages never pass through either state machine.
@@ -26,6 +26,7 @@ pub mod history;
 mod message;
 pub mod producer;
 pub mod segment;
+pub mod sharing;
 
 pub use criteria::{Criteria, CriteriaError};
 pub use message::{

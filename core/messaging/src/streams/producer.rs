@@ -15,16 +15,17 @@
 //! ```
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::CloseCode;
 
-use super::criteria::CRITERIA_MAX;
+use super::criteria::{CRITERIA_MAX, CriteriaIndex};
 use super::{ConsumerNumber, Criteria, ProducerInstance, Subscribe, SubscriptionRefusal};
 
 /// The upper bound of [`Config::max_consumers`].
-pub const CONSUMERS_MAX: usize = 16_384;
+pub const CONSUMERS_MAX: usize = 131_072;
 /// The upper bound of [`Config::max_waiting`].
 pub const WAITING_MAX: usize = 1_024;
 
@@ -234,7 +235,7 @@ pub struct ProducerMachine {
     /// An index of both `subscriptions` and `waiting`.
     by_consumer: BTreeMap<(PeerId, ConsumerNumber), SubscriptionId>,
     /// The number of subscriptions that use each distinct set of criteria.
-    criteria: BTreeMap<Criteria, usize>,
+    criteria: CriteriaIndex<usize>,
     /// `None` while the queue is not full.
     lag: Option<Lag>,
     outputs: VecDeque<Output>,
@@ -243,7 +244,7 @@ pub struct ProducerMachine {
 impl ProducerMachine {
     /// Creates a producer. `instance` must be a new random id.
     #[must_use]
-    pub const fn new(config: Config, instance: ProducerInstance) -> Self {
+    pub fn new(config: Config, instance: ProducerInstance) -> Self {
         Self {
             config,
             instance,
@@ -251,7 +252,7 @@ impl ProducerMachine {
             subscriptions: BTreeMap::new(),
             waiting: BTreeMap::new(),
             by_consumer: BTreeMap::new(),
-            criteria: BTreeMap::new(),
+            criteria: CriteriaIndex::default(),
             lag: None,
             outputs: VecDeque::new(),
         }
@@ -315,12 +316,10 @@ impl ProducerMachine {
         self.admit_criteria(request.criteria.as_ref())
     }
 
-    /// Limits the number of distinct criteria, because each one is evaluated for every message.
+    /// Limits the criteria that cannot be indexed, because each one is evaluated for every message.
     fn admit_criteria(&self, criteria: Option<&Criteria>) -> Result<(), SubscriptionRefusal> {
         match criteria {
-            Some(new)
-                if self.criteria.len() >= CRITERIA_MAX && !self.criteria.contains_key(new) =>
-            {
+            Some(new) if !self.criteria.has_room_for(new) => {
                 let max = CRITERIA_MAX as u64;
                 Err(SubscriptionRefusal::TooManyCriteria { max })
             }
@@ -331,7 +330,10 @@ impl ProducerMachine {
     fn accept(&mut self, id: SubscriptionId, subscription: Subscription) {
         let peer = subscription.peer;
         if let Some(criteria) = &subscription.criteria {
-            *self.criteria.entry(criteria.clone()).or_default() += 1;
+            let number = self.criteria.insert(Arc::new(criteria.clone()), || 0);
+            if let Some(count) = self.criteria.get_mut(number) {
+                *count += 1;
+            }
         }
         let previous = self.subscriptions.insert(id, subscription);
         debug_assert!(previous.is_none(), "subscription ids are unique");
@@ -403,11 +405,12 @@ impl ProducerMachine {
         };
         self.unindex(&subscription);
         if let Some(criteria) = &subscription.criteria
-            && let Some(count) = self.criteria.get_mut(criteria)
+            && let Some(number) = self.criteria.find(criteria)
+            && let Some(count) = self.criteria.get_mut(number)
         {
             *count -= 1;
             if *count == 0 {
-                self.criteria.remove(criteria);
+                self.criteria.remove(number);
             }
         }
         let peer = subscription.peer;
@@ -597,11 +600,12 @@ impl smalti_base::Machine for ProducerMachine {
                 *criteria.entry(one).or_default() += 1;
             }
         }
+        let counted = |(one, number)| Some((one, *self.criteria.get(number)?.1));
         assert!(
-            criteria.len() <= CRITERIA_MAX
+            self.criteria.unindexed() <= CRITERIA_MAX
                 && criteria
                     .into_iter()
-                    .eq(self.criteria.iter().map(|(one, &count)| (one, count))),
+                    .eq(self.criteria.iter().filter_map(counted)),
             "the criteria counts are correct and within the limit"
         );
         assert!(
@@ -783,12 +787,12 @@ mod tests {
     }
 
     #[test]
-    fn distinct_criteria_are_limited_and_equal_ones_are_shared() {
+    fn unindexed_criteria_are_limited_and_equal_ones_are_shared() {
         let mut machine = machine(Config::default());
         let with_criteria = |id: u64, number: u64| {
             let mut input = subscribe_input(id, 1, id);
             if let Input::Subscribe { request, .. } = &mut input {
-                request.criteria = Some(Criteria::field("n").is(number));
+                request.criteria = Some(Criteria::field("n").above(number));
             }
             input
         };
@@ -813,6 +817,11 @@ mod tests {
             handle(&mut machine, now, subscribe_input(max + 2, 2, 0)),
             [accept(max + 2)]
         );
+        let mut indexed = subscribe_input(1_000, 3, 0);
+        if let Input::Subscribe { request, .. } = &mut indexed {
+            request.criteria = Some(Criteria::field("n").is(1));
+        }
+        assert_eq!(handle(&mut machine, now, indexed), [accept(1_000)]);
         handle(&mut machine, now, ended(1));
         assert_eq!(
             handle(&mut machine, now, with_criteria(max + 3, max)),

@@ -15,6 +15,7 @@
 //! message is skipped or duplicated.
 
 mod replay;
+mod selected;
 mod send_queue;
 mod undelivered;
 
@@ -38,6 +39,7 @@ use smalti_messaging::streams::producer::SubscriptionId;
 use smalti_messaging::streams::segment::{DATUM_LEN_MAX, DatumTooLarge};
 use tokio::sync::Notify;
 
+use self::selected::SelectedQueues;
 pub(super) use self::send_queue::PushError;
 use self::send_queue::{Cursor, SendQueue};
 use self::undelivered::Undelivered;
@@ -90,8 +92,7 @@ pub(super) struct Fanout {
 struct FanoutState {
     /// The send queue of the subscriptions without criteria.
     all: SendQueue,
-    /// One send queue for each distinct set of criteria.
-    selected: BTreeMap<Arc<Criteria>, SendQueue>,
+    selected: SelectedQueues,
     segment_len: usize,
     /// The sequence number of the next message.
     next: u64,
@@ -122,10 +123,11 @@ impl Fanout {
         segment_len: usize,
         collects_undelivered: bool,
     ) -> Self {
+        let capacity = capacity.into();
         Self {
             state: Mutex::new(FanoutState {
                 all: SendQueue::new(false, segment_len),
-                selected: BTreeMap::new(),
+                selected: SelectedQueues::new(capacity),
                 segment_len,
                 next: 0,
                 cursors: BTreeMap::new(),
@@ -138,7 +140,7 @@ impl Fanout {
                 closed: false,
                 full_notified: false,
             }),
-            capacity: capacity.into(),
+            capacity,
             full: Notify::new(),
         }
     }
@@ -388,7 +390,7 @@ impl Fanout {
         let bytes = state.bytes();
         let by_bytes = bytes >= BYTES_MAX;
         let waiting = state.cursors.iter().filter(|(_, cursor)| {
-            let send_queue = state.send_queue(cursor.criteria.as_ref());
+            let send_queue = state.send_queue(cursor.selected);
             send_queue.is_some_and(|send_queue| {
                 (by_bytes || self.capacity.is_reached(send_queue.messages(), bytes))
                     && send_queue.waits_for(cursor)
@@ -434,7 +436,7 @@ impl FanoutState {
             QueueStatus::Closed
         } else if !self.online {
             QueueStatus::Offline
-        } else if capacity.is_reached(self.longest_send_queue(), self.bytes()) {
+        } else if self.is_full(capacity) {
             QueueStatus::Full
         } else {
             QueueStatus::Free
@@ -455,15 +457,17 @@ impl FanoutState {
         self.selected.is_empty() && self.undelivered.is_none()
     }
 
-    /// Returns the number of messages in the longest send queue, or in the undelivered queue if
-    /// that is longer.
-    fn longest_send_queue(&self) -> u64 {
+    /// Returns whether a send queue or the undelivered queue has reached the capacity.
+    fn is_full(&self, capacity: Capacity) -> bool {
         if self.has_one_send_queue() {
-            return self.all.messages();
+            return capacity.is_reached(self.all.messages(), self.all.bytes());
         }
         let undelivered = self.undelivered.as_ref().map_or(0, Undelivered::len);
-        let selected = self.selected.values().map(SendQueue::messages);
-        selected.fold(self.all.messages().max(undelivered), u64::max)
+        let longest = match self.selected.totals().long_queues {
+            0 => self.all.messages().max(undelivered),
+            _ => u64::MAX,
+        };
+        capacity.is_reached(longest, self.bytes())
     }
 
     fn bytes(&self) -> usize {
@@ -471,52 +475,35 @@ impl FanoutState {
             return self.all.bytes();
         }
         let undelivered = self.undelivered.as_ref().map_or(0, Undelivered::bytes);
-        let selected = self.selected.values().map(SendQueue::bytes);
-        self.all.bytes() + undelivered + selected.sum::<usize>()
+        self.all.bytes() + undelivered + self.selected.totals().bytes
     }
 
     fn is_empty(&self) -> bool {
-        self.all.messages() == 0 && self.selected.values().all(|queue| queue.messages() == 0)
+        self.all.messages() == 0 && self.selected.totals().messages == 0
     }
 
-    fn send_queue(&self, criteria: Option<&Arc<Criteria>>) -> Option<&SendQueue> {
-        match criteria {
-            None => Some(&self.all),
-            Some(criteria) => self.selected.get(criteria),
-        }
+    fn send_queue(&self, selected: Option<usize>) -> Option<&SendQueue> {
+        selected.map_or(Some(&self.all), |number| self.selected.get(number))
     }
 
     fn subscribe(&mut self, id: SubscriptionId, criteria: Option<Arc<Criteria>>) -> u64 {
-        let (next, segment_len) = (self.next, self.segment_len);
-        let send_queue = match &criteria {
-            None => &mut self.all,
-            Some(criteria) => self
-                .selected
-                .entry(criteria.clone())
-                .or_insert_with(|| SendQueue::new(true, segment_len)),
-        };
+        let selected = criteria.map(|it| self.selected.insert(it, self.segment_len));
+        let send_queue = selected.and_then(|number| self.selected.get_mut(number));
         let cursor = Cursor {
-            criteria,
-            segment: send_queue.subscribe(next),
+            selected,
+            segment: send_queue.unwrap_or(&mut self.all).subscribe(self.next),
             until: None,
         };
         self.cursors.insert(id, cursor);
-        next
+        self.next
     }
 
-    /// Removes the cursor of a subscription that has left its send queue.
-    fn forget(&mut self, id: SubscriptionId) {
-        if let Some(Cursor {
-            criteria: Some(criteria),
-            ..
-        }) = self.cursors.remove(&id)
-            && self
-                .selected
-                .get(&criteria)
-                .is_some_and(SendQueue::is_unused)
-        {
-            self.selected.remove(&criteria);
-        }
+    /// Removes the cursor of a subscription that has left its send queue, and returns its criteria.
+    fn forget(&mut self, id: SubscriptionId) -> Option<Arc<Criteria>> {
+        let number = self.cursors.remove(&id)?.selected?;
+        let criteria = self.selected.criteria(number);
+        self.selected.remove_if_unused(number);
+        criteria
     }
 
     /// Returns the send queue and the cursor of a subscription.
@@ -525,9 +512,9 @@ impl FanoutState {
         id: SubscriptionId,
     ) -> Option<(&mut SendQueue, &mut Cursor, &mut Option<Undelivered>)> {
         let cursor = self.cursors.get_mut(&id)?;
-        let send_queue = match &cursor.criteria {
+        let send_queue = match cursor.selected {
             None => &mut self.all,
-            Some(criteria) => self.selected.get_mut(criteria)?,
+            Some(number) => self.selected.get_mut(number)?,
         };
         Some((send_queue, cursor, &mut self.undelivered))
     }
@@ -541,8 +528,7 @@ impl FanoutState {
     ) -> Result<(), PushError> {
         let sequence = self.next;
         if self.has_one_send_queue() {
-            self.all.accepts_current = self.all.needs_messages();
-            if self.all.accepts_current {
+            if self.all.needs_messages() {
                 match zero_copy_bytes(message) {
                     Some(encoded) => self.all.append_zero_copy(sequence, wall, encoded)?,
                     None => self.all.append(sequence, wall, |out| {
@@ -563,21 +549,20 @@ impl FanoutState {
         wall: impl Fn() -> WallTime,
     ) -> Result<(), PushError> {
         let sequence = self.next;
-        self.all.accepts_current = self.all.needs_messages();
-        let mut count = usize::from(self.all.accepts_current);
-        for (criteria, send_queue) in &mut self.selected {
-            send_queue.accepts_current = send_queue.needs_messages() && message.is_wanted(criteria);
-            count += usize::from(send_queue.accepts_current);
-        }
+        let count = usize::from(self.all.needs_messages()) + self.selected.select(message);
         if count == 0 && self.undelivered.is_none() {
             return Ok(());
         }
         let at = wall();
-        let send_queues = self.selected.values_mut().chain([&mut self.all]);
-        let mut wanting = send_queues.filter(|queue| queue.accepts_current);
+        let mut append = |append: &dyn Fn(&mut SendQueue) -> Result<(), PushError>| {
+            self.selected.append(append)?;
+            match self.all.needs_messages() {
+                true => append(&mut self.all),
+                false => Ok(()),
+            }
+        };
         if let (Some(encoded), None) = (zero_copy_bytes(message), &self.undelivered) {
-            return wanting
-                .try_for_each(|queue| queue.append_zero_copy(sequence, || at, encoded.clone()));
+            return append(&|queue| queue.append_zero_copy(sequence, || at, encoded.clone()));
         }
         // Encode into a separate buffer, so that a faulty encoder cannot damage a send queue.
         if self.scratch.capacity() > SCRATCH_LEN_MAX {
@@ -592,7 +577,7 @@ impl FanoutState {
         if len > DATUM_LEN_MAX {
             return Err(DatumTooLarge { len }.into());
         }
-        wanting.try_for_each(|queue| {
+        append(&|queue| {
             queue.append(
                 sequence,
                 || at,
@@ -613,20 +598,17 @@ impl FanoutState {
         if self.has_one_send_queue() && self.all.idle.is_empty() {
             return Vec::new();
         }
-        let mut wakers = Vec::new();
-        for send_queue in self.selected.values_mut().chain([&mut self.all]) {
-            if send_queue.accepts_current && !send_queue.idle.is_empty() {
-                wakers.extend(std::mem::take(&mut send_queue.idle).into_values());
-            }
-        }
-        wakers
+        let all = self.all.needs_messages();
+        let all = all.then(|| std::mem::take(&mut self.all.idle));
+        let idle = self.selected.take_idle().chain(all);
+        idle.flat_map(BTreeMap::into_values).collect()
     }
 
     fn all_idle_wakers(&mut self) -> Vec<Waker> {
-        let send_queues = self.selected.values_mut().chain([&mut self.all]);
-        send_queues
-            .flat_map(|queue| std::mem::take(&mut queue.idle).into_values())
-            .collect()
+        self.selected.select_all();
+        let all = std::mem::take(&mut self.all.idle);
+        let idle = self.selected.take_idle().chain([all]);
+        idle.flat_map(BTreeMap::into_values).collect()
     }
 }
 

@@ -123,7 +123,7 @@ impl Fanout {
             return;
         };
         let mut reader = ReplayingSubscription {
-            criteria: cursor.criteria.clone(),
+            criteria: None,
             cursor: Cursor::new(send_queue.next_sequence(cursor)),
         };
         if cursor.until.is_some() {
@@ -133,7 +133,7 @@ impl Fanout {
         // lagging.
         let writer = send_queue.idle.remove(&id);
         send_queue.unsubscribe(cursor, undelivered);
-        state.forget(id);
+        reader.criteria = state.forget(id);
         state.readers.insert(id, reader);
         let wakers = std::mem::take(&mut state.senders);
         drop(state);

@@ -2,14 +2,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
-use std::sync::Arc;
 use std::task::Waker;
 
 use bytes::{Bytes, BytesMut};
 use smalti_base::time::WallTime;
 use smalti_base::wire::FRAME_HEADER_LEN;
 use smalti_messaging::datum::EncodeError;
-use smalti_messaging::streams::Criteria;
 use smalti_messaging::streams::history::{BLOCK_LEN, Buffer, RetainedSegment, SEGMENT_SPAN};
 use smalti_messaging::streams::producer::SubscriptionId;
 use smalti_messaging::streams::segment::{DatumTooLarge, Header, Segment, SegmentWriter};
@@ -42,7 +40,8 @@ impl From<DatumTooLarge> for PushError {
 
 /// The position of a subscription in its send queue.
 pub(super) struct Cursor {
-    pub(super) criteria: Option<Arc<Criteria>>,
+    /// The number of the send queue, if the subscription has criteria.
+    pub(super) selected: Option<usize>,
     /// The number of the next segment to take.
     pub(super) segment: u64,
     /// The number of the segment before which the subscription ends, if the consumer is leaving.
@@ -75,8 +74,8 @@ pub(super) struct SendQueue {
     receivers: usize,
     /// The number of all subscriptions, including those that are leaving.
     cursors: usize,
-    /// Whether the current or most recent message belongs in this queue.
-    pub(super) accepts_current: bool,
+    /// The size of the last sealed segment.
+    last_len: usize,
     /// The wakers of writers that have nothing to send.
     pub(super) idle: BTreeMap<SubscriptionId, Waker>,
     /// The history, which also retains segments that every subscription has taken.
@@ -128,7 +127,7 @@ impl SendQueue {
             longest: 0,
             receivers: 0,
             cursors: 0,
-            accepts_current: false,
+            last_len: 0,
             idle: BTreeMap::new(),
             history: None,
         }
@@ -260,6 +259,12 @@ impl SendQueue {
 
     /// Reserves space for a segment and one more message, so that writes rarely reallocate.
     fn reserve_block(&mut self) {
+        if self.selected {
+            // A producer can have a queue for each of thousands of topics, so these queues allocate
+            // each segment separately instead of retaining a block.
+            self.block = BytesMut::with_capacity(self.last_len.min(BLOCK_LEN));
+            return;
+        }
         let needed = self.segment_len + self.longest;
         if self.block.capacity() - self.block.len() >= needed {
             return;
@@ -322,7 +327,11 @@ impl SendQueue {
     }
 
     fn push_sealed(&mut self, count: u32, tail: Option<Bytes>) {
-        let head = self.block.split().freeze();
+        let head = match self.selected {
+            true => std::mem::take(&mut self.block).freeze(),
+            false => self.block.split().freeze(),
+        };
+        self.last_len = head.len();
         if let Some(history) = &mut self.history {
             history.push(RetainedSegment {
                 first: self.covered - u64::from(count),

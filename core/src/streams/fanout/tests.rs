@@ -481,8 +481,8 @@ fn a_message_is_encoded_once_if_any_criteria_match_and_otherwise_never() {
         fn decode(_: Bytes) -> Result<Self, smalti_messaging::datum::DecodeError> {
             Ok(Self(Arc::default(), 0))
         }
-        fn is_wanted(&self, criteria: &Criteria) -> bool {
-            criteria.selects(&self.1)
+        fn visit_fields(&self, fields: &mut crate::streams::Fields<'_>) {
+            fields.serialize(&self.1);
         }
     }
     let fanout = online(1_000);

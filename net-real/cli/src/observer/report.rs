@@ -288,6 +288,9 @@ impl Report {
             .for_each(|it| it.detect_lost_quorum(answer));
         report.problems = report.find_problems();
         report
+            .problems
+            .extend(refused_subscriptions(answers, names));
+        report
     }
 
     fn find_problems(&self) -> Vec<String> {
@@ -468,6 +471,27 @@ const fn role(role: Role) -> &'static str {
         Role::Stopped => "stopped",
         _ => "unknown",
     }
+}
+
+/// Returns a problem for each peer, stream and reason with refused subscriptions.
+fn refused_subscriptions(answers: &InspectionResponses<'_>, names: &Names) -> Vec<String> {
+    let mut problems = Vec::new();
+    for (peer, answer) in answers.second {
+        for stream in &answer.streams {
+            for (reason, count) in &stream.refused {
+                let (name, peer) = (names.stream(&stream.stream), peer.short());
+                let noun = if *count == 1 {
+                    "subscription"
+                } else {
+                    "subscriptions"
+                };
+                problems.push(format!(
+                    "stream {name}: {count} {noun} of {peer} refused: {reason}"
+                ));
+            }
+        }
+    }
+    problems
 }
 
 fn streams(answers: &InspectionResponses<'_>, names: &Names) -> Vec<Stream> {

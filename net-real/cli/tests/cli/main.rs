@@ -9,6 +9,7 @@ mod flood;
 mod logs;
 mod replicas;
 mod secrets;
+mod streams;
 #[path = "../../../../examples/tests/terminal/mod.rs"]
 mod terminal;
 mod top;

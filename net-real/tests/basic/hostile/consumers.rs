@@ -9,12 +9,14 @@ use std::time::Duration;
 use bytes::BytesMut;
 use smalti::streams::{Criteria, Datum, Raw};
 use smalti::{Network, Producer};
-use smalti_base::wire::{FrameBuffer, decode, encode_frame};
+use smalti_base::wire::{FrameBuffer, encode_frame};
 use smalti_core::network::CloseCode;
-use smalti_core::runtime::{BiStream, Connection, StreamError};
+use smalti_core::runtime::{BiStream, Connection};
+use smalti_messaging::streams::segment::parse_marker;
+use smalti_messaging::streams::sharing::{ChannelId, Request};
 use smalti_messaging::streams::{
-    ConsumerNumber, HANDSHAKE_LEN_MAX, Reply, STREAMS_ALPN, StartAt, Subscribe, SubscribeFrom,
-    SubscriptionRefusal,
+    ConsumerNumber, HANDSHAKE_LEN_MAX, Marker, Reply, STREAMS_ALPN, StartAt, Subscribe,
+    SubscribeFrom, SubscriptionRefusal,
 };
 
 use crate::hostile::raw_peer::{Dialer, NETWORK, loopback, write};
@@ -42,7 +44,7 @@ struct Peer {
     request: Subscribe,
 }
 
-/// One subscription of the peer.
+/// One subscription of the peer, with a single channel.
 struct Subscription {
     stream: BiStream,
     frames: FrameBuffer,
@@ -77,6 +79,7 @@ impl Peer {
             start_at: StartAt::Now,
             tickets: None,
         };
+        let request = Request::Open(ChannelId(0), Box::new(request));
         encode_frame(&request, HANDSHAKE_LEN_MAX, &mut frame).expect("the request fits in a frame");
         let mut stream = self
             .connection
@@ -94,35 +97,38 @@ impl Peer {
 }
 
 impl Subscription {
-    async fn read(&mut self) -> Result<bool, StreamError> {
-        let mut chunks = Vec::new();
-        let read = poll_fn(|cx| self.stream.1.poll_read(cx, &mut chunks, 1_024)).await?;
-        chunks.into_iter().for_each(|chunk| self.frames.push(chunk));
-        Ok(read.is_some())
-    }
-
-    async fn reply(&mut self) -> Reply {
+    /// Returns the next marker of the channel.
+    async fn marker(&mut self) -> Marker {
         loop {
-            if let Some(frame) = self.frames.next_frame().expect("a frame") {
-                return decode(&frame).expect("a reply");
+            while let Some(frame) = self.frames.next_frame().expect("a frame") {
+                match parse_marker(&frame)
+                    .expect("a valid frame")
+                    .expect("a marker")
+                {
+                    (_, Marker::Recipients(ids)) => assert_eq!(ids, [ChannelId(0)].into()),
+                    (_, marker) => return marker,
+                }
             }
-            assert!(self.read().await.expect("the stream is open"), "no reply");
+            let mut chunks = Vec::new();
+            let read = poll_fn(|cx| self.stream.1.poll_read(cx, &mut chunks, 1_024)).await;
+            assert!(read.expect("the stream is open").is_some(), "no marker");
+            chunks.into_iter().for_each(|chunk| self.frames.push(chunk));
         }
     }
 
-    /// Waits for the subscription to end, and returns its close code.
+    async fn reply(&mut self) -> Reply {
+        match self.marker().await {
+            Marker::Reply(reply) => reply,
+            other => panic!("expected a reply: {other:?}"),
+        }
+    }
+
+    /// Waits for the channel to end, and returns its close code.
     async fn code(&mut self) -> CloseCode {
-        let end = async {
-            loop {
-                match self.read().await {
-                    Ok(true) => {}
-                    Ok(false) => panic!("the stream ended without a code"),
-                    Err(StreamError::Reset(code)) => return code,
-                    Err(other) => panic!("unexpected stream error: {other}"),
-                }
-            }
-        };
-        soon("the end of a subscription", end).await
+        match soon("the end of a channel", self.marker()).await {
+            Marker::End(code) => code,
+            other => panic!("expected the end: {other:?}"),
+        }
     }
 }
 
@@ -156,7 +162,7 @@ async fn new_criteria_beyond_the_limit_are_refused_but_known_ones_are_accepted()
             Reply::Accepted(..) => subscriptions.push(subscription),
             Reply::Refused(refusal @ SubscriptionRefusal::TooManyCriteria { max }) => {
                 assert_eq!(refusal.code(), CloseCode::STREAM_NO_CAPACITY);
-                assert!(!subscription.read().await.expect("the stream ends cleanly"));
+                assert_eq!(subscription.code().await, CloseCode::STREAM_ENDED);
                 break max;
             }
             other => panic!("{other:?}"),
@@ -185,10 +191,8 @@ async fn waiting_consumer_is_notified_when_the_producer_shuts_down() {
         SubscriptionRefusal::ShuttingDown.code(),
         CloseCode::STREAM_ENDED
     );
-    let is_open = soon("the end", second.read()).await;
-    assert!(!is_open.expect("the stream ends cleanly"));
-    let ends = async { while first.read().await.expect("the stream ends cleanly") {} };
-    soon("the end of the first", ends).await;
+    assert_eq!(second.code().await, CloseCode::STREAM_ENDED);
+    assert_eq!(first.code().await, CloseCode::STREAM_ENDED);
     let (_, reply) = peer.subscribe(3, None).await;
     assert_eq!(reply, Reply::Refused(SubscriptionRefusal::UnknownStream));
 }

@@ -1,4 +1,5 @@
-//! Every server produces a stream, and every host consumes the streams of all servers.
+//! Every server produces a stream, and every host consumes the streams of all servers. Each host
+//! also has short-lived consumers with criteria, which share its subscriptions.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -7,7 +8,7 @@ use std::time::Duration;
 use futures_util::SinkExt;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
-use smalti_core::streams::{ConsumerEvent, History, Start};
+use smalti_core::streams::{ConsumerEvent, Criteria, History, Start};
 use smalti_core::{Network, select};
 use smalti_sim::{AppResult, Control, Phase, Replica, Workload, phase, reached, sleep};
 use tokio::task::coop::unconstrained;
@@ -16,11 +17,15 @@ use crate::system::run::{Failure, SystemRun, is_server, serve};
 use crate::system::{SECOND, SERVERS};
 use crate::values::Payload;
 
+const TOPICS: u64 = 4;
+
 #[derive(Debug, Serialize, Deserialize)]
 struct Sample {
     /// The id of the process that has sent the message.
     process: u64,
     number: Payload,
+    /// The number modulo [`TOPICS`].
+    topic: u64,
 }
 
 pub(super) struct StreamWorkload {
@@ -57,6 +62,7 @@ impl StreamWorkload {
                     .send(Sample {
                         process,
                         number: Payload(number),
+                        topic: number % TOPICS,
                     })
                     .await?;
                 number += 1;
@@ -111,6 +117,65 @@ impl StreamWorkload {
                 }
             }
             start = Start::After(consumer.position());
+        }
+    }
+
+    /// Consumes random topics with one consumer after another. Each consumer must receive only its
+    /// topics, and must report every message of them that it misses.
+    async fn consume_topics(&self, network: &Network, host: &str) -> Failure {
+        let run = &self.run;
+        let is = |topic: u64| Criteria::field("topic").is(topic);
+        loop {
+            let (one, other) = (run.roll(TOPICS), run.roll(TOPICS));
+            let (criteria, topics) = match run.roll(3) {
+                0 => (is(one), vec![one]),
+                1 => (is(one) | is(other), vec![one, other]),
+                _ => (!is(one), (0..TOPICS).filter(|it| *it != one).collect()),
+            };
+            let builder = network.streams().consumer::<Sample>();
+            let builder = builder
+                .with_criteria(criteria)
+                .start(Start::Last(run.roll(20)));
+            let mut consumer = builder.build()?;
+            let mut events = consumer.events();
+            let mut reported = BTreeMap::<PeerId, u64>::new();
+            let mut last = BTreeMap::<u64, u64>::new();
+            while run.roll(30) > 0 {
+                let (sample, meta) = select! {
+                    event = unconstrained(events.recv()) => {
+                        let event = event.ok_or("the consumer has stopped")??;
+                        if let ConsumerEvent::Lagged { peer, messages } = event {
+                            *reported.entry(peer).or_default() += messages;
+                        }
+                        continue;
+                    },
+                    received = consumer.recv_with_meta() => {
+                        received.ok_or("the consumer has stopped")?
+                    },
+                };
+                let Payload(number) = sample.number;
+                assert!(
+                    topics.contains(&sample.topic),
+                    "{host} received {sample:?} for {topics:?}"
+                );
+                let next = last
+                    .insert(sample.process, number)
+                    .map_or(number, |it| it + 1);
+                assert!(number >= next, "{host} received {sample:?} twice or late");
+                let gap = (next..number).filter(|it| topics.contains(&(it % TOPICS)));
+                let (gap, reported) = (
+                    gap.count() as u64,
+                    reported.entry(meta.producer).or_default(),
+                );
+                let permitted = if self.has_history { 0 } else { *reported };
+                assert!(
+                    gap <= permitted,
+                    "{host} lost {gap} messages of {topics:?} before {sample:?}"
+                );
+                *reported -= gap;
+            }
+            drop(consumer);
+            run.pause().await;
         }
     }
 
@@ -169,6 +234,8 @@ impl Workload for StreamWorkload {
         serve(&replica, async {
             select! {
                 failure = self.consume(&network, host) => failure,
+                failure = self.consume_topics(&network, host) => failure,
+                failure = self.consume_topics(&network, host) => failure,
                 failure = produce => failure,
             }
         })

@@ -10,23 +10,70 @@ use serde::ser::{self, Serialize};
 
 use super::{Comparison, STEPS_MAX, Step, Value, ValueKind};
 
-/// Returns a bit mask of the comparisons in `steps` that hold for a message. `visit` must pass the
-/// message to the probe.
-pub(super) fn satisfied(steps: &[Step], visit: impl FnOnce(&mut Probe<'_>)) -> u64 {
+/// The fields of a message, which [`Datum::visit_fields`](crate::datum::Datum::visit_fields)
+/// provides to the criteria of consumers.
+///
+/// # Examples
+/// ```
+/// # mod smalti { pub use smalti_messaging::streams::criteria as streams; }
+/// use smalti::streams::Fields;
+///
+/// struct Packet { port: u16, payload: Vec<u8> }
+///
+/// // The body of `Datum::visit_fields`. Criteria can compare the port as `Criteria::field("")`.
+/// fn visit_fields(packet: &Packet, fields: &mut Fields<'_>) {
+///     fields.serialize(&packet.port);
+/// }
+/// ```
+pub struct Fields<'a>(Probe<'a>);
+
+impl Fields<'_> {
+    /// Provides the fields of `value` under their serde names. Only the fields that some criteria
+    /// refer to are serialized.
+    pub fn serialize<T: Serialize + ?Sized>(&mut self, value: &T) {
+        self.0.serialize(value);
+    }
+
+    /// Provides `bytes` as the field with the empty path.
+    pub fn bytes(&mut self, bytes: &[u8]) {
+        self.0.see(FieldValue::Bytes(bytes));
+    }
+}
+
+impl fmt::Debug for Fields<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Fields").finish_non_exhaustive()
+    }
+}
+
+/// A function that receives the index of a step, its comparison, and a value at its path.
+type OnValue<'a> = &'a mut dyn FnMut(usize, &Comparison, FieldValue<'_>);
+
+/// Returns a bit mask of the comparisons in `steps` that hold for the fields that `message`
+/// provides.
+pub(super) fn satisfied(steps: &[Step], message: impl FnOnce(&mut Fields<'_>)) -> u64 {
     let mut found = 0;
+    let mut compare = |n: usize, comparison: &Comparison, value: FieldValue<'_>| {
+        found |= u64::from(holds(comparison, value)) << n;
+    };
+    visit(steps, &mut compare, message);
+    found
+}
+
+/// Calls `found` with each value that a comparison in `steps` refers to.
+pub(super) fn visit(steps: &[Step], found: OnValue<'_>, message: impl FnOnce(&mut Fields<'_>)) {
     let active = steps
         .iter()
         .enumerate()
         .take(STEPS_MAX)
         .filter(|(_, step)| matches!(step, Step::Compare { .. }))
         .fold(0, |active, (n, _)| active | 1 << n);
-    visit(&mut Probe {
+    message(&mut Fields(Probe {
         steps,
         active,
         depth: 0,
-        found: &mut found,
-    });
-    found
+        found,
+    }));
 }
 
 /// A serializer that is positioned at one value of a message.
@@ -36,12 +83,12 @@ pub(super) struct Probe<'a> {
     active: u64,
     /// The length of the path to this value.
     depth: usize,
-    found: &'a mut u64,
+    found: OnValue<'a>,
 }
 
 /// A value of the message, in the form in which it is compared.
 #[derive(Clone, Copy)]
-enum FieldValue<'a> {
+pub(super) enum FieldValue<'a> {
     Bool(bool),
     Integer(i128),
     Float(f64),
@@ -51,18 +98,27 @@ enum FieldValue<'a> {
     Compound,
 }
 
-impl Probe<'_> {
+impl<'a> FieldValue<'a> {
+    /// Returns the bytes of a string or byte string.
+    pub(super) const fn as_bytes(self) -> Option<&'a [u8]> {
+        match self {
+            Self::Text(text) => Some(text.as_bytes()),
+            Self::Bytes(bytes) => Some(bytes),
+            Self::Bool(_) | Self::Integer(_) | Self::Float(_) | Self::Compound => None,
+        }
+    }
+}
+
+impl<'a> Probe<'a> {
     /// Visits `value`. Fields that fail to serialize satisfy no comparison, and the error is
     /// reported when the message is encoded.
-    pub(super) fn serialize<T: Serialize + ?Sized>(&mut self, value: &T) {
+    fn serialize<T: Serialize + ?Sized>(&mut self, value: &T) {
         let _ = value.serialize(self);
     }
 
-    pub(super) fn bytes(&mut self, bytes: &[u8]) {
-        self.see(FieldValue::Bytes(bytes));
-    }
-
-    fn comparisons(&self) -> impl Iterator<Item = (usize, &[Box<str>], &Comparison)> {
+    fn comparisons(
+        &self,
+    ) -> impl Iterator<Item = (usize, &'a [Box<str>], &'a Comparison)> + use<'a> {
         let active = self.active;
         self.steps.iter().enumerate().filter_map(move |(n, step)| {
             let Step::Compare { path, comparison } = step else {
@@ -72,13 +128,13 @@ impl Probe<'_> {
         })
     }
 
-    /// Evaluates the comparisons whose paths end at this value.
+    /// Reports this value for the comparisons whose paths end at it.
     fn see(&mut self, value: FieldValue<'_>) {
-        let satisfied = self
-            .comparisons()
-            .filter(|(_, path, comparison)| path.len() == self.depth && holds(comparison, value))
-            .fold(0, |found, (n, ..)| found | 1 << n);
-        *self.found |= satisfied;
+        for (n, path, comparison) in self.comparisons() {
+            if path.len() == self.depth {
+                (self.found)(n, comparison, value);
+            }
+        }
     }
 
     /// Returns the comparisons whose next path segment satisfies `is_named`.

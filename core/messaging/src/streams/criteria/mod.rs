@@ -4,6 +4,7 @@
 //! and evaluation therefore never recurse, regardless of the input from a peer.
 
 mod evaluate;
+mod index;
 #[cfg(test)]
 mod tests;
 
@@ -11,11 +12,15 @@ use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use smalti_base::value::{self, EncodeError};
 
+pub use self::evaluate::Fields;
+pub use self::index::CriteriaIndex;
+use crate::datum::Datum;
+
 /// The maximum number of comparisons and logical operators in one [`Criteria`].
 pub const STEPS_MAX: usize = 64;
 /// The maximum size in bytes of an encoded [`Criteria`].
 pub const CRITERIA_LEN_MAX: usize = 2_048;
-/// The maximum number of distinct criteria among the consumers of one producer.
+/// The maximum number of distinct criteria of one producer that have the same index key, or none.
 pub const CRITERIA_MAX: usize = 64;
 
 /// A filter on the contents of messages. Producers evaluate it and send only matching messages.
@@ -38,6 +43,11 @@ pub const CRITERIA_MAX: usize = 64;
 /// # Limits
 /// Criteria can contain up to 64 comparisons and operators, and their encoding can be up to 2,048
 /// bytes long.
+///
+/// A producer indexes criteria that require an [`is`](Field::is) or a
+/// [`starts_with`](Field::starts_with) comparison to hold, so their number does not affect the cost
+/// of sending. The index covers up to 64 fields, and up to 64 distinct criteria per comparison. A
+/// producer evaluates up to 64 other criteria for every message, and refuses further ones.
 ///
 /// # Examples
 /// ```
@@ -198,21 +208,22 @@ impl Criteria {
         self.evaluate(evaluate::satisfied(&self.steps, |probe| probe.bytes(bytes)))
     }
 
-    /// Returns whether an opaque message matches the criteria. Every comparison is treated as
-    /// false.
+    /// Returns whether `message` matches the criteria, using the fields that
+    /// [`Datum::visit_fields`] provides. Producers filter messages in this way.
     ///
     /// # Examples
     /// ```
-    /// # mod smalti { pub use smalti_messaging::streams::Criteria; }
-    /// use smalti::Criteria;
+    /// # mod smalti { pub use smalti_messaging::{datum::Raw, streams::Criteria}; }
+    /// use smalti::{Criteria, Raw};
     ///
-    /// let cancelled = Criteria::field("state").is("Cancelled");
-    /// assert!(!cancelled.selects_unknown());
-    /// assert!((!cancelled).selects_unknown());
+    /// let images = Criteria::field("").starts_with("GIF8");
+    /// assert!(images.matches(&Raw::from("GIF89a")));
     /// ```
     #[must_use]
-    pub fn selects_unknown(&self) -> bool {
-        self.evaluate(0)
+    pub fn matches(&self, message: &impl Datum) -> bool {
+        self.evaluate(evaluate::satisfied(&self.steps, |fields| {
+            message.visit_fields(fields);
+        }))
     }
 
     /// Evaluates the expression. Bit `n` of `satisfied` is set if step `n` is a comparison that

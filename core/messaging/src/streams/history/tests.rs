@@ -69,7 +69,7 @@ fn observe(frames: Vec<Bytes>, next: u64, has_criteria: bool) -> Vec<Observed> {
                 progress.skip(first, end).unwrap(),
                 is_live.then_some(Observed::Live),
             ),
-            Some((_, Marker::State { .. })) => panic!("a replay contains no state"),
+            Some((_, other)) => panic!("a replay contains no {other:?}"),
             None => {
                 let mut segment = match has_criteria {
                     true => Segment::parse_selected(frame).unwrap(),

@@ -1,0 +1,134 @@
+//! The send queues of the subscriptions that have criteria.
+//!
+//! Sending a message visits only the queues that it matches, so that its cost does not depend on
+//! the number of queues.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::task::Waker;
+
+use smalti_messaging::datum::Datum;
+use smalti_messaging::streams::Criteria;
+use smalti_messaging::streams::criteria::CriteriaIndex;
+use smalti_messaging::streams::producer::SubscriptionId;
+
+use super::super::capacity::Capacity;
+use super::send_queue::{PushError, SendQueue};
+
+/// The sum of the sizes of several send queues.
+#[derive(Clone, Copy, Default)]
+pub(super) struct QueueTotals {
+    pub(super) messages: u64,
+    pub(super) bytes: usize,
+    /// The number of queues that have reached the message limit.
+    pub(super) long_queues: usize,
+}
+
+/// One send queue for each distinct set of criteria, identified by its number in the index.
+pub(super) struct SelectedQueues {
+    index: CriteriaIndex<SendQueue>,
+    capacity: Capacity,
+    /// The queue that was last borrowed mutably. Only this queue can have changed its size.
+    borrowed: Option<usize>,
+    /// The totals of all other queues.
+    others: QueueTotals,
+    /// The queues that receive the current or most recent message.
+    matching: Vec<usize>,
+}
+
+impl SelectedQueues {
+    pub(super) fn new(capacity: Capacity) -> Self {
+        Self {
+            index: CriteriaIndex::default(),
+            capacity,
+            borrowed: None,
+            others: QueueTotals::default(),
+            matching: Vec::new(),
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.index.is_empty()
+    }
+
+    fn size(&self, number: Option<usize>) -> QueueTotals {
+        let queue = number.and_then(|number| self.get(number));
+        queue.map_or_else(QueueTotals::default, |queue| QueueTotals {
+            messages: queue.messages(),
+            bytes: queue.bytes(),
+            long_queues: self.capacity.is_long(queue.messages()).into(),
+        })
+    }
+
+    pub(super) fn totals(&self) -> QueueTotals {
+        let borrowed = self.size(self.borrowed);
+        QueueTotals {
+            messages: self.others.messages + borrowed.messages,
+            bytes: self.others.bytes + borrowed.bytes,
+            long_queues: self.others.long_queues + borrowed.long_queues,
+        }
+    }
+
+    pub(super) fn get(&self, number: usize) -> Option<&SendQueue> {
+        Some(self.index.get(number)?.1)
+    }
+
+    pub(super) fn criteria(&self, number: usize) -> Option<Arc<Criteria>> {
+        Some(self.index.get(number)?.0.clone())
+    }
+
+    pub(super) fn get_mut(&mut self, number: usize) -> Option<&mut SendQueue> {
+        if self.borrowed != Some(number) {
+            let (totals, borrowed) = (self.totals(), self.size(Some(number)));
+            self.borrowed = Some(number);
+            self.others = QueueTotals {
+                messages: totals.messages - borrowed.messages,
+                bytes: totals.bytes - borrowed.bytes,
+                long_queues: totals.long_queues - borrowed.long_queues,
+            };
+        }
+        self.index.get_mut(number)
+    }
+
+    /// Returns the number of the queue for `criteria`, and creates the queue if necessary.
+    pub(super) fn insert(&mut self, criteria: Arc<Criteria>, segment_len: usize) -> usize {
+        (self.index).insert(criteria, || SendQueue::new(true, segment_len))
+    }
+
+    /// Removes a queue if it has no subscriptions.
+    pub(super) fn remove_if_unused(&mut self, number: usize) {
+        if self.get_mut(number).is_some_and(|queue| queue.is_unused()) {
+            self.index.remove(number);
+            self.matching.clear();
+        }
+    }
+
+    /// Selects the queues that need `message`, and returns their number.
+    pub(super) fn select(&mut self, message: &impl Datum) -> usize {
+        let index = &self.index;
+        index.select(message, &mut self.matching);
+        (self.matching).retain(|number| index.get(*number).is_some_and(|it| it.1.needs_messages()));
+        self.matching.len()
+    }
+
+    /// Calls `append` for each queue that [`select`](Self::select) has selected.
+    pub(super) fn append(
+        &mut self,
+        mut append: impl FnMut(&mut SendQueue) -> Result<(), PushError>,
+    ) -> Result<(), PushError> {
+        (0..self.matching.len())
+            .try_for_each(|n| self.get_mut(self.matching[n]).map_or(Ok(()), &mut append))
+    }
+
+    /// Takes the idle writers of the selected queues.
+    pub(super) fn take_idle(&mut self) -> impl Iterator<Item = BTreeMap<SubscriptionId, Waker>> {
+        let index = &mut self.index;
+        let matching = self.matching.iter();
+        matching.filter_map(move |number| Some(std::mem::take(&mut index.get_mut(*number)?.idle)))
+    }
+
+    /// Selects all queues.
+    pub(super) fn select_all(&mut self) {
+        self.matching = self.index.iter().map(|(_, number)| number).collect();
+    }
+}

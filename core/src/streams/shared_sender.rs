@@ -1,0 +1,274 @@
+//! The task that writes a shared subscription, and the channels of its consumers.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::{Poll, Waker};
+
+use bytes::Bytes;
+use smalti_base::sync::IgnorePoison;
+use smalti_base::time::Duration;
+use smalti_base::wire::CloseCode;
+use smalti_messaging::streams::segment::marker;
+use smalti_messaging::streams::sharing::{ChannelId, ChannelState, Multiplexer, Request};
+use smalti_messaging::streams::{Marker, Reply, SubscriptionRefusal};
+
+use super::handle::{Streams, Subscriptions};
+use super::request::SubscriptionRequest;
+use crate::connections::framed::write_chunks;
+use crate::connections::link::{Link, LinkReceiver};
+use crate::connections::{ConnectionGuard, LinkError, Permit};
+use crate::runtime::{SendStream, StreamError};
+
+/// The time for which a subscription without channels stays open. The consumers' node normally
+/// closes it earlier, or opens another channel.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The time that consumers have to receive the data in the transport's buffers after their channels
+/// have ended. It allows for 1 MiB at 10 kB/s.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(120);
+
+struct SharedSender {
+    guard: Arc<ConnectionGuard>,
+    state: Mutex<SharedSenderState>,
+}
+
+#[derive(Default)]
+struct SharedSenderState {
+    channels: Multiplexer,
+    /// Charges the subscription to the budget of its peer until one of its consumers is admitted.
+    permit: Option<Permit>,
+    /// Whether the stream ends after the queued frames.
+    is_finishing: bool,
+    writers: BTreeMap<ChannelId, Waker>,
+    task: Option<Waker>,
+}
+
+/// A consumer's channel in a shared subscription. Dropping it cancels the channel.
+pub(super) struct SendChannel {
+    shared: Arc<SharedSender>,
+    id: ChannelId,
+}
+
+/// Ends all channels when the task ends or is cancelled.
+struct SharedSenderGuard(Arc<SharedSender>);
+
+impl Drop for SharedSenderGuard {
+    fn drop(&mut self) {
+        let state = std::mem::take(&mut *self.0.lock());
+        state.writers.into_values().for_each(Waker::wake);
+    }
+}
+
+/// Serves the subscription that a node has opened with the request `first`.
+pub(super) async fn serve(
+    streams: Streams,
+    link: Link<Subscriptions>,
+    first: Request,
+    permit: Permit,
+) {
+    let (sender, mut requests) = link.split();
+    let (guard, mut send) = sender.into_stream();
+    let state = Mutex::new(SharedSenderState {
+        permit: Some(permit),
+        ..SharedSenderState::default()
+    });
+    let owner = SharedSenderGuard(Arc::new(SharedSender { guard, state }));
+    let shared = &owner.0;
+    let code = {
+        let mut writing = pin!(shared.write(&mut send));
+        // An error means that the consumers' node has closed the subscription or is unreachable.
+        crate::select! {
+            _ = shared.read(&streams, first, &mut requests) => return,
+            _ = writing.as_mut() => return,
+            () = shared.idle(&streams) => {},
+        }
+        drop(requests);
+        let Some(code) = shared.lock().channels.reset_code() else {
+            // Hold the connection open until the data is acknowledged. Otherwise the connection
+            // would be closed as unused, and the buffered data would be lost.
+            shared.lock().is_finishing = true;
+            let tasks = streams.tasks();
+            let _ = tasks
+                .timeout(LINGER_TIMEOUT, "stream linger", writing)
+                .await;
+            return;
+        };
+        code
+    };
+    send.reset(code);
+}
+
+impl SharedSender {
+    fn lock(&self) -> MutexGuard<'_, SharedSenderState> {
+        self.state.lock().ignore_poison()
+    }
+
+    /// Changes the channels, and wakes the subscription's task and the writer of `id`.
+    fn update<T>(&self, id: Option<ChannelId>, change: impl FnOnce(&mut Multiplexer) -> T) -> T {
+        let mut state = self.lock();
+        let result = change(&mut state.channels);
+        let writer = id.and_then(|id| state.writers.remove(&id));
+        let task = state.task.take();
+        drop(state);
+        task.into_iter().chain(writer).for_each(Waker::wake);
+        result
+    }
+
+    /// Waits in the subscription's task until `is_met` holds.
+    async fn until(&self, is_met: fn(&SharedSenderState) -> bool) {
+        poll_fn(|cx| {
+            let mut state = self.lock();
+            if is_met(&state) {
+                return Poll::Ready(());
+            }
+            state.task = Some(cx.waker().clone());
+            Poll::Pending
+        })
+        .await;
+    }
+
+    /// Waits until there are no channels, and either the timeout expires or the node shuts down.
+    async fn idle(&self, streams: &Streams) {
+        loop {
+            self.until(|state| state.channels.is_empty()).await;
+            let used = self.until(|state| !state.channels.is_empty());
+            let used = crate::select! {
+                used = streams.tasks().timeout(IDLE_TIMEOUT, "idle subscription", used) => used,
+                () = streams.0.shutdown.cancelled() => None,
+            };
+            if used.is_none() {
+                return;
+            }
+        }
+    }
+
+    /// Handles requests one at a time, so that a node cannot accumulate pending requests.
+    async fn read(
+        self: &Arc<Self>,
+        streams: &Streams,
+        first: Request,
+        requests: &mut LinkReceiver<Subscriptions>,
+    ) -> Result<(), LinkError> {
+        let (mut next, mut timed_out) = (Some(first), None);
+        while let Some(request) = next {
+            self.update(Some(request.channel()), |it| it.handle(&request))
+                .map_err(|error| requests.violation(LinkError::Violation(error.to_string())))?;
+            if let Request::Open(id, from) = request {
+                let shared = self.clone();
+                let request = SubscriptionRequest {
+                    peer: requests.peer(),
+                    subscribe: from.subscribe,
+                    start_at: from.start_at,
+                    channel: Arc::new(SendChannel { shared, id }),
+                };
+                streams.answer(request, from.tickets, &mut timed_out).await;
+            }
+            self.until(|state| state.channels.has_room()).await;
+            next = requests.recv().await?;
+        }
+        Ok(())
+    }
+
+    /// Writes the frames of all channels until the stream has been finished and acknowledged.
+    async fn write(&self, send: &mut Box<dyn SendStream>) -> Result<(), StreamError> {
+        loop {
+            self.until(|state| state.channels.has_frames() || state.is_finishing)
+                .await;
+            let mut round = self.update(None, Multiplexer::next_round);
+            if round.is_empty() {
+                send.finish();
+                return poll_fn(|cx| send.poll_stopped(cx)).await.map(drop);
+            }
+            for transmission in &mut round {
+                let progressed = |_| self.lock().channels.progressed(&transmission.recipients);
+                write_chunks(send, &mut transmission.chunks, progressed).await?;
+            }
+            // Wake all writers together, so that those with equal criteria take equal batches.
+            let mut state = self.lock();
+            let written = round.iter().flat_map(|it| &it.recipients).filter_map(|id| {
+                state.channels.written(*id);
+                state.writers.remove(id)
+            });
+            let writers: Vec<Waker> = written.collect();
+            drop(state);
+            writers.into_iter().for_each(Waker::wake);
+        }
+    }
+}
+
+impl SendChannel {
+    /// Records that the consumer now counts towards the producer's limits instead of the request
+    /// budget.
+    pub(super) fn admit(&self) {
+        let _permit = self.shared.lock().permit.take();
+    }
+
+    /// Queues a reply to the consumer's request.
+    pub(super) fn reply(&self, reply: Reply) {
+        let frame = marker(0, &Marker::Reply(reply));
+        self.shared.update(None, |it| it.push(self.id, [frame]));
+    }
+
+    /// Sends `refusal` and ends the channel.
+    pub(super) fn refuse(&self, refusal: SubscriptionRefusal) {
+        self.reply(Reply::Refused(refusal));
+        self.end(CloseCode::STREAM_ENDED);
+    }
+
+    /// Ends the channel, unless it has already ended. See [`Multiplexer::end`].
+    pub(super) fn end(&self, code: CloseCode) {
+        self.shared
+            .update(Some(self.id), |it| it.end(self.id, code));
+    }
+
+    /// Drains `chunks`, and waits until they are written and the consumer has room for more. Never
+    /// returns if the channel has ended.
+    pub(super) async fn write(&self, chunks: &mut Vec<Bytes>) {
+        (self.shared).update(None, |it| it.push(self.id, chunks.drain(..)));
+        self.until(|state| state.is_some_and(|it| it.is_ready()))
+            .await;
+    }
+
+    /// Waits until the consumer unsubscribes gracefully or the channel has ended.
+    pub(super) async fn leaving(&self) {
+        self.until(|state| state.is_none_or(|it| it.is_leaving))
+            .await;
+    }
+
+    /// Waits until the channel has ended.
+    pub(super) async fn ended(&self) {
+        self.until(|state| state.is_none()).await;
+    }
+
+    /// Waits until `is_met` holds. All waits of a channel must be in the same task.
+    async fn until(&self, is_met: fn(Option<ChannelState>) -> bool) {
+        poll_fn(|cx| {
+            let mut state = self.shared.lock();
+            if is_met(state.channels.state(self.id)) {
+                return Poll::Ready(());
+            }
+            state.writers.insert(self.id, cx.waker().clone());
+            Poll::Pending
+        })
+        .await;
+    }
+
+    /// See [`ChannelState::progress`].
+    pub(super) fn progress(&self) -> u64 {
+        let state = self.shared.lock().channels.state(self.id);
+        state.map_or(0, |it| it.progress)
+    }
+
+    /// See [`Connection::drain_time`](crate::runtime::Connection::drain_time).
+    pub(super) fn drain_time(&self) -> Duration {
+        self.shared.guard.connection().drain_time()
+    }
+}
+
+impl Drop for SendChannel {
+    fn drop(&mut self) {
+        self.end(CloseCode::CANCELLED);
+    }
+}
