@@ -382,7 +382,9 @@ classify! {
         | Self::StorageMismatch(_) => InvalidInput,
         Self::AlreadyJoined(_) => AlreadyExists,
         Self::Storage { .. } => Io,
-        Self::Restore { .. } => Incompatible,
+        Self::Restore { .. } | Self::Incompatible(_) => Incompatible,
+        Self::Unreachable { .. } => Unavailable,
+        Self::Unauthorized { .. } => PermissionDenied,
         Self::Announce(_) => LimitExceeded,
         Self::ShuttingDown => Stopped,
     }
@@ -401,9 +403,9 @@ classify! {
     } applied if |error| !error.is_rejected();
 
     type QueryError {
-        Self::Undecodable(_) => Incompatible,
+        Self::Undecodable(_) | Self::Invalid(_) => Incompatible,
         Self::Busy => Busy,
-        Self::Discarded => Unavailable,
+        Self::Discarded | Self::Unreachable(_) => Unavailable,
         Self::Conflict(_) => FailedPrecondition,
         Self::TimedOut => TimedOut,
         Self::Stopped(_) => Stopped,
@@ -451,7 +453,6 @@ classify! {
         | Self::HasQuorum
         | Self::NoConflict
         | Self::NotInConflict
-        | Self::NotACollection
         | Self::UnknownConsumerGroup | Self::NoDeadLetters
         | Self::NotMissing | Self::NotPoisoned
         | Self::Passive

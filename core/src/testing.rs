@@ -14,7 +14,7 @@ use smalti_base::unique_id;
 use smalti_base::wire::{decode, encode};
 
 pub use self::audit::audit_store;
-use crate::admin::{inspection, protocol, reads};
+use crate::admin::{inspection, protocol};
 use crate::groups::{ApplyContext, Serialized, StateMachine, Version};
 use crate::relays;
 pub use crate::store::records::{Extent, FileId, FileKind, RecordReader};
@@ -26,8 +26,10 @@ pub type Transcoder = fn(&[u8]) -> Option<Vec<u8>>;
 pub const ADMIN: Transcoder = transcode::<protocol::AdminMessage>;
 /// The transcoder for the reports of an inspection.
 pub const INSPECTION: Transcoder = transcode::<inspection::Report>;
-/// The transcoder for the responses to a request to read a collection.
-pub const READ_RESPONSE: Transcoder = transcode::<reads::Response>;
+/// The transcoder for the messages of a client to its gateway.
+pub const CLIENT: Transcoder = transcode::<smalti_consensus::clients::ClientMessage>;
+/// The transcoder for the messages of a gateway to its client.
+pub const GATEWAY: Transcoder = transcode::<smalti_consensus::clients::GatewayMessage>;
 /// The transcoder for the messages between a relay and its clients.
 pub const RELAY: Transcoder = transcode::<relays::RelayMessage>;
 

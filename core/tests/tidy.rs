@@ -156,7 +156,7 @@ fn modules_of_core_import_only_from_lower_layers() {
 #[test]
 fn folders_of_groups_import_only_from_lower_folders() {
     const FOLDERS: [&str; 8] = [
-        "outputs", "api", "worker", "status", "state", "admin", "bonds", "creation",
+        "clients", "api", "worker", "status", "state", "admin", "bonds", "creation",
     ];
     let mut upward = Vec::new();
     for (layer, folder) in FOLDERS.iter().enumerate() {

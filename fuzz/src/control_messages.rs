@@ -9,7 +9,7 @@ use smalti_base::wire::decode;
 use smalti_core::functions::FunctionReport;
 use smalti_core::groups::{BackupError, GroupReport};
 use smalti_core::streams::StreamReport;
-use smalti_core::testing::{ADMIN, INSPECTION, READ_RESPONSE, RELAY, Transcoder, transcode};
+use smalti_core::testing::{ADMIN, CLIENT, GATEWAY, INSPECTION, RELAY, Transcoder, transcode};
 use smalti_discovery::paths::{HEADER_LEN, PacketAction, PathTable, RelayedPath, is_synthetic};
 use smalti_messaging::functions::Message;
 
@@ -17,12 +17,13 @@ use crate::script::Script;
 use crate::{Body, Seed, small_stack};
 
 /// The name, the transcoder and the further checks of each kind of message.
-const MESSAGES: [(&str, Transcoder, Body); 5] = [
+const MESSAGES: [(&str, Transcoder, Body); 6] = [
     ("admin", ADMIN, admin),
     ("inspection", INSPECTION, inspection),
     ("call", transcode::<Message>, call),
     ("relay", RELAY, |_| {}),
-    ("read-response", READ_RESPONSE, |_| {}),
+    ("client", CLIENT, |_| {}),
+    ("gateway", GATEWAY, |_| {}),
 ];
 
 /// Runs the target on one input.

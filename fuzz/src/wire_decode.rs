@@ -19,8 +19,9 @@ use smalti_base::wire::{
     append_frame, decode, encode,
 };
 use smalti_consensus as consensus;
+use smalti_consensus::clients::{ClientRequest, Service};
 use smalti_consensus::events::{
-    EventBatch, EventFollower, EventPosition, EventReply, EventRequest, EventStart, FollowStep,
+    EventBatch, EventFollower, EventPosition, EventReply, EventStart, FollowStep,
 };
 use smalti_consensus::keys::{AdminSession, OperatorKeys, OperatorProof};
 use smalti_consensus::{
@@ -217,7 +218,7 @@ fn envelope(input: &[u8]) {
 }
 
 fn event_request(input: &[u8]) {
-    let transcode = |bytes: &[u8]| encode(&decode::<EventRequest>(bytes).ok()?).ok();
+    let transcode = |bytes: &[u8]| encode(&decode::<ClientRequest>(bytes).ok()?).ok();
     if let Some(encoded) = transcode(input) {
         assert_eq!(transcode(&encoded).as_ref(), Some(&encoded));
     }
@@ -466,16 +467,16 @@ pub fn seeds() -> Vec<Seed> {
     seeds
 }
 
-fn event_messages() -> (EventRequest, Vec<EventReply>) {
+fn event_messages() -> (ClientRequest, Vec<EventReply>) {
     let at = |next| EventPosition {
         next,
         ..EventPosition::default()
     };
     let (group, exporter) = (GroupId::named("fuzz"), CONTEXT.exporter);
-    let request = EventRequest {
+    let request = ClientRequest {
         group,
         proof: OperatorProof::new(&AdminSession { group, exporter }, &OperatorKeys::default()),
-        start: EventStart::At(at(3)),
+        service: Service::Events(EventStart::At(at(3))),
     };
     let replies = vec![
         EventReply::Started(at(3)),

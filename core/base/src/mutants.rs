@@ -290,6 +290,20 @@ mutants! {
     UncopyableMessageAccepted: "a message is small enough to be copied as a dead letter",
     DeadLetterUsesReserve: "the copies of dead letters do not use the reserve of the disk",
     StaleRetryAccepted: "a consumer cannot release a message that was delivered to another one",
+    ForeignSessionAccepted:
+        "a gateway forwards only the commands of the authenticated peer's session",
+    ReadOnlyClientWrites:
+        "a gateway forwards no command of a client that lacks the write key",
+    LaggingGatewayServes:
+        "a gateway serves a client only once it has every version that the client saw",
+    ClientEvictsMember:
+        "the session of a client never evicts that of a member",
+    SessionOutlivesGeneration:
+        "a client resends no command to another generation",
+    InvalidCommandForwarded:
+        "a gateway forwards no command that would stop the members",
+    UpdatesNeverYield:
+        "a node that keeps updating a contended key pauses for the others",
     DigestNotCompared: "catalog entries with equal versions are ordered by their digests",
     RunNotCompared: "an entry of a later run replaces all entries of an earlier run",
     OtherNetworkAccepted: "a catalog accepts no entry of another network",

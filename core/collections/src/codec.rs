@@ -138,8 +138,8 @@ pub struct Decoder<'a> {
     pub(super) rest: &'a [u8],
     /// The collection's reference keys. The first decoded key of a type fills an empty slot.
     pub(super) reference_keys: ReferenceKeys,
-    /// Whether the local type has rejected a value.
-    pub(super) has_undecodable: bool,
+    /// The reason why the local type has rejected a value, if it has.
+    pub(super) undecodable: Option<DecodeError>,
     /// The number of expected values so far.
     pub(super) conditions: usize,
     pub(super) bugs: Bugs,

@@ -2,14 +2,21 @@
 //! types.
 
 use std::any::Any;
+use std::ops::{Bound, RangeBounds};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::contents::{self, AnyChange, MapChange, QueueChange, SetChange, VecChange};
+use crate::contents::{self, AnyChange, MapChange, Probe, QueueChange, SetChange, VecChange};
 use crate::leases::LeaseTable;
 use crate::value::encoding;
 use crate::{AnyKey, AnyValue, FrozenContents, UndecodableValue};
+
+/// A range of keys.
+pub type KeyRange = (Bound<AnyKey>, Bound<AnyKey>);
+
+/// The range of all keys.
+pub const ALL_KEYS: KeyRange = (Bound::Unbounded, Bound::Unbounded);
 
 /// The effect of a change on a collection of any kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,21 +38,23 @@ pub enum ChangeKind {
     Truncate(usize),
 }
 
-/// A change with its encoded elements.
-#[derive(Debug, Serialize, Deserialize)]
+/// An entry or a change of a collection of any kind, whose elements are encoded as MessagePack.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Row {
     /// The effect of the change.
     pub kind: ChangeKind,
     /// The key of a map or a queue, or the item of a set.
     pub key: Option<Bytes>,
-    /// The priority in a queue.
+    /// The priority in a queue, or the holder of a lease with the fields `holder`, `token` and
+    /// `ttl_ms`.
     pub priority: Option<Bytes>,
     /// The value, as its writer encoded it.
     pub value: Option<Bytes>,
 }
 
 impl Row {
-    /// Returns the row of `change`. [`to_json`](smalti_base::value::to_json) converts its elements.
+    /// Returns the row of `change`.
+    #[doc(hidden)]
     #[must_use]
     pub fn of(change: &AnyChange) -> Self {
         let (kind, key, priority, value) = parts(change);
@@ -110,7 +119,7 @@ impl FrozenContents {
                 .claims()
                 .try_for_each(|(key, value)| check(Some(key), value));
         }
-        self.as_changes()
+        self.as_changes(ALL_KEYS)
             .try_for_each(|change| match parts(&change) {
                 (ChangeKind::InsertAt(index), _, _, Some(value)) => {
                     check(Some(&AnyKey::new(index as u64)), value)
@@ -120,24 +129,75 @@ impl FrozenContents {
             })
     }
 
-    /// Returns the changes that turn an empty collection into these contents, in iteration order.
+    /// Returns the number of elements, or of held keys.
     #[must_use]
-    pub fn as_changes(&self) -> Box<dyn Iterator<Item = AnyChange> + Send + '_> {
+    pub fn count(&self) -> usize {
+        match self.leases() {
+            Some(table) => table.holders().count(),
+            None => self.contents.item_count(),
+        }
+    }
+
+    /// Returns the table if the contents are leases.
+    #[must_use]
+    pub fn leases(&self) -> Option<&LeaseTable> {
+        (&*self.contents as &dyn Any).downcast_ref()
+    }
+
+    /// Returns the changes that insert the elements in `keys`, in iteration order. The keys of a
+    /// `Vec` are its indexes.
+    #[must_use]
+    pub fn as_changes(&self, keys: KeyRange) -> Box<dyn Iterator<Item = AnyChange> + Send + '_> {
         let any: &dyn Any = &*self.contents;
-        if let Some(map) = any.downcast_ref::<contents::Map>() {
-            Box::new(map.as_changes())
+        let only = match &keys {
+            (Bound::Included(start), Bound::Included(end)) if start == end => Some(start.clone()),
+            _ => None,
+        };
+        if !contents::is_ordered(&keys) {
+            Box::new(std::iter::empty())
+        } else if let Some(map) = any.downcast_ref::<contents::Map>() {
+            Box::new(map.as_changes(keys))
         } else if let Some(vec) = any.downcast_ref::<contents::Vec>() {
-            let items = (0..).zip(vec.iter().cloned());
-            Box::new(items.map(|(at, item)| AnyChange::Vec(VecChange::Inserted(at, item))))
-        } else if let Some(queue) = any.downcast_ref::<contents::PriorityQueue>() {
-            Box::new(queue.iter().map(|(priority, key, value)| {
-                let change = QueueChange::Inserted(priority.clone(), key.clone(), value.clone());
-                AnyChange::Queue(change)
+            let first = match &keys.0 {
+                Bound::Included(start) => *start.get::<u64>(),
+                Bound::Excluded(start) => start.get::<u64>().saturating_add(1),
+                Bound::Unbounded => 0,
+            };
+            let indexes =
+                (first..vec.len() as u64).take_while(move |at| keys.contains(&AnyKey::new(*at)));
+            Box::new(indexes.map_while(|at| {
+                let item = vec.get(at as usize)?.clone();
+                Some(AnyChange::Vec(VecChange::Inserted(at as usize, item)))
             }))
-        } else if let Some(table) = any.downcast_ref::<LeaseTable>() {
-            Box::new(table.holders())
+        } else if let Some(queue) = any.downcast_ref::<contents::PriorityQueue>() {
+            let change = |(priority, key, value): (&AnyKey, &AnyKey, &AnyValue)| {
+                AnyChange::Queue(QueueChange::Inserted(
+                    priority.clone(),
+                    key.clone(),
+                    value.clone(),
+                ))
+            };
+            if let Some(key) = only {
+                let entry = queue.get(&Probe::new(&|other| key.cmp(other)));
+                return Box::new(entry.map(|it| change((&it.0, &key, &it.1))).into_iter());
+            }
+            Box::new(queue.iter().map(change).filter(move |it| it.is_in(&keys)))
+        } else if let Some(table) = self.leases() {
+            match only.map(|key| table.describe(&key)) {
+                Some(AnyChange::Queue(QueueChange::Removed(_))) => Box::new(std::iter::empty()),
+                Some(held) => Box::new(std::iter::once(held)),
+                None => Box::new(table.holders().filter(move |it| it.is_in(&keys))),
+            }
         } else {
             crate::element::type_mismatch()
         }
+    }
+}
+
+impl AnyChange {
+    /// Returns whether the change has one of `keys`, or has no key.
+    #[must_use]
+    pub fn is_in(&self, keys: &KeyRange) -> bool {
+        parts(self).1.is_none_or(|key| keys.contains(key))
     }
 }

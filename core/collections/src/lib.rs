@@ -29,6 +29,8 @@
 //! | `reply` | Decodes the results of operations |
 //! | `history` | A bounded buffer of recent changes |
 //! | `export` | Contents and changes for readers that do not know the types |
+//! | `remote` | The reads of clients, and the checks of their commands |
+//! | `updates` | Fairness between nodes that update the same key |
 //! | `snapshot` | Converts contents to and from snapshot chunks |
 
 mod caller;
@@ -44,9 +46,11 @@ pub mod leases;
 pub mod log;
 mod machine;
 mod operations;
+pub mod remote;
 pub mod reply;
 pub mod sessions;
 mod snapshot;
+mod updates;
 pub mod value;
 
 pub use codec::{Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder};
@@ -57,9 +61,10 @@ pub use contents::{
     SetChange, VecChange, VecOperation,
 };
 pub use element::AnyKey;
-pub use export::{ChangeKind, Row};
+pub use export::{ALL_KEYS, ChangeKind, KeyRange, Row};
 pub use history::{ChangeCollector, History, HistoryEntry};
 pub use machine::CollectionMachine;
 pub use operations::Operations;
 pub use snapshot::{FrozenContents, collection};
+pub use updates::UpdateStreak;
 pub use value::{AnyValue, ExpectedValue, UndecodableValue};

@@ -1,8 +1,8 @@
 //! Sessions, which tie leases and the deliveries of consumer groups to the life of a node.
 //!
 //! As in etcd and ZooKeeper, a node renews one session instead of each thing that it holds. Every
-//! update of a session renews it. The other nodes observe the updates in their replicas, and expire
-//! a session that has had none for 1.25 TTL. A session that holds nothing is closed, so an idle
+//! update of a session renews it. The writers of the group observe the updates in their replicas,
+//! and expire a session that has had none for 1.25 TTL. A session that holds nothing is closed, so an idle
 //! node causes no writes.
 
 use std::collections::BTreeMap;
@@ -91,7 +91,7 @@ impl<C: Default> Session<C> {
     }
 }
 
-/// The latest update of another node's session.
+/// The latest update of a session.
 #[derive(Debug)]
 struct ObservedSession {
     sequence: u64,
@@ -111,8 +111,7 @@ impl ObservedSession {
     }
 }
 
-/// Decides when a node renews its session, and when it expires the sessions of other nodes. The
-/// node must have at most one update in flight.
+/// Decides when a node renews its session. The node must have at most one update in flight.
 #[derive(Debug)]
 pub(crate) struct SessionKeeper {
     local: PeerId,
@@ -126,7 +125,6 @@ pub(crate) struct SessionKeeper {
     renew_at: Instant,
     /// No update is sent before this time, because the previous one has failed.
     retry_at: Instant,
-    others: BTreeMap<SessionId, ObservedSession>,
 }
 
 impl SessionKeeper {
@@ -141,7 +139,6 @@ impl SessionKeeper {
             deadline: Moment::default(),
             renew_at: Instant::ZERO,
             retry_at: Instant::ZERO,
-            others: BTreeMap::new(),
         }
     }
 
@@ -193,28 +190,37 @@ impl SessionKeeper {
         (self.current, self.deadline) = (None, Moment::default());
     }
 
-    /// Restarts the timer of each other session that has been updated.
+    /// Returns the next time after `now` at which an update can become due.
+    pub(crate) fn poll_timeout(&self, now: Instant) -> Option<Instant> {
+        let times = self.current.map(|_| self.renew_at).into_iter();
+        times.chain([self.retry_at]).filter(|at| *at > now).min()
+    }
+}
+
+/// Decides when a writer of the group expires sessions.
+#[derive(Debug, Default)]
+pub struct SessionExpiry(BTreeMap<SessionId, ObservedSession>);
+
+impl SessionExpiry {
+    /// Restarts the timer of each session that has been updated.
     pub(crate) fn observe<'a, C: 'a>(
         &mut self,
         now: Instant,
         sessions: impl Iterator<Item = (&'a SessionId, &'a Session<C>)>,
     ) {
-        let mut before = std::mem::take(&mut self.others);
-        for (id, session) in sessions.filter(|(id, _)| Some(**id) != self.current) {
+        let mut before = std::mem::take(&mut self.0);
+        for (id, session) in sessions {
             let (sequence, ttl) = (session.sequence, Duration::from_millis(session.ttl_ms));
             let known = before.remove(id).filter(|it| it.sequence == sequence);
             let due = now + ttl + ttl / 4;
             let observed = known.unwrap_or(ObservedSession { sequence, ttl, due });
-            self.others.insert(*id, observed);
+            self.0.insert(*id, observed);
         }
     }
 
     /// Returns the expired sessions. Each is returned again later if it still exists.
-    pub(crate) fn take_expired(&mut self, now: Instant, is_leader: bool) -> Vec<(SessionId, u64)> {
-        let due = self
-            .others
-            .iter_mut()
-            .filter(|(_, it)| it.due(is_leader) <= now);
+    pub fn take_expired(&mut self, now: Instant, is_leader: bool) -> Vec<(SessionId, u64)> {
+        let due = self.0.iter_mut().filter(|(_, it)| it.due(is_leader) <= now);
         let take = |(id, it): (&SessionId, &mut ObservedSession)| {
             it.due = now + it.ttl / 4 + Duration::from_millis(1);
             (*id, it.sequence)
@@ -222,17 +228,10 @@ impl SessionKeeper {
         due.take(EXPIRIES_MAX).map(take).collect()
     }
 
-    /// Returns the next time after `now` at which an update or an expiry can become due.
-    pub(crate) fn poll_timeout(&self, now: Instant) -> Option<Instant> {
-        let expiries = self
-            .others
-            .values()
-            .flat_map(|it| [it.due(true), it.due(false)]);
-        let own = self
-            .current
-            .map(|_| self.renew_at)
-            .into_iter()
-            .chain([self.retry_at]);
-        own.chain(expiries).filter(|at| *at > now).min()
+    /// Returns the next time after `now` at which a session can expire.
+    #[must_use]
+    pub fn poll_timeout(&self, now: Instant) -> Option<Instant> {
+        let expiries = self.0.values().flat_map(|it| [it.due(true), it.due(false)]);
+        expiries.filter(|at| *at > now).min()
     }
 }

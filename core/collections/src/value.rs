@@ -44,9 +44,15 @@ impl<T> WithBytes<T> {
     }
 }
 
+impl WithBytes<DecodeError> {
+    pub(crate) fn cause(&self) -> DecodeError {
+        self.result.clone()
+    }
+}
+
 /// The decoder of a value type.
 #[derive(Clone, Copy)]
-pub struct ValueType(fn(&[u8]) -> AnyValue);
+pub struct ValueType(pub(crate) fn(&[u8]) -> AnyValue);
 
 impl ValueType {
     /// The decoder for the values of a set. It ignores the bytes, so no value is undecodable.
@@ -188,7 +194,9 @@ impl Decode for AnyValue {
 
     fn decode(from: &mut Decoder<'_>, value_type: ValueType) -> Result<Self, ElementDecodeError> {
         let value = value_type.0(from.next()?);
-        from.has_undecodable |= matches!(value, Self::Undecodable(_));
+        if let Err(error) = value.decoded() {
+            from.undecodable = Some(error.clone());
+        }
         if mutant!(from.bugs, ValueEncodedAgain)
             && let Ok(Ok(bytes)) = value.decoded().map(encoding)
         {

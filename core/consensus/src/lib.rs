@@ -5,6 +5,7 @@
 //! | [`group`] | One group on one node. Drivers run [`GroupMachine`](group::GroupMachine). |
 //! | `generations` | Creates, recovers and merges the generations of a group. |
 //! | `snapshots` | Encodes, saves, serves and downloads snapshots, and catches up with the log. |
+//! | [`clients`] | Clients without a replica, and the gateways that serve them. |
 //! | `replica` | Applies the log to the application's state machine, with exactly-once sessions. |
 //! | [`raft`] | Elections, log replication and membership changes. |
 //! | [`creation`] | Creates each group once, through a quorum of the bootstrap peers. |
@@ -17,6 +18,7 @@
 //! This is an internal crate. Applications depend on `smalti`.
 
 pub mod bonds;
+pub mod clients;
 mod common;
 pub mod creation;
 pub mod events;

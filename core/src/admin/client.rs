@@ -9,7 +9,6 @@ use super::protocol::{
     AdminAccepted, AdminMessage, AdminProtocol, Command, OperationError, Request, VerifiedMember,
     pipe, recv_part, send_parts, session,
 };
-use super::reads::{JsonReader, RECEIVE_TIMEOUT};
 use crate::connections::link::Link;
 use crate::connections::{Connections, LinkError};
 use crate::groups::{Backup, BackupInfo, GroupCredentials, Groups, Operation};
@@ -105,19 +104,6 @@ impl<'a> AdminClient<'a> {
         }
     }
 
-    pub(crate) async fn read(self, watch: bool) -> Result<JsonReader, OperationError> {
-        let command = Command::Read { watch };
-        let (link, member) = match self.request(command).await {
-            // Retry once, because the peer may have closed an idle connection while the request was
-            // in flight.
-            Err(OperationError::Link(LinkError::Connection(_) | LinkError::Stream(_))) => {
-                self.request(command).await?
-            }
-            result => result?,
-        };
-        JsonReader::open(self.groups.tasks().clone(), link, member, self.gate, watch).await
-    }
-
     /// Sends the request, and returns the link once the peer has accepted the request and proved
     /// its membership.
     async fn request(
@@ -133,18 +119,7 @@ impl<'a> AdminClient<'a> {
             proof: OperatorProof::new(&session, &self.keys),
         };
         link.send(&AdminMessage::Request(request)).await?;
-        let answer = match command {
-            // The client can read from another member instead of waiting for this one.
-            Command::Read { .. } => {
-                let answer = self
-                    .groups
-                    .tasks()
-                    .timeout(RECEIVE_TIMEOUT, "read", link.recv());
-                answer.await.transpose()?.flatten()
-            }
-            _ => link.recv().await?,
-        };
-        let Some(AdminMessage::Answer(answer)) = answer else {
+        let Some(AdminMessage::Answer(answer)) = link.recv().await? else {
             return Err(LinkError::NoResponse { peer }.into());
         };
         let AdminAccepted {

@@ -11,7 +11,7 @@ use smalti_base::time::Duration;
 use smalti_consensus::{Generation, Index, Role, Term};
 
 use super::protocol::{AdminMessage, AdminProtocol};
-use crate::collections::export::{CollectionKind, ExportedCollection};
+use crate::collections::CollectionKind;
 use crate::connections::{Connections, LinkError};
 use crate::discovery::Discovery;
 use crate::functions::Functions;
@@ -232,7 +232,7 @@ impl GroupReport {
                 }
                 log
             }),
-            collection: ExportedCollection::find(groups, metrics.group).map(|it| it.kind),
+            collection: CollectionKind::find(groups, metrics.group),
             // Truncate the cause. It can contain a panic message, which could make the report too
             // large to send.
             unavailable: metrics.unavailable.map(|reason| match reason {

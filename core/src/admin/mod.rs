@@ -1,4 +1,4 @@
-//! Services for operators: inspection, admin commands, remote reads and metrics.
+//! Services for operators: inspection, admin commands and metrics.
 
 pub(crate) mod client;
 pub(crate) mod inspection;
@@ -6,7 +6,6 @@ pub mod metrics;
 #[cfg(feature = "prometheus")]
 mod openmetrics;
 pub(crate) mod protocol;
-pub(crate) mod reads;
 mod server;
 
 pub(crate) use server::start;

@@ -2,8 +2,7 @@
 //!
 //! Each link carries one request. An inspection is answered with reports. Any other request
 //! concerns a group, and contains a proof that the client has the group's keys. The node authorizes
-//! the request and answers with its own proof. The parts of a backup or the contents of a
-//! collection follow the answer.
+//! the request and answers with its own proof. The parts of a backup follow the answer.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -29,7 +28,7 @@ const PART_LEN: usize = 64 << 10;
 /// during which the node may be taking a large backup.
 pub(super) const PART_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The protocol for inspections, remote reads, admin commands, backups and restores.
+/// The protocol for inspections, admin commands, backups and restores.
 pub(crate) struct AdminProtocol;
 
 impl Protocol for AdminProtocol {
@@ -74,11 +73,6 @@ pub(super) enum Command {
     Backup,
     /// The operator sends the parts of a backup after the answer.
     Restore,
-    /// The node sends the contents of a collection after its answer.
-    Read {
-        /// Whether the node also sends all later changes.
-        watch: bool,
-    },
 }
 
 impl Command {
@@ -92,7 +86,7 @@ impl Command {
     /// Returns whether the command can take longer than the deadline of a request.
     pub(super) const fn is_slow(self) -> bool {
         match self {
-            Self::Backup | Self::Restore | Self::Read { .. } => true,
+            Self::Backup | Self::Restore => true,
             Self::Operate(operation) => operation.waits_for_quorum(),
             Self::Verify => false,
         }
@@ -117,7 +111,7 @@ pub struct VerifiedMember {
     pub requires_tickets: bool,
 }
 
-/// The error returned by an admin command or a remote read.
+/// The error returned by an admin command.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum OperationError {

@@ -13,7 +13,6 @@ use super::protocol::{
     AdminAccepted, AdminMessage, AdminProtocol, Command, OperationError, PART_TIMEOUT, Request,
     pipe, recv_part, send_parts, session,
 };
-use super::reads;
 use crate::connections::link::Link;
 use crate::connections::{LinkError, Listener, Permit};
 use crate::groups::{Backup, Groups, Keyring, OperationRefused};
@@ -122,10 +121,6 @@ impl AdminResponder {
             Command::Verify | Command::Operate(_) => Ok(()),
             Command::Backup => self.send_backup(group).await,
             Command::Restore => self.restore(request, authorized).await,
-            Command::Read { watch } => {
-                let reservation = self.reservation.as_ref();
-                reads::respond(&groups, &mut self.link, reservation, group, watch).await
-            }
         }
     }
 
@@ -139,10 +134,8 @@ impl AdminResponder {
         let operator = self.link.peer().short();
         let group = self.node.groups.name_of(request.group);
         match (request.command, &answer) {
-            // Reads are not admin commands, and these results of `Verify` are a normal part of
-            // every `smalti group` command.
-            (Command::Read { .. }, _)
-            | (Command::Verify, Ok(_) | Err(OperationRefused::ReadOnly)) => {}
+            // These results of `Verify` are a normal part of every `smalti group` command.
+            (Command::Verify, Ok(_) | Err(OperationRefused::ReadOnly)) => {}
             (command, Ok(_)) => {
                 tracing::info!(%operator, %group, ?command, "admin command accepted");
             }
@@ -212,11 +205,8 @@ impl AdminResponder {
 
 /// Checks that `peer` may send the request, and returns this node's proof.
 ///
-/// | Request | Operators | The peer must |
-/// | --- | --- | --- |
-/// | Read | any | prove the group key and the tickets |
-/// | Other | named | be one of the operators |
-/// | Other | not named | prove the group key, the write key and the tickets |
+/// If the node names operators, the peer must be one of them. Otherwise, the peer must prove the
+/// group key, the write key and the tickets.
 async fn authorize(
     groups: &Groups,
     operators: Option<&BTreeSet<PeerId>>,
@@ -225,9 +215,6 @@ async fn authorize(
     request: &Request,
 ) -> Result<AdminAccepted, OperationRefused> {
     let Request { command, proof, .. } = request;
-    let is_read = matches!(command, Command::Read { .. });
-    // A read requires the credentials of a reader, even from a named operator.
-    let operators = operators.filter(|_| !is_read);
     if operators.is_some_and(|named| !named.contains(&peer)) {
         return Err(OperationRefused::NotAnOperator);
     }
@@ -238,7 +225,7 @@ async fn authorize(
             return Err(OperationRefused::MissingGroupKey);
         }
         // Admin commands can replace and delete all data, so they require the write key.
-        let verifier = access.verifier().filter(|_| !is_read);
+        let verifier = access.verifier();
         if verifier.is_some_and(|verifier| !proof.proves_write_key(session, &verifier)) {
             return Err(OperationRefused::MissingWriteKey);
         }

@@ -7,11 +7,14 @@ use std::sync::Arc;
 use smalti_base::id::StoreId;
 use smalti_collections::Collection;
 
+use super::access::CollectionAccess;
+use super::client::CollectionClient;
 use super::config::CollectionConfig;
 use super::error::OpenError;
 use super::handle::{Reader, Writer};
 use super::opened::{OpenCollection, OpenMode, open};
 use crate::Network;
+use crate::groups::GroupAccess;
 use crate::runtime::BoxFuture;
 
 /// A builder that opens a collection, returned by [`Map::builder`](super::Map::builder) and by the
@@ -152,6 +155,41 @@ impl<'a, C: Collection> CollectionBuilder<'a, C> {
     /// ```
     pub async fn online_reader(self) -> Result<Reader<C>, OpenError> {
         self.open(OpenMode::OnlineReader).await.map(Reader::new)
+    }
+
+    /// Connects to the collection as a client, which has no disk, no vote and no replica.
+    ///
+    /// Use a client in short-lived processes, and in processes that need only a small part of the
+    /// collection. The client uses the secrets, the required tickets, the version and the command
+    /// timeout of the configuration, and ignores its storage. It never creates the collection.
+    ///
+    /// # Errors
+    /// [`JoinError::Unreachable`](crate::groups::JoinError::Unreachable) if no member with a leader
+    /// is found within the command timeout, and
+    /// [`JoinError::Unauthorized`](crate::groups::JoinError::Unauthorized) if all members refuse this
+    /// node's credentials.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), smalti::Error> {
+    /// use smalti::collections::Map;
+    ///
+    /// let prices = Map::<String, u64>::builder(&network, "prices").client().await?;
+    /// prices.insert("bread".into(), 310).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn client(self) -> Result<CollectionClient<C>, OpenError> {
+        let gateway = self
+            .config
+            .group(self.network.groups(), C::KIND, self.id)?
+            .connect()
+            .await?;
+        let access =
+            CollectionAccess::new(GroupAccess::client(&gateway), self.config.version, None);
+        Ok(Writer::with(access, gateway))
     }
 
     fn open(self, role: OpenMode) -> BoxFuture<'a, Result<Arc<OpenCollection>, OpenError>> {

@@ -2,13 +2,12 @@
 
 use std::fmt;
 use std::marker::PhantomData;
-use std::ops::{Bound, RangeBounds};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures_core::Stream;
-use smalti_collections::{AnyChange, AnyKey, Collection, History, HistoryEntry, MapChange};
+use smalti_collections::{AnyChange, Collection, History, HistoryEntry, KeyRange};
 use smalti_consensus::{Generation, Index, Version};
 
 use super::member::MemberShared;
@@ -19,9 +18,6 @@ use crate::watch::{self, Waiter};
 /// The maximum number of changes of unwatched keys that one poll skips before it yields to other
 /// tasks. This equals the capacity of the history, so that yielding does not make a watch lag.
 const SKIPPED_MAX: usize = 16_384;
-
-/// The range of keys that a watch of a map selects.
-type WatchedKeys = (Bound<AnyKey>, Bound<AnyKey>);
 
 /// All changes that one version has made to a collection.
 ///
@@ -114,13 +110,13 @@ pub struct Changes<C: Collection> {
 }
 
 /// A type-erased change stream.
-pub(crate) struct ChangeFollower {
+pub(super) struct ChangeFollower {
     shared: Arc<MemberShared>,
     published: Waiter,
     status: Waiter,
     cursor: ChangeCursor,
-    /// The keys of a map whose changes are yielded, or `None` for all changes.
-    keys: Option<WatchedKeys>,
+    /// The keys whose changes are yielded, or `None` for all changes.
+    pub(super) keys: Option<KeyRange>,
 }
 
 /// The position of a change stream in the history.
@@ -144,7 +140,7 @@ impl<C: Collection> Changes<C> {
     }
 
     /// Limits the stream of a map to the changes that affect `keys`.
-    pub(super) fn with_keys(mut self, keys: WatchedKeys) -> Self {
+    pub(super) fn with_keys(mut self, keys: KeyRange) -> Self {
         self.follower.keys = Some(keys);
         self
     }
@@ -204,17 +200,12 @@ impl ChangeFollower {
     }
 
     fn is_watched(&self, change: &AnyChange) -> bool {
-        match (&self.keys, change) {
-            (Some(keys), AnyChange::Map(MapChange::Inserted(key, _) | MapChange::Removed(key))) => {
-                keys.contains(key)
-            }
-            _ => true,
-        }
+        self.keys.as_ref().is_none_or(|keys| change.is_in(keys))
     }
 
     /// Polls for the changes of the next version. Returns the current contents if changes were
     /// missed, and `None` once the collection has stopped.
-    pub(crate) fn poll(
+    pub(super) fn poll(
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Changed<AnyChange>, ErasedView>>> {

@@ -7,6 +7,7 @@ use smalti_collections::Collection;
 use smalti_messaging::datum::Datum;
 
 use super::builder::CollectionBuilder;
+use super::client::CollectionClient;
 use super::config::CollectionConfig;
 use super::error::OpenError;
 use super::handle::{Reader, Writer};
@@ -24,6 +25,33 @@ pub trait CollectionDef {
     /// Returns the configuration that all nodes use. The default is [`CollectionConfig::default`].
     fn config() -> CollectionConfig {
         CollectionConfig::default()
+    }
+
+    /// Connects to the collection as a [client](CollectionBuilder::client), which has no disk, no
+    /// vote and no replica.
+    ///
+    /// # Errors
+    /// Fails if no member is found within the command timeout, or if all members refuse this node's
+    /// credentials.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use smalti::collections::Map;
+    /// use smalti::prelude::*;
+    ///
+    /// collection!(Prices = Map<String, u64>, "prices", durable);
+    ///
+    /// # async fn example(network: Network) -> Result<(), smalti::Error> {
+    /// Prices::client(&network).await?.insert("bread".into(), 310).await?;
+    /// # Ok(()) }
+    /// ```
+    fn client(
+        network: &Network,
+    ) -> impl Future<Output = Result<CollectionClient<Self::Collection>, OpenError>> + Send {
+        builder::<Self>(network).client()
     }
 }
 

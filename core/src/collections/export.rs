@@ -1,30 +1,39 @@
-//! Makes the collections of a node available to remote readers.
+//! Answers the queries of clients, and checks their commands.
 
+use std::future::poll_fn;
 use std::sync::{Arc, Weak};
 
+use futures_util::FutureExt;
 use serde::{Deserialize, Serialize};
-use smalti_base::id::GroupId;
-use smalti_collections::Collection;
+use smalti_base::id::{GroupId, UniqueId};
+use smalti_base::wire;
+use smalti_collections::remote::{CollectionQuery, CollectionReply, ElementTypes};
+use smalti_collections::{AnyChange, Collection, KeyRange, Row};
+use smalti_consensus::Version;
 
 use super::changes::ChangeFollower;
 use super::member::MemberShared;
 use super::view::ErasedView;
 use super::{Cell, Map, Once, PriorityQueue, Set};
-use crate::groups::{GroupStatus, Groups};
-use crate::watch;
+use crate::groups::{ClientService, Condition, Groups, ReadContext, ServiceError, ServiceResult};
+use crate::runtime::BoxFuture;
+
+/// The size of the rows in bytes at which a part of a result is full.
+const PART_BYTES: usize = 128 << 10;
+
+/// The size of the changes in bytes at which a result includes no further version.
+const CHANGES_BYTES: usize = 1 << 20;
+
+/// The size that each row counts for, in addition to its elements.
+const ROW_OVERHEAD: usize = 64;
 
 /// The kind of a collection.
 ///
 /// # Examples
 /// ```no_run
-/// # use smalti::collections::JsonReader;
-/// # async fn example(reader: JsonReader) -> Result<(), Box<dyn std::error::Error>> {
-/// use smalti::collections::CollectionKind;
-///
-/// if reader.kind() == CollectionKind::PriorityQueue {
-///     println!("priority, key, value");
-/// }
-/// # Ok(()) }
+/// # fn example(client: smalti::collections::RawClient) {
+/// let is_map = client.kind() == smalti::collections::CollectionKind::Map;
+/// # }
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -44,13 +53,11 @@ pub enum CollectionKind {
     Once,
     /// The map of [`Leases`](crate::leases::Leases).
     Leases,
-    /// The dead letters of a [`Log`](crate::logs::Log). Each key has the fields `consumer_group`,
-    /// `offset` and `attempts`, and the value is the message. The read ends after the snapshot.
-    DeadLetters,
 }
 
 impl CollectionKind {
-    fn of(kind: &str) -> Option<Self> {
+    /// Returns the kind whose state machine has `signature`.
+    pub(super) fn of(signature: UniqueId) -> Option<Self> {
         let kinds = [
             (Map::<u8, u8>::KIND, Self::Map),
             (super::kinds::TypedLeases::<u8, u8>::KIND, Self::Leases),
@@ -62,46 +69,147 @@ impl CollectionKind {
         ];
         kinds
             .into_iter()
-            .find_map(|(name, found)| (name == kind).then_some(found))
+            .find_map(|(name, found)| (UniqueId::from(name) == signature).then_some(found))
+    }
+
+    /// Returns the kind of the collection whose group is `group`, if this node has opened it.
+    pub(crate) fn find(groups: &Groups, group: GroupId) -> Option<Self> {
+        groups.attachment(group)?.downcast_ref().copied()
     }
 }
 
-/// A collection of this node that remote readers can access. Does not keep the collection open.
-pub(crate) struct ExportedCollection {
-    pub(crate) kind: CollectionKind,
-    pub(crate) status: watch::Sender<GroupStatus>,
+/// The service of a collection's member. It does not keep the collection open.
+pub(super) struct CollectionService {
+    types: ElementTypes,
     shared: Weak<MemberShared>,
 }
 
-impl ExportedCollection {
-    /// Registers a collection that has joined `group`.
-    pub(super) fn register(
-        groups: &Groups,
-        (group, status): (GroupId, &watch::Sender<GroupStatus>),
-        kind: &str,
-        shared: &Arc<MemberShared>,
-    ) {
-        let export = CollectionKind::of(kind).map(|kind| Self {
-            kind,
-            status: status.clone(),
+impl ClientService for CollectionService {
+    fn check(&self, command: &[u8]) -> Result<(), String> {
+        self.types.check(command)
+    }
+
+    fn read<'a>(
+        &'a self,
+        query: &'a [u8],
+        read: &'a mut ReadContext<'_>,
+    ) -> BoxFuture<'a, ServiceResult> {
+        Box::pin(async move { self.answer(wire::decode(query)?, read).await })
+    }
+}
+
+impl CollectionService {
+    pub(super) fn new(types: ElementTypes, shared: &Arc<MemberShared>) -> Self {
+        Self {
+            types,
             shared: Arc::downgrade(shared),
-        });
-        if let Some(export) = export {
-            groups.attach(group, Arc::new(export));
         }
     }
 
-    /// Returns the collection whose group is `group`, if this node has opened it.
-    pub(crate) fn find(groups: &Groups, group: GroupId) -> Option<Arc<Self>> {
-        groups.attachment(group)?.downcast().ok()
+    async fn answer(&self, query: CollectionQuery, read: &mut ReadContext<'_>) -> ServiceResult {
+        let shared = self.shared.upgrade().ok_or(ServiceError::Unavailable)?;
+        let (reply, version) = match query {
+            CollectionQuery::Len => {
+                let view = shared.snapshot.view();
+                let version = view.version;
+                (
+                    CollectionReply::Len(view.into_current().count() as u64),
+                    version,
+                )
+            }
+            CollectionQuery::Key(keys) => {
+                (CollectionReply::Key(self.types.encode_key(&keys)?), None)
+            }
+            CollectionQuery::Rows(keys, limit) => {
+                return send_rows(
+                    shared.snapshot.view(),
+                    (self.types.keys(&keys)?, limit),
+                    read,
+                )
+                .await;
+            }
+            CollectionQuery::Changes(keys, since) => {
+                return send_changes(shared, (self.types.keys(&keys)?, since), read).await;
+            }
+            CollectionQuery::Grants(session, claims) => loop {
+                let seen = read.queue.status.borrow().applied;
+                let contents = shared.snapshot.view().into_current();
+                let granted =
+                    |claim: &u64| Some((*claim, contents.leases()?.granted(session, *claim)?));
+                let grants = Vec::from_iter(claims.iter().filter_map(granted));
+                if !grants.is_empty() {
+                    break (CollectionReply::Grants(grants), None);
+                }
+                drop(contents);
+                let applied = Condition::when(&read.queue.status, move |it| it.applied != seen);
+                applied.await.map_err(|_| ServiceError::Unavailable)?;
+            },
+        };
+        read.send(|| reply).await?;
+        Ok(version)
     }
+}
 
-    /// Returns the current contents and a follower of all later changes, or `None` if the
-    /// collection is closed.
-    pub(crate) fn follow(&self) -> Option<(ErasedView, ChangeFollower)> {
-        let shared = self.shared.upgrade()?;
-        let seen = shared.snapshot.view();
-        let follower = ChangeFollower::new(shared, &self.status, seen.version);
-        Some((seen, follower))
+/// Takes the rows for one part from `changes`, and adds their size to `total`.
+fn next_rows(changes: &mut impl Iterator<Item = AnyChange>, total: &mut usize) -> Vec<Row> {
+    let (mut rows, end) = (Vec::new(), *total + PART_BYTES);
+    while *total < end
+        && let Some(change) = changes.next()
+    {
+        let row = Row::of(&change);
+        let elements = [&row.key, &row.priority, &row.value].into_iter().flatten();
+        *total += ROW_OVERHEAD + elements.map(bytes::Bytes::len).sum::<usize>();
+        rows.push(row);
+    }
+    rows
+}
+
+/// Sends up to `limit` elements of `view`, in at least one part.
+async fn send_rows(
+    view: ErasedView,
+    (keys, limit): (KeyRange, u64),
+    read: &mut ReadContext<'_>,
+) -> ServiceResult {
+    let (version, contents) = (view.version, view.into_current());
+    let mut changes = contents
+        .as_changes(keys)
+        .take(limit.try_into().unwrap_or(usize::MAX))
+        .peekable();
+    loop {
+        read.send(|| CollectionReply::Rows(next_rows(&mut changes, &mut 0)))
+            .await?;
+        if changes.peek().is_none() {
+            return Ok(version);
+        }
+    }
+}
+
+/// Waits for changes after `since`, and sends those that are available.
+async fn send_changes(
+    shared: Arc<MemberShared>,
+    (keys, since): (KeyRange, Option<Version>),
+    read: &mut ReadContext<'_>,
+) -> ServiceResult {
+    let mut follower = ChangeFollower::new(shared, &read.queue.status, since);
+    follower.keys = Some(keys.clone());
+    let mut next = match poll_fn(|cx| follower.poll(cx))
+        .await
+        .ok_or(ServiceError::Unavailable)?
+    {
+        Ok(changed) => changed,
+        Err(view) => return send_rows(view, (keys, u64::MAX), read).await,
+    };
+    let mut total = 0;
+    loop {
+        let (version, mut changes) = (next.version, next.changes.into_iter());
+        while changes.len() > 0 {
+            read.send(|| CollectionReply::Changes(version, next_rows(&mut changes, &mut total)))
+                .await?;
+        }
+        // The next query continues after this version, and learns of any missed changes.
+        match poll_fn(|cx| follower.poll(cx)).now_or_never() {
+            Some(Some(Ok(changed))) if total < CHANGES_BYTES => next = changed,
+            _ => return Ok(Some(version)),
+        }
     }
 }

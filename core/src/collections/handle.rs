@@ -10,10 +10,11 @@ use smalti_collections::{Collection, UndecodableValue, collection, reply};
 use smalti_consensus::{RestoreError, Version};
 use tokio_util::sync::DropGuard;
 
+use super::access::{CollectionAccess, CommitResult};
 use super::changes::Changes;
 use super::error::{OpenError, WriteError};
 use super::generation_change::CollectionGenerationChange;
-use super::opened::{CommitResult, OpenCollection};
+use super::opened::OpenCollection;
 use super::view::CollectionView;
 use super::when::CollectionConditions;
 use crate::collections::kinds::{Batch, ResultIndex, Results};
@@ -75,6 +76,9 @@ pub struct Reader<C: Collection> {
 /// writes with one element. Use a [`Batch`] to combine different operations. Concurrent writes
 /// share replication work where possible.
 ///
+/// A [`CollectionClient`](super::CollectionClient) is a writer without a replica, and has the same
+/// write methods.
+///
 /// # Examples
 /// ```no_run
 /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
@@ -85,8 +89,11 @@ pub struct Reader<C: Collection> {
 /// assert_eq!(prices.get("bread"), Some(310));
 /// # Ok(()) }
 /// ```
-pub struct Writer<C: Collection> {
-    reader: Reader<C>,
+pub struct Writer<C: Collection, A = Reader<C>> {
+    /// The reader of a member, or the gateway of a client.
+    inner: Arc<A>,
+    pub(crate) access: Arc<CollectionAccess>,
+    collection: PhantomData<fn() -> C>,
 }
 
 impl<C: Collection> Reader<C> {
@@ -297,19 +304,12 @@ impl<C: Collection> Reader<C> {
 impl<C: Collection> Writer<C> {
     /// Creates a writer. `opened` must have been opened for writing as a `C`.
     pub(super) fn new(opened: Arc<OpenCollection>) -> Self {
-        Self {
-            reader: Reader::with_access(opened, true),
-        }
+        Self::with(opened.access.clone(), Reader::with_access(opened, true))
     }
 
-    /// Returns the type-erased collection, for committing operations.
+    /// Returns the type-erased collection.
     pub(super) fn opened(&self) -> &OpenCollection {
-        &self.reader.opened
-    }
-
-    /// Returns the current contents even if a value is undecodable. Reading such a value panics.
-    pub(crate) fn current(&self) -> C {
-        self.opened().view().into_current().into_collection()
+        &self.inner.opened
     }
 
     /// See [`Group::release_guard`](crate::Group::release_guard).
@@ -320,7 +320,7 @@ impl<C: Collection> Writer<C> {
     /// Returns a reader that shares this writer's replica.
     #[must_use]
     pub fn reader(&self) -> Reader<C> {
-        self.reader.clone()
+        Reader::clone(&self.inner)
     }
 
     /// Waits until this node has caught up, like [`Reader::online`].
@@ -343,6 +343,16 @@ impl<C: Collection> Writer<C> {
     /// ```
     pub async fn online(&self) -> Result<(), OpenError> {
         self.opened().online().await
+    }
+}
+
+impl<C: Collection, A> Writer<C, A> {
+    pub(super) fn with(access: Arc<CollectionAccess>, inner: A) -> Self {
+        Self {
+            inner: Arc::new(inner),
+            access,
+            collection: PhantomData,
+        }
     }
 
     /// Creates an empty batch for [`commit`](Self::commit).
@@ -391,7 +401,7 @@ impl<C: Collection> Writer<C> {
     /// # Ok(()) }
     /// ```
     pub async fn commit(&self, batch: Batch<C>) -> Written<C, Results> {
-        let committed = self.opened().commit(batch.operations).await;
+        let committed = self.access.commit(batch.operations).await;
         committed.map_err(WriteError::typed)
     }
 }
@@ -423,11 +433,11 @@ pub(super) fn exchanged<C, R, F>(
     })
 }
 
-impl<C: Collection> Deref for Writer<C> {
-    type Target = Reader<C>;
+impl<C: Collection, A> Deref for Writer<C, A> {
+    type Target = A;
 
-    fn deref(&self) -> &Reader<C> {
-        &self.reader
+    fn deref(&self) -> &A {
+        &self.inner
     }
 }
 
@@ -445,9 +455,13 @@ impl<C: Collection> Clone for Reader<C> {
     }
 }
 
-impl<C: Collection> Clone for Writer<C> {
+impl<C: Collection, A> Clone for Writer<C, A> {
     fn clone(&self) -> Self {
-        Self::new(self.reader.opened.clone())
+        Self {
+            inner: self.inner.clone(),
+            access: self.access.clone(),
+            collection: PhantomData,
+        }
     }
 }
 

@@ -1,5 +1,6 @@
 //! Adapts a collection to the `ReplicatedState` trait of groups.
 
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use bytes::{Bytes, BytesMut};
@@ -33,6 +34,8 @@ pub(super) struct MemberShared {
     pub(super) snapshot: SharedSnapshot,
     /// The error for a key that prevents this node from participating, if any.
     pub(super) conflict: OnceLock<DecodeError>,
+    /// Whether the task that expires the sessions of leases has started.
+    pub(super) expires_sessions: AtomicBool,
 }
 
 impl MemberShared {
@@ -41,6 +44,7 @@ impl MemberShared {
         Self {
             snapshot: SharedSnapshot::new(machine),
             conflict: OnceLock::new(),
+            expires_sessions: AtomicBool::new(false),
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Replicated collections: maps, sets, vectors, priority queues and registers.
 //!
 //! Each collection is a Raft group, and every node that opens it has a full replica. A [`Writer`]
-//! modifies the collection and may vote. A [`Reader`] follows it without voting. The kinds are
+//! modifies the collection and may vote. A [`Reader`] follows it without voting. A
+//! [`CollectionClient`] reads and writes without a replica. The kinds are
 //! [`Map`], [`Set`], [`Vec`], [`PriorityQueue`], [`Cell`] and [`Once`].
 //!
 //! # Examples
@@ -48,38 +49,49 @@
 // | `when` | Conditions to wait for |
 // | `changes` | Change streams |
 // | `generation_change` | Reports of generation changes and discarded contents |
-// | `export` | Makes collections available to remote readers |
+// | `access` | The type-erased writes and queries that members and clients share |
+// | `client`, `watch`, `raw` | The reads of clients, with and without types |
+// | `export` | Answers the queries of clients |
+// | `update` | Combines the updates of one key |
+// | `lease_expiry` | Expires the sessions of leases |
 // | `reapply` | Writes discarded contents to the current generation |
 // | `roles` | Macros that generate the methods of all kinds |
 // | `map`, `set`, `vec`, `queue`, `cells` | The read and write methods of each kind |
 // | `declare` | Collections and streams that are declared once |
 
+mod access;
 mod builder;
 mod cells;
 mod changes;
+mod client;
 mod config;
 pub(crate) mod declare;
 mod error;
-pub(crate) mod export;
+mod export;
 mod generation_change;
 mod handle;
 pub(crate) mod kinds;
+mod lease_expiry;
 mod map;
 mod member;
 mod opened;
 mod queue;
+mod raw;
 mod reapply;
 mod roles;
 mod set;
 mod shared_snapshot;
+mod update;
 mod vec;
 mod view;
+mod watch;
 mod when;
 
+pub(crate) use access::{CollectionAccess, QueryReplies};
 pub use builder::CollectionBuilder;
 pub use cells::{CellReader, CellWriter, OnceReader, OnceWriter};
-pub(crate) use changes::ChangeFollower;
 pub use changes::{Changed, Changes, Lagged};
+pub use client::CollectionClient;
 pub use config::CollectionConfig;
 pub(crate) use config::LOG_KIND;
 pub use error::{OpenError, WriteError};
@@ -89,22 +101,22 @@ pub use handle::{Exchanged, Reader, Writer, Written};
 pub use map::{MapReader, MapWriter};
 pub(crate) use opened::CollectionType;
 pub use queue::{PriorityQueueReader, PriorityQueueWriter};
+pub use raw::RawClient;
 pub use reapply::{Conflict, Reapplied};
 pub use set::{SetReader, SetWriter};
 pub use smalti_base::id::StoreId;
 pub use smalti_collections::{
-    ChangeKind, Collection, Inserted, Key, MapChange, OutOfBounds, QueueChange, SetChange,
+    ChangeKind, Collection, Inserted, Key, MapChange, OutOfBounds, QueueChange, Row, SetChange,
     UndecodableValue, Value, VecChange,
 };
 pub use smalti_consensus::Version;
 pub use vec::{VecReader, VecWriter};
 pub use view::CollectionView;
-pub(crate) use view::ErasedView;
+pub use watch::{Watch, Watched};
 pub use when::CollectionConditions;
 
 pub use self::declare::{CollectionDef, CollectionReader, CollectionWriter};
 pub use self::kinds::{Batch, Cell, Map, Once, PriorityQueue, ResultIndex, Results, Set, Vec};
-pub use crate::admin::reads::{JsonChange, JsonEvent, JsonReader};
 pub use crate::groups::{Condition, Executed, LeaveError};
 pub use crate::logs::Log;
 pub use crate::task::stopped::Stopped;

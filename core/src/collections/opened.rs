@@ -7,23 +7,22 @@ use std::any::TypeId;
 use std::sync::Arc;
 
 use smalti_base::id::StoreId;
-use smalti_base::time::Duration;
-use smalti_collections::{
-    Collection, CollectionMachine, Command, ElementEncodeError, Operations, Outcome,
-};
+use smalti_collections::remote::ElementTypes;
+use smalti_collections::{Collection, CollectionMachine, Contents};
 use smalti_consensus::{LeadershipPreference, Version};
 
+use super::access::CollectionAccess;
 use super::changes::ChangeFollower;
 use super::config::CollectionConfig;
-use super::error::{OpenError, WriteError};
-use super::export::ExportedCollection;
+use super::error::OpenError;
+use super::export::{CollectionKind, CollectionService};
+use super::lease_expiry;
 use super::member::{CollectionMember, MemberShared};
 use super::view::ErasedView;
 use crate::Network;
-use crate::collections::kinds::{Batch, Results};
 use crate::groups::{
-    CommandError, Condition, Consistency, Executed, Group, GroupBuilder, JoinError, LocalReplica,
-    NoOp, QueryError,
+    Condition, Consistency, Group, GroupAccess, GroupBuilder, JoinError, LocalReplica, NoOp,
+    QueryError,
 };
 use crate::runtime::BoxFuture;
 use crate::watch;
@@ -41,16 +40,11 @@ pub(super) enum OpenMode {
     OnlineWriter,
 }
 
-/// The type-erased result of committing a batch.
-pub(super) type CommitResult = Result<Executed<Results>, WriteError<()>>;
-
 /// An open collection. When the last reference is dropped, the node leaves the collection, unless
 /// the collection is durable or hosted.
 pub(super) struct OpenCollection {
     pub(super) id: StoreId,
-    /// See [`CollectionConfig::with_version`].
-    application_version: u32,
-    command_timeout: Duration,
+    pub(super) access: Arc<CollectionAccess>,
     pub(super) group: Group,
     shared: Arc<MemberShared>,
 }
@@ -71,6 +65,7 @@ pub(crate) struct CollectionType {
     pub(crate) kind: &'static str,
     id: TypeId,
     new_machine: fn() -> CollectionMachine,
+    empty: fn() -> Box<dyn Contents>,
 }
 
 impl CollectionType {
@@ -79,17 +74,18 @@ impl CollectionType {
             kind: C::KIND,
             id: TypeId::of::<C>(),
             new_machine: CollectionMachine::new::<C>,
+            empty: C::empty,
         }
     }
 
     /// Joins the group of a collection of this type as a host, without a handle.
     pub(crate) async fn host(
         self,
-        group: GroupBuilder<NoOp>,
+        (id, group): (StoreId, GroupBuilder<NoOp>),
         config: &CollectionConfig,
     ) -> Result<(), JoinError> {
         let (shared, preference) = (self.new_state(), config.preference());
-        self.join(group, &shared, preference, config.version)
+        self.join((id, group), &shared, preference, config.version)
             .await
             .map(drop)
     }
@@ -102,11 +98,11 @@ impl CollectionType {
     /// is another one if the member was already running.
     async fn join(
         self,
-        group: GroupBuilder<NoOp>,
+        (id, group): (StoreId, GroupBuilder<NoOp>),
         shared: &Arc<MemberShared>,
         preference: LeadershipPreference,
         version: u32,
-    ) -> Result<(Group, Arc<MemberShared>), JoinError> {
+    ) -> Result<(Group, GroupAccess, Arc<MemberShared>), JoinError> {
         let replica = LocalReplica {
             state: Box::new(CollectionMember::new(self.kind, shared.clone())),
             preference,
@@ -116,12 +112,19 @@ impl CollectionType {
             is_shareable: self.kind != <super::kinds::TypedLeases<(), ()> as Collection>::KIND,
         };
         let group = group.join_with(replica).await?;
-        let shared = group
+        let shared: Arc<MemberShared> = group
             .shared()
             .expect("a member is reused only for the same type");
-        let exported = (group.id(), group.watched());
-        ExportedCollection::register(group.groups(), exported, self.kind, &shared);
-        Ok((group, shared))
+        let kind = CollectionKind::of(self.kind.into());
+        if let Some(kind) = kind {
+            group.groups().attach(group.id(), Arc::new(kind));
+        }
+        if kind == Some(CollectionKind::Leases) {
+            lease_expiry::start(&group, id, &shared);
+        }
+        let service = CollectionService::new(ElementTypes::of((self.empty)()), &shared);
+        let access = GroupAccess::member(&group, Arc::new(service));
+        Ok((group, access, shared))
     }
 }
 
@@ -163,13 +166,12 @@ impl OpenCollection {
             .map_err(OpenError::Join)?;
         let shared = collection.new_state();
         match collection
-            .join(group, &shared, preference, config.version)
+            .join((id, group), &shared, preference, config.version)
             .await
         {
-            Ok((group, shared)) => Ok(Self {
+            Ok((group, access, shared)) => Ok(Self {
                 id,
-                application_version: config.version,
-                command_timeout: config.command_timeout,
+                access: CollectionAccess::new(access, config.version, Some(shared.clone())),
                 group,
                 shared,
             }),
@@ -230,87 +232,6 @@ impl OpenCollection {
             Some(conflict) => OpenError::IncompatibleKey(conflict.clone()),
             None => OpenError::Stopped(reason),
         })
-    }
-
-    /// See [`Writer::commit`](super::Writer::commit).
-    pub(super) fn commit(&self, operations: Operations) -> BoxFuture<'_, CommitResult> {
-        Box::pin(self.execute(operations))
-    }
-
-    async fn execute(&self, mut operations: Operations) -> CommitResult {
-        match operations.error() {
-            None => {}
-            Some(ElementEncodeError::Unordered) => {
-                let id = self.id;
-                tracing::debug!(
-                    %id,
-                    "write rejected: a key or priority does not compare equal to itself"
-                );
-                return Err(WriteError::Unordered);
-            }
-            Some(ElementEncodeError::Unencodable(error)) => {
-                let error = error.clone();
-                let command = Batch::of(operations);
-                return Err(CommandError::Unencodable { command, error }.into());
-            }
-        }
-        // A pop would remove a value that this node may be unable to return.
-        if operations.has_pops() {
-            if let Err(error) = self.group.wait_for_voters().await {
-                return Err(self.failed(error, operations));
-            }
-            if self.group.status().undecodable_values > 0 {
-                self.view().complete()?;
-            }
-        }
-        let mut first_retry = None;
-        let error = loop {
-            operations.resolve_locally(|| self.view().into_current());
-            let unverified_keys = self.shared.snapshot.unverified_keys();
-            let command = operations.command(self.application_version, unverified_keys);
-            // Safety: the group submits nothing until this node has caught up. A node with the
-            // wrong key type stops before that, so its keys never reach the other members.
-            let Executed { version, output } =
-                match self.group.execute_with::<Command<'_>>(command).await {
-                    Ok(executed) => executed,
-                    // The command was committed, but the state machine may have rejected it, so the
-                    // outcome is unknown.
-                    Err(CommandError::OutputLost) => break CommandError::Unknown,
-                    Err(error) => break error.map(drop),
-                };
-            return match operations.resolve(output)? {
-                Outcome::Applied(replies) => {
-                    let output = Results::new(replies);
-                    Ok(Executed { version, output })
-                }
-                Outcome::Resubmit => {
-                    let now = self.group.groups().tasks().runtime().now();
-                    if now.since(*first_retry.get_or_insert(now)) > self.command_timeout {
-                        break CommandError::TimedOut(());
-                    }
-                    continue;
-                }
-                Outcome::OutOfBounds(error) => Err(WriteError::OutOfBounds(error)),
-                Outcome::Unordered => Err(WriteError::Unordered),
-                Outcome::ResultsTooLong => Err(WriteError::ResultsTooLong),
-                Outcome::ConditionFailed(operation) => {
-                    // The caller would retry forever with the values of an outdated view.
-                    self.view().complete()?;
-                    Err(WriteError::ConditionFailed { operation })
-                }
-                Outcome::Malformed => break CommandError::Refused(()),
-            };
-        };
-        Err(self.failed(error, operations))
-    }
-
-    /// Converts the error of a write that was rejected or whose outcome is unknown.
-    fn failed(&self, error: CommandError<()>, mut operations: Operations) -> WriteError<()> {
-        operations.reset();
-        match self.shared.conflict.get() {
-            Some(conflict) if error.is_rejected() => WriteError::IncompatibleKey(conflict.clone()),
-            _ => error.map(|()| Batch::of(operations)).into(),
-        }
     }
 
     /// See [`Reader::changes`](super::Reader::changes).

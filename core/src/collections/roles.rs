@@ -120,7 +120,7 @@ macro_rules! operations {
             )*
         }
 
-        impl<$($generics)*> crate::collections::handle::Writer<$collection> {
+        impl<$($generics)*, A> crate::collections::handle::Writer<$collection, A> {
             $(
                 $(#[$doc])*
                 ///
@@ -136,7 +136,7 @@ macro_rules! operations {
                 pub async fn $name(&self, $($argument: $type),*) -> $given {
                     let mut batch = crate::collections::kinds::Batch::<$collection>::new();
                     let result = batch.$name($($argument),*);
-                    let committed = self.opened().commit(batch.operations);
+                    let committed = self.access.commit(batch.operations);
                     crate::collections::handle::$give(committed.await, &result)
                 }
             )*

@@ -42,9 +42,8 @@ pub enum Access {
     Tickets,
     /// The peers that prove the keys of the group.
     GroupKeys,
-    /// Depends on the request. Every member of the network may inspect a node, and the readers of a
-    /// collection may read it. Admin commands require a named operator or, if the node names none,
-    /// a writer of the group.
+    /// Depends on the request. Every member of the network may inspect a node. Admin commands
+    /// require a named operator or, if the node names none, a writer of the group.
     PerRequest,
 }
 
@@ -222,6 +221,11 @@ impl<P: Protocol> LinkSender<P> {
         self.flush().await?;
         self.writing = payload;
         self.flush().await
+    }
+
+    /// Returns the number of queued bytes that have not been written to the stream.
+    pub(crate) fn unsent(&self) -> usize {
+        self.queued.len() + self.writing.len()
     }
 
     /// Writes all queued frames to the stream.

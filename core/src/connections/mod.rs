@@ -39,7 +39,7 @@ use smalti_base::tie_break;
 use smalti_base::tie_break::Resolution;
 use smalti_base::time::Duration;
 use smalti_base::wire::{Alpn, CloseCode, HELLO_TIMEOUT, HelloError, PeerAddr};
-use smalti_consensus::events::EVENTS_ALPN;
+use smalti_consensus::clients::CLIENTS_ALPN;
 use smalti_discovery::BootstrapPeer;
 use smalti_messaging::functions::FUNCTIONS_ALPN;
 use smalti_messaging::streams::STREAMS_ALPN;
@@ -310,7 +310,7 @@ impl Connections {
 
     /// Returns the connection of this node to itself, for streams, functions and group events.
     fn loopback(&self, protocol: Alpn) -> Result<ConnectionGuard, LinkError> {
-        if ![STREAMS_ALPN, FUNCTIONS_ALPN, EVENTS_ALPN].contains(&protocol) {
+        if ![STREAMS_ALPN, FUNCTIONS_ALPN, CLIENTS_ALPN].contains(&protocol) {
             return Err(LinkError::LocalPeer);
         }
         let LocalIdentity {

@@ -13,7 +13,8 @@ use smalti_consensus::{
 
 pub use crate::task::stopped::Stopped;
 
-/// The error returned by [`GroupBuilder::join`](crate::groups::GroupBuilder::join).
+/// The error returned by [`GroupBuilder::join`](crate::groups::GroupBuilder::join), and by the
+/// functions that connect a client.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum JoinError {
@@ -65,6 +66,25 @@ pub enum JoinError {
         /// The cause.
         reason: String,
     },
+    /// A client has found no member that can serve it within the command timeout.
+    #[error("failed to connect to '{name}': {reason}")]
+    Unreachable {
+        /// The name of the group.
+        name: String,
+        /// The last failure of each member, or the reason why there is none.
+        reason: String,
+    },
+    /// All members have refused the credentials of a client.
+    #[error("failed to connect to '{name}': {reason}")]
+    Unauthorized {
+        /// The name of the group.
+        name: String,
+        /// The refusal of each member.
+        reason: String,
+    },
+    /// A client has another state machine than the group.
+    #[error("{0}")]
+    Incompatible(smalti_consensus::Difference),
     /// The node's catalog entry has no room for another group.
     #[error("failed to announce the group: {0}")]
     Announce(#[from] crate::discovery::Error),
@@ -182,7 +202,8 @@ impl From<StateRefusal> for Stopped {
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum CommandError<C> {
-    /// The command cannot be encoded. It was not applied.
+    /// The command cannot be encoded, or the gateway of a client cannot decode it. It was not
+    /// applied.
     Unencodable {
         /// The command.
         command: C,
@@ -460,8 +481,8 @@ impl<C> fmt::Display for CommandError<C> {
             ),
             Self::Conflict { conflict, .. } => write!(f, "the command was rejected: {conflict}"),
             Self::TimedOut(_) => f.write_str(
-                "the command timed out and was not applied; check that a majority of the voters \
-                 is reachable",
+                "the command timed out and was not applied; check that a member and a majority of \
+                 the voters are reachable",
             ),
             Self::Stopped { reason, .. } => write!(f, "the command was not sent: {reason}"),
             Self::Refused(_) => f.write_str("the members of the group cannot decode the command"),
@@ -534,6 +555,14 @@ pub enum QueryError {
     /// The group has stopped on this node.
     #[error("the query was not answered: {0}")]
     Stopped(Stopped),
+    /// No member has answered a client within the command timeout. The string has the last failure
+    /// of each member.
+    #[error("the query timed out: {0}")]
+    Unreachable(String),
+    /// A client's query or its result cannot be encoded or decoded, for example because the client
+    /// has other types than the members.
+    #[error("the query is invalid: {0}")]
+    Invalid(String),
     /// The collection contains a value that this node cannot decode.
     #[error(transparent)]
     Undecodable(smalti_collections::UndecodableValue),

@@ -42,7 +42,7 @@
 //
 // | Module | Contents |
 // | --- | --- |
-// | `outputs` | subscriptions to emitted events |
+// | `clients` | clients without a replica, consumers of events, and their gateways |
 // | `api` | the builder, the handles, and the node's registry of groups |
 // | `worker` | the task that executes the outputs and jobs of one group's state machine |
 // | `status` | the status and the events that the worker publishes |
@@ -59,9 +59,9 @@
 mod admin;
 mod api;
 mod bonds;
+pub(crate) mod clients;
 mod creation;
 mod error;
-pub(crate) mod outputs;
 mod state;
 mod status;
 #[cfg(test)]
@@ -76,6 +76,7 @@ pub(crate) use admin::skipped::SkippedEntries;
 pub use api::admin::GroupAdmin;
 pub(crate) use api::builder::COMMAND_TIMEOUT;
 pub use api::builder::GroupBuilder;
+pub(crate) use api::commands::{CommandQueue, CommandSender};
 pub use api::conditions::{Committed, GroupConditions};
 pub use api::handle::Group;
 pub(crate) use api::join::LocalReplica;
@@ -83,12 +84,16 @@ pub use api::join::Storage;
 pub use api::pending::{Executed, Pending, PendingMany};
 pub use api::registry::Groups;
 pub(crate) use api::registry::{GroupsSetup, start};
+pub(crate) use api::service::{ClientService, ReadContext, ServiceError, ServiceResult};
 pub(crate) use bonds::links::BondProtocol as BondLinks;
+pub use clients::{Gateway, GroupClient};
+pub(crate) use clients::{GroupAccess, decode_parts};
 pub(crate) use creation::{Registrations, Setup as CreationSetup, read_registrations};
 pub use error::{CommandError, DeleteError, JoinError, LeaveError, QueryError, Stopped};
 pub use smalti_consensus::bonds::{
     BondInfo, BondRefusal, BondState, BondsConfigError, Config as BondsConfig,
 };
+pub(crate) use smalti_consensus::clients::{ReadAnswer, ReadMode};
 pub use smalti_consensus::creation::Waiting;
 pub use smalti_consensus::keys::{GroupKey, WriteKey, WriteKeyMismatch, WriteVerifier};
 pub use smalti_consensus::{

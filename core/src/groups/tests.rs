@@ -12,7 +12,7 @@ use smalti_base::unique_id;
 use smalti_consensus::keys::{GroupKey, WriteKey, WriteKeyMismatch};
 use smalti_consensus::{ApplyContext, COMMAND_LEN_MAX, Config};
 
-use super::api::membership::BUDGET;
+use super::api::commands::BUDGET;
 use super::api::pending::COST_UNIT;
 use super::{
     CommandError, Consistency, Group, GroupEvent, JoinError, QueryError, Serialized, StateMachine,

@@ -4,32 +4,36 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use smalti_base::id::StoreId;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
 use smalti_collections::leases::{
     ClaimId, Client, Event, LeaseOperation, LeaseRequest, Moment, Settings, UpdateReply,
 };
-use smalti_collections::{AnyKey, AnyValue, ElementEncodeError, Key, Operations, Value};
+use smalti_collections::remote::{CollectionQuery, CollectionReply};
+use smalti_collections::sessions::SessionId;
+use smalti_collections::{AnyKey, AnyValue, ElementEncodeError, Operations};
 use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::LeaseError;
 use crate::buggify::BuggifyPoint;
-use crate::collections::Writer;
 use crate::collections::kinds::TypedLeases;
-use crate::groups::{CommandError, Stopped};
-use crate::observer::{self, Activity, Outcome, Span};
+use crate::collections::{Batch, CollectionAccess, QueryReplies};
+use crate::groups::{CommandError, Condition, QueryError, ReadMode, Stopped};
+use crate::observer::{Activity, Outcome, Span};
 use crate::runtime::{BoxFuture, Runtime, oneshot};
 use crate::task::timer::Timer;
 use crate::task::{SessionTasks, Tasks, optional, warn_limited};
 use crate::watch;
 
 impl SessionTasks {
-    /// Starts the task for `table`. The task ends when the returned handle is dropped.
-    pub(super) fn start_leases<K: Key, V: Value>(
+    /// Starts the task for the leases `id`. The task ends when the returned handle is dropped.
+    pub(super) fn start_leases(
         &self,
-        table: Writer<TypedLeases<K, V>>,
+        (id, table): (StoreId, Arc<CollectionAccess>),
         settings: Settings,
+        in_use: Option<DropGuard>,
     ) -> Arc<LeaseTaskHandle> {
         let runtime = self.tasks.runtime();
         let random = runtime.seed("lease sessions").as_chunks().0[0];
@@ -39,11 +43,13 @@ impl SessionTasks {
             inputs,
             next_claim: AtomicU64::new(0),
             deadline: Arc::default(),
-            _in_use: table.release_guard(),
+            _in_use: in_use,
         };
         let driver = LeaseDriver {
             tasks: self.tasks.clone(),
+            id,
             table,
+            grants: GrantWatch::default(),
             client: Client::new(settings, u64::from_le_bytes(random)),
             ttl: settings.ttl,
             deadline: task.deadline.clone(),
@@ -88,8 +94,8 @@ pub(super) struct LeaseTaskHandle {
     next_claim: AtomicU64,
     /// A copy of [`Client::deadline`], so that `is_held` does not depend on the task being polled.
     deadline: Arc<Mutex<Moment>>,
-    /// Marks the collection as in use by the application.
-    _in_use: DropGuard,
+    /// Marks the collection of a member as in use by the application.
+    _in_use: Option<DropGuard>,
 }
 
 impl LeaseTaskHandle {
@@ -172,9 +178,56 @@ fn stopped(reason: Stopped) -> LeaseError {
     }))
 }
 
-struct LeaseDriver<K: Key, V: Value> {
+/// Follows a replica of the table, which is that of the gateway if this node is a client.
+#[derive(Default)]
+struct GrantWatch {
+    /// The session and the claims that `query` waits for.
+    watched: Option<(SessionId, Vec<ClaimId>)>,
+    query: Option<BoxFuture<'static, QueryReplies>>,
+    /// The tokens that the replica has shown for claims that still wait.
+    granted: BTreeMap<(SessionId, ClaimId), u64>,
+}
+
+impl GrantWatch {
+    /// Watches the `waiting` claims that have no grant yet.
+    fn watch(&mut self, table: &CollectionAccess, mut waiting: Option<(SessionId, Vec<ClaimId>)>) {
+        let mut granted = std::mem::take(&mut self.granted);
+        if let Some((session, claims)) = &mut waiting {
+            let known = |claim: &ClaimId| granted.remove_entry(&(*session, *claim));
+            self.granted.extend(claims.iter().filter_map(known));
+            claims.retain(|claim| !self.granted.contains_key(&(*session, *claim)));
+        }
+        let waiting = waiting.filter(|(_, claims)| !claims.is_empty());
+        if waiting != self.watched {
+            let query = waiting
+                .clone()
+                .map(|(session, claims)| CollectionQuery::Grants(session, claims));
+            self.query = query.map(|query| table.query(ReadMode::Wait, &query));
+            self.watched = waiting;
+        }
+    }
+
+    /// Waits for the next grants. Cancel safe.
+    async fn next(&mut self) -> Result<(), QueryError> {
+        let replies = optional(self.query.as_mut()).await;
+        let (session, _) = self.watched.take().unwrap_or_default();
+        self.query = None;
+        if let Some(CollectionReply::Grants(grants)) = replies?.result.pop() {
+            self.granted.extend(
+                grants
+                    .into_iter()
+                    .map(|(claim, token)| ((session, claim), token)),
+            );
+        }
+        Ok(())
+    }
+}
+
+struct LeaseDriver {
     tasks: Tasks,
-    table: Writer<TypedLeases<K, V>>,
+    id: StoreId,
+    table: Arc<CollectionAccess>,
+    grants: GrantWatch,
     client: Client,
     ttl: Duration,
     deadline: Arc<Mutex<Moment>>,
@@ -185,7 +238,7 @@ struct LeaseDriver<K: Key, V: Value> {
     error: LeaseError,
 }
 
-impl<K: Key, V: Value> LeaseDriver<K, V> {
+impl LeaseDriver {
     async fn run(
         mut self,
         mut inputs: mpsc::UnboundedReceiver<Input>,
@@ -193,31 +246,25 @@ impl<K: Key, V: Value> LeaseDriver<K, V> {
     ) {
         let runtime = self.tasks.runtime().clone();
         let mut timer = Timer::new(runtime.clone());
-        let mut updated = self.table.when().updated();
+        let mut ended = Condition::when(&self.table.access.commands.status, |_| false);
         let mut command = None;
         let mut closed: Option<Stopped> = None;
         loop {
-            // The client never reads values, so it continues if one is undecodable.
-            let view = self.table.current();
-            // Safety: read the clock after taking the view. The expiry of a lease is timed from
-            // this moment, which must not be earlier than a renewal that the view contains.
             let moment = now(&*runtime);
-            self.client.observe(moment, view.table());
+            let granted = |session, claim| self.grants.granted.get(&(session, claim)).copied();
+            self.client.observe(moment, granted);
             if !self.leases.is_empty() && BuggifyPoint::LostLease.fires() {
                 let wall = self.client.deadline().wall;
-                self.client.observe(Moment { wall, ..moment }, view.table());
+                self.client.observe(Moment { wall, ..moment }, granted);
             }
-            drop(view);
             self.deliver_events(closed.is_some());
             if self.client.is_finished() {
                 break;
             }
-            if let Some(operation) = self
-                .client
-                .poll_command(moment, self.table.status().is_leader())
-            {
+            if let Some(operation) = self.client.poll_command(moment) {
                 command = Some(self.submit(&operation));
             }
+            self.grants.watch(&self.table, self.client.waiting());
             let timeout = self
                 .client
                 .poll_timeout(moment.monotonic)
@@ -241,7 +288,12 @@ impl<K: Key, V: Value> LeaseDriver<K, V> {
                     }
                     None => Some(Stopped::Left),
                 },
-                update = optional(is_open.then_some(&mut updated)) => update.err(),
+                end = optional(is_open.then_some(&mut ended)) => end.err(),
+                // After any other error, the next turn asks again. A renewal would fail too.
+                granted = self.grants.next() => match granted {
+                    Err(QueryError::Stopped(reason)) if is_open => Some(reason),
+                    _ => None,
+                },
                 _ = timer.until(timeout) => None,
             };
             if let Some(reason) = reason {
@@ -288,20 +340,16 @@ impl<K: Key, V: Value> LeaseDriver<K, V> {
         operation: &LeaseOperation,
     ) -> BoxFuture<'static, Result<UpdateReply, LeaseError>> {
         let table = self.table.clone();
-        if matches!(operation, LeaseOperation::Expire(_)) {
-            observer::report(observer::Event::LeaseExpired(table.id()));
-            tracing::info!(leases = %table.id().label(), "expiring the leases of an unresponsive node");
-        }
-        let mut batch = table.batch();
+        let mut batch = Batch::<TypedLeases<(), ()>>::new();
         let reply = batch.push::<UpdateReply>(operation);
         Box::pin(async move {
-            let decoded = table.commit(batch).await?.output.get(&reply);
+            let decoded = table.commit(batch.operations).await?.output.get(&reply);
             decoded.map_err(|error| LeaseError::Command(Box::new(CommandError::Undecodable(error))))
         })
     }
 
     fn failed(&mut self, error: LeaseError) {
-        tracing::debug!(leases = %self.table.id().label(), %error, "lease command failed");
+        tracing::debug!(leases = %self.id.label(), %error, "lease command failed");
         self.error = error;
     }
 
@@ -311,7 +359,7 @@ impl<K: Key, V: Value> LeaseDriver<K, V> {
             match event {
                 Event::Granted(claim, token) => {
                     let (sender, state) = watch::channel(LeaseState::Held);
-                    let span = Span::start(Activity::Lease(self.table.id(), self.ttl));
+                    let span = Span::start(Activity::Lease(self.id, self.ttl));
                     self.leases.insert(claim, (sender, token, span));
                     replies.push((claim, Ok(Some(LeaseGrant { token, state }))));
                 }
@@ -331,7 +379,7 @@ impl<K: Key, V: Value> LeaseDriver<K, V> {
                         span.end(Outcome::Ok);
                     } else {
                         span.end(Outcome::Failed(&"lost"));
-                        let leases = self.table.id().label();
+                        let leases = self.id.label();
                         warn_limited!(self.tasks, %leases, token, "lease lost");
                     }
                 }
@@ -351,7 +399,7 @@ impl<K: Key, V: Value> LeaseDriver<K, V> {
 }
 
 /// Nothing renews the leases once the task has ended.
-impl<K: Key, V: Value> Drop for LeaseDriver<K, V> {
+impl Drop for LeaseDriver {
     fn drop(&mut self) {
         for (state, ..) in self.leases.values() {
             state.send_replace(LeaseState::Lost);

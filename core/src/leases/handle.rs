@@ -60,7 +60,7 @@ pub struct Leases<K: Key, V: Value = ()> {
 pub struct LeaseConfig {
     time_to_live: Duration,
     min_token: u64,
-    collection: CollectionConfig,
+    pub(super) collection: CollectionConfig,
 }
 
 impl Default for LeaseConfig {
@@ -74,6 +74,14 @@ impl Default for LeaseConfig {
 }
 
 impl LeaseConfig {
+    pub(super) fn settings(&self, network: &Network) -> Settings {
+        Settings {
+            local: network.local().id(),
+            ttl: self.time_to_live,
+            min_token: self.min_token,
+        }
+    }
+
     /// Sets the time for which this node's leases remain valid without a renewal.
     ///
     /// A node renews its leases three times per TTL, so the TTL should exceed the duration of a
@@ -187,19 +195,16 @@ impl<K: Key, V: Value> Leases<K, V> {
         id: impl Into<StoreId>,
         config: LeaseConfig,
     ) -> Result<Self, OpenError> {
-        let builder = CollectionBuilder::new(network, id.into());
+        let (id, settings) = (id.into(), config.settings(network));
+        let builder = CollectionBuilder::new(network, id);
         let table = builder
             .with_config(config.collection)
             .online_writer()
             .await?;
-        let settings = Settings {
-            local: network.local().id(),
-            ttl: config.time_to_live,
-            min_token: config.min_token,
-        };
+        let (access, in_use) = (table.access.clone(), table.release_guard());
         let task = network
             .session_tasks()
-            .start_leases(table.clone(), settings);
+            .start_leases((id, access), settings, Some(in_use));
         Ok(Self { table, task })
     }
 
@@ -226,8 +231,7 @@ impl<K: Key, V: Value> Leases<K, V> {
     /// # Ok(()) }
     /// ```
     pub async fn acquire(&self, key: K, value: V) -> Result<Lease<K>, LeaseError> {
-        let lease = self.request(key, value, true).await?;
-        lease.ok_or_else(|| LeaseError::Refused("the group has denied the request".to_owned()))
+        self.task.wait_for(key, value).await
     }
 
     /// Acquires `key` if it is free, and otherwise returns `None`.
@@ -249,21 +253,7 @@ impl<K: Key, V: Value> Leases<K, V> {
     /// # Ok(()) }
     /// ```
     pub async fn try_acquire(&self, key: K, value: V) -> Result<Option<Lease<K>>, LeaseError> {
-        self.request(key, value, false).await
-    }
-
-    async fn request(
-        &self,
-        key: K,
-        value: V,
-        may_wait: bool,
-    ) -> Result<Option<Lease<K>>, LeaseError> {
-        let granted = self
-            .task
-            .acquire(AnyKey::new(key.clone()), AnyValue::new(value), may_wait);
-        Ok(granted
-            .await?
-            .map(|(grant, claim)| Lease::new(key, grant, claim)))
+        self.task.request(key, value, false).await
     }
 
     /// Returns the value of the holder of `key`, or `None` if the key is free.
@@ -393,5 +383,29 @@ impl<K: Key, V: Value> fmt::Debug for Leases<K, V> {
         f.debug_struct("Leases")
             .field("id", &self.table.id())
             .finish_non_exhaustive()
+    }
+}
+
+impl LeaseTaskHandle {
+    /// Requests `key`, and waits until it is granted.
+    pub(super) async fn wait_for<K: Key, V: Value>(
+        self: &Arc<Self>,
+        key: K,
+        value: V,
+    ) -> Result<Lease<K>, LeaseError> {
+        let lease = self.request(key, value, true).await?;
+        lease.ok_or_else(|| LeaseError::Refused("the group has denied the request".to_owned()))
+    }
+
+    pub(super) async fn request<K: Key, V: Value>(
+        self: &Arc<Self>,
+        key: K,
+        value: V,
+        may_wait: bool,
+    ) -> Result<Option<Lease<K>>, LeaseError> {
+        let granted = self.acquire(AnyKey::new(key.clone()), AnyValue::new(value), may_wait);
+        Ok(granted
+            .await?
+            .map(|(grant, claim)| Lease::new(key, grant, claim)))
     }
 }

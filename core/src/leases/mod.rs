@@ -39,12 +39,14 @@
 //! has been lost, new tokens start at the wall clock in microseconds, or at the [configured
 //! minimum](LeaseConfig::with_min_token).
 
+mod client;
 mod driver;
 mod handle;
 mod lease;
 #[cfg(test)]
 mod tests;
 
+pub use client::LeaseClient;
 pub use handle::{LeaseConfig, LeaseError, Leases};
 pub use lease::Lease;
 

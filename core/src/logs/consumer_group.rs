@@ -1,22 +1,28 @@
 //! Consumer groups, whose members share the messages of a log and acknowledge them.
 
 use std::fmt;
+use std::marker::PhantomData;
 use std::ops::{Bound, Range, RangeBounds};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, WallTime};
 use smalti_collections::log::{
     ConsumerSettings, ConsumerStatus, DeadLetter, Granted, LogControl, LogRefusal, Queue,
-    WorkerFailure,
+    StoredMessage, WorkerFailure,
 };
 
 use super::delivery::{DeliveryState, LogDelivery};
 use super::error::LogError;
-use super::fetch::MessageFetcher;
-use super::handle::Log;
+use super::fetch::{FetchError, MessageFetcher};
+use super::handle::{Log, decode};
+use super::member::LogAccess;
+use super::service::LogQuery;
 use super::workers::ConsumerGuard;
+use crate::groups::ReadMode;
+use crate::runtime::BoxFuture;
 
 /// The maximum number of messages that one command claims or acknowledges.
 const BATCH_MAX: usize = 4_096;
@@ -34,7 +40,7 @@ fn to_range(offsets: &impl RangeBounds<u64>) -> Range<u64> {
     }
 }
 
-impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
+impl<T: Serialize + DeserializeOwned + Send + 'static, A> Log<T, A> {
     /// Returns a builder that joins the consumer group `name`, and creates it if necessary.
     ///
     /// Retention never removes a message that a consumer group has not acknowledged, so
@@ -48,7 +54,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// ```
     pub fn consumer_group(&self, name: &str) -> ConsumerGroupBuilder<T> {
         ConsumerGroupBuilder {
-            log: self.clone(),
+            log: self.member.clone(),
+            message: PhantomData,
             name: name.into(),
             settings: ConsumerSettings::default(),
             start: None,
@@ -88,11 +95,9 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// # Ok(()) }
     /// ```
     pub async fn consumer_group_status(&self, name: &str) -> Result<ConsumerStatus, LogError> {
-        let name = name.to_owned();
-        let status = self
-            .member
-            .query(move |state, end| state.status(&name, end));
-        Ok(status.await?.ok_or(LogRefusal::UnknownConsumerGroup)?)
+        let query = LogQuery::Status(name.to_owned());
+        let status: Option<_> = self.member.query(ReadMode::Strong, &query).await?;
+        Ok(status.ok_or(LogRefusal::UnknownConsumerGroup)?)
     }
 
     /// Returns the dead letters of the consumer group `name` in ascending order, without delivering
@@ -110,9 +115,15 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// # Ok(()) }
     /// ```
     pub async fn list_dead_letters(&self, name: &str) -> Result<Vec<DeadLetter>, LogError> {
-        let name = name.to_owned();
-        let letters = self.member.query(move |state, _| state.dead_letters(&name));
-        Ok(letters.await?.ok_or(LogRefusal::UnknownConsumerGroup)?)
+        let query = LogQuery::DeadLetters(name.to_owned());
+        match &*self
+            .member
+            .query_parts::<Vec<_>>(ReadMode::Strong, &query)
+            .await?
+        {
+            [] => Err(LogRefusal::UnknownConsumerGroup.into()),
+            parts => Ok(parts.concat()),
+        }
     }
 
     /// Returns the dead letters at `offsets` to the workers of the consumer group `name`, and
@@ -176,7 +187,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
 /// ```
 #[must_use = "the consumer group is not joined until `join` is awaited"]
 pub struct ConsumerGroupBuilder<T> {
-    log: Log<T>,
+    log: LogAccess,
+    message: PhantomData<fn(T) -> T>,
     name: Arc<str>,
     settings: ConsumerSettings,
     start: Option<u64>,
@@ -263,8 +275,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
             name,
             settings,
             start,
+            ..
         } = self;
-        let log = log.member;
         let zeros = [
             ("ack_timeout", settings.ack_timeout == Some(Duration::ZERO)),
             ("max_deliveries", settings.max_deliveries == Some(0)),
@@ -273,11 +285,10 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
         if let Some((setting, _)) = zeros.into_iter().find(|(_, is_zero)| *is_zero) {
             return Err(LogError::InvalidSetting(setting));
         }
-        let Range { start: first, end } = log.offsets().await?;
-        let (offset, exists) = (
-            start.unwrap_or(first),
-            log.shared.state().status(&name, end).is_some(),
-        );
+        let Range { start: first, end } = log.query(ReadMode::Strong, &LogQuery::Offsets).await?;
+        let status = log
+            .query::<Option<ConsumerStatus>>(ReadMode::Weak, &LogQuery::Status(name.to_string()));
+        let (offset, exists) = (start.unwrap_or(first), status.await?.is_some());
         match exists {
             false if offset < first => return Err(LogError::NotRetained { offset, first }),
             false if offset > end => return Err(LogError::InvalidOffset { offset, end }),
@@ -287,7 +298,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
             }
         };
         Ok(GroupConsumer {
-            fetcher: log.fetcher(),
+            fetcher: MessageFetcher::default(),
+            request: Mutex::default(),
             consumer: Arc::new(ConsumerGuard::new(log, name, queue)),
             fetched: Vec::new(),
         })
@@ -315,9 +327,14 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
 pub struct GroupConsumer<T> {
     consumer: Arc<ConsumerGuard>,
     fetcher: MessageFetcher,
+    /// The messages that a client has requested from its gateway. The request survives a cancelled
+    /// call. The mutex only makes this type `Sync`.
+    request: Mutex<Option<(Vec<Granted>, MessageRequest)>>,
     /// The granted messages that have been read but not returned.
     fetched: Vec<(Granted, T, WallTime)>,
 }
+
+type MessageRequest = BoxFuture<'static, Result<Vec<Result<StoredMessage, FetchError>>, LogError>>;
 
 impl<T> Drop for GroupConsumer<T> {
     fn drop(&mut self) {
@@ -476,7 +493,14 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
                 consumer.woken.notified().await;
                 continue;
             };
-            let failure = self.fetch(&granted).await.err();
+            let failure = match self.fetch(&granted).await {
+                // A client has no gateway. Its messages return without counting as an attempt.
+                Err(error @ LogError::Query(_)) => {
+                    workers.update(|state, now| state.client.stop(now, *id));
+                    return Err(error);
+                }
+                fetched => fetched.err(),
+            };
             // The deliveries may have ended while their messages were read.
             let (count, generation) = workers.update(|state, now| {
                 let current = state.client.granted(now, *id).map_err(to_error)?;
@@ -516,8 +540,34 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
         let known = self.fetched.iter().zip(granted);
         self.fetched
             .truncate(known.take_while(|(old, new)| old.0 == **new).count());
-        for next in &granted[self.fetched.len()..] {
-            match self.fetcher.fetch(next.claimed.offset).await {
+        let (log, missing) = (&self.consumer.log, &granted[self.fetched.len()..]);
+        let mut received = Vec::new().into_iter();
+        if log.local.is_none() && !missing.is_empty() {
+            let request = self.request.get_mut().ignore_poison();
+            request.take_if(|(requested, _)| requested != missing);
+            let query = LogQuery::Messages(missing.iter().map(|it| it.claimed.offset).collect());
+            let start = || {
+                (
+                    missing.to_vec(),
+                    Box::pin(log.query_parts(ReadMode::Weak, &query)) as _,
+                )
+            };
+            let result = request.get_or_insert_with(start).1.as_mut().await;
+            *request = None;
+            received = result?.into_iter();
+        }
+        for next in missing {
+            let offset = next.claimed.offset;
+            let stored = match &log.local {
+                Some(local) => self.fetcher.fetch(&log.access.groups, local, offset).await,
+                None => received
+                    .next()
+                    .unwrap_or(Err(FetchError::Damaged { offset })),
+            };
+            match stored
+                .map_err(LogError::from)
+                .and_then(|it| Ok((decode(offset, &it)?, it.timestamp)))
+            {
                 Ok((message, timestamp)) => self.fetched.push((*next, message, timestamp)),
                 Err(error) if self.fetched.is_empty() => return Err(error),
                 // The next call reports the error.

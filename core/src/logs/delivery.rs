@@ -230,7 +230,7 @@ impl DeliveryState {
 
     /// In another generation, the offset may belong to a different message.
     fn is_of_current_generation(&self) -> bool {
-        let current = self.consumer.log.group.status().generation;
+        let current = self.consumer.log.access.commands.status.borrow().generation;
         current.is_none() || current == self.generation
     }
 

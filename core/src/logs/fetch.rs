@@ -1,31 +1,45 @@
 //! Reads single messages from this node's copy of a log, or from another member if it is damaged.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 use bytes::Bytes;
-use serde::de::DeserializeOwned;
-use smalti_base::id::GroupId;
+use serde::{Deserialize, Serialize};
 use smalti_base::time::WallTime;
-use smalti_base::value;
-use smalti_collections::log::{StoredMessage, split_key};
+use smalti_collections::log::StoredMessage;
 use smalti_consensus::Generation;
 use smalti_consensus::events::EventBatch;
 
+use super::admin::ExportedLog;
 use super::error::LogError;
-use super::machine::LogShared;
-use crate::groups::outputs::EventClient;
+use crate::groups::clients::EventClient;
 use crate::groups::{Groups, Stopped};
 use crate::store::events::file::READ_LEN;
-use crate::store::events::reader::{EventRead, EventStore};
+use crate::store::events::reader::EventRead;
+
+/// The reason why a member cannot provide a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum FetchError {
+    NotRetained { offset: u64, first: u64 },
+    InvalidOffset { offset: u64, end: u64 },
+    Damaged { offset: u64 },
+    Stopped,
+}
+
+impl From<FetchError> for LogError {
+    fn from(error: FetchError) -> Self {
+        match error {
+            FetchError::NotRetained { offset, first } => Self::NotRetained { offset, first },
+            FetchError::InvalidOffset { offset, end } => Self::InvalidOffset { offset, end },
+            FetchError::Damaged { offset } => Self::Damaged { offset },
+            FetchError::Stopped => Stopped::Closed.into(),
+        }
+    }
+}
 
 /// A reader that is efficient for ascending offsets.
+#[derive(Default)]
 pub(super) struct MessageFetcher {
-    groups: Groups,
-    group: GroupId,
-    store: Arc<EventStore>,
-    shared: Arc<LogShared>,
-    /// The maximum number of messages that one read returns.
+    /// The number of messages that the next read returns in addition to the first one.
     read_ahead: u64,
     /// The generation to which the buffered messages belong.
     generation: Option<Generation>,
@@ -34,47 +48,34 @@ pub(super) struct MessageFetcher {
 }
 
 impl MessageFetcher {
-    pub(super) fn new(
-        groups: Groups,
-        group: GroupId,
-        store: Arc<EventStore>,
-        shared: Arc<LogShared>,
-    ) -> Self {
-        Self {
-            groups,
-            group,
-            store,
-            shared,
-            read_ahead: 1,
-            generation: None,
-            buffered: VecDeque::new(),
-        }
-    }
-
-    /// Returns the message at `offset` and its timestamp. Cancel safe.
-    pub(super) async fn fetch<T: DeserializeOwned>(
-        &mut self,
-        offset: u64,
-    ) -> Result<(T, WallTime), LogError> {
-        let StoredMessage { event, timestamp } = self.fetch_stored(offset).await?;
-        match value::decode(split_key(&event).1) {
-            Ok(message) => Ok((message, timestamp)),
-            Err(error) => Err(LogError::Undecodable { offset, error }),
-        }
+    /// Returns whether the message at `offset` is buffered, or follows the buffered ones.
+    pub(super) fn continues_at(&self, offset: u64) -> bool {
+        let ends = self.buffered.front().zip(self.buffered.back());
+        ends.is_some_and(|(first, last)| (first.0..=last.0 + 1).contains(&offset))
     }
 
     /// Returns the encoded message at `offset`, which may be the copy of a dead letter. Cancel
     /// safe.
-    pub(super) async fn fetch_stored(&mut self, offset: u64) -> Result<StoredMessage, LogError> {
-        match self.fetch_event(offset).await {
+    pub(super) async fn fetch(
+        &mut self,
+        groups: &Groups,
+        log: &ExportedLog,
+        offset: u64,
+    ) -> Result<StoredMessage, FetchError> {
+        match self.fetch_event(groups, log, offset).await {
             Ok((event, timestamp)) => Ok(StoredMessage { event, timestamp }),
-            Err(error) => self.shared.state().copy(offset).ok_or(error),
+            Err(error) => log.shared.state().copy(offset).ok_or(error),
         }
     }
 
-    async fn fetch_event(&mut self, offset: u64) -> Result<(Bytes, WallTime), LogError> {
+    async fn fetch_event(
+        &mut self,
+        groups: &Groups,
+        log: &ExportedLog,
+        offset: u64,
+    ) -> Result<(Bytes, WallTime), FetchError> {
         loop {
-            let status = self.store.status();
+            let status = log.store.status();
             if std::mem::replace(&mut self.generation, status.generation) != status.generation {
                 self.buffered.clear();
             }
@@ -92,19 +93,18 @@ impl MessageFetcher {
             }
             let end = status.lineage.end();
             // A single lookup reads one batch, and a reader that continues reads more each time.
-            let offsets = offset..offset.saturating_add(self.read_ahead);
-            self.read_ahead = self.read_ahead.saturating_mul(4);
-            match self.store.read(offsets, READ_LEN).await {
+            let offsets = offset..offset.saturating_add(self.read_ahead).saturating_add(1);
+            self.read_ahead = self.read_ahead.saturating_mul(4).saturating_add(3);
+            match log.store.read(offsets, READ_LEN).await {
                 EventRead::Events(batches) => self.buffer(batches),
-                EventRead::Trimmed(first) => return Err(LogError::NotRetained { offset, first }),
+                EventRead::Trimmed(first) => return Err(FetchError::NotRetained { offset, first }),
                 EventRead::Damaged(_) | EventRead::Failed => {
-                    let copy =
-                        EventClient::fetch(&self.groups, self.group, &status.lineage, offset);
-                    let batch = Box::pin(copy).await.ok_or(LogError::Damaged { offset })?;
+                    let copy = EventClient::fetch(groups, log.group, &status.lineage, offset);
+                    let batch = Box::pin(copy).await.ok_or(FetchError::Damaged { offset })?;
                     self.buffer(vec![batch]);
                 }
-                EventRead::End => return Err(LogError::InvalidOffset { offset, end }),
-                EventRead::Stopped => return Err(Stopped::Closed.into()),
+                EventRead::End => return Err(FetchError::InvalidOffset { offset, end }),
+                EventRead::Stopped => return Err(FetchError::Stopped),
             }
         }
     }

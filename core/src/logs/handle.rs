@@ -4,20 +4,26 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::marker::PhantomData;
 use std::ops::{Deref, Range};
+use std::sync::Arc;
 
+use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use smalti_base::id::StoreId;
-use smalti_collections::log::{Appended, LogControl, MessageKey, ProducerSequence};
+use smalti_base::id::{StoreId, UniqueId};
+use smalti_base::value;
+use smalti_collections::log::{
+    Appended, LogControl, MessageKey, ProducerSequence, StoredMessage, split_key,
+};
 
 use super::LogStats;
 use super::error::LogError;
 use super::machine::Message;
-use super::member::{LogMember, offset};
+use super::member::{LogAccess, catch_up, join, offset};
 use super::outputs::OutputConsumerBuilder;
+use super::service::LogQuery;
 use crate::Network;
 use crate::collections::{CollectionConfig, LOG_KIND};
-use crate::groups::{GroupAdmin, GroupBuilder, Retention};
+use crate::groups::{Gateway, Group, GroupAdmin, GroupBuilder, ReadMode, Retention};
 
 /// A replicated, append-only sequence of messages.
 ///
@@ -37,12 +43,28 @@ use crate::groups::{GroupAdmin, GroupBuilder, Retention};
 /// # Ok(()) }
 /// ```
 #[doc(alias("topic", "jetstream", "kafka"))]
-pub struct Log<T> {
-    pub(super) member: LogMember,
+pub struct Log<T, A = GroupAdmin> {
+    /// The administration of a member, or the gateway of a client.
+    inner: Arc<A>,
+    pub(super) member: LogAccess,
     /// The key of the messages that this handle appends.
     key: Option<MessageKey>,
     message: PhantomData<fn(T) -> T>,
 }
+
+/// A handle that uses a [`Log`] without storing it, returned by [`LogBuilder::client`].
+///
+/// A client appends, reads and works in consumer groups with the same methods and guarantees as a
+/// member. It dereferences to its [`Gateway`].
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), smalti::Error> {
+/// let orders = smalti::logs::Log::<String>::builder(&network, "orders").client().await?;
+/// orders.append("bread".into()).await?;
+/// # Ok(()) }
+/// ```
+pub type LogClient<T> = Log<T, Gateway>;
 
 /// A builder that opens a [`Log`], or consumes it without opening it.
 ///
@@ -109,8 +131,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> LogBuilder<'_, T> {
     /// ```
     pub async fn open(self) -> Result<Log<T>, LogError> {
         let retention = self.retention;
-        let log = self.open_without_waiting().await?;
-        log.member.catch_up(retention).await?;
+        let (group, log) = self.join().await?;
+        catch_up(&group, retention).await?;
         Ok(log)
     }
 
@@ -135,11 +157,45 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> LogBuilder<'_, T> {
     /// # Ok(()) }
     /// ```
     pub async fn open_without_waiting(self) -> Result<Log<T>, LogError> {
-        Ok(Log {
-            member: LogMember::join(self.network, self.id, self.config, self.retention).await?,
-            key: None,
-            message: PhantomData,
-        })
+        Ok(self.join().await?.1)
+    }
+
+    async fn join(self) -> Result<(Group, Log<T>), LogError> {
+        let (groups, config) = (self.network.groups(), &self.config);
+        let joined = join(
+            groups,
+            config.group(groups, LOG_KIND, self.id)?,
+            config,
+            self.retention,
+        )
+        .await?;
+        let member = LogAccess::member(self.network, &joined, config.version);
+        let log = Log::with(joined.0.share(true), member);
+        Ok((joined.0, log))
+    }
+
+    /// Connects to the log as a client, which has no disk, no vote and no copy of the messages.
+    ///
+    /// The client uses the secrets, the required tickets, the version and the command timeout of
+    /// the configuration. It never creates the log.
+    ///
+    /// # Errors
+    /// [`LogError::Join`] if no member with a leader is found within the command timeout, or if all
+    /// members refuse this node's credentials.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// See [`LogClient`].
+    pub async fn client(self) -> Result<LogClient<T>, LogError> {
+        let gateway = self
+            .config
+            .group(self.network.groups(), LOG_KIND, self.id)?
+            .connect()
+            .await?;
+        let member = LogAccess::client(self.network, &gateway, self.config.version);
+        Ok(Log::with(gateway, member))
     }
 
     /// Returns a builder for a consumer, which neither joins the log's group nor stores the log.
@@ -180,6 +236,78 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
         }
     }
 
+    /// Returns the offsets, the size and the consumer groups of this node's copy of the log. The
+    /// result can be stale.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(log: smalti::logs::Log<String>) {
+    /// for (name, status) in log.stats().consumer_groups {
+    ///     println!("{name} has {} messages left", status.lag);
+    /// }
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn stats(&self) -> LogStats {
+        self.member
+            .local
+            .as_ref()
+            .expect("a member has a copy")
+            .stats()
+    }
+}
+
+impl Gateway {
+    /// Returns a client of the group as a log, or `None` if the group is not a log. `network` is
+    /// the node to which this connection belongs.
+    #[must_use]
+    pub fn log<T>(&self, network: &Network) -> Option<LogClient<T>> {
+        let is_log = self.signature() == UniqueId::from(LOG_KIND);
+        is_log.then(|| Log::with(self.clone(), LogAccess::client(network, self, 0)))
+    }
+}
+
+impl<T> Log<T, Gateway> {
+    /// Returns the offsets, the size and the consumer groups of the log. The read is linearizable.
+    ///
+    /// # Errors
+    /// [`LogError::Query`] if no quorum responds in time.
+    pub async fn stats(&self) -> Result<LogStats, LogError> {
+        self.member.query(ReadMode::Strong, &LogQuery::Stats).await
+    }
+
+    /// Returns the MessagePack encoding of the message at `offset`, for tools that do not know its
+    /// type.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`read`](Self::read), except that it decodes nothing.
+    pub async fn read_encoded(&self, offset: u64) -> Result<Bytes, LogError> {
+        let event = self.member.message(offset).await?.event;
+        Ok(event.slice_ref(split_key(&event).1))
+    }
+}
+
+impl<T, A> Log<T, A> {
+    fn with(inner: A, member: LogAccess) -> Self {
+        Self {
+            inner: Arc::new(inner),
+            member,
+            key: None,
+            message: PhantomData,
+        }
+    }
+}
+
+/// Decodes the message at `offset`.
+pub(super) fn decode<T: DeserializeOwned>(
+    offset: u64,
+    stored: &StoredMessage,
+) -> Result<T, LogError> {
+    value::decode(split_key(&stored.event).1)
+        .map_err(|error| LogError::Undecodable { offset, error })
+}
+
+impl<T: Serialize + DeserializeOwned + Send + 'static, A> Log<T, A> {
     /// Returns a handle that appends its messages with `key`.
     ///
     /// A consumer group delivers the messages of one key in order, and one at a time. A message
@@ -320,9 +448,11 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// # Ok(()) }
     /// ```
     pub async fn next_sequence(&self, producer: &str) -> Result<u64, LogError> {
-        let producer = producer.to_owned();
         self.member
-            .query(move |state, _| state.next_sequence(&producer))
+            .query(
+                ReadMode::Strong,
+                &LogQuery::NextSequence(producer.to_owned()),
+            )
             .await
     }
 
@@ -340,26 +470,9 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// # Ok(()) }
     /// ```
     pub async fn producers(&self) -> Result<BTreeMap<String, u64>, LogError> {
-        let owned = |(name, next): (&str, u64)| (name.to_owned(), next);
         self.member
-            .query(move |state, _| state.producers().map(owned).collect())
+            .query(ReadMode::Strong, &LogQuery::Producers)
             .await
-    }
-
-    /// Returns the offsets, the size and the consumer groups of this node's copy of the log. The
-    /// result can be stale.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(log: smalti::logs::Log<String>) {
-    /// for (name, status) in log.stats().consumer_groups {
-    ///     println!("{name} has {} messages left", status.lag);
-    /// }
-    /// # }
-    /// ```
-    #[must_use]
-    pub fn stats(&self) -> LogStats {
-        super::admin::stats(&self.member.shared, self.member.group.event_store())
     }
 
     /// Forgets the sequence numbers of `producer`, whose next message must then have the number 0.
@@ -394,10 +507,13 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// # Ok(()) }
     /// ```
     pub async fn offsets(&self) -> Result<Range<u64>, LogError> {
-        self.member.offsets().await
+        self.member
+            .query(ReadMode::Strong, &LogQuery::Offsets)
+            .await
     }
 
-    /// Returns the message at `offset` from this node's copy of the log.
+    /// Returns the message at `offset` from this node's copy of the log, or from that of a
+    /// client's gateway.
     ///
     /// Reading an old message scans up to 16 MiB, so use a [consumer](Self::consumer) to read many.
     ///
@@ -419,13 +535,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// # Ok(()) }
     /// ```
     pub async fn read(&self, offset: u64) -> Result<T, LogError> {
-        let store = self.member.group.event_store();
-        if offset >= store.status().lineage.end() {
-            // This node may not have applied the message yet.
-            self.member.offsets().await?;
-        }
-        let fetched = self.member.fetcher().fetch(offset).await;
-        Ok(fetched.map_err(|error| self.member.explain(error))?.0)
+        decode(offset, &self.member.message(offset).await?)
     }
 
     /// Returns a builder for a consumer of this log.
@@ -438,21 +548,35 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// # Ok(()) }
     /// ```
     pub fn consumer(&self) -> OutputConsumerBuilder<T> {
-        self.member.group.outputs()
+        let LogAccess {
+            access,
+            local,
+            credentials,
+            ..
+        } = &self.member;
+        let target = (
+            access.groups.clone(),
+            access.commands.name.clone(),
+            (**credentials).clone(),
+        );
+        let mut builder = OutputConsumerBuilder::new(Ok(target));
+        builder.local = local.as_ref().map(|log| log.store.clone());
+        builder
     }
 }
 
-impl<T> Deref for Log<T> {
-    type Target = GroupAdmin;
+impl<T, A> Deref for Log<T, A> {
+    type Target = A;
 
-    fn deref(&self) -> &GroupAdmin {
-        &self.member.group
+    fn deref(&self) -> &A {
+        &self.inner
     }
 }
 
-impl<T> Clone for Log<T> {
+impl<T, A> Clone for Log<T, A> {
     fn clone(&self) -> Self {
         Self {
+            inner: self.inner.clone(),
             member: self.member.clone(),
             key: self.key,
             message: PhantomData,
@@ -460,9 +584,9 @@ impl<T> Clone for Log<T> {
     }
 }
 
-impl<T> fmt::Debug for Log<T> {
+impl<T, A> fmt::Debug for Log<T, A> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let name = self.member.group.name();
+        let name = &self.member.access.commands.name;
         f.debug_struct("Log")
             .field("name", name)
             .finish_non_exhaustive()

@@ -3,6 +3,7 @@
 //! Members store each message as the bytes of its producer, and never decode it. A member with
 //! another message type therefore neither stops at a message nor erases its unknown fields.
 
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::{Bytes, BytesMut};
@@ -21,9 +22,10 @@ use smalti_consensus::{
     RestoreError,
 };
 
-use super::workers::NodeWorkers;
+use super::workers::WorkersSlot;
 use crate::collections::LOG_KIND;
 use crate::groups::{CommandCodec, ConsensusConfig, push_output, push_refusal};
+use crate::watch;
 
 /// A message whose type is erased, so that only its encoder is compiled for each type.
 pub(super) trait Message: Send {
@@ -105,11 +107,25 @@ impl CommandCodec for LogCommand {
 }
 
 /// The state that a member shares with the handles on its node.
-#[derive(Default)]
 pub(super) struct LogShared {
     state: Mutex<LogState>,
     /// The node's members of consumer groups, while there are any.
-    pub(super) workers: Mutex<Option<Arc<NodeWorkers>>>,
+    pub(super) workers: Arc<WorkersSlot>,
+    /// Changes with the sessions and the consumer groups, and ends with the member.
+    pub(super) changed: watch::Sender<()>,
+    /// Whether the task that maintains the consumer groups has started.
+    pub(super) is_maintained: AtomicBool,
+}
+
+impl Default for LogShared {
+    fn default() -> Self {
+        Self {
+            state: Mutex::default(),
+            workers: Arc::default(),
+            changed: watch::Sender::new(()),
+            is_maintained: AtomicBool::new(false),
+        }
+    }
 }
 
 impl LogShared {
@@ -164,6 +180,12 @@ impl LogMachine {
     }
 }
 
+impl Drop for LogMachine {
+    fn drop(&mut self) {
+        self.shared.changed.end(crate::groups::Stopped::Closed);
+    }
+}
+
 impl ReplicatedState for LogMachine {
     fn signature(&self) -> UniqueId {
         UniqueId::from(LOG_KIND)
@@ -180,13 +202,18 @@ impl ReplicatedState for LogMachine {
                 push_refusal(outputs);
                 continue;
             };
+            let is_append = matches!(operation, LogOperation::Append { .. });
             let output = self.execute(operation, bytes, context);
+            if !is_append {
+                self.shared.changed.send_replace(());
+            }
             push_output(outputs, |out| wire::encode_into(&output, out));
         }
     }
 
     fn on_timer(&mut self, context: ApplyContext, id: u64) {
         self.shared.state().on_timer(&self.config, id, context);
+        self.shared.changed.send_replace(());
     }
 
     fn refers_to_events(&self) -> bool {
@@ -225,6 +252,7 @@ impl ReplicatedState for LogMachine {
     fn restore(&mut self, chunks: ChunkReader) -> Result<(), RestoreError> {
         let snapshot = LogSnapshot::decode(&chunks.read_to_end()?)?;
         *self.shared.state() = snapshot.state;
+        self.shared.changed.send_replace(());
         self.highest_required_version = snapshot.highest_required_version;
         Ok(())
     }

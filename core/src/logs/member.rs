@@ -1,32 +1,39 @@
-//! The operations of an open log, which do not depend on the message type.
+//! The operations of a log that depend neither on the message type nor on whether this node is a
+//! member or a client.
 
 use std::any::TypeId;
-use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-use smalti_base::id::StoreId;
-use smalti_collections::log::{Appended, LogControl, LogState, MessageKey, ProducerSequence};
+use serde::de::DeserializeOwned;
+use smalti_collections::log::{Appended, LogControl, MessageKey, ProducerSequence, StoredMessage};
 
 use super::admin::ExportedLog;
 use super::error::LogError;
-use super::fetch::MessageFetcher;
-use super::machine::{
-    LogCommand, LogMachine, LogOperation, LogOutput, LogReply, LogShared, Message,
-};
+use super::fetch::FetchError;
+use super::machine::{LogCommand, LogMachine, LogOperation, LogOutput, LogReply, Message};
+use super::maintenance;
+use super::service::{LogQuery, LogService};
+use super::workers::WorkersSlot;
 use crate::Network;
-use crate::collections::{CollectionConfig, LOG_KIND};
+use crate::collections::CollectionConfig;
 use crate::groups::{
-    CommandError, Consistency, Executed, Group, GroupBuilder, GroupStatus, Groups, JoinError,
-    LocalReplica, NoOp, Retention, Stopped,
+    CommandError, CommandSender, ConsensusConfig, Executed, Gateway, Group, GroupAccess,
+    GroupBuilder, GroupCredentials, GroupStatus, Groups, JoinError, LocalReplica, NoOp, QueryError,
+    ReadMode, Retention, decode_parts,
 };
-use crate::task::SessionTasks;
-use crate::task::warn_limited;
+use crate::runtime::BoxFuture;
+use crate::task::{SessionTasks, warn_limited};
 
-/// This node's membership in the group of a log.
+/// A node's use of a log, either as a member or as a client. It counts as a handle.
 #[derive(Clone)]
-pub(super) struct LogMember {
-    pub(super) group: Group,
-    pub(super) shared: Arc<LogShared>,
+pub(super) struct LogAccess {
+    pub(super) access: GroupAccess,
+    /// The copy of a member.
+    pub(super) local: Option<ExportedLog>,
+    pub(super) credentials: Arc<GroupCredentials>,
+    pub(super) config: Arc<ConsensusConfig>,
+    pub(super) workers: Arc<WorkersSlot>,
     pub(super) sessions: SessionTasks,
     /// See [`CollectionConfig::with_version`].
     version: u32,
@@ -38,7 +45,7 @@ pub(crate) async fn join(
     group: GroupBuilder<NoOp>,
     config: &CollectionConfig,
     retention: Retention,
-) -> Result<Group, JoinError> {
+) -> Result<(Group, GroupAccess, ExportedLog), JoinError> {
     let machine = LogMachine::new(config.consensus(groups.default_config()));
     let replica = LocalReplica {
         preference: config.preference(),
@@ -49,74 +56,85 @@ pub(crate) async fn join(
         state: Box::new(machine),
     };
     let group = group.with_retention(retention).join_with(replica).await?;
-    let exported = ExportedLog {
-        shared: shared_of(&group),
+    let log = ExportedLog {
+        group: group.id(),
+        shared: group
+            .shared()
+            .expect("a member is reused only for the same type"),
         store: group.event_store().clone(),
     };
-    groups.attach(group.id(), Arc::new(exported));
-    Ok(group)
+    groups.attach(group.id(), Arc::new(log.clone()));
+    if let Some(commands) = group.background_commands()
+        && !log.shared.is_maintained.swap(true, Ordering::Relaxed)
+    {
+        let maintenance = maintenance::run(groups.clone(), log.clone(), commands);
+        groups.tasks().spawn("maintain a log", maintenance);
+    }
+    let service = LogService::new(log.clone(), group.background_commands());
+    let access = GroupAccess::member(&group, Arc::new(service));
+    Ok((group, access, log))
 }
 
-fn shared_of(group: &Group) -> Arc<LogShared> {
-    group
-        .shared()
-        .expect("a member is reused only for the same type")
+/// Waits until a member has caught up, and warns if the log has other limits than `retention`.
+pub(super) async fn catch_up(group: &Group, retention: Retention) -> Result<(), LogError> {
+    // Missing messages must not block the handle, with which they can be declared lost.
+    let is_current = |status: &GroupStatus| status.is_online || !status.missing_events.is_empty();
+    group.when().condition(is_current).await?;
+    // Otherwise, the first appends would wait for this, and could overtake each other.
+    if group.status().missing_events.is_empty() {
+        group.commands().wait_for_voters().await?;
+    }
+    let stored = group.retention();
+    if retention != stored && retention != Retention::default() {
+        warn_limited!(
+            group.groups().tasks(),
+            log = %group.name(),
+            ?stored,
+            ignored = ?retention,
+            "log has another retention; call set_retention to change it"
+        );
+    }
+    Ok(())
 }
 
-impl LogMember {
-    pub(super) async fn join(
+pub(super) async fn execute(
+    commands: &CommandSender,
+    operation: LogOperation,
+) -> Result<Executed<LogReply>, LogError> {
+    let Executed { version, output } = commands.execute::<LogCommand>(operation.into()).await?;
+    Ok(Executed {
+        version,
+        output: output?,
+    })
+}
+
+impl LogAccess {
+    pub(super) fn member(
         network: &Network,
-        id: StoreId,
-        config: CollectionConfig,
-        retention: Retention,
-    ) -> Result<Self, LogError> {
-        let builder = config.group(network.groups(), LOG_KIND, id)?;
-        let group = join(network.groups(), builder, &config, retention).await?;
-        Ok(Self {
-            shared: shared_of(&group),
-            group,
+        (group, access, log): &(Group, GroupAccess, ExportedLog),
+        version: u32,
+    ) -> Self {
+        Self {
+            access: access.clone(),
+            local: Some(log.clone()),
+            credentials: Arc::new(GroupCredentials::new(group.id())),
+            config: Arc::new(group.config().clone()),
+            workers: log.shared.workers.clone(),
             sessions: network.session_tasks().clone(),
-            version: config.version,
-        })
-    }
-
-    /// Waits until this node has caught up, and warns if the log has other limits than `retention`.
-    pub(super) async fn catch_up(&self, retention: Retention) -> Result<(), LogError> {
-        let group = &self.group;
-        // Missing messages must not block the handle, with which they can be declared lost.
-        let is_current =
-            |status: &GroupStatus| status.is_online || !status.missing_events.is_empty();
-        group.when().condition(is_current).await?;
-        // Otherwise, the first appends would wait for this, and could overtake each other.
-        if group.status().missing_events.is_empty() {
-            group.wait_for_voters().await?;
+            version,
         }
-        let stored = group.retention();
-        if retention != stored && retention != Retention::default() {
-            warn_limited!(
-                self.sessions.tasks,
-                log = %group.name(),
-                ?stored,
-                ignored = ?retention,
-                "log has another retention; call set_retention to change it"
-            );
+    }
+
+    pub(super) fn client(network: &Network, gateway: &Gateway, version: u32) -> Self {
+        Self {
+            access: GroupAccess::client(gateway),
+            local: None,
+            credentials: Arc::new(gateway.credentials().clone()),
+            config: Arc::new(network.groups().default_config().clone()),
+            workers: Arc::default(),
+            sessions: network.session_tasks().clone(),
+            version,
         }
-        Ok(())
-    }
-
-    pub(super) fn fetcher(&self) -> MessageFetcher {
-        let (group, store) = (&self.group, self.group.event_store().clone());
-        MessageFetcher::new(
-            group.groups().clone(),
-            group.id(),
-            store,
-            self.shared.clone(),
-        )
-    }
-
-    /// Returns the offset after the messages that this node has applied.
-    pub(super) fn end(&self) -> u64 {
-        self.group.event_store().view.borrow().status.lineage.end()
     }
 
     fn append_command(
@@ -140,7 +158,7 @@ impl LogMember {
         message: Box<dyn Message>,
     ) -> Result<Appended, LogError> {
         let command = self.append_command((id, key), message);
-        appended(self.group.execute_with::<LogCommand>(command).await?)
+        appended(self.access.commands.execute::<LogCommand>(command).await?)
     }
 
     pub(super) async fn append_many(
@@ -150,70 +168,68 @@ impl LogMember {
     ) -> Vec<Result<u64, LogError>> {
         let command = |message| self.append_command((None, key), message);
         let commands: Vec<_> = messages.into_iter().map(command).collect();
-        let results = self.group.execute_many_with::<LogCommand>(commands).await;
+        let results = self
+            .access
+            .commands
+            .execute_many::<LogCommand>(commands)
+            .await;
         results
             .into_iter()
             .map(|result| offset(appended(result?)?))
             .collect()
     }
 
-    pub(super) async fn execute(
-        &self,
-        operation: LogOperation,
-    ) -> Result<Executed<LogReply>, LogError> {
-        let executed = self
-            .group
-            .execute_with::<LogCommand>(operation.into())
-            .await?;
-        Ok(Executed {
-            version: executed.version,
-            output: executed.output?,
-        })
-    }
-
     /// Executes a command for the producer or consumer group `name`. Returns the number of dead
     /// letters that the command has requeued or dropped.
     pub(super) async fn control(&self, name: &str, control: LogControl) -> Result<u64, LogError> {
         let operation = LogOperation::Control(name.to_owned(), control);
-        match self.execute(operation).await?.output {
+        match execute(&self.access.commands, operation).await?.output {
             LogReply::Controlled(count) => Ok(count),
             _ => Err(CommandError::<()>::OutputLost.into()),
         }
     }
 
-    /// Reads the state and the next offset linearizably.
-    pub(super) async fn query<R: Send + 'static>(
+    /// Runs a query, and returns the parts of its result. Cancel safe.
+    pub(super) fn query_parts<T: DeserializeOwned>(
         &self,
-        read: impl FnOnce(&LogState, u64) -> R + Send + 'static,
-    ) -> Result<R, LogError> {
-        let store = self.group.event_store().clone();
-        let read = move |machine: &LogMachine| {
-            let end = store.status().lineage.end();
-            read(&machine.shared.state(), end)
-        };
-        Ok(self
-            .group
-            .read_state(Consistency::Strong, read)
-            .await?
-            .result)
+        mode: ReadMode,
+        query: &LogQuery,
+    ) -> impl Future<Output = Result<Vec<T>, LogError>> + use<T> {
+        let answer = self.access.read(mode, query);
+        async {
+            match answer.await {
+                Err(QueryError::Stopped(reason)) => Err(reason.into()),
+                answer => Ok(decode_parts(answer?)?),
+            }
+        }
     }
 
-    /// Returns the offsets of the retained messages, after a linearizable read.
-    pub(super) async fn offsets(&self) -> Result<Range<u64>, LogError> {
-        self.query(|_, _| ()).await?;
-        let status = self.group.event_store().status();
-        Ok(status.first..status.lineage.end())
+    /// Runs a query whose result has one part. Cancel safe.
+    pub(super) fn query<T: DeserializeOwned + 'static>(
+        &self,
+        mode: ReadMode,
+        query: &LogQuery,
+    ) -> BoxFuture<'static, Result<T, LogError>> {
+        let parts = self.query_parts(mode, query);
+        let malformed = || QueryError::Invalid("the result is empty".to_owned()).into();
+        Box::pin(async move { parts.await?.pop().ok_or_else(malformed) })
+    }
+
+    /// Returns the message at `offset`, or the copy of a dead letter.
+    pub(super) async fn message(&self, offset: u64) -> Result<StoredMessage, LogError> {
+        let query = LogQuery::Messages(vec![offset]);
+        let fetched: Result<_, FetchError> = match self.query(ReadMode::Weak, &query).await? {
+            // The replica may not have applied the message yet.
+            Err(FetchError::InvalidOffset { .. }) => self.query(ReadMode::Strong, &query).await?,
+            fetched => fetched,
+        };
+        Ok(fetched?)
     }
 
     /// Adds the reason to an error that only reports that the store has stopped.
     pub(super) fn explain(&self, error: LogError) -> LogError {
         match error {
-            LogError::Stopped(_) => self
-                .group
-                .status()
-                .stopped
-                .unwrap_or(Stopped::ShutDown)
-                .into(),
+            LogError::Stopped(_) => self.access.commands.stop_reason().into(),
             error => error,
         }
     }

@@ -5,6 +5,7 @@
 //! at another member without a gap or a duplicate.
 //!
 //! - [`LogBuilder::consumer`] reads a log from any node, without storing it.
+//! - [`LogBuilder::client`] appends and works in consumer groups, without storing the log.
 //! - [`Log::consumer_group`] shares the messages between workers, which acknowledge them.
 //! - [`GroupBuilder::outputs`](crate::groups::GroupBuilder::outputs) reads the events that a custom
 //!   state machine [emits](crate::groups::ApplyContext::emit).
@@ -39,15 +40,17 @@ mod error;
 mod fetch;
 mod handle;
 mod machine;
+mod maintenance;
 mod member;
 mod outputs;
+mod service;
 mod workers;
 
 pub(crate) use admin::{ExportedLog, operator_command};
 pub use consumer_group::{ConsumerGroupBuilder, GroupConsumer};
 pub use delivery::LogDelivery;
 pub use error::LogError;
-pub use handle::{Log, LogBuilder};
+pub use handle::{Log, LogBuilder, LogClient};
 pub(crate) use member::join;
 pub use outputs::OutputConsumerBuilder;
 pub use smalti_collections::log::{Appended, ConsumerStatus, DeadLetter, LogRefusal, LogStats};

@@ -6,16 +6,16 @@ use std::sync::Arc;
 
 use smalti_base::id::{PeerId, StreamId};
 use smalti_collections::log::split_key;
+use smalti_consensus::clients::GatewayRefusal;
 use smalti_consensus::events::{
-    EventBatch, EventEpoch, EventPosition, EventRefusal, EventStart, FollowEnd, FollowStep,
-    PositionError,
+    EventBatch, EventEpoch, EventPosition, EventStart, FollowEnd, FollowStep, PositionError,
 };
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::segment::{Header, Segment};
 use smalti_messaging::streams::{ProducerInstance, ProducerPosition};
 
 use super::error::LogError;
-use crate::groups::outputs::{EventClient, Followed};
+use crate::groups::clients::{EventClient, Followed};
 use crate::groups::{
     Group, GroupBuilder, GroupCredentials, Groups, JoinError, StateMachine, Stopped,
 };
@@ -54,7 +54,7 @@ pub struct OutputConsumerBuilder<E> {
     target: Result<(Groups, Arc<str>, GroupCredentials), JoinError>,
     start: Result<EventStart, Position>,
     /// This node's events, if the builder was created by a member.
-    local: Option<Arc<EventStore>>,
+    pub(super) local: Option<Arc<EventStore>>,
     skips_undecodable: bool,
     message: PhantomData<fn() -> E>,
 }
@@ -336,11 +336,11 @@ impl OutputWorker {
         }
         let (tasks, group, member) = (self.feed.tasks(), &self.name, peer.short());
         tracing::debug!(%group, %member, ?end, "subscription to outputs ended");
-        if end == FollowEnd::Refused(EventRefusal::Unauthorized) {
+        if matches!(end, FollowEnd::Refused(refusal) if refusal.is_unauthorized()) {
             warn_limited!(tasks, %group, %member, "consumer or member lacks a valid ticket");
             let refusal = SubscriptionRefusal::Rejected;
             self.feed.emit(ConsumerEvent::Refused { peer, refusal });
-        } else if end == FollowEnd::Refused(EventRefusal::Damaged) {
+        } else if end == FollowEnd::Refused(GatewayRefusal::Damaged) {
             warn_limited!(tasks, %group, %member, "member lacks the next event; consumer retries");
         }
     }

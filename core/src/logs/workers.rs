@@ -4,29 +4,25 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use smalti_base::sync::IgnorePoison;
-use smalti_base::time::{Duration, Instant};
+use smalti_base::time::Instant;
 use smalti_collections::log::{
-    ConsumerId, LogChore, LogControl, Queue, WorkerClient, WorkerCommand, WorkerFailure,
-    WorkerReply, split_key,
+    ConsumerId, Queue, WorkerClient, WorkerCommand, WorkerFailure, WorkerReply,
 };
-use smalti_collections::sessions::Moment;
+use smalti_collections::sessions::{Moment, SessionId};
 use tokio::sync::Notify;
 
 use super::error::LogError;
 use super::machine::{LogOperation, LogReply};
-use super::member::LogMember;
-use crate::groups::{CommandError, Condition, Generation, GroupStatus, Stopped};
+use super::member::{LogAccess, execute};
+use super::service::{Availability, LogQuery, WatchedQueues};
+use crate::groups::{CommandError, Condition, Generation, GroupStatus, ReadMode, Stopped};
 use crate::runtime::{BoxFuture, Runtime};
+use crate::task::optional;
 use crate::task::timer::Timer;
-use crate::task::{optional, warn_limited};
 use crate::watch;
 
-/// The size in bytes of the messages at which a chore reads no further one.
-const CHORE_BYTES: usize = 1 << 20;
-
-/// The pause after a failed chore. It is also the longest random delay before a node copies dead
-/// letters, which keeps all nodes from sending the same copies.
-const CHORE_PAUSE: Duration = Duration::from_secs(1);
+/// The workers of a member or of a client, while there are any.
+pub(super) type WorkersSlot = Mutex<Option<Arc<NodeWorkers>>>;
 
 /// The members of a log's consumer groups on this node.
 pub(super) struct NodeWorkers {
@@ -87,7 +83,7 @@ impl WorkersState {
 /// A member of a consumer group, which the consumer shares with its deliveries. When it is dropped,
 /// the deliveries that were not completed return to the consumer group.
 pub(super) struct ConsumerGuard {
-    pub(super) log: LogMember,
+    pub(super) log: LogAccess,
     pub(super) workers: Arc<NodeWorkers>,
     pub(super) name: Arc<str>,
     pub(super) id: ConsumerId,
@@ -97,12 +93,12 @@ pub(super) struct ConsumerGuard {
 
 impl ConsumerGuard {
     /// Adds a consumer, and starts the task if it is the first one.
-    pub(super) fn new(log: LogMember, name: Arc<str>, queue: Queue) -> Self {
-        let mut slot = log.shared.workers.lock().ignore_poison();
+    pub(super) fn new(log: LogAccess, name: Arc<str>, queue: Queue) -> Self {
+        let mut slot = log.workers.lock().ignore_poison();
         let (runtime, is_first) = (log.sessions.tasks.runtime(), slot.is_none());
         let random = || u64::from_le_bytes(runtime.seed("worker sessions").as_chunks().0[0]);
         let workers = slot.get_or_insert_with(|| {
-            let (config, local) = (log.group.config().clone(), log.group.groups().local_id());
+            let (config, local) = ((*log.config).clone(), log.access.groups.local_id());
             Arc::new(NodeWorkers {
                 runtime: runtime.clone(),
                 state: Mutex::new(WorkersState {
@@ -126,8 +122,8 @@ impl ConsumerGuard {
                 log: log.clone(),
                 workers: workers.clone(),
                 command: None,
-                chores: [None, None],
-                copy_delay: CHORE_PAUSE * (random() % 1_000) as u32 / 1_000,
+                watched: (None, WatchedQueues::new()),
+                available: None,
             };
             log.sessions.tasks.spawn("consumer groups", driver.run());
         }
@@ -159,12 +155,12 @@ impl Drop for ConsumerGuard {
 type WorkResult = Result<(Generation, WorkerReply), LogError>;
 
 struct WorkersDriver {
-    log: LogMember,
+    log: LogAccess,
     workers: Arc<NodeWorkers>,
     command: Option<BoxFuture<'static, WorkResult>>,
-    /// The running admission of keys, and the running copy of dead letters.
-    chores: [Option<BoxFuture<'static, ()>>; 2],
-    copy_delay: Duration,
+    /// The session and the queues for which `available` waits.
+    watched: (Option<SessionId>, WatchedQueues),
+    available: Option<BoxFuture<'static, Result<Vec<Availability>, LogError>>>,
 }
 
 impl WorkersDriver {
@@ -172,16 +168,9 @@ impl WorkersDriver {
         let sessions = self.log.sessions.clone();
         let mut timer = Timer::new(self.workers.runtime.clone());
         let (mut is_draining, mut is_closed) = (false, false);
-        let progress = |it: &GroupStatus| {
-            (
-                it.generation,
-                it.applied,
-                it.is_online,
-                it.stopped.is_some(),
-            )
-        };
+        let progress = |it: &GroupStatus| (it.generation, it.stopped.is_some());
         loop {
-            let status = self.log.group.status();
+            let status = self.log.access.commands.status.get();
             let (seen, stopped) = (progress(&status), status.stopped.clone());
             let now = self.workers.runtime.now();
             if !is_draining && sessions.draining.is_cancelled() {
@@ -206,23 +195,16 @@ impl WorkersDriver {
                 return;
             }
             let has_progressed = move |status: &GroupStatus| progress(status) != seen;
-            let progressed =
-                (!is_closed).then(|| Condition::when(self.log.group.watched(), has_progressed));
+            let progressed = (!is_closed)
+                .then(|| Condition::when(&self.log.access.commands.status, has_progressed));
             let next_phase = if is_draining {
                 &sessions.stopping
             } else {
                 &sessions.draining
             };
-            let [admission, copy] = &mut self.chores;
-            let chore = async {
-                crate::select! {
-                    () = optional(admission.as_mut()) => 0,
-                    () = optional(copy.as_mut()) => 1,
-                }
-            };
             crate::select! {
                 result = optional(self.command.as_mut()) => self.complete(result),
-                index = chore => self.chores[index] = None,
+                result = optional(self.available.as_mut()) => self.observe(result),
                 () = optional((!is_closed).then(|| next_phase.cancelled())) => {},
                 () = self.workers.changed.notified() => {},
                 _ = optional(progressed) => {},
@@ -233,29 +215,45 @@ impl WorkersDriver {
 
     /// Starts the commands that are due, and returns the next timeout.
     fn turn(&mut self, status: &GroupStatus) -> Option<Instant> {
-        let (log, end) = (&self.log, self.log.end());
         let mut workers = self.workers.lock();
         workers.set_generation(status.generation);
-        let state = log.shared.state();
-        // The clock is read after the state, whose renewals it must not precede.
-        let now = self.workers.now();
-        if let Some(command) = workers
-            .client
-            .poll_command(now, (&state, end), status.is_online)
-        {
+        let (log, now) = (&self.log, self.workers.now());
+        if let Some(command) = workers.client.poll_command(now) {
             self.command = Some(Box::pin(work(log.clone(), command)));
         }
-        if self.chores[0].is_none() {
-            let mut starved = workers.client.starved(&state, end);
-            let chore = starved.find_map(|name| Some((name.clone(), state.admission(name)?)));
-            self.chores[0] = chore.map(|chore| admit(log.clone(), self.workers.clone(), chore));
+        // Claiming is a write, so the workers first wait until a replica shows messages.
+        let watched = (workers.client.session(), workers.client.watched());
+        if watched != self.watched {
+            let query = LogQuery::Available(watched.0, watched.1.clone());
+            self.available = (!watched.1.is_empty()).then(|| log.query(ReadMode::Wait, &query));
+            self.watched = watched;
         }
-        if self.chores[1].is_none() && status.is_online && state.uncopied().is_some() {
-            self.chores[1] = Some(copy_dead_letters(log.clone(), self.copy_delay));
-        }
-        drop(state);
         workers.wake_consumers();
         workers.client.poll_timeout(now.monotonic)
+    }
+
+    fn observe(&mut self, result: Result<Vec<Availability>, LogError>) {
+        self.available = None;
+        let (client, watched) = (
+            &mut self.workers.lock().client,
+            std::mem::take(&mut self.watched.1),
+        );
+        let failed = |error: &LogError| {
+            Vec::from_iter(watched.into_keys().map(|it| (it, Err(error.clone()))))
+        };
+        let found = |all: Vec<Availability>| {
+            let explain = |error| self.log.explain(LogError::from(error));
+            Vec::from_iter(
+                all.into_iter()
+                    .map(|(queue, it)| (queue, it.map_err(explain))),
+            )
+        };
+        for (queue, available) in result.map_or_else(|error| failed(&error), found) {
+            match available {
+                Ok(available) => client.observe(queue, available),
+                Err(error) => client.fail(&queue.0, &WorkerFailure::Driver(error)),
+            }
+        }
     }
 
     fn complete(&mut self, result: WorkResult) {
@@ -272,7 +270,7 @@ impl WorkersDriver {
 
     /// Returns whether the task may end. A later consumer then starts another one.
     fn has_finished(&self) -> bool {
-        let mut slot = self.log.shared.workers.lock().ignore_poison();
+        let mut slot = self.log.workers.lock().ignore_poison();
         slot.take_if(|_| self.workers.lock().client.is_finished())
             .is_some()
     }
@@ -290,100 +288,10 @@ impl Drop for WorkersDriver {
     }
 }
 
-async fn work(log: LogMember, command: WorkerCommand) -> WorkResult {
-    let executed = log.execute(LogOperation::Work(command)).await?;
+async fn work(log: LogAccess, command: WorkerCommand) -> WorkResult {
+    let executed = execute(&log.access.commands, LogOperation::Work(command)).await?;
     match executed.output {
         LogReply::Worked(reply) => Ok((executed.version.generation, reply)),
         _ => Err(CommandError::<()>::OutputLost.into()),
     }
-}
-
-async fn sleep(log: &LogMember, duration: Duration) {
-    let runtime = log.sessions.tasks.runtime();
-    runtime
-        .sleep_until(runtime.now() + duration, "chore of a log")
-        .await;
-}
-
-/// Provides the keys of a backlog. A failure is reported to the waiting consumers.
-fn admit(
-    log: LogMember,
-    workers: Arc<NodeWorkers>,
-    (name, chore): (Arc<str>, LogChore),
-) -> BoxFuture<'static, ()> {
-    Box::pin(async move {
-        if let Err(error) = run_chore(&log, &name, chore).await {
-            let failure = WorkerFailure::Driver(log.explain(error));
-            workers.update(|state, _| state.client.fail(&name, &failure));
-            sleep(&log, CHORE_PAUSE).await;
-        }
-    })
-}
-
-/// Copies dead letters into the replicated state, unless another node does so within `delay`.
-fn copy_dead_letters(log: LogMember, delay: Duration) -> BoxFuture<'static, ()> {
-    Box::pin(async move {
-        sleep(&log, delay).await;
-        let next = || {
-            let state = log.shared.state();
-            state.uncopied().map(|(name, it)| (name.to_owned(), it))
-        };
-        while let Some((consumer_group, chore)) = next() {
-            let (tasks, name) = (&log.sessions.tasks, log.group.name());
-            warn_limited!(tasks, log = %name, ?consumer_group, "messages became dead letters");
-            if let Err(error) = run_chore(&log, &consumer_group, chore).await {
-                warn_limited!(tasks, log = %name, %error, "failed to copy a dead letter; retrying");
-                return sleep(&log, 10 * CHORE_PAUSE).await;
-            }
-        }
-    })
-}
-
-/// Reads the first messages of a chore, and submits them. Fails if none can be read.
-async fn run_chore(log: &LogMember, name: &str, chore: LogChore) -> Result<(), LogError> {
-    let (mut fetcher, mut len) = (log.fetcher(), 0);
-    let generation = log.group.status().generation;
-    let control = match chore {
-        LogChore::Admit(offsets) => {
-            let mut keys = Vec::new();
-            for offset in offsets.clone() {
-                match fetcher.fetch_stored(offset).await {
-                    Ok(stored) => {
-                        len += stored.event.len();
-                        keys.push(split_key(&stored.event).0);
-                    }
-                    // The claim that reaches this message reports it as missed.
-                    Err(LogError::NotRetained { .. }) => keys.push(None),
-                    Err(error) if keys.is_empty() => return Err(error),
-                    Err(_) => break,
-                }
-                if len >= CHORE_BYTES {
-                    break;
-                }
-            }
-            LogControl::Admit(offsets.start, keys)
-        }
-        LogChore::Store(offsets) => {
-            let (mut copies, mut failure) = (Vec::new(), None);
-            for offset in offsets {
-                match fetcher.fetch_stored(offset).await {
-                    Ok(stored) if len > 0 && len + stored.event.len() > CHORE_BYTES => break,
-                    Ok(stored) => {
-                        len += stored.event.len();
-                        copies.push((offset, stored));
-                    }
-                    Err(error) => failure = Some(error),
-                }
-            }
-            if let Some(error) = failure.filter(|_| copies.is_empty()) {
-                return Err(error);
-            }
-            LogControl::Store(copies)
-        }
-    };
-    // In another generation, the offsets may denote other messages.
-    if log.group.status().generation == generation {
-        log.control(name, control).await?;
-    }
-    Ok(())
 }

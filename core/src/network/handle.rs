@@ -16,7 +16,6 @@ use crate::admin::inspection;
 use crate::admin::inspection::Inspection;
 use crate::admin::metrics::Metrics;
 use crate::admin::protocol::{OperationError, VerifiedMember};
-use crate::admin::reads::JsonReader;
 use crate::connections::{Connections, LinkError, PeerPath};
 use crate::discovery::Discovery;
 use crate::discovery::known_peers::KnownPeers;
@@ -513,54 +512,6 @@ impl Network {
     ) -> Result<(), OperationError> {
         let client = self.admin_client(peer, group.into());
         client.restore(backup, &mut progress).await
-    }
-
-    /// Reads a collection from `peer` as JSON, without joining its group or knowing its types.
-    ///
-    /// The reader receives the peer's current contents. If `watch` is set, it then receives every
-    /// change. The read is local to the peer, so it is not linearizable.
-    ///
-    /// This node needs the same credentials as any reader: the group key and the group's tickets.
-    /// The write key is not required, and operator rights do not replace these credentials. The
-    /// peer must prove that it could write to the collection. [`inspect`](Self::inspect) returns
-    /// the groups of a peer.
-    ///
-    /// # Errors
-    /// Returns [`OperationError::Refused`] if a credential is missing, the group is not a
-    /// collection or the peer lacks the write key. Returns [`OperationError::Unauthenticated`] if
-    /// the peer's proof is invalid, and [`OperationError::Link`] if the connection fails or the
-    /// peer does not answer within 10 s.
-    ///
-    /// # Cancel safety
-    /// This method is cancel safe.
-    ///
-    /// # Examples
-    /// ```
-    /// use smalti::collections::JsonEvent;
-    /// use smalti::groups::{GroupCredentials, OperationError};
-    /// use smalti::{Network, PeerId};
-    ///
-    /// async fn dump(
-    ///     node: &Network,
-    ///     peer: PeerId,
-    ///     collection: GroupCredentials,
-    /// ) -> Result<(), OperationError> {
-    ///     let mut reader = node.read_json(peer, collection, false).await?;
-    ///     while let Some(event) = reader.recv().await? {
-    ///         if let JsonEvent::Change(entry) = event {
-    ///             println!("{:?} = {:?}", entry.key, entry.value);
-    ///         }
-    ///     }
-    ///     Ok(())
-    /// }
-    /// ```
-    pub async fn read_json(
-        &self,
-        peer: PeerId,
-        collection: impl Into<GroupCredentials>,
-        watch: bool,
-    ) -> Result<JsonReader, OperationError> {
-        self.admin_client(peer, collection.into()).read(watch).await
     }
 
     fn admin_client(&self, peer: PeerId, credentials: GroupCredentials) -> AdminClient<'_> {

@@ -351,7 +351,7 @@ impl GroupHost {
     async fn join(&self, id: StoreId) -> Result<(), JoinError> {
         let (group, config) = (self.builder(id)?, &self.config);
         match self.contents {
-            HostedType::Collection(collection) => collection.host(group, config).await,
+            HostedType::Collection(collection) => collection.host((id, group), config).await,
             HostedType::Log(retention) => {
                 let joined = crate::logs::join(&self.groups, group, config, retention);
                 joined.await.map(drop)

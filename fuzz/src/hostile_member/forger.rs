@@ -366,6 +366,7 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
                     boot: self.number(1),
                     id: self.number(0),
                 },
+                is_client: false,
             }),
             3..=5 => Payload::Commands(self.batch()),
             6 if self.chance(2) => Payload::Confirmed,
@@ -539,6 +540,7 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
                     .get(&self.from)
                     .copied()
                     .map_or(Run::default(), |header| header.1),
+                is_client: false,
             },
             Sequence(edge),
             position.index,
@@ -732,6 +734,7 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
                 batches: (0..self.script.below(4)).map(|_| self.batch()).collect(),
             },
             12 => Message::OpenSession {
+                client: (self.script.below(4) == 0).then(|| PeerId::from_bytes([7; 32])),
                 run: Run {
                     boot: self.number(2),
                     id: self.number(1),

@@ -10,6 +10,7 @@ use smalti::SecretKey;
 use smalti::discovery::BootstrapPeer;
 use smalti::groups::Cursor;
 
+use crate::data::write::WriteArguments;
 use crate::data::{CollectionArguments, TapArguments};
 use crate::group::{Action, CredentialArguments, WriteKeyArguments};
 use crate::log::LogCommand;
@@ -69,6 +70,9 @@ impl Arguments {
             Command::Secret(flags) => (1, *flags),
             Command::Inspect(inspect) => (1, inspect.observer.common.logging),
             Command::Get(read) | Command::Watch(read) => (1, read.observer.common.logging),
+            Command::Put { arguments, .. }
+            | Command::Remove { arguments, .. }
+            | Command::Append { arguments, .. } => (1, arguments.observer.common.logging),
             Command::Tap(tap) => (1, tap.observer.common.logging),
             Command::Dashboard(dashboard) => (1, dashboard.observer.common.logging),
             Command::Group { command } => (1, command.arguments().observer.common.logging),
@@ -123,20 +127,72 @@ pub(crate) enum Command {
     Inspect(InspectArguments),
     /// Print the contents of a collection as JSON lines
     ///
-    /// The command reads from one member and does not join the group. It requires the credentials
-    /// of a reader: the collection's secret and tickets, if any.
+    /// The command is a client, which does not join the group and fetches only the requested key.
+    /// The read is linearizable. It requires the collection's secret and tickets, if any.
     ///
     /// Example: smalti get prices bread -n market -b "$NODE"
     #[command(after_long_help = EXIT_CODES)]
     Get(CollectionArguments),
     /// Print a collection and then its changes as JSON lines
     ///
-    /// The command requires the same credentials as `smalti get`. It runs until Ctrl-C, and fails
-    /// if the member that it reads from is lost or a ticket expires.
+    /// The command requires the same credentials as `smalti get`. It runs until Ctrl-C, and
+    /// continues at another member after a failure. It fails after 10 s without any member.
     ///
     /// Example: smalti watch prices -n market -b "$NODE"
     #[command(after_long_help = EXIT_CODES)]
     Watch(CollectionArguments),
+    /// Set a key of a map, an item of a set, or a cell
+    ///
+    /// Keys and values are JSON, or plain strings. A member rejects the write unless its types can
+    /// decode them. The command requires the credentials of `smalti get`, and the write key if the
+    /// collection has one.
+    ///
+    /// Example: smalti put prices bread 310 -n market -b "$NODE"
+    #[command(after_long_help = EXIT_CODES, allow_negative_numbers = true)]
+    Put {
+        #[command(flatten)]
+        arguments: WriteArguments,
+
+        /// The key of a map, the item of a set, or the value of a cell
+        #[arg(value_name = "KEY")]
+        first: String,
+
+        /// The value, if the collection is a map
+        #[arg(value_name = "VALUE")]
+        second: Option<String>,
+    },
+    /// Remove a key of a map, an item of a set, or a cell's value
+    ///
+    /// The command requires the same credentials as `smalti put`. It succeeds even if the key is
+    /// absent, and prints whether it has removed anything.
+    ///
+    /// Example: smalti remove prices bread -n market -b "$NODE"
+    #[command(after_long_help = EXIT_CODES, allow_negative_numbers = true)]
+    Remove {
+        #[command(flatten)]
+        arguments: WriteArguments,
+
+        /// The key or the item, as JSON or as a plain string
+        key: Option<String>,
+    },
+    /// Append a message to a log, and print its offset
+    ///
+    /// Members do not know the type of a log's messages, so they cannot check the message. A
+    /// consumer stops at a message that it cannot decode.
+    ///
+    /// Example: smalti append orders '{"item":"bread"}' -n market -b "$NODE"
+    #[command(after_long_help = EXIT_CODES, allow_negative_numbers = true)]
+    Append {
+        #[command(flatten)]
+        arguments: WriteArguments,
+
+        /// The message as JSON; any other text is a string
+        message: String,
+
+        /// Order the message after the earlier ones with this key in consumer groups
+        #[arg(long, env = "SMALTI_MESSAGE_KEY", value_name = "KEY")]
+        message_key: Option<String>,
+    },
     /// Print the messages of a stream as JSON lines
     ///
     /// The command is an ordinary consumer. It needs the stream's tickets, counts as a subscriber,

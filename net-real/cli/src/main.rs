@@ -45,6 +45,23 @@ fn main() -> ExitCode {
         Command::Log { command } => exit_code_of_check(runtime.block_on(command.run())),
         Command::Get(arguments) => exit_code_of_check(runtime.block_on(data::get(arguments))),
         Command::Watch(arguments) => exit_code_of_check(runtime.block_on(data::watch(arguments))),
+        Command::Put {
+            arguments,
+            first,
+            second,
+        } => exit_code_of_check(runtime.block_on(data::write::put(arguments, first, second))),
+        Command::Remove { arguments, key } => {
+            exit_code_of_check(runtime.block_on(data::write::remove(arguments, key)))
+        }
+        Command::Append {
+            arguments,
+            message,
+            message_key,
+        } => exit_code_of_check(runtime.block_on(data::write::append(
+            arguments,
+            message,
+            message_key,
+        ))),
         Command::Tap(arguments) => exit_code_of_check(runtime.block_on(data::tap(arguments))),
         Command::Completions { shell } => exit_code(completions(shell)),
         Command::Id(arguments) => exit_code(id::run(&arguments)),

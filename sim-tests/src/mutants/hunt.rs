@@ -174,6 +174,13 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::DowntimeCountedTwice
         | Mutant::HandshakeNotSampled
         | Mutant::StoppedRelayUsed
+        | Mutant::ForeignSessionAccepted
+        | Mutant::ReadOnlyClientWrites
+        | Mutant::LaggingGatewayServes
+        | Mutant::ClientEvictsMember
+        | Mutant::SessionOutlivesGeneration
+        | Mutant::InvalidCommandForwarded
+        | Mutant::UpdatesNeverYield
         | Mutant::QueueTimeoutRetried
         // The sans-IO campaigns have no bootstrap peers, readers or members with other options.
         | Mutant::DifferencesIgnored

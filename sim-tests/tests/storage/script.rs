@@ -195,6 +195,7 @@ impl ChangeGenerator {
                     boot: self.rng.random(),
                     id: self.rng.random(),
                 },
+                is_client: false,
             }),
             _ => {
                 let mut commands = CommandsBuilder::default();

@@ -35,6 +35,12 @@ pub trait Contents: Any + Send + Sync {
         last_complete: &mut Option<Arc<dyn Contents>>,
     ) -> Result<Response, ElementDecodeError>;
 
+    /// Decodes the operations of a command without applying them.
+    ///
+    /// # Errors
+    /// Fails if the operations cannot be decoded.
+    fn check(&self, from: &mut Decoder<'_>) -> Result<(), ElementDecodeError>;
+
     /// Returns the number of elements, or zero for a kind that is never large.
     fn item_count(&self) -> usize;
 
@@ -137,7 +143,7 @@ impl<K: ContentsKind> Contents for K {
         {
             return Err(ElementDecodeError::Malformed("the command is incomplete"));
         }
-        if from.has_undecodable {
+        if from.undecodable.is_some() {
             last_complete.get_or_insert_with(|| self.copy());
         }
         // A single operation changes nothing if it fails or finds a mismatch. A longer batch needs
@@ -162,6 +168,13 @@ impl<K: ContentsKind> Contents for K {
             outcome,
             mismatches,
         })
+    }
+
+    fn check(&self, from: &mut Decoder<'_>) -> Result<(), ElementDecodeError> {
+        while !from.rest.is_empty() {
+            K::Operation::decode(from, self.types().0)?;
+        }
+        Ok(())
     }
 
     fn item_count(&self) -> usize {

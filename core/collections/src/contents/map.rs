@@ -17,7 +17,7 @@ use crate::command::OperationFailure;
 use crate::element::{AnyKey, KeyType};
 use crate::history::ChangeCollector;
 use crate::value::{AnyValue, ExpectedValue, ValueType};
-use crate::{MapChange, Reply};
+use crate::{KeyRange, MapChange, Reply};
 
 /// The maximum number of keys that expire at one log entry, so that many simultaneous deadlines
 /// neither delay commands nor overflow the history.
@@ -101,10 +101,9 @@ impl Map {
             .all(|key| other.entries.contains_key(key))
     }
 
-    /// Returns the changes that turn an empty collection into this one.
-    pub(crate) fn as_changes(&self) -> impl Iterator<Item = AnyChange> {
-        let entries = self.entries.iter();
-        entries.map(|(key, value)| {
+    /// Returns the changes that insert the entries in `keys`, which must not end before it starts.
+    pub(crate) fn as_changes(&self, keys: KeyRange) -> impl Iterator<Item = AnyChange> {
+        self.entries.range::<_, AnyKey>(keys).map(|(key, value)| {
             self.shape
                 .change(MapChange::Inserted(key.clone(), value.clone()))
         })
@@ -186,7 +185,7 @@ impl Map {
         &mut self,
         key: AnyKey,
         expected: Option<&ExpectedValue>,
-        new: Option<AnyValue>,
+        (new, expiry): (Option<AnyValue>, Option<KeyExpiry>),
         caller: &mut CommandCaller<'_>,
         changes: &mut MapChanges,
     ) -> Result<Option<AnyValue>, Option<AnyValue>> {
@@ -195,7 +194,7 @@ impl Map {
             return Err(present.cloned());
         }
         Ok(match new {
-            Some(new) => self.insert(key, new, None, changes),
+            Some(new) => self.insert(key, new, expiry, changes),
             None => self.remove(key, changes),
         })
     }
@@ -223,6 +222,8 @@ pub enum MapOperation {
         /// The new value, or `None` to remove the key.
         new: Option<AnyValue>,
     },
+    /// Like `CompareExchange`, but a key that is present keeps its TTL.
+    Update(AnyKey, Option<ExpectedValue>, Option<AnyValue>),
     /// Removes a key.
     Remove(AnyKey),
     /// Removes keys.
@@ -249,6 +250,7 @@ impl Encode for MapOperation {
         to.count_removal(matches!(
             self,
             Self::CompareExchange { new: None, .. }
+                | Self::Update(_, _, None)
                 | Self::Remove(_)
                 | Self::RemoveMany(_)
                 | Self::Clear
@@ -272,6 +274,10 @@ impl Encode for MapOperation {
             Self::InsertWithTtl(key, value, ttl) => (7_u32, key, value, ttl).encode(to),
             Self::InsertIfAbsent(key, value, ttl) => (8_u32, key, value, ttl).encode(to),
             Self::SetTtl(key, ttl) => (9_u32, key, ttl).encode(to),
+            Self::Update(key, expected, new) => {
+                ExpectedValue::register(expected.as_ref(), Some(key), to)?;
+                (10_u32, key, expected.is_some(), new).encode(to)
+            }
         }
     }
 }
@@ -301,6 +307,7 @@ impl Decode for MapOperation {
             7 => Self::InsertWithTtl(field(from, key)?, field(from, value)?, field(from, ())?),
             8 => Self::InsertIfAbsent(field(from, key)?, field(from, value)?, field(from, ())?),
             9 => Self::SetTtl(field(from, key)?, field(from, ())?),
+            10 => Self::Update(field(from, key)?, field(from, ())?, field(from, value)?),
             _ => return Err(unknown_variant()),
         };
         shape
@@ -367,8 +374,13 @@ impl ContentsKind for Map {
             }
             MapOperation::CompareExchange { key, expected, new } => {
                 let expected = expected.as_ref();
-                let exchanged = self.compare_exchange(key, expected, new, caller, changes);
+                let exchanged = self.compare_exchange(key, expected, (new, None), caller, changes);
                 encoded(&exchanged)
+            }
+            MapOperation::Update(key, expected, new) => {
+                let new = (new, self.deadlines.get(&key));
+                let exchanged = self.compare_exchange(key, expected.as_ref(), new, caller, changes);
+                encoded(&exchanged.map(drop))
             }
             MapOperation::Remove(key) => encoded(&self.remove(key, changes)),
             MapOperation::RemoveMany(keys) => {

@@ -36,7 +36,7 @@ impl MapShape {
     }
 
     /// Converts a change of the map into a change of the collection.
-    pub(super) fn change(self, change: MapChange<AnyKey, AnyValue>) -> AnyChange {
+    pub(crate) fn change(self, change: MapChange<AnyKey, AnyValue>) -> AnyChange {
         match (self, change) {
             (Self::Map, change) => AnyChange::Map(change),
             (Self::Set, MapChange::Inserted(item, _)) => AnyChange::Set(SetChange::Inserted(item)),

@@ -8,10 +8,8 @@ use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
-use super::table::{
-    ClaimId, Header, LeaseOperation, LeaseRequest, LeaseTable, Update, UpdateReply,
-};
-use crate::sessions::{Moment, SessionKeeper};
+use super::table::{ClaimId, Header, LeaseOperation, LeaseRequest, Update, UpdateReply};
+use crate::sessions::{Moment, SessionId, SessionKeeper};
 
 /// The maximum size of the requests in one command, in bytes, unless there is only one.
 pub(super) const REQUEST_BYTES_MAX: usize = 256 << 10;
@@ -45,13 +43,10 @@ pub enum Event {
 }
 
 /// The command that is being executed.
-enum InFlight {
-    Update {
-        sent: Moment,
-        header: Header,
-        requests: Vec<ClaimId>,
-    },
-    Expire,
+struct InFlight {
+    sent: Moment,
+    header: Header,
+    requests: Vec<ClaimId>,
 }
 
 /// A request and its encoded size.
@@ -157,9 +152,16 @@ impl Client {
         self.events.pop_front()
     }
 
-    /// Reads the local replica of the table. Call this whenever the table changes or a timer fires.
-    pub fn observe(&mut self, now: Moment, table: &LeaseTable) {
-        self.session.observe(now.monotonic, table.sessions.iter());
+    /// Returns the session and the claims that wait for a grant, if there are any.
+    #[must_use]
+    pub fn waiting(&self) -> Option<(SessionId, Vec<ClaimId>)> {
+        let session = self.session.current.filter(|_| !self.waiting.is_empty())?;
+        Some((session, self.waiting.keys().copied().collect()))
+    }
+
+    /// Takes the grants that a replica of the table has shown. `granted` returns the token of a
+    /// claim that holds its key. Call this whenever there are new grants or a timer fires.
+    pub fn observe(&mut self, now: Moment, granted: impl Fn(SessionId, ClaimId) -> Option<u64>) {
         if self.has_lapsed(now) {
             self.lose_leases();
         } else if let Some(session) = self.session.current {
@@ -167,7 +169,7 @@ impl Client {
             // this client releases it or the session expires, and a lapsed session was handled
             // above.
             self.waiting.retain(|id, _| {
-                let token = table.granted(session, *id);
+                let token = granted(session, *id);
                 self.events
                     .extend(token.map(|token| Event::Granted(*id, token)));
                 self.held.extend(token.map(|_| *id));
@@ -177,22 +179,13 @@ impl Client {
     }
 
     /// Returns the next command, whose result must be passed to [`completed`](Self::completed).
-    pub fn poll_command(&mut self, now: Moment, is_leader: bool) -> Option<LeaseOperation> {
+    pub fn poll_command(&mut self, now: Moment) -> Option<LeaseOperation> {
         if self.in_flight.is_some() || self.is_finished() {
             return None;
         }
         let must_close = self.is_closed && self.session.current.is_some();
         let is_urgent = self.session.must_renew(now) || must_close;
         let may_update = self.session.may_update(now.monotonic);
-        // Send expiries before ordinary requests. Otherwise, a busy node would never expire a
-        // session.
-        if !(is_urgent && may_update) {
-            let due = self.session.take_expired(now.monotonic, is_leader);
-            if !due.is_empty() {
-                self.in_flight = Some(InFlight::Expire);
-                return Some(LeaseOperation::Expire(due));
-            }
-        }
         let has_work = is_urgent || !self.unsent.is_empty() || !self.releases.is_empty();
         (has_work && may_update).then(|| LeaseOperation::Update(self.next_update(now)))
     }
@@ -208,7 +201,7 @@ impl Client {
     /// Handles the reply to the command in flight. `None` means that the command has failed, and
     /// may or may not have been applied.
     pub fn completed(&mut self, now: Moment, reply: Option<UpdateReply>) {
-        let Some(InFlight::Update {
+        let Some(InFlight {
             sent,
             header,
             requests,
@@ -316,7 +309,7 @@ impl Client {
             requests.push(sized.0.clone());
             self.waiting.insert(id, sized);
         }
-        self.in_flight = Some(InFlight::Update {
+        self.in_flight = Some(InFlight {
             sent: now,
             header: header.clone(),
             requests: requests.iter().map(|it| it.id).collect(),

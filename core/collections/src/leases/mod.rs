@@ -5,8 +5,8 @@
 //! renews its session instead of each key, and the expiry of a session removes all its claims. A
 //! renewal or an expiry therefore has a constant size.
 //!
-//! Each node runs a [`Client`], which submits the node's requests, renews its session, decides when
-//! the node's leases are lost, and expires the sessions of other nodes.
+//! Each node runs a [`Client`], which submits the node's requests, renews its session and decides
+//! when the node's leases are lost. The writers of the group expire sessions.
 //!
 //! # Safety argument
 //! A client considers its leases valid until one TTL after it *sent* its last successful renewal.

@@ -8,11 +8,12 @@ use serde::{Deserialize, Serialize};
 use smalti_base::Mutant;
 use smalti_base::id::PeerId;
 use smalti_base::mutant;
+use smalti_base::time::Instant;
 
 use crate::contents::Probe;
 use crate::element::{AnyKey, KeyType};
 use crate::history::ChangeCollector;
-use crate::sessions::{Renewal, Session, SessionId};
+use crate::sessions::{Renewal, Session, SessionExpiry, SessionId};
 use crate::value::{AnyValue, ValueType};
 use crate::{AnyChange, QueueChange};
 
@@ -135,9 +136,15 @@ impl LeaseTable {
     }
 
     /// Returns the token of a claim if the claim holds its key.
-    pub(super) fn granted(&self, session: SessionId, claim: ClaimId) -> Option<u64> {
+    #[must_use]
+    pub fn granted(&self, session: SessionId, claim: ClaimId) -> Option<u64> {
         let (key, token) = self.sessions.get(&session)?.claims.get(&claim)?;
         (self.queues.get(key)?.front()?.token == *token).then_some(*token)
+    }
+
+    /// Passes the sessions to `expiry`.
+    pub fn observe(&self, now: Instant, expiry: &mut SessionExpiry) {
+        expiry.observe(now, self.sessions.iter());
     }
 
     /// Returns the changes that describe the current holders.
@@ -145,7 +152,7 @@ impl LeaseTable {
         self.queues.keys().map(|key| self.describe(key))
     }
 
-    fn describe(&self, key: &AnyKey) -> AnyChange {
+    pub(crate) fn describe(&self, key: &AnyKey) -> AnyChange {
         let held = self.queues.get(key).and_then(|queue| {
             let claim = queue.front()?;
             let session = self.sessions.get(&claim.session)?;

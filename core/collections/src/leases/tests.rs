@@ -8,6 +8,7 @@ use super::client::REQUEST_BYTES_MAX;
 use super::*;
 use crate::element::KeyType;
 use crate::history::ChangeCollector;
+use crate::sessions::SessionExpiry;
 use crate::value::ValueType;
 use crate::{AnyChange, AnyKey, AnyValue};
 
@@ -16,6 +17,7 @@ const TTL: Duration = Duration::from_secs(12);
 struct Cluster {
     table: LeaseTable,
     clients: Vec<Client>,
+    expiry: [SessionExpiry; 3],
     now: Moment,
 }
 
@@ -36,6 +38,7 @@ impl Cluster {
         Self {
             table,
             clients: (0..3).map(client).collect(),
+            expiry: Default::default(),
             now: Moment::default(),
         }
     }
@@ -57,9 +60,21 @@ impl Cluster {
         self.clients[node].acquire(request, len);
     }
 
+    fn observe(&mut self, node: usize) {
+        self.table
+            .observe(self.now.monotonic, &mut self.expiry[node]);
+        self.clients[node].observe(self.now, |session, claim| {
+            self.table.granted(session, claim)
+        });
+    }
+
+    /// Returns the next update of a node, or else the sessions that it expires.
     fn command(&mut self, node: usize) -> Option<LeaseOperation> {
-        self.clients[node].observe(self.now, &self.table);
-        self.clients[node].poll_command(self.now, true)
+        self.observe(node);
+        self.clients[node].poll_command(self.now).or_else(|| {
+            let expired = self.expiry[node].take_expired(self.now.monotonic, true);
+            (!expired.is_empty()).then_some(LeaseOperation::Expire(expired))
+        })
     }
 
     fn apply(&mut self, operation: LeaseOperation) -> UpdateReply {
@@ -70,7 +85,7 @@ impl Cluster {
     }
 
     fn events(&mut self, node: usize) -> Vec<Event> {
-        self.clients[node].observe(self.now, &self.table);
+        self.observe(node);
         std::iter::from_fn(|| self.clients[node].poll_event()).collect()
     }
 

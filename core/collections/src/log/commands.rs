@@ -124,6 +124,14 @@ pub(super) enum WorkerOperation {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerCommand(pub(super) WorkerOperation);
 
+impl WorkerCommand {
+    /// Creates the command that removes sessions, unless they have had a later update.
+    #[must_use]
+    pub const fn expire(sessions: Vec<(SessionId, u64)>) -> Self {
+        Self(WorkerOperation::Expire(sessions))
+    }
+}
+
 /// The result of one request for messages.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Grant {

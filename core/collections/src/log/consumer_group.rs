@@ -63,7 +63,7 @@ pub struct ConsumerStatus {
 ///     format!("offset {} has failed {} times", letter.offset, letter.attempts)
 /// }
 /// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct DeadLetter {
     /// The offset of the message.

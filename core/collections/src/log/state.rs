@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 use smalti_base::mutant;
-use smalti_base::time::Duration;
+use smalti_base::time::{Duration, Instant};
 use smalti_consensus::{ApplyContext, Config};
 
 use super::commands::{
@@ -18,7 +18,7 @@ use super::consumer_group::{
 };
 use super::keys::{MessageKey, split_key};
 use super::producers::{Appended, ProducerProgress, ProducerSequence};
-use crate::sessions::{Renewal, Session, SessionId};
+use crate::sessions::{Renewal, Session, SessionExpiry, SessionId};
 
 /// The total size of the copied dead letters in bytes at which no further one is copied.
 const COPIES_LEN_MAX: usize = 64 << 20;
@@ -396,6 +396,13 @@ impl LogState {
 
     // ---- Reading ----
 
+    /// Passes the sessions to `expiry`, and returns whether there are any. No node can renew its
+    /// session without a quorum, so the time in which the replica is not online does not count.
+    pub fn observe(&self, now: Instant, is_online: bool, expiry: &mut SessionExpiry) -> bool {
+        expiry.observe(now, self.sessions.iter().filter(|_| is_online));
+        !self.sessions.is_empty()
+    }
+
     /// Returns the next sequence number of `producer`.
     #[must_use]
     pub fn next_sequence(&self, producer: &str) -> u64 {
@@ -446,7 +453,8 @@ impl LogState {
 
     /// Returns the number of messages that `session` can claim, or `None` if the consumer group
     /// does not exist.
-    pub(super) fn available(
+    #[must_use]
+    pub fn available(
         &self,
         (name, queue): (&str, Queue),
         session: Option<SessionId>,

@@ -8,7 +8,7 @@ use smalti_base::{Mutant, MutantTest, assert_noticed};
 use smalti_consensus::{ApplyContext, COMMAND_LEN_MAX, Config, Effects, Index, Retention, Term};
 
 use super::*;
-use crate::sessions::Moment;
+use crate::sessions::{Moment, SessionExpiry};
 
 const GROUP: &str = "workers";
 const SECOND: Duration = Duration::from_secs(1);
@@ -23,6 +23,7 @@ struct TestLog {
     state: LogState,
     effects: Effects,
     nodes: Vec<WorkerClient<()>>,
+    expiry: SessionExpiry,
     now: Instant,
     events: Vec<Bytes>,
 }
@@ -43,6 +44,7 @@ impl TestLog {
         };
         let mut log = Self {
             nodes: (0..3).map(node).collect(),
+            expiry: SessionExpiry::default(),
             config,
             state: LogState::default(),
             effects: Effects::default(),
@@ -94,7 +96,12 @@ impl TestLog {
     /// Applies the next command of `node`, and returns its reply.
     fn apply_next(&mut self, node: usize) -> Option<WorkerReply> {
         let (now, end) = (self.moment(), self.events.len() as u64);
-        let command = self.nodes[node].poll_command(now, (&self.state, end), true)?;
+        let client = &mut self.nodes[node];
+        for (group, queue) in client.watched().into_keys() {
+            let available = self.state.available((&group, queue), client.session(), end);
+            client.observe((group, queue), available);
+        }
+        let command = client.poll_command(now)?;
         Some(
             self.state
                 .work(&self.config, command, context(&self.effects)),
@@ -107,6 +114,10 @@ impl TestLog {
                 self.nodes[node].completed(self.now, Ok(reply));
             }
         }
+        self.state.observe(self.now, true, &mut self.expiry);
+        let expired = WorkerCommand::expire(self.expiry.take_expired(self.now, true));
+        self.state
+            .work(&self.config, expired, context(&self.effects));
     }
 
     fn run(&mut self, duration: Duration) {

@@ -17,10 +17,9 @@ use super::commands::{
     ClaimRequest, Claimed, ConsumerId, Grant, Queue, Release, UpdateId, WorkerCommand,
     WorkerOperation, WorkerReply,
 };
-use super::state::LogState;
-use crate::sessions::{Moment, Renewal, SessionKeeper};
+use crate::sessions::{Moment, Renewal, SessionId, SessionKeeper};
 
-/// The TTL of a session. Other nodes expire the session of a crashed node after 12.5 s.
+/// The TTL of a session. The members expire the session of a crashed node after 12.5 s.
 const SESSION_TTL: Duration = Duration::from_secs(10);
 
 /// The time for which a consumer keeps its messages after the application has stopped waiting.
@@ -122,9 +121,10 @@ pub struct WorkerClient<E> {
     /// The source of consumer ids and of positions in the line.
     counter: u64,
     releases: Vec<Release>,
+    /// What a replica has [shown](super::LogState::available) since the last command.
+    available: BTreeMap<(Arc<str>, Queue), Option<u64>>,
     /// The update in flight, with the time at which it was sent.
     in_flight: Option<(Moment, Renewal, Vec<Release>, Vec<ClaimRequest>)>,
-    is_expiring: bool,
     /// The error for all further requests, once the node has begun to shut down.
     stopping: Option<E>,
     is_closed: bool,
@@ -142,8 +142,8 @@ impl<E: Clone> WorkerClient<E> {
             consumers: BTreeMap::new(),
             counter: 0,
             releases: Vec::new(),
+            available: BTreeMap::new(),
             in_flight: None,
-            is_expiring: false,
             stopping: None,
             is_closed: false,
             woken: Vec::new(),
@@ -343,19 +343,34 @@ impl<E: Clone> WorkerClient<E> {
         std::mem::take(&mut self.woken)
     }
 
-    /// Returns the consumer groups that have a consumer which waits for new messages.
-    pub fn starved<'a>(
-        &'a self,
-        state: &'a LogState,
-        end: u64,
-    ) -> impl Iterator<Item = &'a Arc<str>> {
-        let waiting = self.consumers.values().filter(|it| it.is_waiting());
-        let waiting = waiting.filter(|it| it.queue == Queue::Messages);
-        let is_starved = move |it: &&LocalConsumer<E>| {
-            let available = state.available((&it.group, it.queue), self.session.current, end);
-            available == Some(0) || it.failures.0 > 0
-        };
-        waiting.filter(is_starved).map(|it| &it.group)
+    /// Returns the node's session, if it has one.
+    #[must_use]
+    pub const fn session(&self) -> Option<SessionId> {
+        self.session.current
+    }
+
+    /// Returns the queues that the driver must watch until they have messages, each with whether a
+    /// consumer needs new messages even if there are retries.
+    #[must_use]
+    pub fn watched(&self) -> BTreeMap<(Arc<str>, Queue), bool> {
+        let mut queues = BTreeMap::new();
+        for it in self
+            .consumers
+            .values()
+            .filter(|it| it.is_waiting() && self.in_flight.is_none())
+        {
+            *queues.entry((it.group.clone(), it.queue)).or_default() |= it.failures.0 > 0;
+        }
+        queues.retain(|queue, _| !self.available.contains_key(queue));
+        queues
+    }
+
+    /// Records the number of messages that a replica has [shown](super::LogState::available) for a
+    /// watched queue.
+    pub fn observe(&mut self, queue: (Arc<str>, Queue), available: Option<u64>) {
+        if available != Some(0) {
+            self.available.insert(queue, available);
+        }
     }
 
     /// Ends the wait of the consumers of `group` with `failure`.
@@ -367,32 +382,18 @@ impl<E: Clone> WorkerClient<E> {
         }
     }
 
-    /// Reads the local replica, whose next offset is `end`, and returns the next command. Its
-    /// result must be passed to [`completed`](Self::completed). `is_online` is whether the replica
-    /// is current.
-    pub fn poll_command(
-        &mut self,
-        now: Moment,
-        (state, end): (&LogState, u64),
-        is_online: bool,
-    ) -> Option<WorkerCommand> {
-        // No node can renew its session without a quorum, so that time does not count.
-        let sessions = state.sessions.iter().filter(|_| is_online);
-        self.session.observe(now.monotonic, sessions);
+    /// Returns the next command, whose result must be passed to [`completed`](Self::completed).
+    pub fn poll_command(&mut self, now: Moment) -> Option<WorkerCommand> {
         self.end_grace_periods(now.monotonic);
         if self.session.current.is_none() {
             self.releases.clear();
         }
-        let is_busy = self.in_flight.is_some() || self.is_expiring;
+        let is_busy = self.in_flight.is_some();
         if is_busy || self.is_finished() || !self.session.may_update(now.monotonic) {
             return None;
         }
         let must_renew = self.session.must_renew(now) || self.is_closed;
-        if !must_renew && let expired @ [_, ..] = &*self.session.take_expired(now.monotonic, true) {
-            self.is_expiring = true;
-            return Some(WorkerCommand(WorkerOperation::Expire(expired.to_vec())));
-        }
-        let requests = self.next_requests(now.monotonic, state, end);
+        let requests = self.next_requests(now.monotonic);
         if !must_renew && requests.is_empty() && self.releases.is_empty() {
             return None;
         }
@@ -402,6 +403,7 @@ impl<E: Clone> WorkerClient<E> {
         self.opens = renewal.opens.or(self.opens);
         renewal.opens = self.opens;
         let releases = std::mem::take(&mut self.releases);
+        self.available.clear();
         self.in_flight = Some((now, renewal, releases.clone(), requests.clone()));
         Some(WorkerCommand(WorkerOperation::Update(
             renewal, releases, requests,
@@ -421,7 +423,6 @@ impl<E: Clone> WorkerClient<E> {
 
     /// Handles the result of the last command. After an error, the command may have been applied.
     pub fn completed(&mut self, now: Instant, result: Result<WorkerReply, E>) {
-        self.is_expiring = false;
         let Some((sent, renewal, releases, requests)) = self.in_flight.take() else {
             return;
         };
@@ -471,6 +472,8 @@ impl<E: Clone> WorkerClient<E> {
         };
         match grant {
             Grant::Messages(messages, ack_timeout) => {
+                // The others have taken the messages, so the next one has a handicap again.
+                consumer.eligible_at.take_if(|_| messages.is_empty());
                 let ack_timeout = reliable(ack_timeout);
                 let granted = messages.into_iter().map(|(offset, attempt)| Granted {
                     claimed: Claimed { offset, update },
@@ -527,8 +530,8 @@ impl<E: Clone> WorkerClient<E> {
     }
 
     /// Returns the requests of the consumers that have waited longest. Claiming is a write, so
-    /// together they request no more messages than the local replica shows.
-    fn next_requests(&mut self, now: Instant, state: &LogState, end: u64) -> Vec<ClaimRequest> {
+    /// together they request no more messages than a replica has shown.
+    fn next_requests(&mut self, now: Instant) -> Vec<ClaimRequest> {
         let waiting = self.consumers.iter_mut().filter(|(_, it)| it.is_waiting());
         let mut waiting: Vec<_> = waiting.collect();
         waiting.sort_by_key(|(_, consumer)| consumer.wanted.map(|(_, position)| position));
@@ -538,7 +541,9 @@ impl<E: Clone> WorkerClient<E> {
             let (group, queue) = (consumer.group.clone(), consumer.queue);
             let requested = requested.entry((group.clone(), queue)).or_default();
             // A claim reports that the consumer group does not exist.
-            let available = state.available((&group, queue), self.session.current, end);
+            let Some(&available) = self.available.get(&(group.clone(), queue)) else {
+                continue;
+            };
             if available.is_some_and(|available| available <= *requested) || total >= CLAIMS_MAX {
                 consumer.eligible_at = None;
                 continue;

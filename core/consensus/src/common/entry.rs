@@ -71,7 +71,7 @@ pub enum Payload {
     /// Changes the voters, starting at this entry.
     Configuration(Configuration),
     /// Opens a session for this run, unless it already has one. The entry's index becomes the
-    /// session id. Earlier sessions of the same peer are closed.
+    /// session id. Earlier sessions of the same member are closed.
     Open(SessionOwner),
     /// Commands of one session.
     Commands(Batch),
@@ -148,7 +148,7 @@ impl Payload {
 #[serde(transparent)]
 pub struct SessionId(pub Index);
 
-/// The owner of a session, which is one run of a member.
+/// The owner of a session, which is one run of a member, or a client.
 ///
 /// The member alone does not identify the owner. A durable member retains its incarnation across a
 /// restart, but forgets which of its commands are still in flight.
@@ -158,6 +158,20 @@ pub struct SessionOwner {
     pub member: Member,
     /// The member's run.
     pub run: Run,
+    /// Whether the owner is a [client](crate::clients), whose run is the number of its request.
+    pub is_client: bool,
+}
+
+impl SessionOwner {
+    /// Returns the owner of the session of one run of `member`.
+    #[must_use]
+    pub const fn new(member: Member, run: Run) -> Self {
+        Self {
+            member,
+            run,
+            is_client: false,
+        }
+    }
 }
 
 /// Consecutive commands of one session.

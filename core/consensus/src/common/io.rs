@@ -261,6 +261,9 @@ pub enum Rejection {
     /// This member reaches fewer replicas than [`min_replicas`](crate::Config::min_replicas).
     #[error("too few replicas are reachable")]
     NotEnoughReplicas,
+    /// The gateway of a client cannot decode the command.
+    #[error("the members cannot decode the command: {0}")]
+    Invalid(String),
     /// This member is read-only.
     #[error("this node is read-only; writing requires the group's write key")]
     ReadOnly,

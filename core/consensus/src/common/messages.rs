@@ -149,15 +149,17 @@ pub enum Message {
         /// must not undo it.
         is_requested: bool,
     },
-    /// Forwards commands of the sender's session to the leader.
+    /// Forwards commands of the sender or of its clients to the leader.
     Forward {
         /// The batches, in sequence order.
         batches: Vec<Batch>,
     },
-    /// Requests that the leader open a session for the sender.
+    /// Requests that the leader open a session for the sender, or for one of its clients.
     OpenSession {
-        /// The sender's current run, as it is identified in the session table.
+        /// The owner's run, as it is identified in the session table.
         run: Run,
+        /// The client, unless the sender is the owner.
+        client: Option<PeerId>,
     },
     /// The sender is not the leader, or is transferring its leadership.
     NotLeader {

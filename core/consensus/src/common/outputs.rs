@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::types::Index;
 
@@ -129,6 +130,20 @@ impl PartialEq for Outputs {
 }
 
 impl Eq for Outputs {}
+
+impl Serialize for Outputs {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let outputs = Vec::from_iter((0..self.len()).map(|offset| self.get(offset)));
+        (self.index(), outputs).serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Outputs {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let (index, outputs) = <(Index, Vec<Option<Bytes>>)>::deserialize(deserializer)?;
+        Ok(Self::of(index, outputs.iter().map(Option::as_deref)))
+    }
+}
 
 /// The estimated size of an output, for preallocation.
 const OUTPUT_LEN: usize = 8;

@@ -1,23 +1,12 @@
 //! The state machine of a node that reads a group's events from one member after another.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use smalti_base::id::PeerId;
 use smalti_base::mutant;
-use smalti_base::time::Duration;
 
 use super::batch::EventBatch;
 use super::digest::EventDigest;
 use super::lineage::{EventEpoch, EventPosition, PositionError};
-use super::protocol::{EventRefusal, EventReply, EventStart};
-
-/// The delay before the first retry of a member. It doubles with each failure.
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
-
-/// The time without a received byte after which a reader first leaves a member. It spans more than
-/// two [idle intervals](super::IDLE_INTERVAL).
-const PROGRESS_TIMEOUT: Duration = Duration::from_secs(5);
+use super::protocol::{EventReply, EventStart};
+use crate::clients::GatewayRefusal;
 
 /// The progress that a reply has made.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,18 +23,24 @@ pub enum FollowStep {
     Idle,
 }
 
-/// The reason why a subscription has ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The reason why the stream from a member has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FollowEnd {
     /// The member has ended the subscription.
-    Refused(EventRefusal),
+    #[error("{0}")]
+    Refused(GatewayRefusal),
     /// The member has violated the protocol.
+    #[error("the member has violated the protocol: {0}")]
     Violation(&'static str),
     /// The connection has failed, or the member is unresponsive.
+    #[error("the member is unreachable")]
     Lost,
-    /// The member has sent nothing within the [timeout](EventFollower::progress_timeout).
+    /// The member has sent nothing within the
+    /// [timeout](crate::clients::MemberSelection::progress_timeout).
+    #[error("the member is unresponsive")]
     Stalled,
     /// The member's events before this offset differ from those that the reader has received.
+    #[error("the member's events differ before offset {0}")]
     Differs(u64),
 }
 
@@ -54,13 +49,13 @@ impl FollowEnd {
     #[must_use]
     pub const fn position_error(self) -> Option<PositionError> {
         match self {
-            Self::Refused(EventRefusal::Invalid(error)) => Some(error),
+            Self::Refused(GatewayRefusal::Invalid(error)) => Some(error),
             _ => None,
         }
     }
 }
 
-/// Tracks a reader's position, and selects the member to read from.
+/// Tracks a reader's position.
 #[derive(Debug)]
 pub struct EventFollower {
     start: EventStart,
@@ -68,10 +63,6 @@ pub struct EventFollower {
     next: Option<u64>,
     /// The digest of the events before `start`, if the reader has received the last of them.
     digest: Option<EventDigest>,
-    /// The number of times that each member has failed since the last progress.
-    failures: BTreeMap<PeerId, u32>,
-    /// The members that have failed before the last progress, and are therefore tried last.
-    avoided: BTreeSet<PeerId>,
     /// The deliberate bug to enable.
     #[cfg(feature = "testing")]
     mutant: Option<smalti_base::Mutant>,
@@ -85,8 +76,6 @@ impl EventFollower {
             start,
             next: None,
             digest: None,
-            failures: BTreeMap::new(),
-            avoided: BTreeSet::new(),
             #[cfg(feature = "testing")]
             mutant: None,
         }
@@ -96,34 +85,6 @@ impl EventFollower {
     #[must_use]
     pub const fn start(&self) -> EventStart {
         self.start
-    }
-
-    /// Selects one of `members`, which are in order of preference, and returns it with the delay
-    /// before the request. The members in `pending` have not answered an earlier request yet.
-    pub fn select(
-        &mut self,
-        members: &[PeerId],
-        pending: &BTreeSet<PeerId>,
-    ) -> Option<(PeerId, Duration)> {
-        self.failures.retain(|peer, _| members.contains(peer));
-        self.avoided.retain(|peer| members.contains(peer));
-        let failures = |peer: &PeerId| self.failures.get(peer).copied().unwrap_or(0);
-        let rank = |peer: &&PeerId| (failures(peer), self.avoided.contains(*peer));
-        let candidates = members.iter().filter(|peer| !pending.contains(*peer));
-        let peer = *candidates.min_by_key(rank)?;
-        let delay = match failures(&peer) {
-            0 => Duration::ZERO,
-            count => RETRY_DELAY_MIN * (1 << (count - 1).min(8)),
-        };
-        Some((peer, delay.min(RETRY_DELAY_MAX)))
-    }
-
-    /// Returns the time without a received byte after which the reader leaves `peer`. The timeout
-    /// doubles with each failure, so that a very slow disk or link still makes progress.
-    #[must_use]
-    pub fn progress_timeout(&self, peer: PeerId) -> Duration {
-        let failures = self.failures.get(&peer).copied().unwrap_or(0);
-        PROGRESS_TIMEOUT * (1 << failures.min(4))
     }
 
     /// Handles a reply that follows the member's proof.
@@ -166,20 +127,14 @@ impl EventFollower {
                 FollowStep::Missed(position.next - next, position)
             }
             (EventReply::Live, Some(_)) => FollowStep::Live,
-            (EventReply::Idle, Some(_)) => {
-                // Old failures of a healthy member must not lengthen its timeout.
-                self.forgive();
-                FollowStep::Idle
-            }
+            (EventReply::Idle, Some(_)) => FollowStep::Idle,
             _ => return Err(FollowEnd::Violation("unexpected reply")),
         })
     }
 
-    /// Records that the subscription to `peer` has ended.
-    pub fn ended(&mut self, peer: PeerId) {
+    /// Records that the subscription has ended.
+    pub const fn ended(&mut self) {
         self.next = None;
-        let failures = self.failures.entry(peer).or_default();
-        *failures = failures.saturating_add(1);
     }
 
     fn advance(&mut self, position: EventPosition) {
@@ -187,22 +142,12 @@ impl EventFollower {
         self.next = self.next.map(|_| position.next);
         // After missed events, the reader adopts the digest of its source.
         self.digest = None;
-        self.forgive();
-    }
-
-    /// Resets the failures, but remembers which members had any.
-    fn forgive(&mut self) {
-        self.avoided
-            .extend(std::mem::take(&mut self.failures).into_keys());
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    const A: PeerId = PeerId::from_bytes([1; 32]);
-    const B: PeerId = PeerId::from_bytes([2; 32]);
 
     fn at(next: u64) -> EventPosition {
         EventPosition {
@@ -217,14 +162,6 @@ mod tests {
         assert!(follower.handle(EventReply::Started(at(4))).is_err());
         follower.handle(EventReply::Started(at(5))).unwrap();
         assert!(follower.handle(EventReply::Trimmed(at(3))).is_err());
-    }
-
-    #[test]
-    fn a_member_with_a_pending_request_is_not_selected_again() {
-        let mut follower = EventFollower::new(EventStart::Oldest);
-        let selected = follower.select(&[A, B], &[A].into());
-        assert_eq!(selected, Some((B, Duration::ZERO)));
-        assert_eq!(follower.select(&[A, B], &[A, B].into()), None);
     }
 
     /// Returns one reply for each of `events`, from a member that has emitted them.
@@ -242,7 +179,7 @@ mod tests {
         let [first, ..] = replies([1, 2, 3]);
         assert!(follower.handle(EventReply::Started(at(0))).is_ok());
         assert!(follower.handle(first).is_ok());
-        follower.ended(A);
+        follower.ended();
         let started = EventReply::Started(EventPosition { epoch, next: 1 });
         assert!(follower.handle(started).is_ok());
     }
@@ -285,17 +222,5 @@ mod tests {
         let mut follower = EventFollower::new(EventStart::Oldest);
         switch_source(&mut follower, EventEpoch::NONE);
         follower.handle(second).unwrap();
-    }
-
-    #[test]
-    fn retries_back_off_after_all_members_have_failed() {
-        let mut follower = EventFollower::new(EventStart::Oldest);
-        let delays = [A, B, A, B, A].map(|expected| {
-            let (peer, delay) = follower.select(&[A, B], &BTreeSet::new()).unwrap();
-            assert_eq!(peer, expected);
-            follower.ended(peer);
-            delay.as_millis()
-        });
-        assert_eq!(delays, [0, 0, 50, 50, 100]);
     }
 }

@@ -17,9 +17,7 @@ pub use self::batch::{EVENT_LEN_MAX, EventBatch};
 pub use self::digest::{BatchDigests, EventDigest};
 pub use self::follower::{EventFollower, FollowEnd, FollowStep};
 pub use self::lineage::{EventEpoch, EventLineage, EventPosition, PositionError};
-pub use self::protocol::{
-    EVENTS_ALPN, EventRefusal, EventReply, EventRequest, EventStart, IDLE_INTERVAL,
-};
+pub use self::protocol::{EventReply, EventStart};
 pub use self::ranges::EventRange;
 #[cfg(feature = "testing")]
 pub(crate) use self::ranges::EventSet;

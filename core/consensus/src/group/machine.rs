@@ -2,6 +2,7 @@
 
 mod applying;
 mod catching_up;
+mod clients;
 mod clock;
 mod commands;
 mod conflicts;
@@ -48,6 +49,7 @@ use super::reads::{PendingReads, ReadOrigin};
 use super::shared_options::Capabilities;
 use super::state::Group;
 use super::versions::Versions;
+use crate::clients::GatewayMachine;
 use crate::events::{EventRange, EventTracker};
 use crate::generations::search::GenerationSearch;
 use crate::raft::{Liveness, ReadIndexOrigin};
@@ -78,6 +80,7 @@ pub struct GroupMachine {
     group: Group,
     replica: Replica,
     client: SessionClient,
+    gateway: GatewayMachine,
     term_bound: TermBound,
     /// The time until which commands wait for the minimum number of replicas, while there are
     /// fewer.
@@ -171,7 +174,7 @@ impl GroupMachine {
             incarnation: HardState::LOST.incarnation,
         };
         let run = Run::default();
-        let mut replica = Replica::new(config.clone(), SessionOwner { member, run }, state)
+        let mut replica = Replica::new(config.clone(), SessionOwner::new(member, run), state)
             .with_supported_release(supported_release);
         let generation = recovered.as_ref().and_then(|it| it.hard_state.generation);
         let initial_state = generation.map(|_| replica.chunks());
@@ -208,6 +211,7 @@ impl GroupMachine {
         let owner = SessionOwner {
             member: group.raft.me(),
             run: group.raft.run(),
+            is_client: false,
         };
         replica.set_owner(owner);
         let snapshot = recovered.and_then(|recovered| recovered.snapshot);
@@ -228,6 +232,7 @@ impl GroupMachine {
         };
         let mut machine = Self {
             client: SessionClient::new(owner, forward_timeout),
+            gateway: GatewayMachine::default(),
             term_bound: TermBound::default(),
             replica_wait: None,
             transfer: None,
@@ -457,7 +462,8 @@ impl GroupMachine {
         } else {
             if outgoing.open {
                 let run = owner.run;
-                self.group.send_to(leader, Message::OpenSession { run });
+                self.group
+                    .send_to(leader, Message::OpenSession { run, client: None });
             }
             self.forward(leader, &outgoing.batches);
             if let Some(id) = outgoing.probe {
@@ -531,6 +537,7 @@ impl GroupMachine {
         let owner = SessionOwner {
             member: self.group.raft.me(),
             run: self.group.raft.run(),
+            is_client: false,
         };
         // Compare only the member, because its session may use an adjusted boot number.
         if self.client.owner().member == owner.member {

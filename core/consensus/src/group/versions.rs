@@ -6,12 +6,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
 
 use crate::VersionAnnouncement;
 
 /// The application version of a member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct MemberVersion {
     /// The version, or `None` if the member has not announced one.
     pub version: Option<u32>,
@@ -20,7 +21,7 @@ pub struct MemberVersion {
 }
 
 /// The limit for the application version that a new command may require.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionLimit {
     /// The member with the lowest version among this member, the voters, and the connected members
     /// that could replace a voter.
@@ -30,6 +31,18 @@ pub struct VersionLimit {
 }
 
 impl VersionLimit {
+    /// Returns the limit of a node that knows no version, not even that of `peer`.
+    #[must_use]
+    pub const fn unknown(peer: PeerId) -> Self {
+        Self {
+            oldest: MemberVersion {
+                version: None,
+                peer,
+            },
+            in_use: 0,
+        }
+    }
+
     /// Checks that a command may require the version `required`.
     ///
     /// A version that is already in use is always allowed. Rejecting it would protect no member,

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use smalti_base::mutant;
 
 use super::conflict_state::ConflictState;
@@ -79,13 +80,14 @@ pub(crate) struct RecoveryStart {
     pub(crate) by_operator: bool,
 }
 
-/// The effect of an entry on this node's calls.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Applied {
+/// The effect of an entry on the calls of this node, or of a client.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Applied {
     /// A session is open for this run of the node.
     Opened(SessionId),
-    /// Commands of this run have completed, in this entry or an earlier one.
+    /// Commands have completed, in this entry or an earlier one.
     Ended {
+        /// The session.
         session: SessionId,
         /// The sequence number of the first command.
         first: Sequence,
@@ -93,9 +95,10 @@ pub(crate) enum Applied {
         outputs: Option<Outputs>,
     },
     /// The next report is for commands that were rejected, because a backup is being restored.
-    Restoring,
-    /// Commands of this run were skipped, because an earlier command is missing.
+    Restoring(SessionId),
+    /// Commands were skipped, because an earlier command is missing.
     Gap {
+        /// The session.
         session: SessionId,
         /// The sequence number of the missing command.
         expected: Sequence,
@@ -103,6 +106,18 @@ pub(crate) enum Applied {
     /// Commands were rejected because their session has ended. The session may belong to any
     /// member.
     UnknownSession(SessionId),
+}
+
+impl Applied {
+    pub(crate) const fn session(&self) -> SessionId {
+        match *self {
+            Self::Opened(session)
+            | Self::Ended { session, .. }
+            | Self::Restoring(session)
+            | Self::Gap { session, .. }
+            | Self::UnknownSession(session) => session,
+        }
+    }
 }
 
 impl Replica {
@@ -433,6 +448,9 @@ impl Replica {
 
     fn open(&mut self, id: SessionId, owner: SessionOwner, report: &mut impl FnMut(Applied)) {
         let opened = self.sessions.open(id, owner, self.rules().sessions_max);
+        if mutant!(self.config, ClientEvictsMember) {
+            self.sessions.evict(!owner.is_client, 0);
+        }
         if self.sessions.get(self.restoring.session).is_none() {
             // The session of the partial backup has ended, so no further parts can arrive.
             self.restoring = PendingRestore::default();
@@ -487,7 +505,8 @@ impl Replica {
             return;
         };
         let bytes_before = session.outputs_bytes();
-        let is_own = session.owner() == self.owner;
+        // Any member may be the gateway of a client.
+        let is_reported = session.owner() == self.owner || session.owner().is_client;
         session.touch(context.index, batch.acked_through);
         let expected = session.last().next();
         // An earlier command was lost in transit. If these commands were applied, its retry would
@@ -497,7 +516,7 @@ impl Replica {
             session.skip_to(batch.first);
             is_gap = false;
         }
-        if is_gap && is_own {
+        if is_gap && is_reported {
             report(Applied::Gap {
                 session: id,
                 expected,
@@ -520,7 +539,7 @@ impl Replica {
                 let outputs = &mut OutputsBuilder::default();
                 state.apply(context, &mut std::iter::once(command), outputs);
             }
-            if is_own {
+            if is_reported {
                 report(Applied::Ended {
                     session: id,
                     first: sequence,
@@ -563,10 +582,10 @@ impl Replica {
             if is_restored || (applied > 0 && !are_steps) {
                 self.conflict_state.record_write(at);
             }
-            if is_own && is_restoring {
-                report(Applied::Restoring);
+            if is_reported && is_restoring {
+                report(Applied::Restoring(id));
             }
-            if is_own {
+            if is_reported {
                 report(Applied::Ended {
                     session: id,
                     first: session.last().next(),
@@ -825,6 +844,7 @@ pub(crate) mod testing {
                 incarnation: Incarnation::from_bytes([peer; 16]),
             },
             run: Run::default(),
+            is_client: false,
         }
     }
 

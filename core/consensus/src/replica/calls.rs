@@ -194,6 +194,30 @@ impl SessionClient {
         self.owner
     }
 
+    pub(crate) const fn session(&self) -> Option<SessionId> {
+        self.session
+    }
+
+    /// Returns whether all calls are complete.
+    pub(crate) const fn is_idle(&self) -> bool {
+        self.waiting == 0
+    }
+
+    /// Returns whether a call has been sent and is not complete.
+    pub(crate) fn has_sent(&self) -> bool {
+        !self.sent.is_empty()
+    }
+
+    /// Returns the incomplete call that has this sequence number.
+    pub(crate) fn call_of(&self, sequence: Sequence) -> Option<CallId> {
+        let at = usize::try_from(sequence.0.checked_sub(self.front.0)?).ok()?;
+        let sent = self
+            .sent
+            .get(at)
+            .filter(|sent| sent.state != SentState::Ended);
+        sent.map(|sent| sent.call)
+    }
+
     /// Sets the owner for which a session is opened. The owner is still this run. Only its boot
     /// number is raised, so that the leader grants it a session after a rollback of the store.
     pub(crate) const fn set_owner(&mut self, owner: SessionOwner) {
@@ -411,7 +435,7 @@ impl SessionClient {
                     self.advance(now);
                 }
             }
-            Applied::Restoring => self.is_restoring = true,
+            Applied::Restoring(session) => self.is_restoring |= self.session == Some(session),
             Applied::Gap { session, expected } => {
                 if self.session == Some(session)
                     && expected == self.front

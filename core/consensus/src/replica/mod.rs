@@ -18,9 +18,10 @@ mod restoring;
 mod sessions;
 mod snapshot;
 
+pub use self::apply::Applied;
 #[cfg(test)]
 pub(crate) use self::apply::testing;
-pub(crate) use self::apply::{Applied, RecoveryStart, Replica};
+pub(crate) use self::apply::{RecoveryStart, Replica};
 pub(crate) use self::calls::SessionClient;
 pub(crate) use self::conflict_state::ConflictState;
 pub(crate) use self::snapshot::{Frozen, SnapshotHeader};

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use smalti_base::id::PeerId;
 use smalti_base::wire;
 
 use crate::{Index, Outputs, SEQUENCE_MAX, Sequence, SessionId, SessionOwner};
@@ -26,6 +27,9 @@ const OUTPUTS_BYTES_MAX: u64 = 64 << 20;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Sessions {
     all: im::OrdMap<SessionId, Arc<Session>>,
+    by_owner: im::OrdSet<(SessionOwner, SessionId)>,
+    /// The number of sessions that belong to clients.
+    clients: usize,
     /// The total size of all retained outputs.
     outputs_bytes: u64,
 }
@@ -34,51 +38,81 @@ impl Sessions {
     /// Opens a session for `owner` with `id`, the index of the requesting entry. Returns the
     /// session id, which is the existing one if this run already has a session.
     ///
-    /// The sessions of the peer's other runs end, because no caller waits for them. Returns `None`
-    /// if a later run of the member already has a session. If the table then has more than
-    /// `sessions_max` sessions, the least recently used ones are evicted.
+    /// The sessions of a member's other runs end, because no caller waits for them. Returns `None`
+    /// if a later run of the member already has a session.
+    ///
+    /// Members and clients have at most `sessions_max` sessions each. Short-lived clients would
+    /// otherwise evict the sessions of members, or the sessions of departed members would leave no
+    /// room for clients.
     pub(crate) fn open(
         &mut self,
         id: SessionId,
         owner: SessionOwner,
         sessions_max: u32,
     ) -> Option<SessionId> {
-        let of_peer = |owned: &SessionOwner| owned.member.peer == owner.member.peer;
-        let existing: Vec<(SessionId, SessionOwner)> = self
-            .all
-            .iter()
-            .map(|(id, session)| (*id, session.owner))
-            .filter(|(_, owned)| of_peer(owned))
-            .collect();
-        if let Some((id, _)) = existing.iter().find(|(_, owned)| *owned == owner) {
-            return Some(*id);
+        if let Some((id, _)) = self.of(owner) {
+            return Some(id);
         }
+        // A node can have several clients, and be a member at the same time.
+        let existing = Vec::from_iter(
+            self.of_member(owner.member.peer)
+                .filter(|_| !owner.is_client),
+        );
         let follows =
             |owned: &SessionOwner| owned.member == owner.member && owned.run.boot > owner.run.boot;
-        if existing.iter().any(|(_, owned)| follows(owned)) {
+        if existing.iter().any(|(owned, _)| follows(owned)) {
             return None;
         }
-        for (id, _) in existing {
+        for (_, id) in existing {
             self.remove(id);
         }
         self.insert(id, Session::new(owner, id));
-        while self.all.len() > sessions_max as usize {
-            let unused = self
+        self.evict(owner.is_client, sessions_max as usize);
+        Some(id)
+    }
+
+    /// Evicts the least recently used sessions of clients, or of members, until `max` remain.
+    pub(crate) fn evict(&mut self, of_clients: bool, max: usize) {
+        let count = if of_clients {
+            self.clients
+        } else {
+            self.all.len() - self.clients
+        };
+        for _ in max..count {
+            let all = self
                 .all
                 .iter()
-                .min_by_key(|(id, session)| (session.used, **id));
-            let Some(unused) = unused.map(|(id, _)| *id) else {
-                break;
-            };
-            self.remove(unused);
+                .filter(|(_, it)| it.owner.is_client == of_clients);
+            if let Some((_, unused)) = all.map(|(id, session)| (session.used, *id)).min() {
+                self.remove(unused);
+            }
         }
-        Some(id)
+    }
+
+    /// Returns the sessions that `peer` has opened as a member.
+    fn of_member(&self, peer: PeerId) -> impl Iterator<Item = (SessionOwner, SessionId)> {
+        let first = SessionOwner {
+            is_client: false,
+            ..SessionOwner::client(peer, 0)
+        };
+        let later = self
+            .by_owner
+            .range((first, SessionId::default())..)
+            .copied();
+        later
+            .take_while(move |(it, _)| it.member.peer == peer)
+            .filter(|(it, _)| !it.is_client)
+    }
+
+    /// Returns the session that was opened last.
+    pub(crate) fn newest(&self) -> Option<SessionId> {
+        self.all.get_max().map(|(id, _)| *id)
     }
 
     /// Returns the boot number that `owner` needs to get a session, if a run of the same member
     /// with a higher boot number already has a session. Otherwise returns `None`.
     pub(crate) fn boot_after(&self, owner: SessionOwner) -> Option<u64> {
-        let of_member = self.all.values().map(|session| session.owner);
+        let of_member = self.of_member(owner.member.peer).map(|(owned, _)| owned);
         let of_member = of_member.filter(|owned| owned.member == owner.member);
         let latest = of_member.map(|owned| owned.run.boot).max()?;
         (latest > owner.run.boot).then(|| latest.saturating_add(1))
@@ -86,12 +120,16 @@ impl Sessions {
 
     pub(crate) fn insert(&mut self, id: SessionId, session: Session) {
         self.outputs_bytes += session.outputs_bytes;
+        self.clients += usize::from(session.owner.is_client);
+        self.by_owner.insert((session.owner, id));
         self.all.insert(id, Arc::new(session));
     }
 
     fn remove(&mut self, id: SessionId) {
         if let Some(session) = self.all.remove(&id) {
             self.outputs_bytes -= session.outputs_bytes;
+            self.clients -= usize::from(session.owner.is_client);
+            self.by_owner.remove(&(session.owner, id));
         }
     }
 
@@ -122,10 +160,11 @@ impl Sessions {
 
     /// Returns the session of `owner`.
     pub(crate) fn of(&self, owner: SessionOwner) -> Option<(SessionId, &Session)> {
-        self.all
-            .iter()
-            .find(|(_, session)| session.owner == owner)
-            .map(|(id, session)| (*id, &**session))
+        let (found, id) = self
+            .by_owner
+            .range((owner, SessionId::default())..)
+            .next()?;
+        Some((*id, self.get(*id).filter(|_| *found == owner)?))
     }
 
     /// Returns the number of sessions.
@@ -183,7 +222,7 @@ pub(crate) enum SessionsError {
     },
 }
 
-/// The session of one run of a member.
+/// The session of one run of a member, or of a client.
 #[derive(Clone, Debug)]
 pub(crate) struct Session {
     owner: SessionOwner,
@@ -428,6 +467,7 @@ mod tests {
                 incarnation: Incarnation::from_bytes([incarnation; 16]),
             },
             run: Run { boot, id: 0 },
+            is_client: false,
         }
     }
 

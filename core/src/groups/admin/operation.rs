@@ -148,9 +148,6 @@ pub enum OperationRefused {
     /// [passive](crate::groups::GroupStatus::is_passive) member.
     #[error("the node is a passive member; use a node whose application has opened the group")]
     Passive,
-    /// The group has a custom state machine, whose state has no schema.
-    #[error("the group has no entries to show, because it is a custom state machine")]
-    NotACollection,
     /// The group is not a log, or the log has no such consumer group.
     #[error("the group has no such consumer group")]
     UnknownConsumerGroup,

@@ -7,8 +7,9 @@ use std::sync::Arc;
 use smalti_base::id::{GroupId, PeerId};
 use smalti_consensus::{Generation, LeadershipPreference, Retention, TransferError};
 
+use super::commands::SendMode;
 use super::conditions::GroupConditions;
-use super::membership::{Membership, SendMode};
+use super::membership::Membership;
 use crate::groups::admin::operation::OperationRefused;
 use crate::groups::error::{CommandError, DeleteError, LeaveError};
 use crate::groups::status::GroupStatus;

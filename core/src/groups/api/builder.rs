@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use smalti_base::id::GroupId;
 use smalti_base::time::Duration;
 use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteAccess, WriteKey, WriteVerifier};
@@ -11,6 +13,7 @@ use smalti_consensus::{Config, Position};
 use super::handle::Group;
 use super::join::{JoinOptions, Joiner, LocalReplica, Storage};
 use super::registry::Groups;
+use super::service::{self, MachineService, QueryHandler};
 use crate::groups::GroupCredentials;
 use crate::groups::Retention;
 use crate::groups::error::JoinError;
@@ -38,9 +41,9 @@ pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// ```
 #[must_use = "the group is not joined until `join` is awaited"]
 pub struct GroupBuilder<M: StateMachine> {
-    options: JoinOptions,
-    /// The log entries to skip.
-    machine: M,
+    pub(in crate::groups) options: JoinOptions,
+    pub(in crate::groups) machine: M,
+    queries: Option<QueryHandler<M>>,
 }
 
 impl<M: StateMachine> std::fmt::Debug for GroupBuilder<M> {
@@ -84,6 +87,7 @@ impl Groups {
                 skipped: BTreeSet::new(),
             },
             machine: NoOp::default(),
+            queries: None,
         }
     }
 
@@ -117,7 +121,30 @@ impl<M: StateMachine> GroupBuilder<M> {
         GroupBuilder {
             options: self.options,
             machine,
+            queries: None,
         }
+    }
+
+    /// Lets this member answer the [queries of clients](crate::groups::GroupClient::query). Call
+    /// this method after [`with_state_machine`](Self::with_state_machine), on all members.
+    ///
+    /// Any node with the group key can then run queries. By default, clients can only execute
+    /// commands.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), smalti::Error> {
+    /// let key = smalti::GroupKey::named("scheduler");
+    /// let group = network.groups().with_key(key).serve_queries().join().await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn serve_queries(mut self) -> Self
+    where
+        M::Query: DeserializeOwned,
+        M::QueryResult: Serialize,
+    {
+        self.queries = Some(service::answer::<M>);
+        self
     }
 
     /// Skips a log entry that makes [every member panic](crate::groups::Stopped::Poisoned), and
@@ -269,7 +296,7 @@ impl<M: StateMachine> GroupBuilder<M> {
         self
     }
 
-    /// Returns the node's groups, the group's name and the credentials for reading its events.
+    /// Returns the node's groups, the group's name and the credentials of a client.
     pub(crate) fn into_reader(self) -> Result<(Groups, Arc<str>, GroupCredentials), JoinError> {
         let options = self.options;
         if options.key.is_empty() || options.write_key.as_ref().is_some_and(WriteKey::is_empty) {
@@ -280,7 +307,10 @@ impl<M: StateMachine> GroupBuilder<M> {
         let keys = OperatorKeys {
             candidates: vec![options.key],
             is_secret: true,
-            write_key: None,
+            write_key: match access {
+                WriteAccess::Writer(key) => Some(key),
+                _ => None,
+            },
         };
         let name = options.name.unwrap_or_else(|| group.short().into());
         let credentials = GroupCredentials::from_parts(group, keys, options.validators);
@@ -362,7 +392,9 @@ impl<M: StateMachine> GroupBuilder<M> {
             is_shareable: false,
             state: Box::new(Adapter::new(self.machine, self.options.config.clone())),
         };
-        self.options.join(replica).await.map(Group::new)
+        let group = Group::new(self.options.join(replica).await?);
+        group.serve_clients(Arc::new(MachineService(self.queries)));
+        Ok(group)
     }
 }
 

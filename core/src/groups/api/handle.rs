@@ -11,17 +11,16 @@ use tokio_util::sync::DropGuard;
 use tracing::Instrument;
 
 use super::admin::GroupAdmin;
-use super::membership::{Membership, SendMode};
-use super::pending::{ExecuteResult, Executed, Pending, PendingMany, Submitted, SubmittedMany};
+use super::commands::{CommandSender, SendMode};
+use super::membership::Membership;
+use super::pending::{Executed, Pending, PendingMany, Submitted, SubmittedMany};
+use super::service::ClientService;
 use crate::groups::error::{CommandError, QueryError};
 use crate::groups::state::adapter::Adapter;
-use crate::groups::state::codec::CommandCodec;
 use crate::groups::state::machine::{NoOp, StateMachine};
 use crate::groups::status::generation_changes::GenerationChange;
 use crate::groups::status::{Bonds, GroupStatus};
-use crate::groups::worker::inbox::Event;
 use crate::groups::worker::query::{self, Consistency, Queried};
-use crate::observer::{Activity, Outcome, Span};
 use crate::runtime::coop::cooperate;
 use crate::watch;
 
@@ -211,17 +210,7 @@ impl<M: StateMachine> Group<M> {
         &self,
         command: M::Command,
     ) -> Result<Executed<M::Output>, CommandError<M::Command>> {
-        self.execute_with::<Adapter<M>>(command).await
-    }
-
-    /// Executes a command that `C` encodes. `C` must match the group's state.
-    pub(crate) async fn execute_with<C: CommandCodec>(
-        &self,
-        command: C::Command,
-    ) -> ExecuteResult<C> {
-        let span = tracing::debug_span!("execute", group = %self.membership.name);
-        let pending = Submitted::<C>::feed(&self.membership, command, None, SendMode::Ordered);
-        async { pending.await?.await }.instrument(span).await
+        self.commands().execute::<Adapter<M>>(command).await
     }
 
     /// Executes a command only if this node is the leader of `term`.
@@ -264,8 +253,9 @@ impl<M: StateMachine> Group<M> {
         command: M::Command,
     ) -> Result<Executed<M::Output>, CommandError<M::Command>> {
         let span = tracing::debug_span!("execute", group = %self.membership.name);
+        let commands = self.commands();
         let pending =
-            Submitted::<Adapter<M>>::feed(&self.membership, command, Some(term), SendMode::Ordered);
+            Submitted::<Adapter<M>>::feed(&commands, command, Some(term), SendMode::Ordered);
         async { pending.await?.await }.instrument(span).await
     }
 
@@ -298,17 +288,7 @@ impl<M: StateMachine> Group<M> {
         &self,
         commands: impl IntoIterator<Item = M::Command>,
     ) -> Vec<Result<Executed<M::Output>, CommandError<M::Command>>> {
-        self.execute_many_with::<Adapter<M>>(commands).await
-    }
-
-    /// Executes commands that `C` encodes. `C` must match the group's state.
-    pub(crate) async fn execute_many_with<C: CommandCodec>(
-        &self,
-        commands: impl IntoIterator<Item = C::Command>,
-    ) -> Vec<ExecuteResult<C>> {
-        let span = tracing::debug_span!("execute", group = %self.membership.name);
-        let pending = SubmittedMany::<C>::feed(&self.membership, commands);
-        async { pending.await.await }.instrument(span).await
+        self.commands().execute_many::<Adapter<M>>(commands).await
     }
 
     /// Submits a command, and returns a future for its result.
@@ -340,7 +320,7 @@ impl<M: StateMachine> Group<M> {
     pub async fn feed(&self, command: M::Command) -> Result<Pending<M>, CommandError<M::Command>> {
         // A loop that only feeds commands must not starve the other tasks.
         cooperate().await;
-        Submitted::feed(&self.membership, command, None, SendMode::CancelSafe)
+        Submitted::feed(&self.commands(), command, None, SendMode::CancelSafe)
             .await
             .map(Pending)
     }
@@ -372,7 +352,7 @@ impl<M: StateMachine> Group<M> {
         commands: impl IntoIterator<Item = M::Command>,
     ) -> PendingMany<M> {
         cooperate().await;
-        PendingMany(SubmittedMany::feed(&self.membership, commands).await)
+        PendingMany(SubmittedMany::feed(&self.commands(), commands).await)
     }
 
     /// Runs a read-only query on this node's replica of the state machine.
@@ -414,20 +394,7 @@ impl<M: StateMachine> Group<M> {
         consistency: Consistency,
         read: impl FnOnce(&S) -> R + Send + 'static,
     ) -> Result<Queried<R>, QueryError> {
-        let mut observed = Span::start(Activity::Query(&self.membership.name));
-        let (query, answer) = query::erase(read);
-        // If the group has stopped, the query is dropped and `answer` fails.
-        self.membership
-            .send_event(Event::Query { query, consistency });
-        let span = tracing::debug_span!("query", group = %self.membership.name, ?consistency);
-        let answer = answer.instrument(span).await;
-        let result =
-            answer.unwrap_or_else(|_| Err(QueryError::Stopped(self.membership.stop_reason())));
-        observed.end(match &result {
-            Ok(_) => Outcome::Ok,
-            Err(error) => Outcome::Failed(error),
-        });
-        result
+        self.membership.query(consistency, query::erase(read)).await
     }
 
     /// Returns a guard that represents the application's use of the group. A wrapper such as leases
@@ -449,8 +416,24 @@ impl<M: StateMachine> Group<M> {
         self.membership.ended().await;
     }
 
-    /// Waits until this node has caught up once, as every command does before it is submitted.
-    pub(crate) async fn wait_for_voters(&self) -> Result<(), CommandError<()>> {
-        self.membership.wait_for_voters().await
+    /// Returns a sender of commands, which counts as a handle.
+    pub(crate) fn commands(&self) -> CommandSender {
+        CommandSender(self.membership.clone())
+    }
+
+    /// Returns a sender of commands for a background task, which does not count as a handle.
+    /// Returns `None` if this node is read-only.
+    pub(crate) fn background_commands(&self) -> Option<CommandSender> {
+        let queue = self.membership.queue.clone();
+        self.membership
+            .has_write_access
+            .then(|| CommandSender(queue))
+    }
+
+    /// Makes this member a gateway, which answers its clients with `service`.
+    pub(crate) fn serve_clients(&self, service: Arc<dyn ClientService>) {
+        if let Some(joined) = self.groups().members().get_mut(&self.id()) {
+            joined.service = Some((self.membership.queue.clone(), service));
+        }
     }
 }

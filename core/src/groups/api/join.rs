@@ -17,7 +17,8 @@ use smalti_consensus::{
 use tokio::sync::{Semaphore, broadcast, mpsc};
 
 use super::backlog::CommandBacklog;
-use super::membership::{BUDGET, LocalMember, MemberControls, Membership, Usage};
+use super::commands::{BUDGET, CommandQueue};
+use super::membership::{LocalMember, MemberControls, Membership, Usage};
 use super::registry::{Groups, JoinedGroup};
 use super::reopening::{MemberSettings, OpenReservation, RunningMember, Vacancy};
 use super::stored::GroupDescriptor;
@@ -286,6 +287,7 @@ impl JoinOptions {
             has_failed: false,
             outputs: None,
             attachment: None,
+            service: None,
         };
         if !self.groups.register(group, joined) {
             return None;
@@ -389,17 +391,25 @@ impl JoinOptions {
         access: &WriteAccess,
         (outputs, shared): (Arc<EventStore>, Option<Arc<dyn Any + Send + Sync>>),
     ) -> LocalMember {
+        let queue = CommandQueue {
+            name: registration.name.clone(),
+            status: registration.status.clone(),
+            tasks: parts.tasks.clone(),
+            command_timeout: self.command_timeout,
+            version_limit: parts.version_limit.clone(),
+            events: registration.events.clone(),
+            budget: parts.budget.clone(),
+            backlog: CommandBacklog::new(),
+            // A read-only member need not wait for the voters' versions, because its commands are
+            // always rejected.
+            knows_voters: AtomicBool::new(!access.may_write()),
+        };
         LocalMember {
             groups: self.groups.clone(),
             outputs,
             group: registration.group,
-            name: registration.name.clone(),
+            queue: Arc::new(queue),
             config: self.config.clone(),
-            version_limit: parts.version_limit.clone(),
-            events: registration.events.clone(),
-            status: registration.status.clone(),
-            budget: parts.budget.clone(),
-            backlog: CommandBacklog::new(),
             notices: parts.notices.downgrade(),
             generation_changes: parts.generation_changes.clone(),
             multiplexer: parts.multiplexer.clone(),
@@ -408,11 +418,6 @@ impl JoinOptions {
             has_write_access: access.may_write(),
             gate: registration.gate.clone(),
             local: self.groups.0.local,
-            tasks: parts.tasks.clone(),
-            command_timeout: self.command_timeout,
-            // A read-only member need not wait for the voters' versions, because its commands are
-            // always rejected.
-            knows_voters: AtomicBool::new(!access.may_write()),
         }
     }
 

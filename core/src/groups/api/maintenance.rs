@@ -118,7 +118,7 @@ impl Groups {
         }
     }
 
-    pub(super) async fn sleep(&self, duration: Duration, name: &'static str) {
+    pub(crate) async fn sleep(&self, duration: Duration, name: &'static str) {
         let runtime = self.0.tasks.runtime();
         runtime.sleep_until(runtime.now() + duration, name).await;
     }

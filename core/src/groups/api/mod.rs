@@ -8,7 +8,8 @@
 //! | `stored` | Running the stored groups that the application has not opened |
 //! | `handle` | The public handle |
 //! | `membership` | The state that the handles of a group share with its worker |
-//! | `pending`, `backlog` | Commands, from submission to result |
+//! | `commands`, `pending`, `backlog` | Commands, from submission to result |
+//! | `service` | The checks and the reads that a gateway performs for its clients |
 //! | `conditions` | Futures that wait for the status |
 //! | `admin`, `backups`, `credentials` | The operations of administrators |
 //! | `readiness` | The readiness of the node, and the redundancy of its groups |
@@ -18,6 +19,7 @@ pub(super) mod admin;
 pub(super) mod backlog;
 mod backups;
 pub(super) mod builder;
+pub(super) mod commands;
 pub(super) mod conditions;
 mod credentials;
 pub(super) mod handle;
@@ -29,4 +31,5 @@ pub(super) mod placement;
 mod readiness;
 pub(super) mod registry;
 mod reopening;
+pub(super) mod service;
 mod stored;

@@ -4,14 +4,13 @@ use std::collections::VecDeque;
 use std::future::Future;
 use std::ops::Deref;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use smalti_consensus::{
     COMMAND_LEN_MAX, Commands, CommandsBuilder, Index, Outcome, Rejection, Term, Version,
 };
 
-use super::membership::{BUDGET, Membership, SendMode};
+use super::commands::{BUDGET, CommandQueue, CommandSender, SendMode};
 use crate::groups::error::CommandError;
 use crate::groups::state::adapter::Adapter;
 use crate::groups::state::codec::{CommandCodec, decode_reply};
@@ -69,13 +68,13 @@ impl<O> From<Executed<O>> for Version {
 }
 
 /// The result of a command that `C` has encoded.
-pub(in crate::groups) type ExecuteResult<C> =
+pub(crate) type ExecuteResult<C> =
     Result<Executed<<C as CommandCodec>::Output>, CommandError<<C as CommandCodec>::Command>>;
 
 /// Appends a command to a batch, and returns its cost in budget permits.
 fn encode<C: CommandCodec>(
     command: &C::Command,
-    group: &Membership,
+    group: &CommandQueue,
     to: &mut CommandsBuilder,
 ) -> Result<usize, CommandError<()>> {
     group.check_version(C::required_version(command))?;
@@ -91,7 +90,7 @@ fn encode<C: CommandCodec>(
 
 /// Converts the outcome of a call into the caller's result.
 fn result<C: CommandCodec>(
-    group: &Membership,
+    group: &CommandQueue,
     command: C::Command,
     ended: Option<CallResult<'_>>,
 ) -> ExecuteResult<C> {
@@ -106,7 +105,7 @@ fn result<C: CommandCodec>(
 }
 
 /// Converts an outcome without an output into an error.
-pub(super) fn error(group: &Membership, outcome: Outcome) -> CommandError<()> {
+pub(super) fn error(group: &CommandQueue, outcome: Outcome) -> CommandError<()> {
     match outcome {
         // An applied command only gets here if its output is unavailable.
         Outcome::Applied(..) | Outcome::OutputLost { .. } => CommandError::OutputLost,
@@ -120,6 +119,10 @@ pub(super) fn error(group: &Membership, outcome: Outcome) -> CommandError<()> {
         Outcome::Rejected(rejection) => match rejection {
             Rejection::TooLong { len, .. } => CommandError::TooLong { command: (), len },
             Rejection::Busy { .. } => CommandError::Busy(()),
+            Rejection::Invalid(reason) => CommandError::Unencodable {
+                command: (),
+                error: smalti_base::value::EncodeError::custom(reason),
+            },
             Rejection::DiskFull => CommandError::DiskFull(()),
             Rejection::NotEnoughReplicas => CommandError::NotEnoughReplicas(()),
             Rejection::NotLeader => CommandError::NotLeader(()),
@@ -171,7 +174,7 @@ pub(in crate::groups) struct Submitted<C: CommandCodec> {
     answer: oneshot::ReplyReceiver<Outcomes>,
     /// Taken when the future completes.
     command: Option<C::Command>,
-    group: Arc<Membership>,
+    group: CommandSender,
     span: Span,
 }
 
@@ -181,7 +184,7 @@ impl<C: CommandCodec> Unpin for Submitted<C> {}
 impl<C: CommandCodec> Submitted<C> {
     /// See [`Group::feed`](crate::groups::Group::feed).
     pub(super) async fn feed(
-        group: &Arc<Membership>,
+        group: &CommandSender,
         command: C::Command,
         term: Option<Term>,
         mode: SendMode,
@@ -254,7 +257,7 @@ impl<M: StateMachine> Future for PendingMany<M> {
 pub(in crate::groups) struct SubmittedMany<C: CommandCodec> {
     requests: VecDeque<SentBatch<C>>,
     results: Vec<ExecuteResult<C>>,
-    group: Arc<Membership>,
+    group: CommandSender,
     span: Span,
 }
 
@@ -286,7 +289,7 @@ impl<C: CommandCodec> Unpin for SubmittedMany<C> {}
 impl<C: CommandCodec> SubmittedMany<C> {
     /// See [`Group::feed_many`](crate::groups::Group::feed_many).
     pub(super) async fn feed(
-        group: &Arc<Membership>,
+        group: &CommandSender,
         commands: impl IntoIterator<Item = C::Command>,
     ) -> Self {
         let span = Span::start(Activity::Command(&group.name));

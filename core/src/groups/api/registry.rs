@@ -18,10 +18,12 @@ use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::builder::COMMAND_TIMEOUT;
+use super::commands::CommandQueue;
 use super::membership::{MemberControls, Usage};
 use super::placement;
 use super::readiness::Startup;
 use super::reopening::RunningMember;
+use super::service::ClientService;
 use super::stored::StoredGroups;
 use crate::connections::{Connections, Listener};
 use crate::discovery::Discovery;
@@ -126,6 +128,8 @@ pub(in crate::groups) struct JoinedGroup {
     pub(in crate::groups) outputs: Option<Arc<EventStore>>,
     /// The state that a higher layer has attached to the group.
     pub(super) attachment: Option<Arc<dyn Any + Send + Sync>>,
+    /// The member's queue, and the service with which it answers clients.
+    pub(super) service: Option<(Arc<CommandQueue>, Arc<dyn ClientService>)>,
 }
 
 /// The dependencies and settings of a node's groups.
@@ -387,9 +391,12 @@ impl Groups {
             .unwrap_or_default()
     }
 
-    pub(crate) fn is_online(&self, group: GroupId) -> bool {
-        self.status_and_access(group)
-            .is_some_and(|(status, _)| status.is_online)
+    /// Returns the queue of a member that can be a gateway, and its service.
+    pub(in crate::groups) fn service(
+        &self,
+        group: GroupId,
+    ) -> Option<(Arc<CommandQueue>, Arc<dyn ClientService>)> {
+        self.members().get(&group)?.service.clone()
     }
 
     /// Returns the event store of each durable group that is running.

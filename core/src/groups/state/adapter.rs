@@ -116,6 +116,18 @@ impl<M: StateMachine> Adapter<M> {
         }
     }
 
+    /// Returns the reason why this member could not apply a command, if there is one.
+    pub(in crate::groups) fn check(command: &[u8]) -> Result<(), String> {
+        match Self::decode_command(command, Position::ZERO, &Config::default()) {
+            Decoded::Command { .. } => Ok(()),
+            Decoded::Malformed => Err("the command is malformed".to_owned()),
+            Decoded::Refused(StateRefusal::Command(_, error)) => {
+                Err(format!("the members cannot decode it: {error}"))
+            }
+            Decoded::Refused(refusal) => Err(Stopped::from(refusal).to_string()),
+        }
+    }
+
     /// Decodes a snapshot or a backup, and returns it with the version that it requires.
     fn decode_snapshot(&self, mut chunks: ChunkReader) -> Result<(M::Snapshot, u32), RestoreError> {
         let versions = Versions::of_snapshot(&mut chunks)?;

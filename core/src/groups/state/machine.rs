@@ -69,7 +69,8 @@ pub trait StateMachine: Send + 'static {
     type Command: Serialize + DeserializeOwned + Send + 'static;
     /// The result of a command. It is retained in encoded form until the caller has received it.
     type Output: Serialize + DeserializeOwned + Send + 'static;
-    /// The type of read-only queries. Queries run locally and are never serialized.
+    /// The type of read-only queries. Queries are serialized only for
+    /// [clients](crate::groups::GroupBuilder::serve_queries).
     type Query: Send + 'static;
     /// The result of a query.
     type QueryResult: Send + 'static;

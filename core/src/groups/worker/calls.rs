@@ -226,7 +226,7 @@ impl PendingCalls {
     }
 
     /// Answers all requests, because no more outcomes will arrive.
-    pub(super) fn end_all(&mut self) {
+    pub(in crate::groups) fn end_all(&mut self) {
         for mut request in std::mem::take(&mut self.requests) {
             request.answer(&self.budget);
         }

@@ -7,11 +7,12 @@ use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
 use smalti_consensus::bonds::BondRefusal;
+use smalti_consensus::clients::{ClientId, ClientMessage, GatewayMessage};
 use smalti_consensus::creation::GroupOutput;
 use smalti_consensus::{
     Commands, Generation, LeadershipPreference, LeaveRefusal, StorageError, Survey, Term, WriteId,
 };
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::calls::Outcomes;
 use super::query::{Consistency, Query};
@@ -69,6 +70,7 @@ pub(in crate::groups) enum Event {
         query: Query,
         consistency: Consistency,
     },
+    Client(ClientId, ClientEvent),
     TransferLeadership(Option<PeerId>, TransferReply),
     SetPreference(LeadershipPreference),
     Survey(Survey),
@@ -98,6 +100,18 @@ pub(in crate::groups) enum Event {
     Abandon,
     /// Ends a member that should store only the record of a deletion, even if that is damaged.
     RewriteRecord,
+}
+
+/// An event of the stream of a client whose gateway is this member.
+pub(in crate::groups) enum ClientEvent {
+    Connected {
+        peer: PeerId,
+        may_write: bool,
+        messages: mpsc::UnboundedSender<GatewayMessage>,
+    },
+    /// A message, with its share of the stream's budget for queued messages.
+    Message(ClientMessage, OwnedSemaphorePermit),
+    Disconnected,
 }
 
 /// A request to leave the group. The worker holds the request until it is refused or the worker

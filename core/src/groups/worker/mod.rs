@@ -2,6 +2,7 @@
 
 pub(super) mod announcement;
 pub(super) mod calls;
+mod clients;
 pub(super) mod inbox;
 mod jobs;
 pub(super) mod log;
@@ -23,6 +24,7 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::{Machine, mutant, wire};
 use smalti_consensus as consensus;
+use smalti_consensus::clients::{ClientId, GatewayMessage};
 use smalti_consensus::creation::{GroupInput, GroupOutput};
 use smalti_consensus::group::{DepartedMember, GroupMachine, VersionLimit};
 use smalti_consensus::{
@@ -138,6 +140,8 @@ pub(super) struct GroupWorker {
     outgoing: Vec<Outgoing>,
     buffer: BytesMut,
     bonded: BTreeSet<PeerId>,
+    /// The queue of each client whose gateway is this member.
+    clients: BTreeMap<ClientId, mpsc::UnboundedSender<GatewayMessage>>,
     wait: WaitTracker,
     published: GroupStatus,
     leader: ElectionTimer,
@@ -179,6 +183,7 @@ impl GroupWorker {
             outgoing: Vec::new(),
             buffer: BytesMut::new(),
             bonded: BTreeSet::new(),
+            clients: BTreeMap::new(),
             wait: WaitTracker::default(),
             published: GroupStatus::new(),
             leader: ElectionTimer::default(),
@@ -349,6 +354,7 @@ impl GroupWorker {
                 self.query(now, consistency, query);
                 return;
             }
+            Event::Client(id, event) => return self.handle_client(now, id, event),
             Event::Bonded { peer, may_write } => {
                 self.bonded.insert(peer);
                 self.notice(GroupEvent::Bonded(peer));
@@ -610,6 +616,7 @@ impl GroupWorker {
             self.parts.status.send_replace(status);
         }
         self.log.progress(now, &self.parts.machine.status());
+        self.send_to_clients();
         self.publish_events();
     }
 

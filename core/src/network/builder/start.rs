@@ -45,7 +45,7 @@ struct ProtocolListeners {
     registrations: Listener<Registrations>,
     admin: Listener<AdminProtocol>,
     tickets: Listener<TicketProtocol>,
-    events: Listener<groups::outputs::EventProtocol>,
+    clients: Listener<groups::clients::ClientProtocol>,
     calls: Listener<functions::FunctionProtocol>,
     relay: Option<Listener<RelayProtocol>>,
 }
@@ -62,7 +62,7 @@ impl ProtocolListeners {
             registrations: protocols.listen(),
             admin: protocols.listen(),
             tickets: protocols.listen(),
-            events: protocols.listen(),
+            clients: protocols.listen(),
             calls: protocols.listen(),
             relay: is_relay.then(|| protocols.listen()),
         }
@@ -189,7 +189,7 @@ impl NetworkBuilder {
             bonds: self.bonds.unwrap_or(self.config.bonds),
             consensus: self.config.consensus,
         });
-        groups::outputs::serve(groups.clone(), listeners.events);
+        groups::clients::serve(groups.clone(), listeners.clients);
         let inspected = InspectionSources {
             discovery: discovery.clone(),
             groups: groups.clone(),

@@ -1,17 +1,18 @@
 //! `smalti log read` and `smalti log dead-letters`.
 
 use clap::Args;
-use serde::Deserialize;
-use smalti::collections::{CollectionKind, JsonEvent, JsonReader};
-use smalti::logs::LogStats;
+use serde_json::Value;
+use smalti::Consistency;
+use smalti::groups::Gateway;
+use smalti::logs::{LogClient, LogError};
 use smalti::streams::{Consumer, ConsumerEvent, Json};
+use smalti_base::value::to_json;
 
-use super::source::{self, Read};
-use super::{Line, finish};
+use super::{Line, connect, failed, finish};
 use crate::Failure;
 use crate::args::ObserverArguments;
-use crate::group::{CredentialArguments, Credentials, UNCHECKED_TICKETS, consumer_group, explain};
-use crate::observer::{Claim, Observer, observe};
+use crate::group::{CredentialArguments, Credentials, consumer_group};
+use crate::observer::{Observer, observe};
 
 /// The options of all commands that read from a log.
 #[derive(Debug, Args)]
@@ -53,52 +54,22 @@ pub(crate) struct MessageSelection {
     follow: bool,
 }
 
-/// The key under which a member sends a dead letter.
-#[derive(Deserialize)]
-struct DeadLetterKey {
-    consumer_group: String,
-    offset: u64,
-    attempts: u32,
-}
-
-/// Finds a member of the log that accepts the credentials. The reader returns the dead letters.
-async fn open(
-    observer: &mut Observer,
+/// Returns the client of the group `name`, which must be a log.
+pub(super) fn open(
+    observer: &Observer,
     name: &str,
-    credentials: &Credentials,
-) -> Result<(Claim, JsonReader), Failure> {
-    credentials.tickets.present(observer)?;
-    let (claims, read) = (
-        observer.claims().await,
-        Read {
-            watch: false,
-            allow_stale: false,
-        },
-    );
-    let (claim, reader) = source::open(observer, &claims, name, credentials, read).await?;
-    if reader.kind() != CollectionKind::DeadLetters {
-        return Err(Failure::Impossible(format!(
-            "'{name}' is a collection; use `smalti get`"
-        )));
-    }
-    if reader.requires_tickets() && !credentials.covers_tickets() {
-        eprintln!("warning: {UNCHECKED_TICKETS}");
-    }
-    Ok((claim.clone(), reader))
-}
-
-async fn stats(observer: &mut Observer, claim: &Claim) -> Result<LogStats, Failure> {
-    let report = observer
-        .observe_group(claim.group, &[claim.peer].into())
-        .await;
-    let group = report.groups.into_iter().find(|it| it.id == claim.group);
-    let failure = || {
-        Failure::Impossible(format!(
-            "peer {} has not reported the log",
-            claim.peer.short()
-        ))
-    };
-    group.and_then(|it| it.log).ok_or_else(failure)
+    gateway: &Gateway,
+) -> Result<LogClient<Value>, Failure> {
+    gateway
+        .log(observer.network())
+        .ok_or_else(|| match gateway.collection() {
+            Some(_) => failed(format_args!(
+                "'{name}' is a collection; use `smalti get` or `smalti put`"
+            )),
+            None => failed(format_args!(
+                "'{name}' is a custom state machine, and not a log"
+            )),
+        })
 }
 
 /// Prints the dead letters of the consumer group `wanted`, or of all consumer groups.
@@ -108,29 +79,26 @@ pub(crate) async fn dead_letters(
 ) -> Result<bool, Failure> {
     let credentials = Credentials::new(arguments.credentials, None)?;
     let listed = observe(arguments.observer, credentials.key(), async |observer| {
-        let (claim, mut reader) = open(observer, &arguments.name, &credentials).await?;
+        let name = &arguments.name;
+        let gateway = connect(observer, name, &credentials, Consistency::Strong).await?;
+        let log = open(observer, name, &gateway)?;
+        let mut stats = log.stats().await.map_err(failed)?;
         if let Some(wanted) = &wanted {
-            consumer_group(&arguments.name, &stats(observer, &claim).await?, wanted)
-                .map_err(Failure::Impossible)?;
+            consumer_group(name, &stats, wanted).map_err(Failure::Impossible)?;
+            stats.consumer_groups.retain(|(name, _)| name == wanted);
         }
-        let lost = |error| Failure::Impossible(explain(claim.peer, &error));
-        while let Some(event) = reader.recv().await.map_err(lost)? {
-            let JsonEvent::Change(change) = event else {
-                continue;
-            };
-            let key: DeadLetterKey = serde_json::from_str(
-                change.key.as_deref().unwrap_or_default(),
-            )
-            .map_err(|error| Failure::Impossible(format!("invalid dead letter: {error}")))?;
-            if wanted.as_ref().is_none_or(|it| *it == key.consumer_group) {
+        for (group, _) in stats.consumer_groups {
+            for letter in log.list_dead_letters(&group).await.map_err(failed)? {
+                let value = match log.read_encoded(letter.offset).await {
+                    Ok(message) => Some(to_json(&message)),
+                    Err(LogError::NotRetained { .. } | LogError::Damaged { .. }) => None,
+                    Err(error) => return Err(failed(error)),
+                };
                 Line::default()
-                    .with(
-                        "consumer_group",
-                        Some(serde_json::Value::from(key.consumer_group)),
-                    )
-                    .with("offset", Some(key.offset))
-                    .with("attempts", Some(key.attempts))
-                    .with("value", change.value)
+                    .with("consumer_group", Some(Value::from(&*group)))
+                    .with("offset", Some(letter.offset))
+                    .with("attempts", Some(letter.attempts))
+                    .with("value", value)
                     .print()?;
             }
         }
@@ -149,8 +117,11 @@ pub(crate) async fn read(
         Credentials::new(arguments.credentials, None)?,
     );
     let printed = observe(arguments.observer, credentials.key(), async |observer| {
-        let (claim, _) = open(observer, &name, &credentials).await?;
-        let offsets = stats(observer, &claim).await?.offsets;
+        let gateway = connect(observer, &name, &credentials, Consistency::Strong).await?;
+        let offsets = open(observer, &name, &gateway)?
+            .offsets()
+            .await
+            .map_err(failed)?;
         let last = selection
             .last
             .map_or(0, |count| offsets.end.saturating_sub(count));
@@ -163,7 +134,7 @@ pub(crate) async fn read(
         let builder = observer
             .network()
             .groups()
-            .outputs::<Json>(credentials.of(claim.group, &claim.name));
+            .outputs::<Json>(gateway.credentials());
         let consumer = builder
             .start_at(first.max(offsets.start))
             .build()

@@ -1,18 +1,24 @@
-//! The commands that print application data as JSON lines.
+//! The commands that read and write application data as JSON.
 
 mod collection;
+mod element;
 pub(crate) mod log;
 pub(crate) mod source;
 mod tap;
+pub(crate) mod write;
 
 use std::io::ErrorKind;
 
 use clap::Args;
+use smalti::Consistency;
+use smalti::collections::RawClient;
+use smalti::groups::Gateway;
 
 pub(crate) use self::collection::{get, watch};
 pub(crate) use self::tap::tap;
 use crate::args::ObserverArguments;
-use crate::group::{CredentialArguments, TicketOptions};
+use crate::group::{CredentialArguments, Credentials, TicketOptions, UNCHECKED_TICKETS};
+use crate::observer::Observer;
 use crate::{Failure, print};
 
 #[derive(Debug, Args)]
@@ -56,6 +62,39 @@ pub(crate) struct TapArguments {
 
     #[command(flatten)]
     tickets: TicketOptions,
+}
+
+fn failed(error: impl std::fmt::Display) -> Failure {
+    Failure::Impossible(error.to_string())
+}
+
+/// Connects to the group `name` for reading.
+async fn connect(
+    observer: &Observer,
+    name: &str,
+    credentials: &Credentials,
+    consistency: Consistency,
+) -> Result<Gateway, Failure> {
+    credentials.tickets.present(observer)?;
+    let gateway = source::connect(observer, name, credentials, consistency).await?;
+    if gateway.requires_tickets() && !credentials.covers_tickets() {
+        eprintln!("warning: {UNCHECKED_TICKETS}");
+    }
+    Ok(gateway)
+}
+
+/// Returns the client of the group `name`, which must be a collection.
+fn collection(observer: &Observer, name: &str, gateway: &Gateway) -> Result<RawClient, Failure> {
+    gateway
+        .collection()
+        .ok_or_else(|| match gateway.log::<()>(observer.network()) {
+            Some(_) => failed(format_args!(
+                "'{name}' is a log; use `smalti log read` or `smalti append`"
+            )),
+            None => failed(format_args!(
+                "'{name}' is a custom state machine, which has no entries"
+            )),
+        })
 }
 
 /// A builder for a JSON object whose values are already JSON text. The values are not parsed again,

@@ -1,63 +1,47 @@
-//! Selects the member from which a collection is read.
+//! Connects a command to a collection or a log as a client.
 
-use smalti::collections::JsonReader;
-use smalti::groups::{OperationError, OperationRefused};
+use std::time::Duration;
+
+use smalti::Consistency;
+use smalti::groups::{Gateway, JoinError};
 
 use crate::Failure;
-use crate::group::{Credentials, ambiguous, explain, select};
-use crate::observer::{Claim, Observer};
+use crate::group::{Credentials, ambiguous, select};
+use crate::observer::Observer;
 
-/// The options of a read.
-#[derive(Clone, Copy)]
-pub(crate) struct Read {
-    pub(crate) watch: bool,
-    pub(crate) allow_stale: bool,
-}
+/// The timeout of the connection, and of each read or write. It is longer than the time for which a
+/// member waits for this node's tickets.
+const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Starts reading the collection `wanted` from the first writer that proves its membership. The
-/// leader is tried first, because it has the latest state.
-pub(crate) async fn open<'a>(
+/// Connects to the group whose name or id prefix is `wanted`.
+pub(crate) async fn connect(
     observer: &Observer,
-    claims: &'a [Claim],
     wanted: &str,
     credentials: &Credentials,
-    read: Read,
-) -> Result<(&'a Claim, JsonReader), Failure> {
-    let (groups, is_by_id) = select(claims, wanted).map_err(Failure::Impossible)?;
+    consistency: Consistency,
+) -> Result<Gateway, Failure> {
+    let claims = observer.latest_claims();
+    let (groups, is_by_id) = select(&claims, wanted).map_err(Failure::Impossible)?;
     if groups.len() > 1 && (is_by_id || !credentials.has_keys()) {
         return Err(ambiguous(wanted, groups.iter()));
     }
-    let mut claims = Vec::from_iter(claims.iter().filter(|it| groups.contains(&it.group)));
-    claims.sort_by_key(|it| !it.is_leader);
-    let mut reasons = String::new();
-    for claim in claims {
-        let Claim {
-            peer, group, name, ..
-        } = claim;
-        let of_group = credentials.of(*group, name);
-        let opened = observer.network().read_json(*peer, of_group, read.watch);
-        match opened.await {
-            Ok(reader) if reader.is_online() || read.allow_stale => return Ok((claim, reader)),
-            Ok(_) => {
-                let peer = peer.short();
-                reasons += &format!(
-                    "\n  peer {peer}: the member has no leader or has not caught up; pass \
-                     --allow-stale to read from it"
-                );
+    // The names are unauthenticated, and the key of a collection is derived from its name. Each
+    // reported name is therefore tried, and the proofs decide.
+    let claims = claims.iter().filter(|it| groups.contains(&it.group));
+    let candidates = std::collections::BTreeSet::from_iter(claims.map(|it| (it.group, &it.name)));
+    let connect = |(group, name): (_, &String)| {
+        let groups = observer.network().groups();
+        Box::pin(groups.connect(wanted, credentials.of(group, name), consistency, TIMEOUT))
+    };
+    let connected = futures_util::future::select_ok(candidates.into_iter().map(connect)).await;
+    connected.map(|(gateway, _)| gateway).map_err(|error| {
+        let remedy = match &error {
+            JoinError::Unauthorized { .. } => {
+                "; pass the secret with --group-secret-file, or a ticket with --ticket-file and \
+                 the key of its holder with --operator-key-file"
             }
-            Err(OperationError::Refused(OperationRefused::ReadOnly)) => {
-                reasons += &format!("\n  peer {}: the member has no write key", peer.short());
-            }
-            Err(error) => {
-                reasons += &format!("\n  {}", explain(*peer, &error));
-                // Do not try the other members. Each would wait 5 s for the missing ticket and then
-                // refuse too.
-                if error == OperationRefused::MissingTicket.into() {
-                    break;
-                }
-            }
-        }
-    }
-    let message = format!("failed to read '{wanted}'{reasons}");
-    Err(Failure::Impossible(message))
+            _ => "",
+        };
+        Failure::Impossible(format!("{error}{remedy}"))
+    })
 }

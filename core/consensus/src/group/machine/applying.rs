@@ -85,8 +85,9 @@ impl GroupMachine {
                 self.backlog.needs_job = true;
                 break;
             }
-            let client = &mut self.client;
+            let (client, gateway) = (&mut self.client, &mut self.gateway);
             self.replica.apply(entry, &mut |applied| {
+                gateway.applied(generation, &applied);
                 client.applied(now, generation, applied);
             });
             next = next.next();
@@ -116,6 +117,7 @@ impl GroupMachine {
     pub(super) fn entries_applied(&mut self, now: Instant, reports: Vec<Applied>) {
         if let Some(generation) = self.replica.generation() {
             for applied in reports {
+                self.gateway.applied(generation, &applied);
                 self.client.applied(now, generation, applied);
             }
         }

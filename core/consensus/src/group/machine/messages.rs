@@ -211,9 +211,10 @@ impl GroupMachine {
             }
             Message::ForwardProbe { .. } => self.reply_not_leader(from),
             Message::ForwardProbeReply { id, last } => self.client.probed(from, id, last),
-            Message::OpenSession { run } => {
+            Message::OpenSession { run, client } => {
                 if group.accepts_commands() && !self.is_full() {
-                    let owner = SessionOwner { member: from, run };
+                    let of_client = client.map(|peer| SessionOwner::client(peer, run.id));
+                    let owner = of_client.unwrap_or(SessionOwner::new(from, run));
                     self.group.append_own(Payload::Open(owner));
                 } else {
                     self.reply_not_leader(from);

@@ -42,6 +42,7 @@ impl GroupMachine {
             owner: SessionOwner {
                 member: genesis.creator,
                 run: raft.run(),
+                is_client: false,
             },
             generation: genesis.generation(),
             // Start above every known position of the ancestor, so that terms and indexes only

@@ -223,6 +223,7 @@ impl GroupMachine {
                 incarnation: self.group.next_incarnation(),
             },
             run: self.group.raft.run(),
+            is_client: false,
         };
         self.enter(now, snapshot, owner);
         if let Some(ancestor) = ancestor {

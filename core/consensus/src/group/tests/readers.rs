@@ -121,6 +121,7 @@ fn writer_only_messages(victim: &Status<'_>) -> Vec<Message> {
             batches: Vec::new(),
         },
         Message::OpenSession {
+            client: None,
             run: Run::default(),
         },
         Message::ReadIndexReply {

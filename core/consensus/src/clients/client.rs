@@ -1,0 +1,352 @@
+//! The state machine of a client, which tracks its commands and reads across gateways.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use smalti_base::id::PeerId;
+use smalti_base::mutant;
+use smalti_base::time::{Duration, Instant};
+
+use super::protocol::{ClientMessage, GatewayMessage, GatewayStatus};
+use crate::replica::{Applied, SessionClient};
+use crate::{
+    CallId, Commands, Config, Index, Outcome, Rejection, SEQUENCE_MAX, SessionOwner, Term, Version,
+};
+
+/// The maximum number of concurrent reads and watches of one client.
+pub const READS_MAX: usize = 4_096;
+
+/// The interval at which the timeouts of reads are checked.
+const READ_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The way in which a gateway answers a read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReadMode {
+    /// From its replica, which has everything that the client has seen.
+    Weak,
+    /// After a quorum has confirmed that its replica is current.
+    Strong,
+    /// Like `Weak`, once there is a result. The read has no timeout while a gateway is healthy.
+    Wait,
+}
+
+/// The result of a read.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReadAnswer {
+    /// The version of the state, if the query reports one.
+    pub version: Option<Version>,
+    /// The parts of the result, which all come from one gateway.
+    pub parts: Vec<Bytes>,
+}
+
+/// The reason why a read has failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ReadFailure {
+    /// The client has [`READS_MAX`] reads.
+    Busy,
+    /// No gateway has made progress within the timeout.
+    TimedOut,
+    /// The gateway has rejected the query for this reason.
+    Invalid(String),
+}
+
+#[derive(Debug)]
+struct ClientRead {
+    mode: ReadMode,
+    query: Bytes,
+    parts: Vec<Bytes>,
+    progress_at: Instant,
+}
+
+impl ClientRead {
+    fn request(&self, id: u64) -> ClientMessage {
+        let (is_strong, query) = (self.mode == ReadMode::Strong, self.query.clone());
+        ClientMessage::Read {
+            id,
+            is_strong,
+            query,
+        }
+    }
+}
+
+/// The commands and the reads of one client of one group.
+#[derive(Debug)]
+pub struct ClientMachine {
+    config: Config,
+    timeout: Duration,
+    session: SessionClient,
+    /// The number with which the next session is requested.
+    ///
+    /// Safety: each session has its own number. A request with an earlier number would return the
+    /// earlier session, whose recorded outputs would be mistaken for those of new commands.
+    opening: u64,
+    may_write: bool,
+    seen: Option<Version>,
+    /// The status of the current gateway, once it has served this client.
+    status: Option<GatewayStatus>,
+    /// The calls that were cancelled because a gateway cannot decode them, with the reason.
+    invalid: BTreeMap<CallId, String>,
+    reads: BTreeMap<u64, ClientRead>,
+    check_at: Instant,
+    answers: VecDeque<(u64, Result<ReadAnswer, ReadFailure>)>,
+    messages: Vec<ClientMessage>,
+}
+
+impl ClientMachine {
+    /// Creates a client whose reads fail after `timeout` without progress. `random` must differ
+    /// from that of every other client with the same peer id.
+    #[must_use]
+    pub fn new(config: Config, local: PeerId, timeout: Duration, random: u64) -> Self {
+        Self {
+            session: SessionClient::new(SessionOwner::client(local, 0), config.forward_timeout),
+            config,
+            timeout,
+            opening: random,
+            may_write: true,
+            seen: None,
+            status: None,
+            invalid: BTreeMap::new(),
+            reads: BTreeMap::new(),
+            check_at: Instant::ZERO,
+            answers: VecDeque::new(),
+            messages: Vec::new(),
+        }
+    }
+
+    /// Returns the status of the gateway, if one serves this client.
+    #[must_use]
+    pub const fn status(&self) -> Option<GatewayStatus> {
+        self.status
+    }
+
+    /// Returns the highest version that this client has seen.
+    #[must_use]
+    pub const fn seen(&self) -> Option<Version> {
+        self.seen
+    }
+
+    /// Returns the leader if this client has written, in which case it prefers that gateway.
+    #[must_use]
+    pub fn preferred_gateway(&self) -> Option<PeerId> {
+        self.session.session()?;
+        Some(self.status?.leader?.0.peer)
+    }
+
+    /// Returns whether a command has been sent and is not complete.
+    #[must_use]
+    pub fn has_sent(&self) -> bool {
+        self.session.has_sent()
+    }
+
+    /// Forgets the gateway. Commands and reads continue at the next one.
+    pub fn detach(&mut self, now: Instant) {
+        self.status = None;
+        self.messages.clear();
+        // Without a leader, the session marks all commands for resending.
+        self.session.outgoing(now, None, Term::default());
+    }
+
+    /// Starts to use a gateway, which has reported whether this client may write.
+    pub fn attach(&mut self, now: Instant, may_write: bool) {
+        self.detach(now);
+        self.may_write = may_write;
+        let (seen, session) = (self.seen, self.session.session());
+        self.messages.push(ClientMessage::Attach { seen, session });
+    }
+
+    /// Submits commands, with call ids starting at `first`.
+    ///
+    /// # Errors
+    /// Fails if the client is read-only or has too many commands. The calls then have no outcome.
+    pub fn execute(&mut self, first: CallId, commands: Commands) -> Result<(), Rejection> {
+        match self.may_write {
+            true => self.session.execute_many(first, commands),
+            false => Err(Rejection::ReadOnly),
+        }
+    }
+
+    /// Cancels a command, unless it has already been applied.
+    pub fn cancel(&mut self, call: CallId) {
+        self.session.cancel(call);
+    }
+
+    /// Ends all commands.
+    pub fn stop(&mut self) {
+        self.session.stop();
+    }
+
+    /// Starts a read. The caller never uses `id` again.
+    pub fn read(&mut self, now: Instant, id: u64, mode: ReadMode, query: Bytes) {
+        if self.reads.len() >= READS_MAX {
+            return self.answers.push_back((id, Err(ReadFailure::Busy)));
+        }
+        let read = ClientRead {
+            mode,
+            query,
+            parts: Vec::new(),
+            progress_at: now,
+        };
+        self.messages.extend(self.status.map(|_| read.request(id)));
+        self.reads.insert(id, read);
+    }
+
+    /// Ends a read without an answer.
+    pub fn cancel_read(&mut self, id: u64) {
+        if self.reads.remove(&id).is_some() && self.status.is_some() {
+            self.messages.push(ClientMessage::Cancel(id));
+        }
+    }
+
+    /// Handles a message of the current gateway.
+    pub fn receive(&mut self, now: Instant, message: GatewayMessage) {
+        let session = self.session.session();
+        match (message, self.status) {
+            (GatewayMessage::Status(status), _) => self.set_status(status),
+            (GatewayMessage::Refused(_), _) | (_, None) => {}
+            (GatewayMessage::Opened(number, opened), Some(status)) => {
+                if number == self.opening && session.is_none() {
+                    self.opening = number.wrapping_add(1);
+                    self.see(opened.0);
+                    self.session
+                        .applied(now, status.generation, Applied::Opened(opened));
+                }
+            }
+            (GatewayMessage::Applied(applied), Some(status)) => {
+                match &applied {
+                    Applied::Opened(_) => return,
+                    Applied::Ended { first, .. } if *first > SEQUENCE_MAX => return,
+                    Applied::Ended {
+                        outputs: Some(outputs),
+                        ..
+                    } => self.see(outputs.index()),
+                    _ => {}
+                }
+                self.session.applied(now, status.generation, applied);
+            }
+            (GatewayMessage::Invalid(of, sequence, reason), _) => {
+                // Another gateway may have forwarded the command, so the log decides its outcome.
+                if let Some(call) = self
+                    .session
+                    .call_of(sequence)
+                    .filter(|_| session == Some(of))
+                {
+                    self.invalid.insert(call, reason);
+                    self.session.cancel(call);
+                }
+            }
+            (GatewayMessage::Probed(id), Some(status)) => {
+                if let Some((leader, _)) = status.leader {
+                    self.session.probed(leader, id, Index::ZERO);
+                    self.session.detect_loss(Index::ZERO);
+                }
+            }
+            (GatewayMessage::Part(id, part), _) => {
+                if let Some(read) = self.reads.get_mut(&id) {
+                    read.parts.push(part);
+                    read.progress_at = now;
+                }
+            }
+            (GatewayMessage::Answered(id, result), Some(status)) => {
+                if let Ok(Some(version)) = result
+                    && version.generation == status.generation
+                {
+                    self.see(version.index);
+                }
+                if let Some(ClientRead { parts, .. }) = self.reads.remove(&id) {
+                    let answer = result.map(|version| ReadAnswer { version, parts });
+                    self.answers
+                        .push_back((id, answer.map_err(ReadFailure::Invalid)));
+                }
+            }
+            (GatewayMessage::Idle, _) => {
+                let waits = self
+                    .reads
+                    .values_mut()
+                    .filter(|it| it.mode == ReadMode::Wait);
+                waits.for_each(|read| read.progress_at = now);
+            }
+        }
+    }
+
+    fn see(&mut self, index: Index) {
+        if let Some(seen) = &mut self.seen {
+            seen.index = seen.index.max(index);
+        }
+    }
+
+    fn set_status(&mut self, status: GatewayStatus) {
+        let (generation, index) = (status.generation, Index::ZERO);
+        if self.seen.is_none_or(|seen| seen.generation != generation) {
+            self.seen = Some(Version { generation, index });
+            // Safety: the new generation may include the sent commands, but has no record of them.
+            // The id of the session may also belong to another one there.
+            if !mutant!(self.config, SessionOutlivesGeneration) {
+                self.session.reset_as(self.session.owner());
+                self.opening = self.opening.wrapping_add(1);
+            }
+        }
+        if self.status.replace(status).is_none() {
+            for (id, read) in &mut self.reads {
+                read.parts.clear();
+                self.messages.push(read.request(*id));
+            }
+        }
+    }
+
+    /// Returns the messages for the gateway, and fails the reads that have timed out.
+    pub fn poll_messages(&mut self, now: Instant) -> Vec<ClientMessage> {
+        if now >= self.check_at {
+            self.check_at = now + READ_CHECK_INTERVAL;
+            let late = self
+                .reads
+                .iter()
+                .filter(|(_, it)| now >= it.progress_at + self.timeout);
+            for id in Vec::from_iter(late.map(|(id, _)| *id)) {
+                self.cancel_read(id);
+                self.answers.push_back((id, Err(ReadFailure::TimedOut)));
+            }
+        }
+        if self.status.is_some_and(|status| status.lacks_replicas) {
+            self.session.reject_queued(Rejection::NotEnoughReplicas);
+        }
+        // A client that only reads opens no session, and therefore writes nothing to the log.
+        let writes = self.session.session().is_some() || !self.session.is_idle();
+        let leader = self.status.and_then(|it| it.leader).filter(|_| writes);
+        let (leader, term) = leader.unzip();
+        let outgoing = self.session.outgoing(now, leader, term.unwrap_or_default());
+        let messages = &mut self.messages;
+        messages.extend(outgoing.open.then_some(ClientMessage::Open(self.opening)));
+        messages.extend(outgoing.batches.into_iter().map(ClientMessage::Submit));
+        messages.extend(outgoing.probe.map(ClientMessage::Probe));
+        std::mem::take(messages)
+    }
+
+    /// Returns when [`poll_messages`](Self::poll_messages) must be called again.
+    #[must_use]
+    pub fn poll_timeout(&self) -> Option<Instant> {
+        let reads = (!self.reads.is_empty()).then_some(self.check_at);
+        self.session.poll_timeout().into_iter().chain(reads).min()
+    }
+
+    /// Returns the next outcome, and the first call that it covers.
+    pub fn poll_ended(&mut self) -> Option<(CallId, Outcome)> {
+        let (first, outcome) = self.session.poll_ended()?;
+        let calls = first..CallId(first.0 + outcome.count() as u64);
+        let invalid = Vec::from_iter(self.invalid.range(calls).map(|(call, _)| *call));
+        let reason = invalid
+            .iter()
+            .filter_map(|call| self.invalid.remove(call))
+            .max();
+        Some(match (outcome, reason) {
+            (Outcome::Cancelled, Some(reason)) => {
+                (first, Outcome::Rejected(Rejection::Invalid(reason)))
+            }
+            (outcome, _) => (first, outcome),
+        })
+    }
+
+    /// Returns the next read that has ended.
+    pub fn poll_answer(&mut self) -> Option<(u64, Result<ReadAnswer, ReadFailure>)> {
+        self.answers.pop_front()
+    }
+}

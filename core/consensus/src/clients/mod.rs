@@ -1,0 +1,23 @@
+//! Clients without a replica, and the gateways that serve them.
+//!
+//! A client opens one stream to one writer of a group, its *gateway*. The client owns a session,
+//! numbers its commands like a member, and resends them to another gateway after a failure. The
+//! session table then returns the recorded outputs (Ongaro 2014, section 6.3). A gateway forwards
+//! commands to the leader, and reports what its own replica has applied. It holds nothing that a
+//! client needs after a failover.
+
+mod client;
+mod gateway;
+mod protocol;
+mod selection;
+#[cfg(all(test, feature = "testing"))]
+mod tests;
+
+pub use self::client::{ClientMachine, READS_MAX, ReadAnswer, ReadFailure, ReadMode};
+pub(crate) use self::gateway::{Forwarded, GatewayMachine};
+pub use self::protocol::{
+    CLIENTS_ALPN, ClientId, ClientMessage, ClientRequest, GatewayAccepted, GatewayMessage,
+    GatewayRefusal, GatewayStatus, IDLE_INTERVAL, MESSAGE_LEN_MAX, Service,
+};
+pub use self::selection::MemberSelection;
+pub use crate::replica::Applied;

@@ -1,0 +1,165 @@
+//! The messages between a node and a member of a group that the node has not joined.
+//!
+//! The node sends a [`ClientRequest`], and the member answers with a [`GatewayAccepted`] or a
+//! [`GatewayRefusal`]. The requested [`Service`] determines the further messages.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use smalti_base::id::{GroupId, UniqueId};
+use smalti_base::time::Duration;
+use smalti_base::wire::Alpn;
+
+use crate::events::{EventStart, PositionError};
+use crate::group::VersionLimit;
+use crate::keys::{MemberProof, OperatorProof};
+use crate::replica::Applied;
+use crate::{Batch, COMMAND_LEN_MAX, Generation, Member, Sequence, SessionId, Term, Version};
+
+/// The ALPN of the protocol.
+pub const CLIENTS_ALPN: Alpn = Alpn::new("/smalti/clients/1");
+
+/// The interval at which a healthy member sends a message, even if it has nothing to report.
+pub const IDLE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The maximum size of a message after the request, in bytes. One entry of a queue can be as large
+/// as two commands, because its priority and its value can be written separately.
+pub const MESSAGE_LEN_MAX: usize = 2 * COMMAND_LEN_MAX + (512 << 10);
+
+/// Identifies the stream of a client on its gateway.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ClientId(pub u64);
+
+/// The first message of a stream.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ClientRequest {
+    /// The group.
+    pub group: GroupId,
+    /// The proof of the group key, and of the write key if the node has it.
+    pub proof: OperatorProof,
+    /// The purpose of the stream.
+    pub service: Service,
+}
+
+/// The purpose of a stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Service {
+    /// The member sends [events](crate::events::EventReply) from this position on.
+    Events(EventStart),
+    /// The two sides exchange [`ClientMessage`]s and [`GatewayMessage`]s.
+    Gateway {
+        /// Whether the client also accepts a member without a leader.
+        allows_stale: bool,
+    },
+}
+
+/// The answer to an authorized request.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct GatewayAccepted {
+    /// The proof that the member is a writer.
+    pub proof: MemberProof,
+    /// Whether the client has proved the write key, or the group has none.
+    pub may_write: bool,
+    /// Whether the member requires tickets.
+    pub requires_tickets: bool,
+}
+
+/// The reason why a member refuses a request or ends a stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum GatewayRefusal {
+    /// The client lacks the group key.
+    #[error("this node lacks the secret of the group")]
+    MissingGroupKey,
+    /// One side lacks a valid ticket.
+    #[error("this node or the member lacks a valid ticket")]
+    MissingTicket,
+    /// The member lacks the write key, so the client cannot trust its state.
+    #[error("the member has no write key")]
+    ReadOnly,
+    /// The member has stopped, is behind or sealed, has no leader, or has a stalled disk.
+    #[error("the member has no leader or has not caught up")]
+    Unavailable,
+    /// The member stores the group, but its application has not opened the group.
+    #[error("the member is passive, because its application has not opened the group")]
+    Passive,
+    /// The member should have the next events, but cannot read them.
+    #[error("the member cannot read the next event")]
+    Damaged,
+    /// The start position is not part of the group's current history.
+    #[error("the position is not part of the group's history")]
+    Invalid(PositionError),
+}
+
+impl GatewayRefusal {
+    /// Returns whether the refusal is caused by the credentials.
+    #[must_use]
+    pub const fn is_unauthorized(self) -> bool {
+        matches!(self, Self::MissingGroupKey | Self::MissingTicket)
+    }
+}
+
+/// A message from a client to its gateway.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ClientMessage {
+    /// Starts to use the gateway, which answers with its status once it has applied `seen`.
+    Attach {
+        /// The highest version that the client has seen.
+        seen: Option<Version>,
+        /// The client's session in the generation of `seen`.
+        session: Option<SessionId>,
+    },
+    /// Requests a session. The client never uses the number for a second session.
+    Open(u64),
+    /// Commands of the client's session.
+    Submit(Batch),
+    /// Requests a [`GatewayMessage::Probed`] after the reports of all earlier commands.
+    Probe(u64),
+    /// Starts a read, which may wait until it has a result.
+    Read {
+        /// The id of the read.
+        id: u64,
+        /// Whether the read is linearizable.
+        is_strong: bool,
+        /// The query, whose encoding depends on the kind of the group.
+        query: Bytes,
+    },
+    /// Cancels a read.
+    Cancel(u64),
+}
+
+/// The state of a group as its gateway sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GatewayStatus {
+    /// The gateway's generation.
+    pub generation: Generation,
+    /// The signature of the state machine.
+    pub signature: UniqueId,
+    /// The leader and its term, if the gateway can submit commands.
+    pub leader: Option<(Member, Term)>,
+    /// Whether commands are rejected, because too few replicas are reachable.
+    pub lacks_replicas: bool,
+    /// The limit for the application version of commands.
+    pub versions: VersionLimit,
+}
+
+/// A message from a gateway to its client.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum GatewayMessage {
+    /// The status, which is sent again whenever it changes.
+    Status(GatewayStatus),
+    /// The session that was requested with this number is open.
+    Opened(u64, SessionId),
+    /// The effect of an entry on the client's session.
+    Applied(Applied),
+    /// The gateway has dropped a batch, because the members cannot decode this command.
+    Invalid(SessionId, Sequence, String),
+    /// The gateway has reported every command that has reached its log before this probe.
+    Probed(u64),
+    /// The next part of the result of a read.
+    Part(u64, Bytes),
+    /// Ends a read, with the version that it has seen or the reason why the query is invalid.
+    Answered(u64, Result<Option<Version>, String>),
+    /// The gateway is healthy.
+    Idle,
+    /// The gateway ends the stream.
+    Refused(GatewayRefusal),
+}

@@ -1,0 +1,154 @@
+//! The type-erased writes and queries of a collection, which members and clients share.
+
+use std::any::Any;
+use std::sync::{Arc, OnceLock};
+
+use smalti_collections::remote::{CollectionQuery, CollectionReply};
+use smalti_collections::{Command, ElementEncodeError, Operations, Outcome};
+
+use super::error::WriteError;
+use super::member::MemberShared;
+use crate::collections::kinds::{Batch, Results};
+use crate::groups::{
+    CommandError, Executed, GroupAccess, Queried, QueryError, ReadMode, decode_parts,
+};
+use crate::runtime::BoxFuture;
+
+/// The type-erased result of committing a batch.
+pub(crate) type CommitResult = Result<Executed<Results>, WriteError<()>>;
+
+/// The parts of the result of a query.
+pub(crate) type QueryReplies = Result<Queried<Vec<CollectionReply>>, QueryError>;
+
+/// A node's use of a collection, either as a member or as a client. It counts as a handle.
+pub(crate) struct CollectionAccess {
+    pub(crate) access: GroupAccess,
+    /// See [`CollectionConfig::with_version`](super::CollectionConfig::with_version).
+    application_version: u32,
+    /// The replica of a member.
+    replica: Option<Arc<MemberShared>>,
+    /// The queued updates of a map, whose type depends on its elements.
+    pub(super) updates: OnceLock<Arc<dyn Any + Send + Sync>>,
+}
+
+impl CollectionAccess {
+    pub(super) fn new(
+        access: GroupAccess,
+        application_version: u32,
+        replica: Option<Arc<MemberShared>>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            access,
+            application_version,
+            replica,
+            updates: OnceLock::new(),
+        })
+    }
+
+    /// Runs a query on the local replica or on the gateway. Cancel safe.
+    pub(crate) fn query(
+        &self,
+        mode: ReadMode,
+        query: &CollectionQuery,
+    ) -> BoxFuture<'static, QueryReplies> {
+        let answer = self.access.read(mode, query);
+        Box::pin(async move {
+            let answer = answer.await?;
+            Ok(Queried {
+                version: answer.version,
+                result: decode_parts(answer)?,
+            })
+        })
+    }
+
+    /// See [`Writer::commit`](super::Writer::commit).
+    pub(crate) fn commit(&self, operations: Operations) -> BoxFuture<'_, CommitResult> {
+        Box::pin(self.execute(operations))
+    }
+
+    async fn execute(&self, mut operations: Operations) -> CommitResult {
+        let commands = &self.access.commands;
+        match operations.error() {
+            None => {}
+            Some(ElementEncodeError::Unordered) => {
+                let id = &commands.name;
+                tracing::debug!(
+                    %id,
+                    "write rejected: a key or priority does not compare equal to itself"
+                );
+                return Err(WriteError::Unordered);
+            }
+            Some(ElementEncodeError::Unencodable(error)) => {
+                let error = error.clone();
+                let command = Batch::of(operations);
+                return Err(CommandError::Unencodable { command, error }.into());
+            }
+        }
+        // A pop would remove a value that this node may be unable to return.
+        if operations.has_pops()
+            && let Some(replica) = &self.replica
+        {
+            if let Err(error) = commands.wait_for_voters().await {
+                return Err(self.failed(error, operations));
+            }
+            if commands.status.borrow().undecodable_values > 0 {
+                replica.snapshot.view().complete()?;
+            }
+        }
+        let mut first_retry = None;
+        let error = loop {
+            let mut unverified_keys = None;
+            if let Some(replica) = &self.replica {
+                operations.resolve_locally(|| replica.snapshot.view().into_current());
+                unverified_keys = replica.snapshot.unverified_keys();
+            }
+            let command = operations.command(self.application_version, unverified_keys);
+            // Safety: the group submits nothing until this node has caught up. A node with the
+            // wrong key type stops before that, so its keys never reach the other members. The
+            // gateway checks the keys of a client.
+            let Executed { version, output } = match commands.execute::<Command<'_>>(command).await
+            {
+                Ok(executed) => executed,
+                // The command was committed, but the state machine may have rejected it, so the
+                // outcome is unknown.
+                Err(CommandError::OutputLost) => break CommandError::Unknown,
+                Err(error) => break error.map(drop),
+            };
+            return match operations.resolve(output)? {
+                Outcome::Applied(replies) => {
+                    let output = Results::new(replies);
+                    Ok(Executed { version, output })
+                }
+                Outcome::Resubmit => {
+                    let now = commands.tasks.runtime().now();
+                    if now.since(*first_retry.get_or_insert(now)) > commands.command_timeout {
+                        break CommandError::TimedOut(());
+                    }
+                    continue;
+                }
+                Outcome::OutOfBounds(error) => Err(WriteError::OutOfBounds(error)),
+                Outcome::Unordered => Err(WriteError::Unordered),
+                Outcome::ResultsTooLong => Err(WriteError::ResultsTooLong),
+                Outcome::ConditionFailed(operation) => {
+                    // The caller would retry forever with the values of an outdated view.
+                    self.replica
+                        .as_ref()
+                        .map(|it| it.snapshot.view().complete())
+                        .transpose()?;
+                    Err(WriteError::ConditionFailed { operation })
+                }
+                Outcome::Malformed => break CommandError::Refused(()),
+            };
+        };
+        Err(self.failed(error, operations))
+    }
+
+    /// Converts the error of a write that was rejected or whose outcome is unknown.
+    fn failed(&self, error: CommandError<()>, mut operations: Operations) -> WriteError<()> {
+        operations.reset();
+        match self.replica.as_ref().and_then(|it| it.conflict.get()) {
+            Some(conflict) if error.is_rejected() => WriteError::IncompatibleKey(conflict.clone()),
+            _ => error.map(|()| Batch::of(operations)).into(),
+        }
+    }
+}

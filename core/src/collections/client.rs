@@ -1,0 +1,435 @@
+//! The reads of a client, which has no replica.
+
+use std::borrow::Borrow;
+use std::fmt;
+use std::ops::{Bound, RangeBounds};
+
+use bytes::{Bytes, BytesMut};
+use serde::Serialize;
+use smalti_base::value;
+use smalti_collections::remote::{CollectionQuery, CollectionReply, ElementTypes, EncodedRange};
+use smalti_collections::{Collection, Key, Row, UndecodableValue, Value};
+use smalti_consensus::Version;
+
+use super::access::CollectionAccess;
+use super::handle::Writer;
+use super::watch::Watch;
+use super::{Cell, Map, Once, PriorityQueue, Set};
+use crate::groups::{Gateway, Queried, QueryError, ReadMode};
+
+/// A handle that reads and writes a collection without a replica, returned by
+/// [`CollectionBuilder::client`](super::CollectionBuilder::client).
+///
+/// A client has the write methods of a [`Writer`], with the same guarantees. Its reads are
+/// linearizable, take one round trip to its [`Gateway`] in addition to those of
+/// [`Reader::strong`](super::Reader::strong), and transfer only the requested elements. They are
+/// cancel safe. A client has at most 4,096 concurrent reads and watches.
+///
+/// The gateway rejects a write with a key or a value that it cannot decode, with
+/// [`CommandError::Unencodable`](crate::groups::CommandError::Unencodable).
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), smalti::Error> {
+/// use smalti::collections::Map;
+///
+/// let prices = Map::<String, u64>::builder(&network, "prices").client().await?;
+/// prices.insert("bread".into(), 310).await?;
+/// assert_eq!(prices.get("bread").await?, Some(310));
+/// # Ok(()) }
+/// ```
+pub type CollectionClient<C> = Writer<C, Gateway>;
+
+/// The range of all keys.
+pub(super) const ALL: EncodedRange = (Bound::Unbounded, Bound::Unbounded);
+
+/// Returns the range that contains only `key`.
+pub(super) fn only(key: Bytes) -> EncodedRange {
+    (Bound::Included(key.clone()), Bound::Included(key))
+}
+
+fn encode<K: Serialize + ?Sized>(key: &K) -> Result<Bytes, QueryError> {
+    let mut out = BytesMut::new();
+    value::encode(key, &mut out).map_err(|error| QueryError::Invalid(error.to_string()))?;
+    Ok(out.freeze())
+}
+
+fn encode_range<K: Serialize>(range: &impl RangeBounds<K>) -> Result<EncodedRange, QueryError> {
+    let bound = |bound: Bound<&K>| {
+        Ok(match bound {
+            Bound::Included(key) => Bound::Included(encode(key)?),
+            Bound::Excluded(key) => Bound::Excluded(encode(key)?),
+            Bound::Unbounded => Bound::Unbounded,
+        })
+    };
+    Ok((bound(range.start_bound())?, bound(range.end_bound())?))
+}
+
+fn decode<T: Value>(element: Option<&Bytes>) -> Result<T, QueryError> {
+    let decoded = value::decode(element.map_or(&[], |bytes| bytes));
+    decoded.map_err(|cause| QueryError::Undecodable(UndecodableValue::new(None, cause)))
+}
+
+/// Returns a function that decodes the rows of a `C`.
+fn row_decoder<C: Collection>()
+-> impl Fn(Row) -> Result<C::Change, QueryError> + Send + Sync + use<C> {
+    let types = ElementTypes::of(C::empty());
+    move |row| {
+        types
+            .change(&row)
+            .map(C::change)
+            .map_err(QueryError::Undecodable)
+    }
+}
+
+impl CollectionAccess {
+    /// Reads up to `limit` elements, and converts each with `convert`.
+    pub(super) async fn rows<T>(
+        &self,
+        mode: ReadMode,
+        (keys, limit): (EncodedRange, usize),
+        convert: impl Fn(Row) -> Result<T, QueryError>,
+    ) -> Result<Queried<Vec<T>>, QueryError> {
+        let Queried { version, result } = self
+            .query(mode, &CollectionQuery::Rows(keys, limit as u64))
+            .await?;
+        let rows = result.into_iter().flat_map(|reply| match reply {
+            CollectionReply::Rows(rows) => rows,
+            _ => Vec::new(),
+        });
+        Ok(Queried {
+            version,
+            result: rows.map(convert).collect::<Result<_, _>>()?,
+        })
+    }
+
+    /// Reads the value of `key`.
+    pub(crate) fn value<K: Serialize + ?Sized, V: Value>(
+        &self,
+        mode: ReadMode,
+        key: &K,
+    ) -> impl Future<Output = Result<Option<V>, QueryError>> + Send + use<'_, K, V> {
+        let key = encode(key);
+        async move {
+            let rows = self.rows(mode, (only(key?), 1), |row| decode(row.value.as_ref()));
+            Ok(rows.await?.result.pop())
+        }
+    }
+}
+
+impl<C: Collection> Writer<C, Gateway> {
+    /// Returns the number of elements.
+    ///
+    /// # Errors
+    /// - [`QueryError::Unreachable`] if no member with a quorum answers within the command timeout.
+    /// - [`QueryError::Invalid`] if the members have another key type.
+    /// - [`QueryError::Busy`] if the client has too many reads.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::*;
+    /// # async fn example(prices: CollectionClient<Map<String, u64>>)
+    /// #     -> Result<(), smalti::Error> {
+    /// println!("{} prices", prices.len().await?);
+    /// # Ok(()) }
+    /// ```
+    pub async fn len(&self) -> Result<u64, QueryError> {
+        match self
+            .access
+            .query(ReadMode::Strong, &CollectionQuery::Len)
+            .await?
+            .result[..]
+        {
+            [CollectionReply::Len(len)] => Ok(len),
+            _ => Err(QueryError::Invalid("the result is malformed".to_owned())),
+        }
+    }
+
+    /// Returns whether the collection has no elements.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`len`](Self::len).
+    pub async fn is_empty(&self) -> Result<bool, QueryError> {
+        Ok(self.len().await? == 0)
+    }
+
+    /// Returns the changes that turn an empty collection into the current one, and the version at
+    /// which a [watch](Self::watch) continues. The result holds the whole collection in memory.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`len`](Self::len), and if an element cannot be decoded.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::*;
+    /// # async fn example(prices: CollectionClient<Map<String, u64>>)
+    /// #     -> Result<(), smalti::Error> {
+    /// let contents = prices.contents().await?;
+    /// let mut changes = prices.watch(contents.version);
+    /// # Ok(()) }
+    /// ```
+    pub async fn contents(&self) -> Result<Queried<Vec<C::Change>>, QueryError> {
+        self.access
+            .rows(ReadMode::Strong, (ALL, usize::MAX), row_decoder::<C>())
+            .await
+    }
+
+    /// Returns a watch of the changes after the version `since`, or from the beginning if `since`
+    /// is `None`.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::*;
+    /// # async fn example(prices: CollectionClient<Map<String, u64>>)
+    /// #     -> Result<(), smalti::Error> {
+    /// let mut watch = prices.watch(None);
+    /// println!("{:?}", watch.next().await?);
+    /// # Ok(()) }
+    /// ```
+    pub fn watch(&self, since: impl Into<Option<Version>>) -> Watch<C::Change> {
+        Watch::new(
+            self.access.clone(),
+            Ok(ALL),
+            since.into(),
+            row_decoder::<C>(),
+        )
+    }
+}
+
+impl<K: Key, V: Value> Writer<Map<K, V>, Gateway> {
+    /// Returns the value of `key`. `Q` must have the same encoding as `K`.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`len`](Self::len), and if an element cannot be decoded.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::*;
+    /// # async fn example(prices: CollectionClient<Map<String, u64>>)
+    /// #     -> Result<(), smalti::Error> {
+    /// println!("{:?}", prices.get("bread").await?);
+    /// # Ok(()) }
+    /// ```
+    pub async fn get<Q: Serialize + ?Sized>(&self, key: &Q) -> Result<Option<V>, QueryError>
+    where
+        K: Borrow<Q>,
+    {
+        self.access.value(ReadMode::Strong, key).await
+    }
+
+    /// Returns the first `limit` entries whose keys are in `range`, in ascending order, and the
+    /// version of the map.
+    ///
+    /// To read the next page, exclude the last key of this one. Pages may have different versions.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`len`](Self::len), and if an element cannot be decoded.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::*;
+    /// # async fn example(prices: CollectionClient<Map<String, u64>>)
+    /// #     -> Result<(), smalti::Error> {
+    /// use std::ops::Bound::{Excluded, Unbounded};
+    ///
+    /// let mut page = prices.range(.., 100).await?.result;
+    /// while let Some((last, _)) = page.last() {
+    ///     println!("{page:?}");
+    ///     page = prices.range((Excluded(last.clone()), Unbounded), 100).await?.result;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn range(
+        &self,
+        range: impl RangeBounds<K>,
+        limit: usize,
+    ) -> Result<Queried<Vec<(K, V)>>, QueryError> {
+        let entry = |row: Row| Ok((decode(row.key.as_ref())?, decode(row.value.as_ref())?));
+        self.access
+            .rows(ReadMode::Strong, (encode_range(&range)?, limit), entry)
+            .await
+    }
+
+    /// Returns a [watch](Self::watch) of the keys in `range`, which also yields
+    /// [`Cleared`](super::MapChange::Cleared). The gateway sends no changes of other keys.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::*;
+    /// # async fn example(prices: CollectionClient<Map<String, u64>>)
+    /// #     -> Result<(), smalti::Error> {
+    /// let fruit = || "fruit/".to_owned().."fruit0".to_owned();
+    /// let current = prices.range(fruit(), usize::MAX).await?;
+    /// let mut watch = prices.watch_range(fruit(), current.version);
+    /// # Ok(()) }
+    /// ```
+    pub fn watch_range(
+        &self,
+        range: impl RangeBounds<K>,
+        since: impl Into<Option<Version>>,
+    ) -> Watch<super::MapChange<K, V>> {
+        Watch::new(
+            self.access.clone(),
+            encode_range(&range),
+            since.into(),
+            row_decoder::<Map<K, V>>(),
+        )
+    }
+}
+
+impl<T: Key> Writer<Set<T>, Gateway> {
+    /// Returns whether the set contains `item`. `Q` must have the same encoding as `T`.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`len`](Self::len), and if an element cannot be decoded.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::*;
+    /// # async fn example(users: CollectionClient<Set<String>>)
+    /// #     -> Result<(), smalti::Error> {
+    /// assert!(users.contains("ada").await?);
+    /// # Ok(()) }
+    /// ```
+    pub async fn contains<Q: Serialize + ?Sized>(&self, item: &Q) -> Result<bool, QueryError>
+    where
+        T: Borrow<Q>,
+    {
+        let rows = self
+            .access
+            .rows(ReadMode::Strong, (only(encode(item)?), 1), Ok);
+        Ok(!rows.await?.is_empty())
+    }
+
+    /// Returns the first `limit` items in `range`, in ascending order, and the version of the set.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`len`](Self::len), and if an element cannot be decoded.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::*;
+    /// # async fn example(users: CollectionClient<Set<String>>)
+    /// #     -> Result<(), smalti::Error> {
+    /// println!("{:?}", users.range(.., 100).await?.result);
+    /// # Ok(()) }
+    /// ```
+    pub async fn range(
+        &self,
+        range: impl RangeBounds<T>,
+        limit: usize,
+    ) -> Result<Queried<Vec<T>>, QueryError> {
+        let item = |row: Row| decode(row.key.as_ref());
+        self.access
+            .rows(ReadMode::Strong, (encode_range(&range)?, limit), item)
+            .await
+    }
+}
+
+impl<T: Value> Writer<super::Vec<T>, Gateway> {
+    /// Returns the item at `index`.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`len`](Self::len), and if an element cannot be decoded.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::*;
+    /// # async fn example(lines: CollectionClient<Vec<String>>)
+    /// #     -> Result<(), smalti::Error> {
+    /// println!("{:?}", lines.get(0).await?);
+    /// # Ok(()) }
+    /// ```
+    pub async fn get(&self, index: usize) -> Result<Option<T>, QueryError> {
+        self.access.value(ReadMode::Strong, &index).await
+    }
+
+    /// Returns the items whose indexes are in `range`, and the version of the vector.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`len`](Self::len), and if an element cannot be decoded.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::*;
+    /// # async fn example(lines: CollectionClient<Vec<String>>)
+    /// #     -> Result<(), smalti::Error> {
+    /// println!("{:?}", lines.range(..100).await?.result);
+    /// # Ok(()) }
+    /// ```
+    pub async fn range(
+        &self,
+        range: impl RangeBounds<usize>,
+    ) -> Result<Queried<Vec<T>>, QueryError> {
+        let item = |row: Row| decode(row.value.as_ref());
+        self.access
+            .rows(ReadMode::Strong, (encode_range(&range)?, usize::MAX), item)
+            .await
+    }
+}
+
+impl<P: Key, K: Key, V: Value> Writer<PriorityQueue<P, K, V>, Gateway> {
+    /// Returns the value of `key`. `Q` must have the same encoding as `K`.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`len`](Self::len), and if an element cannot be decoded.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::*;
+    /// # async fn example(jobs: CollectionClient<PriorityQueue<u8, u64, String>>)
+    /// #     -> Result<(), smalti::Error> {
+    /// println!("{:?}", jobs.get(&7).await?);
+    /// # Ok(()) }
+    /// ```
+    pub async fn get<Q: Serialize + ?Sized>(&self, key: &Q) -> Result<Option<V>, QueryError>
+    where
+        K: Borrow<Q>,
+    {
+        self.access.value(ReadMode::Strong, key).await
+    }
+}
+
+impl<T: Value> Writer<Cell<T>, Gateway> {
+    /// Returns the value, if one has been written.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`len`](Self::len), and if an element cannot be decoded.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::*;
+    /// # async fn example(limit: CollectionClient<Cell<u64>>)
+    /// #     -> Result<(), smalti::Error> {
+    /// println!("{:?}", limit.get().await?);
+    /// # Ok(()) }
+    /// ```
+    pub async fn get(&self) -> Result<Option<T>, QueryError> {
+        self.access.value(ReadMode::Strong, &()).await
+    }
+}
+
+impl<T: Value> Writer<Once<T>, Gateway> {
+    /// Returns the value, if one has been written.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`len`](Self::len), and if an element cannot be decoded.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::*;
+    /// # async fn example(limit: CollectionClient<Once<u64>>)
+    /// #     -> Result<(), smalti::Error> {
+    /// println!("{:?}", limit.get().await?);
+    /// # Ok(()) }
+    /// ```
+    pub async fn get(&self) -> Result<Option<T>, QueryError> {
+        self.access.value(ReadMode::Strong, &()).await
+    }
+}
+
+impl<C: Collection> fmt::Debug for Writer<C, Gateway> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("CollectionClient").field(&**self).finish()
+    }
+}

@@ -1,0 +1,69 @@
+//! The task with which each writer of a set of leases expires sessions.
+//!
+//! It runs even if the application has no handle, because the holders may all be clients.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use smalti_base::id::StoreId;
+use smalti_collections::leases::LeaseOperation;
+use smalti_collections::sessions::SessionExpiry;
+use smalti_collections::{Command, Operations};
+
+use super::member::MemberShared;
+use crate::groups::{CommandSender, Condition, Group, GroupStatus};
+use crate::observer;
+use crate::runtime::BoxFuture;
+use crate::task::optional;
+use crate::task::timer::Timer;
+
+/// Starts the task of a member, unless an earlier join has done so.
+pub(super) fn start(group: &Group, id: StoreId, shared: &Arc<MemberShared>) {
+    if let Some(commands) = group.background_commands()
+        && !shared.expires_sessions.swap(true, Ordering::Relaxed)
+    {
+        group
+            .groups()
+            .tasks()
+            .spawn("expire leases", run(commands, id, shared.clone()));
+    }
+}
+
+async fn run(commands: CommandSender, id: StoreId, shared: Arc<MemberShared>) {
+    let runtime = commands.tasks.runtime();
+    let (mut timer, mut expiry) = (Timer::new(runtime.clone()), SessionExpiry::default());
+    let mut command: Option<BoxFuture<'_, ()>> = None;
+    let progress = |status: &GroupStatus| (status.generation, status.applied, status.is_leader());
+    loop {
+        let seen @ (.., is_leader) = progress(&commands.status.borrow());
+        // Sessions have no values, so they expire even while a value is undecodable.
+        let contents = shared.snapshot.view().into_current();
+        // Safety: read the clock after taking the view. The expiry of a lease is timed from this
+        // moment, which must not be earlier than a renewal that the view contains.
+        let now = runtime.now();
+        if let Some(table) = contents.leases() {
+            table.observe(now, &mut expiry);
+        }
+        drop(contents);
+        if command.is_none()
+            && let expired @ [_, ..] = &*expiry.take_expired(now, is_leader)
+        {
+            observer::report(observer::Event::LeaseExpired(id));
+            tracing::info!(leases = %id.label(), "expiring the leases of an unresponsive node");
+            let (mut operations, commands) = (Operations::default(), &commands);
+            operations.push(&LeaseOperation::Expire(expired.to_vec()));
+            command = Some(Box::pin(async move {
+                // After a failure, the sessions become due again.
+                let _ = commands
+                    .execute::<Command<'_>>(operations.command(0, None))
+                    .await;
+            }));
+        }
+        let changed = Condition::when(&commands.status, move |it| progress(it) != seen);
+        crate::select! {
+            () = optional(command.as_mut()) => command = None,
+            changed = changed => if changed.is_err() { return },
+            _ = timer.until(expiry.poll_timeout(now).map(|at| (at, "expiry of leases"))) => {},
+        }
+    }
+}

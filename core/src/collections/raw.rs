@@ -1,0 +1,137 @@
+//! The client of a collection whose types are unknown.
+
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use smalti_collections::remote::{CollectionQuery, CollectionReply, EncodedWrite};
+use smalti_collections::reply::WasPresent;
+use smalti_collections::{Operations, Row};
+use smalti_consensus::Version;
+
+use super::Batch;
+use super::access::CollectionAccess;
+use super::client::{ALL, only};
+use super::error::WriteError;
+use super::export::CollectionKind;
+use super::watch::Watch;
+use crate::groups::{CommandError, Executed, Gateway, GroupAccess, Queried, QueryError, ReadMode};
+
+/// A [client](super::CollectionClient) for tools that do not know the types of a collection.
+///
+/// Its keys and values are encoded as MessagePack. The keys of a `Vec` are its indexes. Its methods
+/// fail under the same conditions as those of a typed client, and have the same cancel safety.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(gateway: smalti::groups::Gateway) -> Result<(), smalti::Error> {
+/// if let Some(client) = gateway.collection() {
+///     let rows = client.rows(None, 100).await?;
+///     println!("{:?} with {:?}", client.kind(), rows.result);
+/// }
+/// # Ok(()) }
+/// ```
+#[derive(Clone)]
+pub struct RawClient {
+    access: Arc<CollectionAccess>,
+    kind: CollectionKind,
+}
+
+impl Gateway {
+    /// Returns a client without types, or `None` if the group is not a collection.
+    #[must_use]
+    pub fn collection(&self) -> Option<RawClient> {
+        let kind = CollectionKind::of(self.signature())?;
+        let access = CollectionAccess::new(GroupAccess::client(self), 0, None);
+        Some(RawClient { access, kind })
+    }
+}
+
+impl RawClient {
+    /// Returns the kind of the collection.
+    #[must_use]
+    pub const fn kind(&self) -> CollectionKind {
+        self.kind
+    }
+
+    /// Returns the members' encoding of the first of `candidates` that has their key type. The
+    /// other methods accept only keys in that encoding.
+    ///
+    /// # Errors
+    /// [`QueryError::Invalid`] if no candidate has the key type.
+    pub async fn key(&self, candidates: Vec<Bytes>) -> Result<Bytes, QueryError> {
+        match self
+            .access
+            .query(ReadMode::Weak, &CollectionQuery::Key(candidates))
+            .await?
+            .result
+            .pop()
+        {
+            Some(CollectionReply::Key(key)) => Ok(key),
+            _ => Err(QueryError::Invalid("the result is malformed".to_owned())),
+        }
+    }
+
+    /// Returns the element with `key`, or the first `limit` elements if `key` is `None`.
+    ///
+    /// # Errors
+    /// [`QueryError::Unreachable`] if no member answers in time.
+    pub async fn rows(
+        &self,
+        key: Option<Bytes>,
+        limit: usize,
+    ) -> Result<Queried<Vec<Row>>, QueryError> {
+        self.access
+            .rows(ReadMode::Strong, (key.map_or(ALL, only), limit), Ok)
+            .await
+    }
+
+    /// Returns a watch of `key`, or of all keys, after the version `since`.
+    pub fn watch(&self, key: Option<Bytes>, since: Option<Version>) -> Watch<Row> {
+        Watch::new(self.access.clone(), Ok(key.map_or(ALL, only)), since, Ok)
+    }
+
+    /// Sets the value of a key in a map, inserts an item without a value into a set, or sets the
+    /// value of a cell without a key.
+    ///
+    /// # Errors
+    /// The write is rejected if the members cannot decode it, or if the collection has another kind.
+    pub async fn insert(
+        &self,
+        key: Option<Bytes>,
+        value: Option<Bytes>,
+    ) -> Result<Version, WriteError<()>> {
+        Ok(self.write(EncodedWrite::Insert(key, value)).await?.version)
+    }
+
+    /// Removes a key from a map or a set, or the value from a cell, and returns whether it was
+    /// present.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`insert`](Self::insert).
+    pub async fn remove(&self, key: Option<Bytes>) -> Result<Executed<bool>, WriteError<()>> {
+        self.write(EncodedWrite::Remove(key)).await
+    }
+
+    /// Returns whether the key was present.
+    async fn write(&self, write: EncodedWrite) -> Result<Executed<bool>, WriteError<()>> {
+        use CollectionKind::{Cell, Map, Set};
+        let mut batch = Batch::<super::Cell<()>>::of(Operations::default());
+        // The numbers of the operations have other meanings in the other kinds.
+        if !matches!(self.kind, Map | Set | Cell) {
+            return Err(CommandError::Refused(Batch::of(batch.operations)).into());
+        }
+        let index = batch.push::<WasPresent>(&write);
+        let Executed { version, output } = self.access.commit(batch.operations).await?;
+        let output = output.get(&index).map_err(CommandError::Undecodable)?;
+        Ok(Executed { version, output })
+    }
+}
+
+impl fmt::Debug for RawClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RawClient")
+            .field("kind", &self.kind)
+            .finish_non_exhaustive()
+    }
+}

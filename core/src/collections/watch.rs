@@ -1,0 +1,157 @@
+//! The watches of clients.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::sync::Arc;
+
+use smalti_collections::Row;
+use smalti_collections::remote::{CollectionQuery, CollectionReply, EncodedRange};
+use smalti_consensus::Version;
+
+use super::access::{CollectionAccess, QueryReplies};
+use super::changes::Changed;
+use crate::groups::{Queried, QueryError, ReadMode};
+use crate::runtime::BoxFuture;
+
+/// An item of a [`Watch`].
+///
+/// # Examples
+/// See [`Watch`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Watched<T> {
+    /// All changes of the next version that concern the watched keys.
+    Changed(Changed<T>),
+    /// Changes were missed. These insertions, of which there may be none, are the complete contents
+    /// of the watched range, and replace everything that the watch has yielded so far.
+    Lagged(Changed<T>),
+}
+
+/// A client's watch of a collection, which continues at another gateway after a failure without a
+/// gap or a duplicate.
+///
+/// The watch requests changes only while [`next`](Self::next) is called, about 1 MiB at a time. It
+/// [lags](Watched::Lagged) under the same conditions as a member's
+/// [change stream](super::Reader::changes).
+///
+/// # Examples
+/// ```no_run
+/// # use smalti::collections::*;
+/// # async fn example(prices: CollectionClient<Map<String, u64>>) -> Result<(), smalti::Error> {
+/// let mut watch = prices.watch(None);
+/// loop {
+///     match watch.next().await? {
+///         Watched::Changed(next) => println!("apply {:?}", next.changes),
+///         Watched::Lagged(all) => println!("replace the cache with {:?}", all.changes),
+///     }
+/// }
+/// # }
+/// ```
+#[must_use = "a watch does nothing unless `next` is called"]
+pub struct Watch<T> {
+    access: Arc<CollectionAccess>,
+    keys: Result<EncodedRange, QueryError>,
+    /// The version of the last item that was received.
+    since: Option<Version>,
+    decode: Box<dyn Fn(Row) -> Result<T, QueryError> + Send + Sync>,
+    query: Option<BoxFuture<'static, QueryReplies>>,
+    received: VecDeque<Watched<Row>>,
+}
+
+impl<T> Watch<T> {
+    pub(super) fn new(
+        access: Arc<CollectionAccess>,
+        keys: Result<EncodedRange, QueryError>,
+        since: Option<Version>,
+        decode: impl Fn(Row) -> Result<T, QueryError> + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            access,
+            keys,
+            since,
+            decode: Box::new(decode),
+            query: None,
+            received: VecDeque::new(),
+        }
+    }
+
+    /// Waits for the changes of the next version.
+    ///
+    /// # Errors
+    /// - [`QueryError::Unreachable`] if the client has had no gateway for the command timeout. The
+    ///   next call continues where this one has stopped.
+    /// - [`QueryError::Undecodable`] if this node cannot decode a change. The watch stays before that
+    ///   version.
+    /// - [`QueryError::Invalid`] if the members have another key type.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// See [`Watch`].
+    pub async fn next(&mut self) -> Result<Watched<T>, QueryError> {
+        loop {
+            let decode = |Changed { version, changes }: &Changed<Row>| {
+                let changes = changes
+                    .iter()
+                    .cloned()
+                    .map(&self.decode)
+                    .collect::<Result<_, _>>()?;
+                Ok::<_, QueryError>(Changed {
+                    version: *version,
+                    changes,
+                })
+            };
+            let next = match self.received.front() {
+                Some(Watched::Changed(rows)) => Watched::Changed(decode(rows)?),
+                Some(Watched::Lagged(rows)) => Watched::Lagged(decode(rows)?),
+                None => {
+                    self.receive().await?;
+                    continue;
+                }
+            };
+            self.received.pop_front();
+            return Ok(next);
+        }
+    }
+
+    async fn receive(&mut self) -> Result<(), QueryError> {
+        let query = CollectionQuery::Changes(self.keys.clone()?, self.since);
+        let replies = self
+            .query
+            .get_or_insert_with(|| self.access.query(ReadMode::Wait, &query))
+            .await;
+        self.query = None;
+        let Queried { version, result } = replies?;
+        for reply in result {
+            match (reply, self.received.back_mut(), version) {
+                (CollectionReply::Changes(version, rows), Some(Watched::Changed(last)), _)
+                    if last.version == version =>
+                {
+                    last.changes.extend(rows);
+                }
+                (CollectionReply::Rows(rows), Some(Watched::Lagged(last)), _) => {
+                    last.changes.extend(rows)
+                }
+                (CollectionReply::Changes(version, changes), ..) => {
+                    self.received
+                        .push_back(Watched::Changed(Changed { version, changes }));
+                }
+                (CollectionReply::Rows(changes), _, Some(version)) => {
+                    self.received
+                        .push_back(Watched::Lagged(Changed { version, changes }));
+                }
+                _ => return Err(QueryError::Invalid("the result is malformed".to_owned())),
+            }
+        }
+        self.since = version;
+        Ok(())
+    }
+}
+
+impl<T> fmt::Debug for Watch<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Watch")
+            .field("since", &self.since)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,148 @@
+//! The checks and the reads that a gateway performs for its clients.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use bytes::{Bytes, BytesMut};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use smalti_base::{value, wire};
+use smalti_consensus::Version;
+use smalti_consensus::clients::{GatewayMessage, MESSAGE_LEN_MAX};
+use tokio::sync::mpsc;
+
+use super::commands::CommandQueue;
+use super::registry::Groups;
+use crate::groups::state::adapter::Adapter;
+use crate::groups::state::machine::StateMachine;
+use crate::groups::worker::query::{self, Consistency};
+use crate::runtime::BoxFuture;
+
+/// The maximum size of one part of a result in bytes, which leaves room for its header.
+const PART_LEN_MAX: usize = MESSAGE_LEN_MAX - 64;
+
+/// The version that a read has seen, if it matters for later reads.
+pub(crate) type ServiceResult = Result<Option<Version>, ServiceError>;
+
+/// The part of a gateway that depends on the kind of its group.
+pub(crate) trait ClientService: Send + Sync + 'static {
+    /// Checks that the members can decode `command`, and otherwise returns the reason.
+    fn check(&self, command: &[u8]) -> Result<(), String>;
+
+    /// Answers `query` from the local replica.
+    fn read<'a>(
+        &'a self,
+        query: &'a [u8],
+        read: &'a mut ReadContext<'_>,
+    ) -> BoxFuture<'a, ServiceResult>;
+}
+
+/// The reason why a member does not answer a query.
+pub(crate) enum ServiceError {
+    /// No member would answer the query.
+    Invalid(String),
+    /// The member has stopped.
+    Unavailable,
+}
+
+impl From<String> for ServiceError {
+    fn from(reason: String) -> Self {
+        Self::Invalid(reason)
+    }
+}
+
+impl From<wire::WireDecodeError> for ServiceError {
+    fn from(error: wire::WireDecodeError) -> Self {
+        Self::Invalid(format!("the query is malformed: {error}"))
+    }
+}
+
+/// The destination of the parts of a result.
+pub(in crate::groups) enum ReadOutput {
+    /// A handle of the member has made the read.
+    Local(Vec<Bytes>),
+    /// The id of a client's read, and the queue of its stream.
+    Remote(u64, mpsc::Sender<GatewayMessage>),
+}
+
+/// A read that a member is answering.
+pub(crate) struct ReadContext<'a> {
+    pub(crate) groups: &'a Groups,
+    pub(crate) queue: &'a CommandQueue,
+    /// Whether the reader has write access.
+    pub(crate) may_write: bool,
+    pub(in crate::groups) output: ReadOutput,
+}
+
+impl ReadContext<'_> {
+    /// Sends the next part. `part` is called only once the stream has room, so that the reads of a
+    /// slow client hold no encoded results.
+    pub(crate) async fn send<T: Serialize>(
+        &mut self,
+        part: impl FnOnce() -> T,
+    ) -> Result<(), ServiceError> {
+        let encode = || {
+            wire::encode(&part())
+                .map(Bytes::from)
+                .map_err(|it| it.to_string())
+        };
+        match &mut self.output {
+            ReadOutput::Local(parts) => parts.push(encode()?),
+            ReadOutput::Remote(id, parts) => {
+                let slot = parts
+                    .reserve()
+                    .await
+                    .map_err(|_| ServiceError::Unavailable)?;
+                let part = encode()?;
+                if part.len() > PART_LEN_MAX {
+                    return Err(
+                        format!("the result exceeds the maximum of {PART_LEN_MAX} bytes").into(),
+                    );
+                }
+                slot.send(GatewayMessage::Part(*id, part));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Decodes a query of `M`, runs it, and encodes its result.
+pub(super) type QueryHandler<M> = fn(&M, &[u8]) -> Result<Bytes, String>;
+
+/// The [`QueryHandler`] of a state machine whose queries are serializable.
+pub(super) fn answer<M: StateMachine<Query: DeserializeOwned, QueryResult: Serialize>>(
+    machine: &M,
+    query: &[u8],
+) -> Result<Bytes, String> {
+    let query = value::decode(query).map_err(|error| error.to_string())?;
+    let mut out = BytesMut::new();
+    value::encode(&machine.query(query), &mut out).map_err(|error| error.to_string())?;
+    Ok(out.freeze())
+}
+
+/// The service of an application's state machine.
+pub(super) struct MachineService<M>(pub(super) Option<QueryHandler<M>>);
+
+impl<M: StateMachine> ClientService for MachineService<M> {
+    fn check(&self, command: &[u8]) -> Result<(), String> {
+        let checked = catch_unwind(AssertUnwindSafe(|| Adapter::<M>::check(command)));
+        checked.unwrap_or_else(|_| Err("decoding the command has panicked".to_owned()))
+    }
+
+    fn read<'a>(
+        &'a self,
+        query: &'a [u8],
+        read: &'a mut ReadContext<'_>,
+    ) -> BoxFuture<'a, ServiceResult> {
+        Box::pin(async move {
+            let unsupported =
+                || "the member has not called `GroupBuilder::serve_queries`".to_owned();
+            let (answer, query) = (self.0.ok_or_else(unsupported)?, query.to_vec());
+            let query = query::erase(move |it: &Adapter<M>| answer(&it.machine, &query));
+            let queried = read.queue.query(Consistency::Weak, query).await;
+            let queried = queried.map_err(|_| ServiceError::Unavailable)?;
+            let result = queried.result?;
+            read.send(|| result).await?;
+            Ok(queried.version)
+        })
+    }
+}

@@ -1,0 +1,88 @@
+//! Commands and reads that work the same on a member and on a client.
+
+use std::sync::Arc;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use smalti_base::wire;
+
+use super::handle::Gateway;
+use crate::groups::api::service::ReadOutput;
+use crate::groups::{
+    ClientService, CommandSender, Group, Groups, QueryError, ReadAnswer, ReadContext, ReadMode,
+    ServiceError,
+};
+use crate::runtime::BoxFuture;
+
+/// A node's use of a group, either as a member or as a client. It counts as a handle.
+#[derive(Clone)]
+pub(crate) struct GroupAccess {
+    pub(crate) commands: CommandSender,
+    pub(crate) groups: Groups,
+    reads: ReadPath,
+}
+
+#[derive(Clone)]
+enum ReadPath {
+    Member(Arc<dyn ClientService>),
+    Client(Gateway),
+}
+
+impl GroupAccess {
+    /// Returns the access of a member, and makes the member a gateway with the same `service`.
+    pub(crate) fn member(group: &Group, service: Arc<dyn ClientService>) -> Self {
+        group.serve_clients(service.clone());
+        Self {
+            commands: group.commands(),
+            groups: group.groups().clone(),
+            reads: ReadPath::Member(service),
+        }
+    }
+
+    pub(crate) fn client(gateway: &Gateway) -> Self {
+        Self {
+            commands: gateway.commands(),
+            groups: gateway.groups().clone(),
+            reads: ReadPath::Client(gateway.clone()),
+        }
+    }
+
+    /// Runs a query of the group's [`ClientService`]. Cancel safe.
+    pub(crate) fn read(
+        &self,
+        mode: ReadMode,
+        query: &impl Serialize,
+    ) -> BoxFuture<'static, Result<ReadAnswer, QueryError>> {
+        let query = wire::encode(query).expect("numbers and byte strings can always be encoded");
+        let access = self.clone();
+        Box::pin(async move {
+            let service = match &access.reads {
+                ReadPath::Member(service) => service,
+                ReadPath::Client(gateway) => return gateway.read(mode, query.into()).await,
+            };
+            let (groups, queue) = (&access.groups, &*access.commands);
+            if mode == ReadMode::Strong {
+                queue.catch_up().await?;
+            }
+            let output = ReadOutput::Local(Vec::new());
+            let mut context = ReadContext {
+                groups,
+                queue,
+                may_write: true,
+                output,
+            };
+            match (service.read(&query, &mut context).await, context.output) {
+                (Ok(version), ReadOutput::Local(parts)) => Ok(ReadAnswer { version, parts }),
+                (Err(ServiceError::Invalid(reason)), _) => Err(QueryError::Invalid(reason)),
+                _ => Err(QueryError::Stopped(queue.stop_reason())),
+            }
+        })
+    }
+}
+
+/// Decodes the parts of a result.
+pub(crate) fn decode_parts<T: DeserializeOwned>(answer: ReadAnswer) -> Result<Vec<T>, QueryError> {
+    let parts = answer.parts.into_iter().map(|part| wire::decode(&part));
+    let parts = parts.collect::<Result<_, _>>();
+    parts.map_err(|error| QueryError::Invalid(format!("the result is malformed: {error}")))
+}

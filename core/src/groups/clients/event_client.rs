@@ -1,0 +1,130 @@
+//! Reads a group's events from its members, and fails over between them.
+
+use smalti_base::id::{GroupId, PeerId};
+use smalti_base::time::Duration;
+use smalti_consensus::clients::Service;
+use smalti_consensus::events::{
+    EventBatch, EventEpoch, EventFollower, EventLineage, EventPosition, EventStart, FollowEnd,
+    FollowStep,
+};
+
+use super::search::{MemberLink, MemberSearch};
+use crate::connections::LinkError;
+use crate::groups::{GroupCredentials, Groups};
+
+/// The time without a received byte after which the read of a single event fails.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The result of [`EventClient::next`].
+pub(crate) enum Followed {
+    Step(PeerId, FollowStep),
+    Ended(PeerId, FollowEnd),
+}
+
+/// The driver of an [`EventFollower`].
+pub(crate) struct EventClient {
+    search: MemberSearch,
+    follower: EventFollower,
+    source: Option<MemberLink>,
+}
+
+impl EventClient {
+    pub(crate) fn new(groups: Groups, credentials: GroupCredentials, start: EventStart) -> Self {
+        Self {
+            search: MemberSearch::new(groups, credentials),
+            follower: EventFollower::new(start),
+            source: None,
+        }
+    }
+
+    /// Reads the batch that starts at `offset` from another member, because this member's copy is
+    /// damaged. `lineage` is this member's history. Returns `None` if no member provides the batch.
+    pub(crate) async fn fetch(
+        groups: &Groups,
+        group: GroupId,
+        lineage: &EventLineage,
+        offset: u64,
+    ) -> Option<EventBatch> {
+        let (epoch, next) = (EventEpoch::NONE, offset);
+        let start = EventStart::At(EventPosition { epoch, next });
+        let mut client = Self::new(groups.clone(), GroupCredentials::new(group), start);
+        if client
+            .search
+            .target
+            .members()
+            .iter()
+            .all(|peer| *peer == groups.0.local)
+        {
+            return None;
+        }
+        let FollowStep::Events(batch) = client.next_unless_stalled().await? else {
+            return None;
+        };
+        // The events may belong to another history.
+        batch.slice(offset, lineage.valid_until(batch.epoch, offset))
+    }
+
+    /// Waits for the next received or missed events. Returns `None` if the transfer has stalled.
+    ///
+    /// A partly received batch counts as progress, because one large event can take longer than
+    /// any fixed timeout on a slow link.
+    async fn next_unless_stalled(&mut self) -> Option<FollowStep> {
+        let tasks = self.search.target.groups.0.tasks.clone();
+        let mut received = 0;
+        loop {
+            let step = async {
+                loop {
+                    if let Followed::Step(_, step) = self.next().await
+                        && matches!(step, FollowStep::Events(_) | FollowStep::Missed(..))
+                    {
+                        return step;
+                    }
+                }
+            };
+            let step = tasks
+                .timeout(STALL_TIMEOUT, "read from another member", step)
+                .await;
+            let buffered = self.source.as_ref().map_or(0, |it| it.receiver.buffered());
+            if step.is_some() || buffered == 0 || buffered == received {
+                return step;
+            }
+            received = buffered;
+        }
+    }
+
+    /// Waits for progress, or for the end of a subscription. Cancel safe.
+    pub(crate) async fn next(&mut self) -> Followed {
+        let start = self.follower.start();
+        let source = match &mut self.source {
+            Some(source) => source,
+            None => match self.search.next(Service::Events(start)).await {
+                Ok(source) => self.source.insert(source),
+                Err((peer, end)) => return Followed::Ended(peer, end),
+            },
+        };
+        let (peer, search) = (source.peer, &mut self.search);
+        let timeout = search.selection.progress_timeout(peer);
+        let reply = search.target.receive(timeout, &mut source.receiver).await;
+        match reply.and_then(|reply| self.follower.handle(reply)) {
+            Ok(step) => {
+                if step == FollowStep::Live || self.follower.start() != start {
+                    search.cancel_requests();
+                }
+                // Old failures of a healthy member must not lengthen its timeout.
+                if !matches!(step, FollowStep::Started(_) | FollowStep::Live) {
+                    search.selection.forgive();
+                }
+                Followed::Step(peer, step)
+            }
+            Err(end) => {
+                if let FollowEnd::Violation(reason) = end {
+                    (source.receiver).violation(LinkError::Violation(reason.to_owned()));
+                }
+                search.selection.failed(peer);
+                self.follower.ended();
+                self.source = None;
+                Followed::Ended(peer, end)
+            }
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! Sends a group's events to consumers.
+
+use std::sync::Arc;
+
+use smalti_base::id::GroupId;
+use smalti_base::mutant;
+use smalti_base::time::Duration;
+use smalti_consensus::Index;
+use smalti_consensus::clients::{GatewayRefusal, IDLE_INTERVAL};
+use smalti_consensus::events::{EventPosition, EventReply, EventStart, EventStatus};
+
+use super::server::{ClientProtocol, queue};
+use crate::connections::LinkError;
+use crate::connections::link::LinkSender;
+use crate::groups::Groups;
+use crate::store::events::reader::{EventRead, EventStore, StoreView};
+
+/// The time after which a member without a leader makes its readers try another member.
+pub(super) const OFFLINE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Returns whether this member's generation of `group` is sealed.
+///
+/// Safety: the events of a sealed generation conflict with those of the active one, to which all
+/// producers append. A consumer that received them would have to stop.
+fn is_sealed(groups: &Groups, store: &EventStore, group: GroupId) -> bool {
+    // A sealed member is never current, so a healthy member avoids the lookup of its status.
+    let is_current = store.view.borrow().is_current;
+    let status = || groups.status_and_access(group);
+    !is_current
+        && status().is_some_and(|(status, _)| status.is_sealed())
+        && !mutant!(groups.default_config(), SealedMemberServesEvents)
+}
+
+/// Returns the position at which the subscription starts, and the status that it belongs to.
+async fn resolve(
+    groups: &Groups,
+    store: &EventStore,
+    (group, mut start): (GroupId, EventStart),
+) -> Result<(EventPosition, EventStatus), GatewayRefusal> {
+    if let EventStart::At(position) = &mut start
+        && mutant!(groups.default_config(), EventEpochIgnored)
+    {
+        position.epoch = smalti_consensus::events::EventEpoch::NONE;
+    }
+    // A linearizable read ensures that this member is not merely behind the reader.
+    let mut is_confirmed = false;
+    loop {
+        let status = store.status();
+        // Each further read from a stalled disk would block another thread.
+        let is_stalled = store.reads.stall().is_some();
+        // A passive member lacks the events after its snapshot.
+        let is_absent = status.generation.is_none() || groups.is_passive(group);
+        if is_absent || is_stalled || is_sealed(groups, store, group) {
+            return Err(GatewayRefusal::Unavailable);
+        }
+        match (status.lineage.resolve(start, status.first), start) {
+            (Ok(position), EventStart::At(_) | EventStart::Oldest) => {
+                return Ok((position, status));
+            }
+            (resolved, _) if is_confirmed => {
+                return Ok((resolved.map_err(GatewayRefusal::Invalid)?, status));
+            }
+            _ => {}
+        }
+        let is_current = store.view.borrow().is_current;
+        is_confirmed = is_current && groups.catch_up(group).await;
+        if !is_confirmed {
+            return Err(GatewayRefusal::Unavailable);
+        }
+    }
+}
+
+/// Sends events until this member cannot continue, and returns the reason. `charge` receives the
+/// number of buffered bytes.
+pub(super) async fn send_events(
+    groups: &Groups,
+    store: Arc<EventStore>,
+    (group, start): (GroupId, EventStart),
+    sender: &mut LinkSender<ClientProtocol>,
+    charge: impl Fn(usize),
+) -> Result<GatewayRefusal, LinkError> {
+    sender.flush().await?;
+    let (start, started) = match resolve(groups, &store, (group, start)).await {
+        Ok(resolved) => resolved,
+        Err(refusal) => return Ok(refusal),
+    };
+    queue(sender, &EventReply::Started(start))?;
+    let (mut next, mut is_live) = (start.next, false);
+    let mut view = store.view.subscribe();
+    // The commit index at the time of the last heartbeat.
+    let mut committed = Index::ZERO;
+    let share = store.budget.share();
+    loop {
+        sender.flush().await?;
+        charge(0);
+        let read = store.read(next..u64::MAX, share.read_len()).await;
+        // The position may be invalid in another generation, so the reader must subscribe again.
+        let status = store.status();
+        if status.generation != started.generation || is_sealed(groups, &store, group) {
+            return Ok(GatewayRefusal::Unavailable);
+        }
+        match read {
+            EventRead::Events(batches) => {
+                charge(batches.iter().map(|batch| batch.bytes.len()).sum());
+                for batch in batches {
+                    next = batch.end();
+                    queue(sender, &EventReply::Events(batch))?;
+                }
+            }
+            EventRead::Trimmed(first) => {
+                next = first;
+                queue(sender, &EventReply::Trimmed(status.lineage.position(first)))?;
+            }
+            EventRead::Damaged(_) => return Ok(GatewayRefusal::Damaged),
+            EventRead::Failed | EventRead::Stopped => return Ok(GatewayRefusal::Unavailable),
+            EventRead::End if !is_live && view.borrow().is_current => {
+                is_live = true;
+                queue(sender, &EventReply::Live)?;
+            }
+            EventRead::End => {
+                let was_current = view.borrow().is_current;
+                let has_changed = |it: &StoreView| {
+                    it.status.lineage.end() > next
+                        || it.status.generation != started.generation
+                        || it.is_current != was_current
+                        || it.is_stopped
+                };
+                let changed = async { drop(view.wait_for(has_changed).await) };
+                // A partitioned member would otherwise keep its readers waiting while the other
+                // members commit further events.
+                if was_current || mutant!(groups.default_config(), StaleSourceRetained) {
+                    let changed = store.tasks.timeout(IDLE_INTERVAL, "new events", changed);
+                    if changed.await.is_some() {
+                        continue;
+                    }
+                    // A member that is slow to apply must not claim that there are no events.
+                    let Some((status, _)) = groups.status_and_access(group) else {
+                        return Ok(GatewayRefusal::Unavailable);
+                    };
+                    if status.applied < std::mem::replace(&mut committed, status.committed) {
+                        return Ok(GatewayRefusal::Unavailable);
+                    }
+                    queue(sender, &EventReply::Idle)?;
+                } else {
+                    let changed = store.tasks.timeout(OFFLINE_TIMEOUT, "leader", changed);
+                    if changed.await.is_none() {
+                        return Ok(GatewayRefusal::Unavailable);
+                    }
+                }
+            }
+        }
+    }
+}

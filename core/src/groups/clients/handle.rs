@@ -1,0 +1,455 @@
+//! The public handles of a client.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::ops::Deref;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use bytes::{Bytes, BytesMut};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use smalti_base::id::{GroupId, PeerId, UniqueId};
+use smalti_base::time::Duration;
+use smalti_base::value;
+use smalti_consensus::clients::Service;
+use smalti_consensus::events::FollowEnd;
+use smalti_consensus::group::VersionLimit;
+use smalti_consensus::{COMMAND_LEN_MAX, Difference};
+use tokio::sync::{Semaphore, mpsc};
+use tokio_util::sync::DropGuard;
+
+use super::access::decode_parts;
+use super::search::MemberSearch;
+use super::worker::{ClientState, ClientWorker, ReadRequest};
+use crate::groups::api::backlog::CommandBacklog;
+use crate::groups::api::commands::BUDGET;
+use crate::groups::state::adapter::Adapter;
+use crate::groups::{
+    CommandError, CommandQueue, CommandSender, Consistency, Executed, GroupBuilder,
+    GroupCredentials, GroupStatus, Groups, JoinError, Queried, QueryError, ReadAnswer, ReadMode,
+    StateMachine,
+};
+use crate::runtime::{BoxFuture, oneshot};
+use crate::watch;
+
+/// A client's connection to a group, through one member at a time.
+///
+/// A client has no disk, no vote and no copy of the group's state. It sends its commands and reads
+/// to a member with write access, its *gateway*. If the gateway fails, the client continues at
+/// another member, and each command is still applied at most once. A client that writes moves to
+/// the leader.
+///
+/// The clients of collections, logs, leases and state machines dereference to this type. Clones
+/// share the connection, which closes when the last one is dropped.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(network: smalti::Network) -> Result<(), smalti::Error> {
+/// use smalti::collections::Map;
+///
+/// let prices = Map::<String, u64>::builder(&network, "prices").client().await?;
+/// println!("connected to {:?}", prices.peer());
+/// # Ok(()) }
+/// ```
+#[derive(Clone)]
+pub struct Gateway(Arc<ClientShared>);
+
+struct ClientShared {
+    groups: Groups,
+    credentials: GroupCredentials,
+    queue: Arc<CommandQueue>,
+    state: watch::Receiver<ClientState>,
+    reads: mpsc::UnboundedSender<ReadRequest>,
+    next_read: AtomicU64,
+    signature: UniqueId,
+    allows_stale: bool,
+    _closing: DropGuard,
+}
+
+impl AsRef<CommandQueue> for ClientShared {
+    fn as_ref(&self) -> &CommandQueue {
+        &self.queue
+    }
+}
+
+/// The group of a new client, and the options of that client.
+struct ClientOptions {
+    groups: Groups,
+    name: Arc<str>,
+    credentials: GroupCredentials,
+    timeout: Duration,
+    allows_stale: bool,
+}
+
+impl ClientOptions {
+    /// Starts the worker, and waits for its first gateway. The future is boxed so that it is
+    /// compiled in this crate.
+    fn connect(self) -> BoxFuture<'static, Result<Gateway, JoinError>> {
+        Box::pin(async move {
+            let Self {
+                groups,
+                credentials,
+                allows_stale,
+                ..
+            } = self;
+            let (events, commands) = mpsc::unbounded_channel();
+            let (reads, requests) = mpsc::unbounded_channel();
+            let (state_sender, mut state) = watch::channel(ClientState::default());
+            let (tasks, closing) = (groups.0.tasks.clone(), groups.shutdown().child_token());
+            let queue = Arc::new(CommandQueue {
+                name: self.name,
+                status: watch::Sender::new(GroupStatus::new()),
+                tasks: tasks.clone(),
+                command_timeout: self.timeout,
+                version_limit: Arc::new(Mutex::new(VersionLimit::unknown(groups.0.local))),
+                events,
+                budget: Arc::new(Semaphore::new(BUDGET)),
+                backlog: CommandBacklog::new(),
+                // No handle exists before the first gateway has reported the versions.
+                knows_voters: AtomicBool::new(true),
+            });
+            let search = MemberSearch::new(groups.clone(), credentials.clone());
+            let worker = ClientWorker::new(
+                queue.clone(),
+                state_sender,
+                search,
+                Service::Gateway { allows_stale },
+            );
+            tasks.spawn("client", worker.run(commands, requests, closing.clone()));
+            let closing = closing.drop_guard();
+
+            let is_refused = |state: &ClientState| {
+                let is_unauthorized = |end: &FollowEnd| match end {
+                    FollowEnd::Refused(refusal) => refusal.is_unauthorized(),
+                    end => matches!(end, FollowEnd::Violation(_)),
+                };
+                state.have_all_failed
+                    && !state.failures.is_empty()
+                    && state.failures.values().all(is_unauthorized)
+            };
+            let is_decided = |it: &ClientState| it.gateway.is_some() || is_refused(it);
+            let decided = async { state.wait_for(is_decided).await.map(|it| it.clone()) };
+            let decided = tasks.timeout(self.timeout, "first gateway", decided).await;
+            let decided = decided.unwrap_or_else(|| Ok(state.borrow().clone()));
+            let decided = decided.map_err(|_| JoinError::ShuttingDown)?;
+            let Some((_, status)) = decided.gateway else {
+                let (name, reason) = (queue.name.to_string(), decided.explain());
+                return Err(match is_refused(&decided) {
+                    true => JoinError::Unauthorized { name, reason },
+                    false => JoinError::Unreachable { name, reason },
+                });
+            };
+            Ok(Gateway(Arc::new(ClientShared {
+                groups,
+                credentials,
+                queue,
+                state,
+                reads,
+                next_read: AtomicU64::new(0),
+                signature: status.signature,
+                allows_stale,
+                _closing: closing,
+            })))
+        })
+    }
+}
+
+impl Groups {
+    /// Connects a client to a group of which only the id is known. Tools use this method together
+    /// with [`Gateway::collection`] and [`Gateway::log`].
+    ///
+    /// `timeout` limits this call, and each later command and read. With [`Consistency::Weak`], the
+    /// client also accepts a member without a leader, and its reads may be stale.
+    ///
+    /// # Errors
+    /// - [`JoinError::Unreachable`] if no member with a leader is found within the timeout.
+    /// - [`JoinError::Unauthorized`] if all members refuse the credentials, or have other keys.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network, credentials: smalti::groups::GroupCredentials)
+    /// #     -> Result<(), smalti::Error> {
+    /// let timeout = std::time::Duration::from_secs(10);
+    /// let groups = network.groups();
+    /// let gateway = groups.connect("prices", credentials, smalti::Consistency::Strong, timeout);
+    /// println!("is a collection: {}", gateway.await?.collection().is_some());
+    /// # Ok(()) }
+    /// ```
+    pub async fn connect(
+        &self,
+        name: &str,
+        credentials: GroupCredentials,
+        consistency: Consistency,
+        timeout: Duration,
+    ) -> Result<Gateway, JoinError> {
+        let options = ClientOptions {
+            groups: self.clone(),
+            name: name.into(),
+            credentials,
+            timeout,
+            allows_stale: consistency == Consistency::Weak,
+        };
+        options.connect().await
+    }
+}
+
+impl<M: StateMachine> GroupBuilder<M> {
+    /// Connects to the group as a client, which executes commands without joining the group.
+    ///
+    /// The client uses the keys, the required tickets and the command timeout of this builder. It
+    /// needs no data directory, and never creates the group.
+    ///
+    /// # Errors
+    /// - [`JoinError::Unreachable`] if no member with a leader is found within the command timeout.
+    /// - [`JoinError::Unauthorized`] if all members refuse this node's credentials.
+    /// - [`JoinError::Incompatible`] if the group has another state machine.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), smalti::Error> {
+    /// let key = smalti::GroupKey::named("scheduler");
+    /// let client = network.groups().with_key(key).client().await?;
+    /// client.execute(()).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn client(self) -> Result<GroupClient<M>, JoinError> {
+        let ours = self.machine.signature();
+        let gateway = self.connect().await?;
+        match gateway.signature() {
+            theirs if theirs == ours => Ok(GroupClient {
+                gateway,
+                machine: PhantomData,
+            }),
+            theirs => Err(JoinError::Incompatible(Difference::Machine {
+                ours,
+                theirs,
+            })),
+        }
+    }
+
+    /// Connects to the group, whatever its state machine is.
+    pub(crate) async fn connect(self) -> Result<Gateway, JoinError> {
+        let timeout = self.options.command_timeout;
+        let (groups, name, credentials) = self.into_reader()?;
+        let options = ClientOptions {
+            groups,
+            name,
+            credentials,
+            timeout,
+            allows_stale: false,
+        };
+        options.connect().await
+    }
+}
+
+/// Cancels a read unless it has been answered.
+struct ReadGuard<'a>(&'a ClientShared, Option<u64>);
+
+impl Drop for ReadGuard<'_> {
+    fn drop(&mut self) {
+        // Sending fails only if the client has stopped.
+        let _ = self.1.map(|id| self.0.reads.send(ReadRequest::Cancel(id)));
+    }
+}
+
+impl Gateway {
+    /// Returns the id of the group.
+    #[must_use]
+    pub fn group_id(&self) -> GroupId {
+        self.0.credentials.group()
+    }
+
+    /// Returns the member that serves this client, or `None` during a failover.
+    #[must_use]
+    pub fn peer(&self) -> Option<PeerId> {
+        Some(self.0.state.borrow().gateway?.0)
+    }
+
+    /// Returns the leader according to the gateway, or `None` if the gateway cannot reach one.
+    #[must_use]
+    pub fn leader(&self) -> Option<PeerId> {
+        Some(self.0.state.borrow().gateway?.1.leader?.0.peer)
+    }
+
+    /// Returns whether the gateway requires tickets. If it does, the client should
+    /// [require](GroupCredentials::require_ticket) them too, so that a node without a ticket cannot
+    /// pose as a member.
+    #[must_use]
+    pub fn requires_tickets(&self) -> bool {
+        self.0.state.borrow().requires_tickets
+    }
+
+    pub(crate) fn signature(&self) -> UniqueId {
+        self.0.signature
+    }
+
+    pub(crate) fn groups(&self) -> &Groups {
+        &self.0.groups
+    }
+
+    /// Returns the credentials with which the client has connected.
+    #[must_use]
+    pub fn credentials(&self) -> &GroupCredentials {
+        &self.0.credentials
+    }
+
+    pub(crate) fn commands(&self) -> CommandSender {
+        CommandSender(self.0.clone())
+    }
+
+    /// Sends a query to the gateway, and repeats it after a failover. Cancel safe.
+    pub(super) async fn read(
+        &self,
+        mode: ReadMode,
+        query: Bytes,
+    ) -> Result<ReadAnswer, QueryError> {
+        if query.len() > COMMAND_LEN_MAX {
+            return Err(QueryError::Invalid(format!(
+                "it exceeds the maximum of {COMMAND_LEN_MAX} bytes"
+            )));
+        }
+        let mode = match mode {
+            ReadMode::Strong if self.0.allows_stale => ReadMode::Weak,
+            mode => mode,
+        };
+        let (id, (reply, answer)) = (
+            self.0.next_read.fetch_add(1, Ordering::Relaxed),
+            oneshot::channel(),
+        );
+        // If the client has stopped, the request is dropped and `answer` fails.
+        let _ = self
+            .0
+            .reads
+            .send(ReadRequest::Start(id, mode, query, reply));
+        let mut guard = ReadGuard(&self.0, Some(id));
+        let answer = answer.await;
+        guard.1 = None;
+        answer.unwrap_or_else(|_| Err(QueryError::Stopped(self.0.queue.stop_reason())))
+    }
+}
+
+impl fmt::Debug for Gateway {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut debug = f.debug_struct("Gateway");
+        debug
+            .field("group", &self.0.queue.name)
+            .field("peer", &self.peer())
+            .finish_non_exhaustive()
+    }
+}
+
+/// A client of a group with the state machine `M`, returned by [`GroupBuilder::client`].
+///
+/// Commands and queries have the same guarantees as those of a [member](crate::Group), also if the
+/// [gateway](Gateway) fails. Clones share one session.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(client: smalti::groups::GroupClient<smalti::groups::NoOp>)
+/// #     -> Result<(), smalti::Error> {
+/// let executed = client.execute(()).await?;
+/// println!("applied at index {}", executed.version.index);
+/// # Ok(()) }
+/// ```
+pub struct GroupClient<M> {
+    gateway: Gateway,
+    machine: PhantomData<fn(M) -> M>,
+}
+
+impl<M: StateMachine> GroupClient<M> {
+    /// Executes a command exactly once, and returns the state machine's output.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`Group::execute`](crate::Group::execute). If no member is
+    /// reachable, a command that was not sent fails with [`CommandError::TimedOut`]. If the gateway
+    /// cannot decode the command, the error is [`CommandError::Unencodable`].
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the command may still be applied, at most once.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(client: smalti::groups::GroupClient<smalti::groups::NoOp>)
+    /// #     -> Result<(), smalti::Error> {
+    /// client.execute(()).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn execute(
+        &self,
+        command: M::Command,
+    ) -> Result<Executed<M::Output>, CommandError<M::Command>> {
+        self.gateway.commands().execute::<Adapter<M>>(command).await
+    }
+
+    /// Runs a query on the gateway, which must [serve queries](GroupBuilder::serve_queries).
+    ///
+    /// A [`Weak`](Consistency::Weak) query may be stale, but within a generation it sees this
+    /// client's commands and everything that the client has read before.
+    ///
+    /// # Errors
+    /// - [`QueryError::Unreachable`] if no member answers within the command timeout.
+    /// - [`QueryError::Invalid`] if the gateway serves no queries, if one side cannot decode the
+    ///   query or the result, or if the query exceeds 8 MiB or the result 16 MiB.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(client: smalti::groups::GroupClient<smalti::groups::NoOp>)
+    /// #     -> Result<(), smalti::Error> {
+    /// let queried = client.query((), smalti::Consistency::Strong).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn query(
+        &self,
+        query: M::Query,
+        consistency: Consistency,
+    ) -> Result<Queried<M::QueryResult>, QueryError>
+    where
+        M::Query: Serialize,
+        M::QueryResult: DeserializeOwned,
+    {
+        let mut encoded = BytesMut::new();
+        value::encode(&query, &mut encoded).map_err(|it| QueryError::Invalid(it.to_string()))?;
+        let mode = match consistency {
+            Consistency::Weak => ReadMode::Weak,
+            Consistency::Strong => ReadMode::Strong,
+        };
+        let answer = self.gateway.read(mode, encoded.freeze()).await?;
+        let (version, parts) = (answer.version, decode_parts::<Bytes>(answer)?);
+        let result =
+            value::decode(&parts.concat()).map_err(|it| QueryError::Invalid(it.to_string()))?;
+        Ok(Queried { version, result })
+    }
+}
+
+impl<M> Deref for GroupClient<M> {
+    type Target = Gateway;
+
+    fn deref(&self) -> &Gateway {
+        &self.gateway
+    }
+}
+
+impl<M> Clone for GroupClient<M> {
+    fn clone(&self) -> Self {
+        Self {
+            gateway: self.gateway.clone(),
+            machine: PhantomData,
+        }
+    }
+}
+
+impl<M> fmt::Debug for GroupClient<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("GroupClient").field(&self.gateway).finish()
+    }
+}

@@ -1,0 +1,25 @@
+//! The protocol for nodes that use a group without joining it.
+//!
+//! | Module | Contents |
+//! | --- | --- |
+//! | `handle` | The public handles of a client |
+//! | `access` | Commands and reads that work the same on a member and on a client |
+//! | `worker` | The task that runs a client's state machine |
+//! | `event_client` | The task that reads a group's events |
+//! | `search` | Finds a member, and checks its credentials |
+//! | `server` | Accepts streams, and checks the credentials of clients |
+//! | `gateway`, `event_server` | A member's side of the two services |
+
+mod access;
+mod event_client;
+mod event_server;
+mod gateway;
+mod handle;
+mod search;
+mod server;
+mod worker;
+
+pub(crate) use access::{GroupAccess, decode_parts};
+pub(crate) use event_client::{EventClient, Followed};
+pub use handle::{Gateway, GroupClient};
+pub(crate) use server::{ClientProtocol, serve};

@@ -1,0 +1,169 @@
+//! Accepts the streams of clients, and checks their credentials.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use smalti_base::id::{GroupId, PeerId};
+use smalti_base::time::Duration;
+use smalti_base::wire::{self, Alpn, FrameError};
+use smalti_consensus::clients::{
+    CLIENTS_ALPN, ClientId, ClientRequest, GatewayAccepted, GatewayMessage, GatewayRefusal,
+    MESSAGE_LEN_MAX, Service,
+};
+use smalti_consensus::events::EventReply;
+use smalti_consensus::keys::{AdminSession, MemberProof};
+
+use super::event_server::send_events;
+use super::gateway::{GatewayStream, check_health};
+use crate::connections::link::{Access, Link, LinkReceiver, LinkSender, Protocol};
+use crate::connections::{LinkError, Listener, Permit};
+use crate::groups::{Groups, Keyring};
+use crate::runtime::Connection;
+use crate::tickets::{Gate, while_admitted};
+
+/// The approximate memory of an idle stream in bytes.
+const STREAM_OVERHEAD: usize = 4 << 10;
+
+/// The time for which the member waits until the client has received a refusal.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The protocol for nodes that are not members. All messages after the request are payloads.
+pub(crate) struct ClientProtocol;
+
+impl Protocol for ClientProtocol {
+    const ALPN: Alpn = CLIENTS_ALPN;
+    const ACCESS: Access = Access::GroupKeys;
+    const MESSAGE_LEN_MAX: usize = 4_096;
+    type Message = ClientRequest;
+}
+
+/// The member's answer to a request.
+pub(super) type RequestAnswer = Result<GatewayAccepted, GatewayRefusal>;
+
+/// Returns the session that binds the proofs for `group` to `connection`.
+pub(super) fn session(
+    groups: &Groups,
+    connection: &dyn Connection,
+    group: GroupId,
+) -> Result<AdminSession, LinkError> {
+    // A node's connection to itself has no keys, and its proofs never leave the process.
+    let exporter = match connection.peer() == groups.0.local {
+        true => [0; 32],
+        false => connection.export_keying_material(b"smalti clients 1", b"")?,
+    };
+    Ok(AdminSession { group, exporter })
+}
+
+pub(super) fn queue(
+    sender: &mut LinkSender<ClientProtocol>,
+    message: &impl Serialize,
+) -> Result<(), LinkError> {
+    sender.queue_payload(
+        &wire::encode(message).map_err(FrameError::from)?,
+        MESSAGE_LEN_MAX,
+    )
+}
+
+/// Receives the next message. Cancel safe.
+pub(super) async fn receive<T: DeserializeOwned>(
+    receiver: &mut LinkReceiver<ClientProtocol>,
+) -> Result<T, LinkError> {
+    let payload = receiver.recv_payload(MESSAGE_LEN_MAX).await?;
+    wire::decode(&payload.ok_or(LinkError::Truncated)?).map_err(|it| receiver.violation(it.into()))
+}
+
+/// Starts a task that serves requests until the node shuts down.
+pub(crate) fn serve(groups: Groups, listener: Listener<ClientProtocol>) {
+    let (tasks, streams) = (groups.0.tasks.clone(), Arc::new(AtomicU64::new(0)));
+    let respond = |link, request, permit| async move {
+        let id = ClientId(streams.fetch_add(1, Ordering::Relaxed));
+        if let Err(error) = respond(&groups, (id, link), &request, permit).await {
+            tracing::debug!(%error, "stream of a client ended");
+        }
+    };
+    let accept = listener.serve(tasks.clone(), "serve a client", respond);
+    tasks.spawn("accept clients", accept);
+}
+
+/// Checks the credentials of `peer`. Returns this node's proof, and the group's ticket gate.
+async fn authorize(
+    groups: &Groups,
+    (peer, session): (PeerId, &AdminSession),
+    request: &ClientRequest,
+) -> Result<(GatewayAccepted, Option<Gate>), GatewayRefusal> {
+    let keyring = groups.keyring(request.group);
+    let Keyring { key, access, gate } = keyring.ok_or(GatewayRefusal::Unavailable)?;
+    if !request.proof.proves_group_key(session, &key) {
+        return Err(GatewayRefusal::MissingGroupKey);
+    }
+    if !groups.has_tickets(gate.as_ref(), peer).await {
+        return Err(GatewayRefusal::MissingTicket);
+    }
+    let accepted = GatewayAccepted {
+        proof: MemberProof::new(session, &key, &access).ok_or(GatewayRefusal::ReadOnly)?,
+        may_write: (access.verifier())
+            .is_none_or(|it| request.proof.proves_write_key(session, &it)),
+        requires_tickets: gate.is_some(),
+    };
+    if let Service::Gateway { allows_stale } = request.service {
+        check_health(groups, request.group, allows_stale)?;
+    }
+    Ok((accepted, gate))
+}
+
+async fn respond(
+    groups: &Groups,
+    (id, link): (ClientId, Link<ClientProtocol>),
+    request: &ClientRequest,
+    permit: Permit,
+) -> Result<(), LinkError> {
+    let (peer, group) = (link.peer(), request.group);
+    let (mut sender, mut receiver) = link.split();
+    let session = session(groups, &**sender.connection(), group)?;
+    let authorized = authorize(groups, (peer, &session), request).await;
+    let answer: RequestAnswer = authorized.clone().map(|(accepted, _)| accepted);
+    queue(&mut sender, &answer)?;
+    if let Ok((accepted, gate)) = authorized {
+        // The node disconnects the oldest clients if their buffers exceed its budget.
+        let reservation = permit.without_deadline();
+        let charge = |bytes| {
+            if let Some(reservation) = &reservation {
+                reservation.set_cost(STREAM_OVERHEAD + bytes);
+            }
+        };
+        let serving = async {
+            match (
+                request.service,
+                groups.event_store(group),
+                groups.service(group),
+            ) {
+                (Service::Events(start), Some(store), _) => crate::select! {
+                    // The reader sends nothing more, so this completes when it leaves.
+                    _ = receiver.recv() => Err(LinkError::Truncated),
+                    end = send_events(groups, store, (group, start), &mut sender, charge) => end,
+                },
+                (Service::Gateway { allows_stale }, _, Some(service)) => {
+                    let client = (id, peer, accepted.may_write);
+                    let stream = GatewayStream::new(groups, (group, allows_stale), service, client);
+                    stream.run((&mut sender, &mut receiver), charge).await
+                }
+                _ => Ok(GatewayRefusal::Unavailable),
+            }
+        };
+        let end = while_admitted(gate.as_ref(), &peer, serving).await;
+        let refusal = end.unwrap_or(Ok(GatewayRefusal::MissingTicket))?;
+        match request.service {
+            Service::Events(_) => queue(&mut sender, &EventReply::Refused(refusal))?,
+            Service::Gateway { .. } => queue(&mut sender, &GatewayMessage::Refused(refusal))?,
+        }
+    }
+    let close = async {
+        sender.flush().await?;
+        sender.finish();
+        sender.stopped().await.map(drop)
+    };
+    let closed = (groups.0.tasks).timeout(CLOSE_TIMEOUT, "end of a client", close);
+    closed.await.unwrap_or(Ok(()))
+}

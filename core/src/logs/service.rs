@@ -1,0 +1,211 @@
+//! Answers the queries of a log's handles, which may belong to this member or to its clients.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use serde::{Deserialize, Serialize};
+use smalti_base::sync::IgnorePoison;
+use smalti_base::wire;
+use smalti_collections::log::{LogChore, Queue};
+use smalti_collections::sessions::SessionId;
+
+use super::admin::ExportedLog;
+use super::fetch::{FetchError, MessageFetcher};
+use super::maintenance::{CHORE_PAUSE, run_chore};
+use crate::groups::{
+    ClientService, CommandSender, Condition, Groups, ReadContext, ServiceError, ServiceResult,
+};
+use crate::runtime::BoxFuture;
+use crate::watch;
+
+/// The number of readers that a member retains, so that the next read of a backlog does not scan
+/// its file again.
+const FETCHERS_MAX: usize = 4;
+
+/// The maximum number of dead letters in one part of a result.
+const DEAD_LETTERS_MAX: usize = 4_096;
+
+/// The queues for which workers wait, each with whether they need new messages despite retries.
+pub(super) type WatchedQueues = BTreeMap<(Arc<str>, Queue), bool>;
+
+/// The number of messages that a worker could claim from a queue, or why that is unknown.
+pub(super) type Availability = ((Arc<str>, Queue), Result<Option<u64>, FetchError>);
+
+/// A read of a log. Each variant names the type of the parts of its result.
+#[derive(Serialize, Deserialize)]
+pub(super) enum LogQuery {
+    /// `Range<u64>`.
+    Offsets,
+    /// `LogStats`.
+    Stats,
+    /// `u64`.
+    NextSequence(String),
+    /// `BTreeMap<String, u64>`.
+    Producers,
+    /// `Option<ConsumerStatus>`.
+    Status(String),
+    /// `Vec<DeadLetter>`, with no part if the consumer group does not exist.
+    DeadLetters(String),
+    /// `Result<StoredMessage, FetchError>` for each offset, up to the first error.
+    Messages(Vec<u64>),
+    /// `Vec<Availability>`, once a queue has messages for the session.
+    Available(Option<SessionId>, WatchedQueues),
+}
+
+/// The service of a log's member.
+pub(super) struct LogService {
+    log: ExportedLog,
+    /// `None` if this member is read-only.
+    commands: Option<CommandSender>,
+    fetchers: Mutex<Vec<MessageFetcher>>,
+    /// The consumer groups for which this member reads the keys of a backlog, or has just failed to.
+    admissions: watch::Sender<BTreeMap<Arc<str>, Option<FetchError>>>,
+}
+
+impl ClientService for LogService {
+    /// Members never decode a message, and refuse a malformed command without an effect.
+    fn check(&self, _: &[u8]) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn read<'a>(
+        &'a self,
+        query: &'a [u8],
+        read: &'a mut ReadContext<'_>,
+    ) -> BoxFuture<'a, ServiceResult> {
+        Box::pin(async move { self.answer(wire::decode(query)?, read).await.map(|()| None) })
+    }
+}
+
+impl LogService {
+    pub(super) fn new(log: ExportedLog, commands: Option<CommandSender>) -> Self {
+        Self {
+            log,
+            commands,
+            fetchers: Mutex::default(),
+            admissions: watch::Sender::new(BTreeMap::new()),
+        }
+    }
+
+    async fn answer(
+        &self,
+        query: LogQuery,
+        read: &mut ReadContext<'_>,
+    ) -> Result<(), ServiceError> {
+        let (log, state) = (&self.log, || self.log.shared.state());
+        match query {
+            LogQuery::Offsets => {
+                let status = log.store.status();
+                read.send(|| status.first..status.lineage.end()).await
+            }
+            LogQuery::Stats => read.send(|| log.stats()).await,
+            LogQuery::NextSequence(name) => read.send(|| state().next_sequence(&name)).await,
+            LogQuery::Producers => {
+                let owned = |(name, next): (&str, u64)| (name.to_owned(), next);
+                read.send(|| BTreeMap::from_iter(state().producers().map(owned)))
+                    .await
+            }
+            LogQuery::Status(name) => {
+                let end = log.end();
+                read.send(|| state().status(&name, end)).await
+            }
+            LogQuery::DeadLetters(name) => {
+                let Some(letters) = state().dead_letters(&name) else {
+                    return Ok(());
+                };
+                for part in letters.chunks(DEAD_LETTERS_MAX).chain([&[][..]]) {
+                    read.send(|| part).await?;
+                }
+                Ok(())
+            }
+            LogQuery::Messages(offsets) => self.send_messages(&offsets, read).await,
+            LogQuery::Available(session, queues) => {
+                let available = self.wait_for_messages((session, &queues), read).await?;
+                read.send(|| available).await
+            }
+        }
+    }
+
+    async fn send_messages(
+        &self,
+        offsets: &[u64],
+        read: &mut ReadContext<'_>,
+    ) -> Result<(), ServiceError> {
+        let mut fetcher = {
+            let mut idle = self.fetchers.lock().ignore_poison();
+            let found = idle
+                .iter()
+                .position(|it| offsets.first().is_some_and(|at| it.continues_at(*at)));
+            found.map(|index| idle.remove(index)).unwrap_or_default()
+        };
+        for offset in offsets {
+            let fetched = fetcher.fetch(read.groups, &self.log, *offset).await;
+            if fetched == Err(FetchError::Stopped) {
+                return Err(ServiceError::Unavailable);
+            }
+            read.send(|| &fetched).await?;
+            if fetched.is_err() {
+                break;
+            }
+        }
+        let mut idle = self.fetchers.lock().ignore_poison();
+        idle.insert(0, fetcher);
+        idle.truncate(FETCHERS_MAX);
+        Ok(())
+    }
+
+    async fn wait_for_messages(
+        &self,
+        (session, queues): (Option<SessionId>, &WatchedQueues),
+        read: &ReadContext<'_>,
+    ) -> Result<Vec<Availability>, ServiceError> {
+        let mut admissions = self.admissions.subscribe();
+        loop {
+            let (seen, end) = (read.queue.status.borrow().applied, self.log.end());
+            let running = admissions.borrow_and_update().clone();
+            let mut result = Vec::new();
+            for ((name, queue), needs_new) in queues {
+                let state = self.log.shared.state();
+                let available = state.available((name, *queue), session, end);
+                let is_starved = *queue == Queue::Messages && (available == Some(0) || *needs_new);
+                let chore = state
+                    .admission(name)
+                    .filter(|_| is_starved && read.may_write);
+                drop(state);
+                let mut outcome = Ok(available);
+                match (chore, running.get(name)) {
+                    (Some(chore), None) => self.admit(read.groups, name.clone(), chore),
+                    (Some(_), Some(Some(error))) if available == Some(0) => outcome = Err(*error),
+                    _ => {}
+                }
+                result.extend((outcome != Ok(Some(0))).then(|| ((name.clone(), *queue), outcome)));
+            }
+            if !result.is_empty() {
+                return Ok(result);
+            }
+            crate::select! {
+                _ = admissions.changed() => {},
+                applied = Condition::when(&read.queue.status, move |it| it.applied != seen) => {
+                    applied.map_err(|_| ServiceError::Unavailable)?;
+                },
+            }
+        }
+    }
+
+    /// Provides the keys of a backlog in the background.
+    fn admit(&self, groups: &Groups, name: Arc<str>, chore: LogChore) {
+        let Some(commands) = self.commands.clone() else {
+            return;
+        };
+        let (node, log, admissions) = (groups.clone(), self.log.clone(), self.admissions.clone());
+        admissions.send_modify(|all| all.extend([(name.clone(), None)]));
+        groups.tasks().spawn("admit a backlog", async move {
+            let result = run_chore((&node, &log, &commands), &name, chore).await;
+            if !matches!(result, Ok(Ok(()))) {
+                admissions.send_modify(|all| all.extend([(name.clone(), result.err())]));
+                node.sleep(CHORE_PAUSE, "chore of a log").await;
+            }
+            admissions.send_modify(|all| all.retain(|other, _| *other != name));
+        });
+    }
+}
