@@ -105,7 +105,14 @@ fn act(network: &mut BondNetwork, script: &mut Script<'_>) {
         5 => {
             let listed = &GROUPS[..script.below(GROUPS.len() + 1)];
             let groups = listed.iter().copied().map(group).collect();
-            network.input(node, Input::Peer { peer, groups });
+            network.input(
+                node,
+                Input::Peer {
+                    peer,
+                    groups,
+                    leaf_in: [].into(),
+                },
+            );
         }
         6 => {
             network.send(node, number(script), other, flag(script));

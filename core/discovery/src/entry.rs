@@ -109,6 +109,8 @@ pub struct GroupInfo {
     /// The generation of the group that the peer belongs to, or `None` if it has not joined one
     /// yet.
     pub generation: Option<Digest>,
+    /// Whether the peer is a read-only replica that currently bonds with no other such replica.
+    pub is_leaf: bool,
 }
 
 /// A node's description of itself: its id, addresses, tags, streams, functions and groups.
@@ -685,7 +687,15 @@ mod tests {
         let digest = Digest::from_bytes(id(0));
         let generation = Some(digest);
         full.content.groups = (0..GROUPS_MAX)
-            .map(|i| (GroupId::from_bytes(id(i)), GroupInfo { generation }))
+            .map(|i| {
+                (
+                    GroupId::from_bytes(id(i)),
+                    GroupInfo {
+                        generation,
+                        is_leaf: false,
+                    },
+                )
+            })
             .collect();
         full.content.streams = (0..STREAMS_MAX)
             .map(|i| (StreamId::from_bytes(id(i)), StreamInfo { schema: digest }))
@@ -695,9 +705,13 @@ mod tests {
         full.content.extensions.insert(4, functions.into());
         assert!(VerifiedEntry::sign(full.clone(), &key).is_ok());
         let one_more = GroupId::from_bytes(id(GROUPS_MAX));
-        full.content
-            .groups
-            .insert(one_more, GroupInfo { generation });
+        full.content.groups.insert(
+            one_more,
+            GroupInfo {
+                generation,
+                is_leaf: false,
+            },
+        );
         assert!(matches!(
             VerifiedEntry::sign(full, &key),
             Err(EntryError::TooMany {

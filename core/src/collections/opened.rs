@@ -88,8 +88,7 @@ impl CollectionType {
         group: GroupBuilder<NoOp>,
         config: &CollectionConfig,
     ) -> Result<(), JoinError> {
-        let (shared, preference) = (self.new_state(), config.preference());
-        self.join(group, &shared, preference, config.version)
+        self.join(group, &self.new_state(), config, false)
             .await
             .map(drop)
     }
@@ -104,13 +103,18 @@ impl CollectionType {
         self,
         group: GroupBuilder<NoOp>,
         shared: &Arc<MemberShared>,
-        preference: LeadershipPreference,
-        version: u32,
+        config: &CollectionConfig,
+        is_reader: bool,
     ) -> Result<(Group, Arc<MemberShared>), JoinError> {
+        let preference = match is_reader {
+            true => LeadershipPreference::Observer,
+            false => config.preference(),
+        };
         let replica = LocalReplica {
             state: Box::new(CollectionMember::new(self.kind, shared.clone())),
             preference,
-            version,
+            is_reader,
+            version: config.version,
             shared: Some((self.id, shared.clone())),
             // A node has one lease client for each set of leases.
             is_shareable: self.kind != <super::kinds::TypedLeases<(), ()> as Collection>::KIND,
@@ -150,10 +154,6 @@ impl OpenCollection {
         config: CollectionConfig,
         mode: OpenMode,
     ) -> Result<Self, OpenError> {
-        let preference = match mode {
-            OpenMode::Reader | OpenMode::OnlineReader => LeadershipPreference::Observer,
-            OpenMode::Writer | OpenMode::OnlineWriter => config.preference(),
-        };
         let writes = matches!(mode, OpenMode::Writer | OpenMode::OnlineWriter);
         if writes && config.write_secret.is_none() && config.write_verifier.is_some() {
             return Err(OpenError::ReadOnly);
@@ -162,10 +162,7 @@ impl OpenCollection {
             .group(network.groups(), collection.kind, id)
             .map_err(OpenError::Join)?;
         let shared = collection.new_state();
-        match collection
-            .join(group, &shared, preference, config.version)
-            .await
-        {
+        match collection.join(group, &shared, &config, !writes).await {
             Ok((group, shared)) => Ok(Self {
                 id,
                 application_version: config.version,

@@ -42,6 +42,7 @@ pub(crate) async fn join(
     let machine = LogMachine::new(config.consensus(groups.default_config()));
     let replica = LocalReplica {
         preference: config.preference(),
+        is_reader: false,
         version: config.version,
         // Only the handles know the type of the messages.
         shared: Some((TypeId::of::<LogMachine>(), machine.shared.clone())),

@@ -10,6 +10,7 @@ mod conditions;
 mod deleting;
 mod kinds;
 mod large_state;
+mod leaves;
 mod map;
 mod migration;
 mod online;

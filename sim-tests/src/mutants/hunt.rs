@@ -102,6 +102,12 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::ProofOfEitherEnd
         | Mutant::ProofOfAnyLink
         | Mutant::TicketNotRequired
+        | Mutant::LeafWithoutLeader
+        | Mutant::LeafRecoversAlone
+        | Mutant::LeafLeads
+        | Mutant::LeafDropsRelay
+        | Mutant::LeafMissesReplicas
+        | Mutant::LeafWrites
         | Mutant::LostCallRetried
         | Mutant::CallRerunAfterRestart
         | Mutant::ProbesDespiteHeartbeats

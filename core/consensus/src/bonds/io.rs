@@ -28,6 +28,19 @@ pub enum Input {
         peer: PeerId,
         /// The groups that the peer's entry lists.
         groups: BTreeSet<GroupId>,
+        /// The listed groups in which the peer is a [leaf](Self::Leaf).
+        leaf_in: BTreeSet<GroupId>,
+    },
+    /// Sets whether this node is a [leaf](crate::group::GroupMachine::is_leaf) of the group, until
+    /// it has [left](Self::Left). This input may precede [`Joined`](Self::Joined).
+    ///
+    /// A leaf offers no bond to another leaf, and ends a bond when both members have become leaves.
+    /// It accepts all offers, because its catalog may be out of date.
+    Leaf {
+        /// The group.
+        group: GroupId,
+        /// Whether this node is a leaf.
+        is_leaf: bool,
     },
     /// This node has joined the group. Ignored if the node is already a member.
     Joined {
@@ -148,7 +161,12 @@ impl fmt::Debug for Input {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Omit keys and keying material.
         match self {
-            Self::Peer { peer, groups } => write!(f, "Peer({peer:?}, {groups:?})"),
+            Self::Peer {
+                peer,
+                groups,
+                leaf_in,
+            } => write!(f, "Peer({peer:?}, {groups:?}, {leaf_in:?})"),
+            Self::Leaf { group, is_leaf } => write!(f, "Leaf({group:?}, {is_leaf})"),
             Self::Joined { group, .. } => write!(f, "Joined({group:?})"),
             Self::Admitted {
                 group,

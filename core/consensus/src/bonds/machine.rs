@@ -55,6 +55,7 @@ impl Bonds {
                 config,
                 rng,
                 groups: BTreeMap::new(),
+                leaf_in: BTreeSet::new(),
                 outputs: VecDeque::new(),
                 stats: Stats {
                     violations: 0,
@@ -80,6 +81,7 @@ impl Bonds {
             let link = peer.link.as_ref();
             let wanted = || peer.interest.wanted().contains(&group);
             let state = match link.and_then(|link| link.state(group)) {
+                Some(BondState::Refused(_)) if peer.omitted.contains(&group) => return None,
                 Some(state) => state,
                 None if wanted() => BondState::Unlinked {
                     until: match peer.dial {
@@ -169,6 +171,19 @@ impl Bonds {
     fn leave(&mut self, now: Instant, group: GroupId) {
         if self.shared.groups.remove(&group).is_some() {
             self.membership_changed(now, group);
+        }
+    }
+
+    fn set_leaf(&mut self, now: Instant, group: GroupId, is_leaf: bool) {
+        let has_changed = match is_leaf {
+            true => self.shared.leaf_in.insert(group),
+            false => self.shared.leaf_in.remove(&group),
+        };
+        if has_changed {
+            let peers: Vec<PeerId> = self.peers.keys().copied().collect();
+            for id in peers {
+                self.with_peer(now, id, |peer, shared| peer.leaf_changed(group, shared));
+            }
         }
     }
 
@@ -390,11 +405,18 @@ impl Machine for Bonds {
             return;
         }
         match input {
-            Input::Peer { peer, groups } => {
+            Input::Peer {
+                peer,
+                groups,
+                leaf_in,
+            } => {
                 if peer != self.shared.local {
-                    self.with_peer(now, peer, |peer, shared| peer.set_named(groups, shared));
+                    self.with_peer(now, peer, |peer, shared| {
+                        peer.set_named(groups, leaf_in, shared)
+                    });
                 }
             }
+            Input::Leaf { group, is_leaf } => self.set_leaf(now, group, is_leaf),
             Input::Joined {
                 group,
                 key,
@@ -429,6 +451,7 @@ impl Machine for Bonds {
             Input::Left(group) => {
                 self.seek(now, group, &BTreeSet::new());
                 self.leave(now, group);
+                self.set_leaf(now, group, false);
             }
             Input::Seek { group, peers } => self.seek(now, group, &peers),
             Input::Unbond { group, peer } => {

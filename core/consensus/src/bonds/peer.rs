@@ -19,6 +19,8 @@ pub(super) struct BondsContext {
     pub(super) rng: ChaCha8Rng,
     /// The groups that this node is in.
     pub(super) groups: BTreeMap<GroupId, BondKeys>,
+    /// The groups in which this node is a leaf.
+    pub(super) leaf_in: BTreeSet<GroupId>,
     pub(super) outputs: VecDeque<Output>,
     pub(super) stats: Stats,
 }
@@ -76,10 +78,12 @@ impl BondsContext {
 }
 
 /// The groups in which this node wants a bond with a peer. These are the groups that both nodes are
-/// known to be in, except those in which a proof has failed.
+/// known to be in, except those in which a proof has failed or both nodes are leaves.
 #[derive(Debug, Default)]
 pub(super) struct Interest {
     named: BTreeSet<GroupId>,
+    /// The groups in which the peer is a leaf.
+    leaf_in: BTreeSet<GroupId>,
     /// The groups in which a bond is wanted even if the catalog does not list the peer.
     targeted: BTreeSet<GroupId>,
     distrusted: BTreeSet<GroupId>,
@@ -150,9 +154,17 @@ impl Interest {
         }
     }
 
+    /// Returns whether the bond in `group` is unnecessary, because both nodes are leaves.
+    fn is_omitted(&self, group: &GroupId, shared: &BondsContext) -> bool {
+        self.leaf_in.contains(group)
+            && shared.leaf_in.contains(group)
+            && !self.targeted.contains(group)
+    }
+
     fn is_wanted(&self, group: &GroupId, shared: &BondsContext) -> bool {
         (self.named.contains(group) || self.targeted.contains(group))
             && shared.is_member(group)
+            && !self.is_omitted(group, shared)
             && !self.distrusted.contains(group)
             && self.is_admitted(group, shared) == Some(true)
     }
@@ -171,6 +183,8 @@ pub(super) enum Dial {
 pub(super) struct BondPeer {
     pub(super) id: PeerId,
     pub(super) interest: Interest,
+    /// The groups in which the bond was omitted at the last change.
+    pub(super) omitted: BTreeSet<GroupId>,
     pub(super) link: Option<BondLink>,
     pub(super) dial: Dial,
     /// The number of consecutive failed dials and links.
@@ -187,6 +201,7 @@ impl BondPeer {
         Self {
             id,
             interest: Interest::default(),
+            omitted: BTreeSet::new(),
             link: None,
             dial: Dial::Idle,
             failures: 0,
@@ -210,9 +225,34 @@ impl BondPeer {
         self.interest.wanted.is_empty() && link.is_some_and(|link| link.bonded() == 0)
     }
 
-    pub(super) fn set_named(&mut self, named: BTreeSet<GroupId>, shared: &BondsContext) {
+    pub(super) fn set_named(
+        &mut self,
+        named: BTreeSet<GroupId>,
+        leaf_in: BTreeSet<GroupId>,
+        shared: &BondsContext,
+    ) {
+        self.interest.leaf_in = leaf_in;
         self.interest.set_named(named, shared);
         self.offers_due = true;
+    }
+
+    /// Updates the bond in `group` after this node has become a leaf or has ceased to be one.
+    pub(super) fn leaf_changed(&mut self, group: GroupId, shared: &BondsContext) {
+        self.interest.update(group, shared);
+        self.offers_due = true;
+    }
+
+    /// Ends the bonds in which both nodes have just become leaves. A bond that the peer offers
+    /// later remains, because the peer has then ceased to be a leaf before the catalog shows it.
+    fn end_omitted_bonds(&mut self, shared: &mut BondsContext) {
+        let groups = self.interest.leaf_in.iter().copied();
+        let omitted = groups.filter(|it| self.interest.is_omitted(it, shared));
+        let before = std::mem::replace(&mut self.omitted, omitted.collect());
+        if let Some(link) = &mut self.link {
+            for &group in self.omitted.difference(&before) {
+                link.leave(group, shared);
+            }
+        }
     }
 
     /// Updates the bond in `group` after this node has joined or left the group.
@@ -366,6 +406,7 @@ impl BondPeer {
         let offers_due = std::mem::take(&mut self.offers_due);
         if offers_due {
             self.request_validation(shared);
+            self.end_omitted_bonds(shared);
         }
         if let Some(link) = &mut self.link {
             if link.bonded() > 0 {

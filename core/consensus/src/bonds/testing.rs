@@ -545,7 +545,14 @@ impl BondNetwork {
             } => {
                 if self.nodes[at].as_ref().is_some_and(|node| node.run == run) {
                     let peer = self.ids[peer];
-                    self.input(at, Input::Peer { peer, groups });
+                    self.input(
+                        at,
+                        Input::Peer {
+                            peer,
+                            groups,
+                            leaf_in: BTreeSet::new(),
+                        },
+                    );
                 }
             }
             NetworkEvent::Validated {

@@ -38,6 +38,9 @@ pub struct MemberOptions {
     /// Whether the member is an observer that never votes, creates the group or writes, regardless
     /// of its stored state. Set this if the group requires a write key that the member lacks.
     pub is_read_only: bool,
+    /// Whether the application only reads, although the member may have write access. Such an
+    /// observer is normally a [leaf](crate::group::GroupMachine::is_leaf).
+    pub is_reader: bool,
     /// Whether to compute [`Status::is_ready`], which costs one strong read for each new leader.
     pub checks_readiness: bool,
     /// Whether to delay each event that reports a generation change until the change is durable.
@@ -62,6 +65,7 @@ impl Default for MemberOptions {
             supported_release: super::rules::RULES_RELEASE,
             application_version: None,
             is_read_only: false,
+            is_reader: false,
             checks_readiness: false,
             holds_events: false,
             retention: crate::Retention::default(),

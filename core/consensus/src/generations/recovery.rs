@@ -32,14 +32,18 @@ const ROUNDS_MAX: u32 = 5;
 impl Group {
     // ---- Timers ----
 
-    fn probe_delay(&self) -> Duration {
+    pub(crate) fn max_election_timeout(&self) -> Duration {
+        self.config.election_timeout + self.config.election_timeout_jitter
+    }
+
+    pub(crate) fn probe_delay(&self) -> Duration {
         let configuration = self.raft.configuration();
         let surviving = |voter: &Member| !self.ctx.departed.contains(voter);
         if !configuration.voters.iter().all(surviving) && !configuration.is_quorum(surviving) {
             // The remaining voters form no quorum, so no leader can ever be elected.
             return Duration::ZERO;
         }
-        PROBE_AFTER_TIMEOUTS * (self.config.election_timeout + self.config.election_timeout_jitter)
+        PROBE_AFTER_TIMEOUTS * self.max_election_timeout()
     }
 
     /// Returns the next deadline of the recovery protocol.
@@ -51,6 +55,9 @@ impl Group {
         let recovering = &self.recovering;
         if let Some(attempt) = &recovering.attempt {
             return Some(attempt.until);
+        }
+        if self.awaits_bonds() {
+            return None;
         }
         if recovering.forced.is_some() {
             return Some(recovering.request_at);

@@ -22,7 +22,7 @@ mod switching;
 mod turn;
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
@@ -202,6 +202,8 @@ impl GroupMachine {
         if options.is_read_only {
             group.raft.set_read_only();
         }
+        group.is_reader = options.is_reader;
+        group.update_topology(now);
         if let Some(damage) = recovered.as_mut().and_then(|it| it.damage.take()) {
             group.event(Event::Suspended(damage));
         }
@@ -338,6 +340,18 @@ impl GroupMachine {
     #[must_use]
     pub fn redundancy(&self) -> Redundancy {
         self.group.redundancy()
+    }
+
+    /// Returns whether this member is a *leaf*: a read-only replica that currently needs no bonds
+    /// with other leaves. The driver calls [`expect_bonds`](Self::expect_bonds) when this ends.
+    #[must_use]
+    pub const fn is_leaf(&self) -> bool {
+        self.group.is_leaf()
+    }
+
+    /// Reports the members with which a former leaf is bonding. A recovery waits for these bonds.
+    pub fn expect_bonds(&mut self, peers: BTreeSet<PeerId>) {
+        self.group.expect_bonds(self.now, peers);
     }
 
     /// Returns the application's state at the [applied index](Status::applied), unless a
@@ -604,6 +618,15 @@ impl GroupMachine {
         self.sources_changed(now);
     }
 
+    /// Turns a reader into a writer, because a writer's handle may share its member. Commands wait
+    /// for the minimum number of replicas, and a leaf cannot count the other readers.
+    fn become_writer(&mut self) {
+        if self.group.is_reader && !mutant!(self.group.config, LeafWrites) {
+            self.group.is_reader = false;
+            self.replica_wait = None;
+        }
+    }
+
     fn on_peer_unresponsive(&mut self, now: Instant, peer: PeerId) {
         let (raft, ctx) = (&mut self.group.raft, &mut self.group.ctx);
         raft.on_unreachable(ctx, now, peer);
@@ -686,6 +709,9 @@ impl Machine for GroupMachine {
         }
         if !self.participates() && concerns_generation(&input) {
             return;
+        }
+        if matches!(input, Input::Execute(..) | Input::ExecuteMany(..)) {
+            self.become_writer();
         }
         self.wake_on_input(now, &input);
         match input {

@@ -13,6 +13,7 @@
 //! | Strong reads of this node | `reads` |
 //! | The estimate of the group's monotonic clock | `time` |
 //! | Reaching a leader through another member | `relay` |
+//! | Whether a read-only replica bonds with the other ones | `leaf` |
 //! | Work that the driver performs in the background | `jobs` |
 //! | Message routing and the work of each turn | `machine` |
 //!
@@ -23,6 +24,7 @@ mod departed;
 mod divergence;
 mod held_events;
 pub(crate) mod jobs;
+mod leaf;
 mod leaving;
 mod machine;
 mod peers;

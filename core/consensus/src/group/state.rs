@@ -7,6 +7,7 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{Digest, GroupId, PeerId};
 use smalti_base::time::{Duration, Instant};
 
+use super::leaf::Topology;
 use super::leaving::Departure;
 use super::peers::first_ping;
 use super::shared_options::Capabilities;
@@ -44,6 +45,10 @@ pub(crate) struct Group {
     pub(crate) left: Vec<Generation>,
     /// See [`MemberOptions::is_passive`](crate::MemberOptions::is_passive).
     pub(crate) is_passive: bool,
+    /// Whether the member was started as a [reader](crate::MemberOptions::is_reader), and has not
+    /// executed a command since.
+    pub(super) is_reader: bool,
+    pub(super) topology: Topology,
     pub(crate) search: GenerationSearch,
     /// The claim that was last reported.
     pub(crate) claim: Claim,
@@ -333,6 +338,8 @@ impl Group {
             runs: BTreeMap::new(),
             left: Vec::new(),
             is_passive: false,
+            is_reader: false,
+            topology: Topology::Mesh,
             search: GenerationSearch::Complete,
             claim: Claim::None,
             generation_status: ConflictState::default(),
@@ -482,6 +489,7 @@ impl Group {
         let all = [
             (hello.filter(|at| *at < Instant::FAR_FUTURE), "hello"),
             (self.recovery_due_at(), "recovering"),
+            (self.topology_due_at(), "bonds between readers"),
             (self.stopping_due_at(), "stopping"),
             (self.search.due_at(), "generation search"),
         ];

@@ -375,9 +375,13 @@ fn local_changes_are_applied_idempotently() {
     let stream = StreamInfo {
         schema: smalti_base::id::Digest::of("x", &[]),
     };
-    let candidate = GroupInfo { generation: None };
+    let candidate = GroupInfo {
+        generation: None,
+        is_leaf: true,
+    };
     let member = GroupInfo {
         generation: Some(smalti_base::id::Digest::of("founding", &[])),
+        is_leaf: false,
     };
     for change in [
         LocalChange::AddTags(["a", "b"].map(Tag::from).to_vec()),

@@ -357,6 +357,7 @@ impl<M: StateMachine> GroupBuilder<M> {
     pub async fn join(self) -> Result<Group<M>, JoinError> {
         let replica = LocalReplica {
             preference: self.machine.leadership_preference(),
+            is_reader: false,
             version: M::VERSION,
             shared: None,
             is_shareable: false,

@@ -162,7 +162,7 @@ impl<M: StateMachine> Group<M> {
         self.membership.generation_changes.take()
     }
 
-    /// Returns the current bonds with the other members.
+    /// Returns the current bonds with the other members. Two read-only members have no bond.
     #[must_use]
     pub fn bonds(&self) -> Bonds {
         let multiplexer = &self.membership.multiplexer;

@@ -93,6 +93,8 @@ pub(in crate::groups) struct JoinOptions {
 pub(crate) struct LocalReplica {
     pub(crate) state: Box<dyn ReplicatedState>,
     pub(crate) preference: LeadershipPreference,
+    /// Whether the application opens the replica only to read it.
+    pub(crate) is_reader: bool,
     /// The application version that this node announces.
     pub(crate) version: u32,
     /// The type of the contents, and the state that the handles share with `state`. If this is set,
@@ -161,10 +163,10 @@ impl JoinOptions {
         // There must be no `await` below. Only the worker removes the group from the bond
         // multiplexer, so a join that is cancelled before the worker starts would leave the group
         // registered there.
-        let announcement =
-            Announcement::new(node.discovery.clone(), group, registration.name.clone())?;
+        let (name, is_leaf) = (registration.name.clone(), machine.is_leaf());
+        let announcement = Announcement::new(node.discovery.clone(), group, name, is_leaf)?;
         let (key, multiplexer) = (self.key.clone(), node.multiplexer.clone());
-        multiplexer.join(group, key, access.clone(), gate.clone(), mailbox);
+        multiplexer.join(group, key, access.clone(), gate.clone(), is_leaf, mailbox);
 
         if let Some(store) = store.as_ref().filter(|_| self.joiner != Joiner::Store) {
             self.groups.remember(store, group, descriptor.as_ref());
@@ -353,6 +355,7 @@ impl JoinOptions {
         let options = MemberOptions {
             application_version: Some(replica.version),
             is_read_only: !access.may_write(),
+            is_reader: replica.is_reader,
             checks_readiness: true,
             holds_events: true,
             retention: self.retention,

@@ -98,6 +98,7 @@ impl GroupDescriptor {
         let replica = LocalReplica {
             state: Box::new(PassiveState { signature }),
             preference: self.preference,
+            is_reader: false,
             version: 0,
             shared: None,
             is_shareable: false,

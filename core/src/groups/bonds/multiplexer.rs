@@ -156,6 +156,7 @@ impl BondMultiplexer {
         key: GroupKey,
         access: WriteAccess,
         gate: Option<Gate>,
+        is_leaf: bool,
         inbox: Arc<dyn BondInbox>,
     ) {
         let mut turn = self.turn();
@@ -180,6 +181,7 @@ impl BondMultiplexer {
             receiving.spawn("watch tickets of members", decisions);
             turn.state.gates.insert(group, gate);
         }
+        turn.handle(Input::Leaf { group, is_leaf });
         turn.handle(Input::Joined {
             group,
             key,
@@ -237,6 +239,15 @@ impl BondMultiplexer {
     /// members.
     pub(in crate::groups) fn seek(&self, group: GroupId, peers: BTreeSet<PeerId>) {
         self.turn().handle(Input::Seek { group, peers });
+    }
+
+    /// Sets whether this node is a leaf of `group`. Returns the members with which it is then
+    /// bonded or bonding.
+    pub(in crate::groups) fn set_leaf(&self, group: GroupId, is_leaf: bool) -> BTreeSet<PeerId> {
+        let mut turn = self.turn();
+        turn.handle(Input::Leaf { group, is_leaf });
+        let bonds = turn.state.bonds.topology(group);
+        bonds.map(|bond| bond.peer).collect()
     }
 
     /// Removes `group`. Its inbox is notified that its bonds have ended, and receives no later
@@ -360,7 +371,12 @@ impl BondMultiplexer {
         let mut catalog = watch.current();
         loop {
             for (peer, groups) in peers::changes(&known, &catalog) {
-                self.turn().handle(Input::Peer { peer, groups });
+                let leaf_in = peers::leaf_in(&catalog, &peer);
+                self.turn().handle(Input::Peer {
+                    peer,
+                    groups,
+                    leaf_in,
+                });
             }
             known = catalog;
             catalog = match watch.changed().await {

@@ -28,6 +28,13 @@ pub(in crate::groups) fn changes(
     changes
 }
 
+/// Returns the groups in which the catalog lists `peer` as a leaf.
+pub(in crate::groups) fn leaf_in(catalog: &Catalog, peer: &PeerId) -> BTreeSet<GroupId> {
+    let groups = catalog.get(peer).into_iter().flat_map(PeerEntry::groups);
+    let groups = groups.filter(|(_, info)| info.is_leaf);
+    groups.map(|(group, _)| *group).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use rand::SeedableRng;
@@ -86,7 +93,10 @@ mod tests {
     }
 
     fn set(name: &str) -> LocalChange {
-        let info = GroupInfo { generation: None };
+        let info = GroupInfo {
+            generation: None,
+            is_leaf: false,
+        };
         LocalChange::SetGroup(GroupId::from(name), info)
     }
 

@@ -100,7 +100,8 @@ pub struct GroupStatus {
     pub is_passive: bool,
     /// Whether the node is passive, and cannot follow the group until the application opens it.
     pub(crate) needs_state_machine: bool,
-    /// The number of reachable nodes that store the log and may write, including this node.
+    /// The number of reachable nodes that store the log and may write, including this node. A
+    /// reader normally has no bonds with other readers, and then does not count them.
     pub replicas: u32,
     /// Whether a voter is unreachable, or has failed and was removed without a replacement.
     pub has_lost_replica: bool,

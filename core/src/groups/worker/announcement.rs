@@ -13,6 +13,7 @@ pub(in crate::groups) struct Announcement {
     discovery: Discovery,
     group: GroupId,
     name: Arc<str>,
+    info: GroupInfo,
 }
 
 impl Announcement {
@@ -21,19 +22,38 @@ impl Announcement {
         discovery: Discovery,
         group: GroupId,
         name: Arc<str>,
+        is_leaf: bool,
     ) -> Result<Self, Error> {
-        discovery.change(LocalChange::SetGroup(group, GroupInfo { generation: None }))?;
+        let info = GroupInfo {
+            generation: None,
+            is_leaf,
+        };
+        discovery.change(LocalChange::SetGroup(group, info))?;
         Ok(Self {
             discovery,
             group,
             name,
+            info,
         })
     }
 
     /// Sets the generation whose log this node holds.
-    pub(in crate::groups) fn set(&self, generation: Option<Generation>) {
-        let generation = generation.map(|it| it.0);
-        let change = LocalChange::SetGroup(self.group, GroupInfo { generation });
+    pub(in crate::groups) fn set(&mut self, generation: Option<Generation>) {
+        self.info.generation = generation.map(|it| it.0);
+        self.publish();
+    }
+
+    /// Sets whether this node is a leaf. Returns whether that has changed.
+    pub(in crate::groups) fn set_leaf(&mut self, is_leaf: bool) -> bool {
+        let has_changed = std::mem::replace(&mut self.info.is_leaf, is_leaf) != is_leaf;
+        if has_changed {
+            self.publish();
+        }
+        has_changed
+    }
+
+    fn publish(&self) {
+        let change = LocalChange::SetGroup(self.group, self.info);
         match self.discovery.change(change) {
             Ok(()) | Err(Error::ShuttingDown) => {}
             Err(error) => {

@@ -520,7 +520,7 @@ impl GroupWorker {
 
     /// Reports a new claim to the bootstrap peers, and advertises the generation in the catalog if
     /// this node holds its log.
-    fn claim(&self, claim: Claim) {
+    fn claim(&mut self, claim: Claim) {
         let generation = match &claim {
             Claim::Member(registration) => Some(registration.generation),
             _ => None,
@@ -529,6 +529,18 @@ impl GroupWorker {
         self.parts
             .creation
             .send(self.parts.group, GroupInput::Claim(claim));
+    }
+
+    /// Updates the catalog entry and the bonds if this member has become a leaf, or has ceased to
+    /// be one.
+    fn update_leaf(&mut self) {
+        let parts = &mut self.parts;
+        let is_leaf = parts.machine.is_leaf();
+        if parts.announcement.set_leaf(is_leaf) {
+            tracing::debug!(group = %parts.name, is_leaf, "bonds between readers changed");
+            let peers = parts.multiplexer.set_leaf(parts.group, is_leaf);
+            parts.machine.expect_bonds(peers);
+        }
     }
 
     fn set_join_only(&self, join_only: bool) {
@@ -580,6 +592,7 @@ impl GroupWorker {
                 .send(self.parts.group, &mut self.outgoing);
             self.outgoing.clear();
         }
+        self.update_leaf();
         let now = self.now();
         let status = self.parts.machine.status();
         let demand = self.parts.resources.demand_of(status.log_bytes);

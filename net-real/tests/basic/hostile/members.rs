@@ -185,7 +185,11 @@ impl Attacker {
                 access,
                 requires_ticket: false,
             },
-            Input::Peer { peer, groups },
+            Input::Peer {
+                peer,
+                groups,
+                leaf_in: BTreeSet::new(),
+            },
             Input::LinkOpened {
                 link: LinkId(1),
                 peer,
@@ -348,8 +352,13 @@ async fn reflected_proof_is_refused() {
     pair.assert_tolerates(0, async |attacker: Attacker| {
         let address = PeerAddr::new(attacker.id(), attacker.endpoint.addresses());
         let generation = None;
-        let entry = PeerEntry::new(NetworkId::from("the network"), address)
-            .with_group(attacker.group, GroupInfo { generation });
+        let entry = PeerEntry::new(NetworkId::from("the network"), address).with_group(
+            attacker.group,
+            GroupInfo {
+                generation,
+                is_leaf: false,
+            },
+        );
         discovery.insert(entry).await.expect("the catalog has room");
         let mut link = attacker.accept().await;
         let offer = link.next_group_frame().await;

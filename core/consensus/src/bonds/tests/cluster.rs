@@ -42,6 +42,44 @@ fn members_bond_quickly_with_one_dial_per_pair() {
 }
 
 #[test]
+fn two_leaves_are_bonded_only_while_one_of_them_wants_it() {
+    let mut net = BondNetwork::with_groups(1, 3, &[1]);
+    let set_leaf = |net: &mut BondNetwork, index, is_leaf| {
+        let group = group(1);
+        net.input(index, Input::Leaf { group, is_leaf });
+        net.run(SECOND * 10);
+    };
+    net.run(SECOND);
+    for (index, other) in [(1, 2), (2, 1)] {
+        let (peer, groups, leaf_in) = (net.ids[other], [group(1)].into(), [group(1)].into());
+        net.input(
+            index,
+            Input::Peer {
+                peer,
+                groups,
+                leaf_in,
+            },
+        );
+        set_leaf(&mut net, index, true);
+    }
+    let assert_star = |net: &BondNetwork| {
+        for index in [1, 2] {
+            assert!(net.are_bonded(1, 0, index));
+            let bonds = &net.node(index).machine;
+            assert_eq!((bonds.links(), bonds.topology(group(1)).count()), (1, 1));
+        }
+    };
+    assert_star(&net);
+    // The catalog of the other node still lists this one as a leaf.
+    for index in [1, 2] {
+        set_leaf(&mut net, index, false);
+        assert_mesh(&net, &[1]);
+        set_leaf(&mut net, index, true);
+        assert_star(&net);
+    }
+}
+
+#[test]
 fn two_hundred_groups_share_their_links_and_their_heartbeats() {
     let numbers: Vec<u8> = (0..200).collect();
     let mut net = BondNetwork::with_groups(1, 5, &numbers);

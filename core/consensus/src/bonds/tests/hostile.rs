@@ -359,10 +359,18 @@ fn bonds_are_offered_only_in_shared_groups() {
     assert_eq!(case.sent_items(), []);
     // This node offers no bond in a group that only the peer is in.
     let groups = [group(7)].into();
-    case.input(Input::Peer { peer: PEER, groups });
+    case.input(Input::Peer {
+        peer: PEER,
+        groups,
+        leaf_in: [].into(),
+    });
     assert_eq!(case.sent_items(), []);
     let groups = [group(2), group(7)].into();
-    case.input(Input::Peer { peer: PEER, groups });
+    case.input(Input::Peer {
+        peer: PEER,
+        groups,
+        leaf_in: [].into(),
+    });
     let sent_items = case.sent_items();
     assert!(
         matches!(sent_items[..], [Item::Offer { group: of, .. }] if of == group(2)),
@@ -526,7 +534,11 @@ fn peer_that_sends_but_never_reads_times_out() {
 fn missed_heartbeats_end_the_bond_and_the_peer_is_dialled_again() {
     let mut case = BondFixture::bonded();
     let groups = [group(1)].into();
-    case.input(Input::Peer { peer: PEER, groups });
+    case.input(Input::Peer {
+        peer: PEER,
+        groups,
+        leaf_in: [].into(),
+    });
     case.sent_items();
     for _ in 0..8 {
         case.advance(SECOND / 2);
@@ -566,7 +578,11 @@ fn missed_heartbeats_end_the_bond_and_the_peer_is_dialled_again() {
 fn unreachable_peer_is_dialed_with_backoff() {
     let mut case = BondFixture::new();
     let groups = [group(1)].into();
-    case.input(Input::Peer { peer: PEER, groups });
+    case.input(Input::Peer {
+        peer: PEER,
+        groups,
+        leaf_in: [].into(),
+    });
     let mut dials = Vec::new();
     let end = case.driver.now + SECOND * 120;
     while case.driver.now < end {
@@ -647,7 +663,11 @@ fn a_pong_measures_its_own_ping() {
 fn unanswered_offer_is_retried_with_backoff() {
     let mut case = BondFixture::linked();
     let groups = [group(1)].into();
-    case.input(Input::Peer { peer: PEER, groups });
+    case.input(Input::Peer {
+        peer: PEER,
+        groups,
+        leaf_in: [].into(),
+    });
     let mut offers = 0;
     for number in 0..240 {
         case.advance(SECOND / 2);

@@ -10,7 +10,11 @@ use crate::bonds::testing::group;
 /// Returns the offer that the state machine sends to `peer` for group 1.
 fn offer_to(case: &mut BondFixture, peer: PeerId) -> Vec<Item> {
     let groups = [group(1)].into();
-    case.input(Input::Peer { peer, groups });
+    case.input(Input::Peer {
+        peer,
+        groups,
+        leaf_in: [].into(),
+    });
     let sent = case.sent_items();
     assert!(matches!(sent[..], [Item::Offer { reply: false, .. }]));
     sent

@@ -102,6 +102,7 @@ fn assert_ticket_is_required(config: Config) {
         peer.input(Input::Peer {
             peer: LOCAL,
             groups,
+            leaf_in: [].into(),
         });
         peer.sent_items()
     };

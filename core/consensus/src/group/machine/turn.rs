@@ -16,6 +16,7 @@ impl GroupMachine {
             Self::advance_generations,
             Self::advance_catch_up,
             Self::advance_log,
+            |machine: &mut Self, now| machine.group.update_topology(now),
         ] {
             if !self.group.is_stopped() && self.participates() {
                 step(self, now);
