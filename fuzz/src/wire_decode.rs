@@ -246,7 +246,7 @@ fn event_replies(input: &[u8]) {
                 assert!(Segment::from_parts(header, &events.bytes).is_ok());
             }
             Ok(FollowStep::Live | FollowStep::Idle) => {}
-            Err(_) => follower.ended(CONTEXT.acceptor),
+            Err(_) => follower.ended(),
         }
     }
 }

@@ -84,8 +84,7 @@ impl CollectionType {
         (id, group): (StoreId, GroupBuilder<NoOp>),
         config: &CollectionConfig,
     ) -> Result<(), JoinError> {
-        let (shared, preference) = (self.new_state(), config.preference());
-        self.join((id, group), &shared, preference, config.version)
+        self.join((id, group), &self.new_state(), config, false)
             .await
             .map(drop)
     }
@@ -100,13 +99,18 @@ impl CollectionType {
         self,
         (id, group): (StoreId, GroupBuilder<NoOp>),
         shared: &Arc<MemberShared>,
-        preference: LeadershipPreference,
-        version: u32,
+        config: &CollectionConfig,
+        is_reader: bool,
     ) -> Result<(Group, GroupAccess, Arc<MemberShared>), JoinError> {
+        let preference = match is_reader {
+            true => LeadershipPreference::Observer,
+            false => config.preference(),
+        };
         let replica = LocalReplica {
             state: Box::new(CollectionMember::new(self.kind, shared.clone())),
             preference,
-            version,
+            is_reader,
+            version: config.version,
             shared: Some((self.id, shared.clone())),
             // A node has one lease client for each set of leases.
             is_shareable: self.kind != <super::kinds::TypedLeases<(), ()> as Collection>::KIND,
@@ -153,10 +157,6 @@ impl OpenCollection {
         config: CollectionConfig,
         mode: OpenMode,
     ) -> Result<Self, OpenError> {
-        let preference = match mode {
-            OpenMode::Reader | OpenMode::OnlineReader => LeadershipPreference::Observer,
-            OpenMode::Writer | OpenMode::OnlineWriter => config.preference(),
-        };
         let writes = matches!(mode, OpenMode::Writer | OpenMode::OnlineWriter);
         if writes && config.write_secret.is_none() && config.write_verifier.is_some() {
             return Err(OpenError::ReadOnly);
@@ -165,10 +165,7 @@ impl OpenCollection {
             .group(network.groups(), collection.kind, id)
             .map_err(OpenError::Join)?;
         let shared = collection.new_state();
-        match collection
-            .join((id, group), &shared, preference, config.version)
-            .await
-        {
+        match collection.join((id, group), &shared, &config, !writes).await {
             Ok((group, access, shared)) => Ok(Self {
                 id,
                 access: CollectionAccess::new(access, config.version, Some(shared.clone())),

@@ -130,7 +130,7 @@ impl<T> Watch<T> {
                     last.changes.extend(rows);
                 }
                 (CollectionReply::Rows(rows), Some(Watched::Lagged(last)), _) => {
-                    last.changes.extend(rows)
+                    last.changes.extend(rows);
                 }
                 (CollectionReply::Changes(version, changes), ..) => {
                     self.received

@@ -327,9 +327,10 @@ mod tests {
     }
 
     fn assert_only_copies_add_data(config: ConsensusConfig) {
+        let machine = LogMachine::new(config);
         let adds_data = |control| {
             let command = wire::encode(&LogOperation::Control("workers".into(), control)).unwrap();
-            LogMachine::new(config.clone()).adds_data()(&command)
+            machine.adds_data()(&command)
         };
         assert!(adds_data(LogControl::Store(Vec::new())));
         assert!(!adds_data(LogControl::Acknowledge(Vec::new())));

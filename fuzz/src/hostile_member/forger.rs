@@ -4,7 +4,7 @@
 mod generations;
 
 use bytes::Bytes;
-use smalti_base::id::{Digest, GroupId, Incarnation};
+use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
 use smalti_base::time::{Duration, WallTime};
 use smalti_base::wire::{decode, encode};
 use smalti_consensus::events::{EventEpoch, EventRange};

@@ -182,7 +182,6 @@ mod tests {
             peer: PeerId::from_bytes([1; 32]),
             group: id(byte),
             name: name.to_owned(),
-            is_leader: false,
         });
         let selected = |wanted| select(&claims, wanted);
         assert_eq!(selected("prices"), Ok(([id(0x11)].into(), false)));

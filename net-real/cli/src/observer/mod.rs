@@ -59,7 +59,6 @@ pub(crate) struct Claim {
     pub(crate) peer: PeerId,
     pub(crate) group: GroupId,
     pub(crate) name: String,
-    pub(crate) is_leader: bool,
 }
 
 /// The results of one round of inspection requests.
@@ -170,7 +169,6 @@ impl Observer {
                 peer: *peer,
                 group: it.group,
                 name: it.name.to_string(),
-                is_leader: it.is_online && it.leader == Some(*peer),
             })
         });
         claims.collect()
