@@ -2,8 +2,8 @@
 //!
 //! As in etcd and ZooKeeper, a node renews one session instead of each thing that it holds. Every
 //! update of a session renews it. The writers of the group observe the updates in their replicas,
-//! and expire a session that has had none for 1.25 TTL. A session that holds nothing is closed, so an idle
-//! node causes no writes.
+//! and expire a session that has had none for 1.25 TTL. A session that holds nothing is closed, so
+//! an idle node causes no writes.
 
 use std::collections::BTreeMap;
 

@@ -166,8 +166,8 @@ impl<'a, C: Collection> CollectionBuilder<'a, C> {
     /// # Errors
     /// [`JoinError::Unreachable`](crate::groups::JoinError::Unreachable) if no member with a leader
     /// is found within the command timeout, and
-    /// [`JoinError::Unauthorized`](crate::groups::JoinError::Unauthorized) if all members refuse this
-    /// node's credentials.
+    /// [`JoinError::Unauthorized`](crate::groups::JoinError::Unauthorized) if all members refuse
+    /// this node's credentials.
     ///
     /// # Cancel safety
     /// This method is cancel safe.

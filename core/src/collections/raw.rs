@@ -95,7 +95,8 @@ impl RawClient {
     /// value of a cell without a key.
     ///
     /// # Errors
-    /// The write is rejected if the members cannot decode it, or if the collection has another kind.
+    /// The write is rejected if the members cannot decode it, or if the collection has another
+    /// kind.
     pub async fn insert(
         &self,
         key: Option<Bytes>,

@@ -46,11 +46,12 @@ impl<K: Key, V: Value, A> Writer<Map<K, V>, A> {
     /// must not block. Nodes that keep updating the same key take turns.
     ///
     /// # Errors
-    /// The update may have been applied unless the error [is a rejection](CommandError::is_rejected).
-    /// Updates that were combined have the same error.
-    /// - [`CommandError::TimedOut`] if other writes keep changing the value for the command timeout.
-    /// - [`CommandError::Unencodable`] if the key or the new value cannot be stored, or if this node
-    ///   cannot decode the current value.
+    /// The update may have been applied unless the error
+    /// [is a rejection](CommandError::is_rejected). Updates that were combined have the same error.
+    /// - [`CommandError::TimedOut`] if other writes keep changing the value for the command
+    ///   timeout.
+    /// - [`CommandError::Unencodable`] if the key or the new value cannot be stored, or if this
+    ///   node cannot decode the current value.
     /// - The errors of [`Group::execute`](crate::Group::execute).
     ///
     /// # Panics

@@ -79,8 +79,8 @@ impl<T> Watch<T> {
     /// # Errors
     /// - [`QueryError::Unreachable`] if the client has had no gateway for the command timeout. The
     ///   next call continues where this one has stopped.
-    /// - [`QueryError::Undecodable`] if this node cannot decode a change. The watch stays before that
-    ///   version.
+    /// - [`QueryError::Undecodable`] if this node cannot decode a change. The watch stays before
+    ///   that version.
     /// - [`QueryError::Invalid`] if the members have another key type.
     ///
     /// # Cancel safety

@@ -18,8 +18,9 @@ use crate::groups::{Gateway, QueryError, ReadMode};
 
 /// A client of a set of [`Leases`], which holds keys without a disk, a vote or a replica.
 ///
-/// The client renews its leases itself, so they survive the failure of its [`Gateway`] if it reaches
-/// another member within two thirds of the TTL. The members expire the leases of a failed client.
+/// The client renews its leases itself, so they survive the failure of its [`Gateway`] if it
+/// reaches another member within two thirds of the TTL. The members expire the leases of a failed
+/// client.
 ///
 /// # Examples
 /// ```no_run
@@ -76,7 +77,8 @@ impl<K: Key, V: Value> LeaseClient<K, V> {
     ///
     /// # Examples
     /// ```no_run
-    /// # async fn example(locks: smalti::leases::LeaseClient<String>) -> Result<(), smalti::Error> {
+    /// # async fn example(locks: smalti::leases::LeaseClient<String>)
+    /// #     -> Result<(), smalti::Error> {
     /// let lease = locks.acquire("leader".into(), ()).await?;
     /// # Ok(()) }
     /// ```
@@ -94,7 +96,8 @@ impl<K: Key, V: Value> LeaseClient<K, V> {
     ///
     /// # Examples
     /// ```no_run
-    /// # async fn example(locks: smalti::leases::LeaseClient<String>) -> Result<(), smalti::Error> {
+    /// # async fn example(locks: smalti::leases::LeaseClient<String>)
+    /// #     -> Result<(), smalti::Error> {
     /// let lease = locks.try_acquire("leader".into(), ()).await?;
     /// # Ok(()) }
     /// ```
@@ -110,7 +113,8 @@ impl<K: Key, V: Value> LeaseClient<K, V> {
     ///
     /// # Examples
     /// ```no_run
-    /// # async fn example(locks: smalti::leases::LeaseClient<String>) -> Result<(), smalti::Error> {
+    /// # async fn example(locks: smalti::leases::LeaseClient<String>)
+    /// #     -> Result<(), smalti::Error> {
     /// let is_held = locks.get("leader").await?.is_some();
     /// # Ok(()) }
     /// ```
@@ -133,7 +137,8 @@ impl<K: Key> LeaseClient<K> {
     ///
     /// # Examples
     /// ```no_run
-    /// # async fn example(locks: smalti::leases::LeaseClient<String>) -> Result<(), smalti::Error> {
+    /// # async fn example(locks: smalti::leases::LeaseClient<String>)
+    /// #     -> Result<(), smalti::Error> {
     /// let lease = locks.lock("migration".into()).await?;
     /// # Ok(()) }
     /// ```
@@ -151,7 +156,8 @@ impl<K: Key> LeaseClient<K> {
     ///
     /// # Examples
     /// ```no_run
-    /// # async fn example(locks: smalti::leases::LeaseClient<String>) -> Result<(), smalti::Error> {
+    /// # async fn example(locks: smalti::leases::LeaseClient<String>)
+    /// #     -> Result<(), smalti::Error> {
     /// let lease = locks.try_lock("migration".into()).await?;
     /// # Ok(()) }
     /// ```

@@ -58,7 +58,8 @@ pub(super) struct LogService {
     /// `None` if this member is read-only.
     commands: Option<CommandSender>,
     fetchers: Mutex<Vec<MessageFetcher>>,
-    /// The consumer groups for which this member reads the keys of a backlog, or has just failed to.
+    /// The consumer groups for which this member reads the keys of a backlog, or has just failed
+    /// to.
     admissions: watch::Sender<BTreeMap<Arc<str>, Option<FetchError>>>,
 }
 

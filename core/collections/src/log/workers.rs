@@ -291,8 +291,9 @@ impl<E: Clone> WorkerClient<E> {
         }
     }
 
-    /// Returns the time until which no other member can receive the message of `delivery`, or `None`
-    /// if that time has passed. A delivery that has lapsed stays invalid if the session survives.
+    /// Returns the time until which no other member can receive the message of `delivery`, or
+    /// `None` if that time has passed. A delivery that has lapsed stays invalid if the session
+    /// survives.
     pub fn valid_until(&self, now: Moment, delivery: &mut HeldDelivery) -> Option<Instant> {
         let Granted {
             claimed, deadline, ..

@@ -367,9 +367,9 @@ impl<M: StateMachine> GroupClient<M> {
     /// Executes a command exactly once, and returns the state machine's output.
     ///
     /// # Errors
-    /// Fails under the same conditions as [`Group::execute`](crate::Group::execute). If no member is
-    /// reachable, a command that was not sent fails with [`CommandError::TimedOut`]. If the gateway
-    /// cannot decode the command, the error is [`CommandError::Unencodable`].
+    /// Fails under the same conditions as [`Group::execute`](crate::Group::execute). If no member
+    /// is reachable, a command that was not sent fails with [`CommandError::TimedOut`]. If the
+    /// gateway cannot decode the command, the error is [`CommandError::Unencodable`].
     ///
     /// # Cancel safety
     /// If the future is dropped, the command may still be applied, at most once.

@@ -296,7 +296,8 @@ impl ClientTarget {
             })
             .await?;
         Ok(match receive::<RequestAnswer>(&mut receiver).await? {
-            // Safety: any node can claim to be a member, so nothing is sent or accepted before a proof.
+            // Safety: any node can claim to be a member, so nothing is sent or accepted before a
+            // proof.
             Ok(accepted) if accepted.proof.is_valid(&session, &self.keys) => {
                 match groups.has_tickets(self.gate.as_ref(), peer).await {
                     true => Ok(MemberLink {

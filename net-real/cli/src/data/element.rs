@@ -22,7 +22,8 @@ pub(super) fn parse(text: &str) -> Value {
 }
 
 /// Returns the encodings that `text` can stand for, most likely first. The types of the members
-/// decide whether `5` is a number or a string. Byte strings and 128-bit integers are shown in base64.
+/// decide whether `5` is a number or a string. Byte strings and 128-bit integers are shown in
+/// base64.
 pub(super) fn candidates(text: &str) -> Vec<Bytes> {
     let json = parse(text);
     let bytes = STANDARD.decode(json.as_str().unwrap_or(text)).ok();
