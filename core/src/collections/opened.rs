@@ -165,7 +165,10 @@ impl OpenCollection {
             .group(network.groups(), collection.kind, id)
             .map_err(OpenError::Join)?;
         let shared = collection.new_state();
-        match collection.join((id, group), &shared, &config, !writes).await {
+        match collection
+            .join((id, group), &shared, &config, !writes)
+            .await
+        {
             Ok((group, access, shared)) => Ok(Self {
                 id,
                 access: CollectionAccess::new(access, config.version, Some(shared.clone())),

@@ -10,9 +10,10 @@ use futures_util::SinkExt;
 use smalti_base::id::{GroupId, PeerId, StoreId};
 use smalti_base::time::WallTime;
 use smalti_base::unique_id;
-use smalti_core::collections::{CollectionConfig, JsonEvent, Map};
+use smalti_core::collections::{CollectionConfig, Map};
 use smalti_core::declare::FunctionDef;
 use smalti_core::groups::{DeleteError, GroupCredentials, JoinError, WriteKey};
+use smalti_core::leases::{LeaseConfig, Leases};
 use smalti_core::logs::Log;
 use smalti_core::network::Access;
 use smalti_core::streams::Json;
@@ -29,6 +30,7 @@ const SECRET: &str = "the secret of the threat model's network";
 const GROUP_KEY: GroupKey = GroupKey::from_bytes([1; 32]);
 const PRICES: StoreId = unique_id!("prices");
 const JOURNAL: StoreId = unique_id!("journal");
+const LOCKS: StoreId = unique_id!("locks");
 /// A collection that the servers never create.
 const FRESH: StoreId = unique_id!("fresh");
 /// A collection that the party tries to delete.
@@ -168,6 +170,8 @@ async fn server(network: Network, shared: ObservationsHandle) -> AppResult {
     let journal = Log::<u8>::builder(&network, JOURNAL).with_config(config());
     let journal = journal.open().await?;
     journal.append(0).await?;
+    let locks = LeaseConfig::default().with_collection_config(config());
+    let _locks = Leases::<u8>::open_with_config(&network, LOCKS, locks).await?;
     let _pay = Pay::handler(&network).serve(async |amount, _| Ok(amount))?;
     let (mut orders, mut news) = (
         Orders::producer(&network).build()?,
@@ -224,6 +228,12 @@ async fn perform(
             .await?;
         Ok(())
     };
+    let prices = || {
+        Map::<u8, u8>::builder(network, PRICES)
+            .with_config(party.config())
+            .client()
+    };
+    let journal = || Log::<u8>::builder(network, JOURNAL).with_config(party.config());
     match operation {
         "Join the network" => observed("gossip").await,
         "Read the catalog" => until(|| network.discovery().catalog().get(&replica).is_some()).await,
@@ -257,15 +267,28 @@ async fn perform(
             orders.build()?.recv().await.ok_or("the node has stopped")?;
             Ok(())
         }
-        "Get the collection" | "Watch the collection" => {
-            let watch = operation.starts_with("Watch");
-            let mut reader = network.read_json(server, &credentials, watch).await?;
-            while reader.recv().await?.ok_or("the read has ended")? != JsonEvent::Synced {}
-            Ok(())
+        "Get a key as a client" => Ok(prices().await?.get(&0).await.map(drop)?),
+        "Watch as a client" => Ok(prices().await?.watch(None).next().await.map(drop)?),
+        "Write as a client" => Ok(prices().await?.insert(2, 2).await.map(drop)?),
+        "Append as a client" => Ok(journal().client().await?.append(1).await.map(drop)?),
+        "Work in a consumer group as a client" => {
+            let workers = journal().client().await?.consumer_group("workers");
+            Ok(workers
+                .start_at(0)
+                .join()
+                .await?
+                .recv()
+                .await?
+                .ack()
+                .await?)
+        }
+        "Take a lock as a client" => {
+            let config = LeaseConfig::default().with_collection_config(party.config());
+            let locks = Leases::<u8>::client(network, LOCKS, config).await?;
+            Ok(locks.lock(0).await.map(drop)?)
         }
         "Consume the log" => {
-            let journal = Log::<u8>::builder(network, JOURNAL).with_config(party.config());
-            let mut journal = journal.consumer().start_at(0).build()?;
+            let mut journal = journal().consumer().start_at(0).build()?;
             journal.recv().await.ok_or("the consumer has stopped")?;
             Ok(())
         }

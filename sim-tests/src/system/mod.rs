@@ -41,7 +41,7 @@ use crate::{Nodes, Options, Outcome, Scenario};
 /// The deployment whose replicas are members of all groups. It is added to the simulation first, so
 /// the index of a host is also its ordinal.
 const SERVERS: &str = "server";
-/// The deployment that only reads and consumes.
+/// The deployment that reads and consumes, and writes only as a client.
 const READERS: &str = "reader";
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -314,6 +314,30 @@ impl SystemRun {
         }
         names
     }
+
+    /// Returns the names of the servers, and that of the reader if it runs clients.
+    pub(super) fn writers(&self, control: &Control) -> Vec<String> {
+        match self.setup.has_clients {
+            true => self.replicas(control),
+            false => control.deployment(SERVERS).replicas(),
+        }
+    }
+
+    /// Repeats `connect` until a member is reachable. Never completes in a run without clients.
+    pub(super) async fn client<T, E: Into<smalti_core::Error>>(
+        &self,
+        connect: impl AsyncFn() -> Result<T, E>,
+    ) -> Result<T, smalti_core::Error> {
+        if !self.setup.has_clients {
+            std::future::pending::<()>().await;
+        }
+        loop {
+            match connect().await.map_err(Into::into) {
+                Err(error) if error.is_retryable() => sleep(POLL_INTERVAL).await,
+                result => return result,
+            }
+        }
+    }
 }
 
 /// Runs the process of a workload. Operations fail while the node shuts down, so an error after

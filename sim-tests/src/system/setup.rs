@@ -18,6 +18,8 @@ pub(super) struct SystemSetup {
     /// The initial number of servers.
     pub(super) replicas: usize,
     pub(super) has_reader: bool,
+    /// Whether the reader also uses the groups as a client, which each server does for the map.
+    pub(super) has_clients: bool,
     /// The storage of all groups.
     pub(super) storage: Storage,
     pub(super) has_disks: bool,
@@ -62,13 +64,15 @@ impl SystemSetup {
             true => pick(rng, &[3, 4, 6, 7, 7]),
             false => pick(rng, &[3, 3, 3, 3, 4, 5]),
         });
+        let has_clients = chance(&mut Streams::new(seed).stream("clients"), 600_000);
         Self {
             seed,
             replicas,
             has_zones,
             lists_servers,
             shares_dns_cache: chance(rng, 500_000),
-            has_reader: chance(rng, 250_000),
+            has_reader: chance(rng, 250_000) || has_clients,
+            has_clients,
             storage,
             has_disks: chance(rng, 250_000) || storage == Storage::Durable,
             disk_slowdown: pick(rng, &[1, 1, 10, 150]),

@@ -412,7 +412,7 @@ impl Machine for Bonds {
             } => {
                 if peer != self.shared.local {
                     self.with_peer(now, peer, |peer, shared| {
-                        peer.set_named(groups, leaf_in, shared)
+                        peer.set_named(groups, leaf_in, shared);
                     });
                 }
             }

@@ -1,1 +1,253 @@
+//! Connects clients to gateways whose replicas apply one shared log.
 
+use smalti_base::id::{Digest, PeerId};
+use smalti_base::time::{Duration, Instant};
+use smalti_base::{Mutant, assert_noticed};
+
+use super::*;
+use crate::group::VersionLimit;
+use crate::replica::Replica;
+use crate::replica::testing::{TestList, batch, entry, genesis_with, owner};
+use crate::{
+    CallId, Config, Entry, Generation, Index, Outcome, Payload, SessionId, SessionOwner, Term,
+    Version,
+};
+
+const CLIENT: PeerId = PeerId::from_bytes([9; 32]);
+const STREAM: ClientId = ClientId(0);
+const NOW: Instant = Instant::ZERO;
+
+/// A member with the stream of one client.
+struct TestGateway {
+    config: Config,
+    replica: Replica,
+    machine: GatewayMachine,
+    status: GatewayStatus,
+    /// The number of entries that the replica has applied, and the number that it may apply.
+    applied: usize,
+    committed: usize,
+}
+
+impl TestGateway {
+    fn new(config: &Config, may_write: bool) -> Self {
+        let mut machine = GatewayMachine::default();
+        machine.add(STREAM, CLIENT, may_write);
+        Self {
+            config: config.clone(),
+            replica: Replica::new(config.clone(), owner(1), Box::new(TestList::default())),
+            machine,
+            status: GatewayStatus {
+                generation: Generation(Digest::from_bytes([1; 32])),
+                signature: "list".into(),
+                leader: Some((owner(1).member, Term(1))),
+                lacks_replicas: false,
+                versions: VersionLimit::unknown(CLIENT),
+            },
+            applied: 0,
+            committed: usize::MAX,
+        }
+    }
+
+    /// Appends what the gateway forwards to `log`, applies the log, and returns the replies.
+    fn turn(&mut self, log: &mut Vec<Entry>, messages: Vec<ClientMessage>) -> Vec<GatewayMessage> {
+        for message in messages {
+            let last = Index(log.len() as u64);
+            match self.machine.receive(&self.config, (STREAM, message), last) {
+                Some(Forwarded::Open(owner)) => push(log, Payload::Open(owner)),
+                Some(Forwarded::Commands(batch)) => push(log, Payload::Commands(batch)),
+                None => {}
+            }
+        }
+        let (machine, generation) = (&mut self.machine, self.status.generation);
+        for entry in log.iter().take(self.committed).skip(self.applied) {
+            self.replica
+                .apply(entry, &mut |applied| machine.applied(generation, &applied));
+            self.applied += 1;
+        }
+        let replies = machine.update(&self.config, Some(self.status), &self.replica);
+        replies.into_iter().map(|(_, reply)| reply).collect()
+    }
+
+    /// Exchanges messages with `client` until both sides are silent.
+    fn serve(&mut self, log: &mut Vec<Entry>, client: &mut ClientMachine) {
+        loop {
+            let replies = self.turn(log, client.poll_messages(NOW));
+            if replies.is_empty() {
+                return;
+            }
+            replies
+                .into_iter()
+                .for_each(|reply| client.receive(NOW, reply));
+        }
+    }
+
+    /// Attaches a client that claims to own `session`.
+    fn attach(&mut self, log: &mut Vec<Entry>, session: u64) {
+        let (generation, index) = (self.status.generation, Index::ZERO);
+        let (seen, session) = (
+            Some(Version { generation, index }),
+            Some(SessionId(Index(session))),
+        );
+        self.turn(log, vec![ClientMessage::Attach { seen, session }]);
+    }
+}
+
+fn push(log: &mut Vec<Entry>, payload: Payload) {
+    log.push(entry(log.len() as u64 + 1, payload));
+}
+
+fn execute(client: &mut ClientMachine, call: u64) {
+    client
+        .execute(CallId(call), batch(0, 1, &[Some(b"command")]).commands)
+        .expect("the client may write");
+}
+
+/// Returns the position in the list that the next completed command has output.
+fn next_position(client: &mut ClientMachine) -> u8 {
+    match client.poll_ended() {
+        Some((_, Outcome::Applied(_, outputs))) => outputs.get(0).expect("an output")[0],
+        other => panic!("the command has not been applied: {other:?}"),
+    }
+}
+
+/// Returns a client whose first command has completed, and whose second one was applied by a
+/// gateway that has crashed before it could reply.
+fn interrupted(config: &Config) -> (Vec<Entry>, ClientMachine) {
+    let (mut log, mut gateway) = (vec![genesis_with(config)], TestGateway::new(config, true));
+    let mut client = ClientMachine::new(config.clone(), CLIENT, Duration::from_secs(30), 7);
+    client.attach(NOW, true);
+    execute(&mut client, 0);
+    gateway.serve(&mut log, &mut client);
+    assert_eq!(next_position(&mut client), 0);
+    execute(&mut client, 1);
+    gateway.turn(&mut log, client.poll_messages(NOW));
+    client.attach(NOW, true);
+    (log, client)
+}
+
+fn assert_lagging_gateway_waits(config: Config) {
+    let config = &{ config };
+    let (mut log, mut client) = interrupted(config);
+    let mut next = TestGateway::new(config, true);
+    next.committed = 1;
+    next.serve(&mut log, &mut client);
+    assert_eq!(client.status(), None);
+
+    next.committed = usize::MAX;
+    next.serve(&mut log, &mut client);
+    execute(&mut client, 2);
+    next.serve(&mut log, &mut client);
+    assert_eq!(
+        [next_position(&mut client), next_position(&mut client)],
+        [1, 2]
+    );
+}
+
+#[test]
+fn a_command_is_applied_once_after_the_next_gateway_has_caught_up() {
+    assert_lagging_gateway_waits(Config::default());
+}
+
+fn assert_commands_end_with_generation(config: Config) {
+    let config = &{ config };
+    let (mut log, mut client) = interrupted(config);
+    let (entries, mut next) = (log.len(), TestGateway::new(config, true));
+    next.status.generation = Generation(Digest::from_bytes([2; 32]));
+    let status = next.turn(&mut log, client.poll_messages(NOW));
+    status
+        .into_iter()
+        .for_each(|reply| client.receive(NOW, reply));
+    assert_eq!(client.poll_ended(), Some((CallId(1), Outcome::Unknown)));
+    next.serve(&mut log, &mut client);
+    assert_eq!(log.len(), entries);
+
+    execute(&mut client, 2);
+    next.serve(&mut log, &mut client);
+    assert_eq!(next_position(&mut client), 2);
+}
+
+#[test]
+fn a_pending_command_is_not_resent_to_another_generation() {
+    assert_commands_end_with_generation(Config::default());
+}
+
+/// Returns whether a gateway forwards a command of the session that `owner` has opened.
+fn forwards(config: &Config, owner: SessionOwner, may_write: bool) -> bool {
+    let mut log = vec![genesis_with(config), entry(2, Payload::Open(owner))];
+    let mut gateway = TestGateway::new(config, may_write);
+    gateway.attach(&mut log, 2);
+    gateway.turn(
+        &mut log,
+        vec![ClientMessage::Submit(batch(2, 1, &[Some(b"command")]))],
+    );
+    log.len() > 2
+}
+
+fn assert_only_the_owner_submits(config: Config) {
+    let config = &{ config };
+    assert!(forwards(config, SessionOwner::client(CLIENT, 0), true));
+    assert!(!forwards(
+        config,
+        SessionOwner::client(owner(2).member.peer, 0),
+        true
+    ));
+    assert!(
+        !forwards(config, owner(9), true),
+        "the node's session as a member is separate"
+    );
+    assert!(!forwards(config, SessionOwner::client(CLIENT, 0), false));
+}
+
+#[test]
+fn a_client_needs_its_own_session_and_the_write_key() {
+    assert_only_the_owner_submits(Config::default());
+}
+
+fn assert_clients_evict_only_clients(config: Config) {
+    let config = config.with_sessions_max(2);
+    let (mut log, mut client) = interrupted(&config);
+    push(&mut log, Payload::Open(owner(2)));
+    for number in 0..3 {
+        push(
+            &mut log,
+            Payload::Open(SessionOwner::client(owner(3).member.peer, number)),
+        );
+    }
+    let mut next = TestGateway::new(&config, true);
+    next.serve(&mut log, &mut client);
+    assert!(next.replica.sessions().of(owner(2)).is_some());
+
+    // The record of the command was evicted, so the client must not send it again.
+    assert_eq!(client.poll_ended(), Some((CallId(1), Outcome::Unknown)));
+    execute(&mut client, 2);
+    next.serve(&mut log, &mut client);
+    assert_eq!(next_position(&mut client), 2);
+}
+
+#[test]
+fn an_evicted_client_reports_an_unknown_outcome_and_opens_another_session() {
+    assert_clients_evict_only_clients(Config::default());
+}
+
+#[test]
+fn the_tests_detect_the_mutants() {
+    assert_noticed(
+        &[
+            (Mutant::LaggingGatewayServes, assert_lagging_gateway_waits),
+            (
+                Mutant::SessionOutlivesGeneration,
+                assert_commands_end_with_generation,
+            ),
+            (
+                Mutant::ForeignSessionAccepted,
+                assert_only_the_owner_submits,
+            ),
+            (Mutant::ReadOnlyClientWrites, assert_only_the_owner_submits),
+            (
+                Mutant::ClientEvictsMember,
+                assert_clients_evict_only_clients,
+            ),
+        ],
+        |mutant| Config::default().with_mutant(Some(mutant)),
+    );
+}

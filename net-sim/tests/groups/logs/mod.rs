@@ -1,4 +1,4 @@
-//! Tests replicated logs, and the outputs and timers of groups.
+//! Tests replicated logs, clients, and the outputs and timers of groups.
 //!
 //! Each test runs on a host without a node, and uses the handles of the other hosts directly. The
 //! value of a message is its offset, unless the test needs another type.
@@ -6,6 +6,7 @@
 mod access;
 mod appending;
 mod backups;
+mod clients;
 mod cluster;
 mod consumer_groups;
 mod event_digests;

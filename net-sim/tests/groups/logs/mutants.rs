@@ -4,8 +4,8 @@ use smalti_base::{Mutant, assert_noticed};
 use smalti_core::groups::ConsensusConfig;
 
 use super::{
-    appending, backups, consumer_groups, event_digests, failover, retention, reused_offsets,
-    storage, timers,
+    appending, backups, clients, consumer_groups, event_digests, failover, retention,
+    reused_offsets, storage, timers,
 };
 
 fn assert_detected(mutant: Mutant, test: fn(ConsensusConfig)) {
@@ -187,5 +187,21 @@ fn outdated_retention_applied() {
     assert_detected(
         Mutant::OutdatedRetentionApplied,
         retention::assert_lifted_limit_removes_nothing,
+    );
+}
+
+#[test]
+fn invalid_command_forwarded() {
+    assert_detected(
+        Mutant::InvalidCommandForwarded,
+        clients::assert_wrong_keys_are_rejected,
+    );
+}
+
+#[test]
+fn updates_never_yield() {
+    assert_detected(
+        Mutant::UpdatesNeverYield,
+        clients::updates::assert_distant_node_gets_turns,
     );
 }

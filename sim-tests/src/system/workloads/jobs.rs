@@ -81,7 +81,7 @@ impl Jobs {
         }
     }
 
-    pub(super) fn builder(&self, log: &Log<LogMessage>) -> ConsumerGroupBuilder<LogMessage> {
+    pub(super) fn builder<A>(&self, log: &Log<LogMessage, A>) -> ConsumerGroupBuilder<LogMessage> {
         let builder = log.consumer_group(WORKERS);
         match self.run.setup.has_shipped_settings {
             true => builder,
@@ -92,10 +92,10 @@ impl Jobs {
     }
 
     /// Processes messages, and passes each one with its offset to `observe`.
-    pub(super) async fn work(
+    pub(super) async fn work<A>(
         &self,
         replica: &Replica,
-        log: &Log<LogMessage>,
+        log: &Log<LogMessage, A>,
         role: WorkerRole,
         observe: impl Fn(u64, &LogMessage),
     ) -> Result<Infallible, LogError> {
@@ -173,7 +173,9 @@ impl Jobs {
             );
         }
         let since_first = run.elapsed() - *self.first_delivery.get_or_init(|| run.elapsed());
-        let is_sick = phase() == Phase::Faults && self.sick == server_index(replica.name());
+        let is_sick = phase() == Phase::Faults
+            && self.sick.is_some()
+            && self.sick == server_index(replica.name());
         if is_sick || self.outage.contains(&since_first) {
             reached("a worker failed because of its dependency");
             // This call fails if the delivery has already timed out.

@@ -1,11 +1,11 @@
-//! Servers take turns holding one lock. Each process also holds a key that shows its presence.
+//! Servers and a client take turns holding one lock. Each server also holds a key that shows its presence.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use smalti_core::leases::{Lease, LeaseConfig, Leases};
+use smalti_core::leases::{Lease, LeaseConfig, LeaseError, Leases};
 use smalti_core::{Network, select};
 use smalti_sim::{
     AppResult, Control, Phase, Replica, Workload, phase, reached, sleep, timeout, wait_for_phase,
@@ -39,7 +39,11 @@ impl LeaseWorkload {
         }
     }
 
-    async fn take_turns(&self, replica: &Replica, leases: &Leases<u64>) -> Failure {
+    async fn take_turns(
+        &self,
+        replica: &Replica,
+        lock: impl AsyncFn() -> Result<Lease<u64>, LeaseError>,
+    ) -> Failure {
         let run = &self.run;
         wait_for_phase(Phase::Faults).await;
         loop {
@@ -47,7 +51,7 @@ impl LeaseWorkload {
                 0 if phase() == Phase::Faults => run.duration(Duration::ZERO, SECOND),
                 _ => 3_600 * SECOND,
             };
-            let Some(Ok(lease)) = timeout(patience, leases.lock(LOCK)).await else {
+            let Some(Ok(lease)) = timeout(patience, lock()).await else {
                 sleep(POLL_INTERVAL).await;
                 continue;
             };
@@ -108,14 +112,14 @@ impl LeaseWorkload {
         }
     }
 
-    /// Waits until every server has had `count` further turns, and returns the turns of each.
+    /// Waits until every server and client has had `count` further turns, and returns the turns of each.
     async fn count_turns(
         &self,
         control: &Control,
         count: u32,
     ) -> Result<Vec<u32>, Box<dyn std::error::Error + Send + Sync>> {
         self.turns.take();
-        let servers = control.deployment(SERVERS).replicas();
+        let servers = self.run.writers(control);
         let turns = || {
             let turns = self.turns.borrow();
             let turns = servers
@@ -135,19 +139,23 @@ impl Workload for LeaseWorkload {
     const IS_ENDLESS: bool = true;
 
     async fn process(&self, network: Network, replica: Replica) -> AppResult {
-        if !is_server(&replica) {
-            return Ok(());
-        }
         let setup = &self.run.setup;
         let mut config = LeaseConfig::default().with_collection_config(setup.collection_config());
         if !setup.has_shipped_settings {
             config = config.with_time_to_live(TTL);
         }
         serve(&replica, async {
+            if !is_server(&replica) {
+                let connect = async || Leases::client(&network, "leases", config.clone()).await;
+                let leases = self.run.client(connect).await?;
+                return self
+                    .take_turns(&replica, async || leases.lock(LOCK).await)
+                    .await;
+            }
             let open = Leases::open_with_config(&network, "leases", config);
             let leases = opening(&replica, open).await?;
             select! {
-                failure = self.take_turns(&replica, &leases) => failure,
+                failure = self.take_turns(&replica, async || leases.lock(LOCK).await) => failure,
                 failure = self.announce(&replica, &leases) => failure,
             }
         })

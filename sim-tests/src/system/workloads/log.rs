@@ -65,7 +65,7 @@ impl LogMessage {
     }
 
     /// Returns a handle of `log` that appends messages with the key of this one.
-    fn keyed(&self, log: &Log<Self>) -> Log<Self> {
+    fn keyed<A>(&self, log: &Log<Self, A>) -> Log<Self, A> {
         self.key()
             .map_or_else(|| log.clone(), |key| log.with_key([key]))
     }
@@ -163,7 +163,7 @@ impl LogWorkload {
         let log = log.await?;
         let identify = |message| self.identify(&message);
         select! {
-            failure = self.produce(replica, &log) => failure,
+            failure = self.audit(replica, &log) => failure,
             failure = self.feed.consume(&self.run, replica, || log.consumer(), identify) => failure,
             failure = self.work(replica, &log, WorkerRole::Quick) => failure,
             failure = self.work(replica, &log, WorkerRole::Slow) => failure,
@@ -171,12 +171,41 @@ impl LogWorkload {
         }
     }
 
-    async fn produce(&self, replica: &Replica, log: &Log<LogMessage>) -> Failure {
+    /// Appends and works through a gateway.
+    async fn client(&self, network: &Network, replica: &Replica) -> Failure {
+        let config = || self.run.setup.collection_config();
+        let connect = async || {
+            Log::builder(network, LOG)
+                .with_config(config())
+                .client()
+                .await
+        };
+        let log = self.run.client(connect).await?;
+        retrying(async || self.jobs.builder(&log).join().await).await?;
+        let produce = async {
+            self.produce(replica, &log).await?;
+            std::future::pending().await
+        };
+        select! {
+            failure = produce => failure,
+            failure = self.work(replica, &log, WorkerRole::Quick) => failure,
+            failure = self.work(replica, &log, WorkerRole::Slow) => failure,
+            failure = self.work(replica, &log, WorkerRole::DeadLetters) => failure,
+        }
+    }
+
+    async fn produce<A>(&self, replica: &Replica, log: &Log<LogMessage, A>) -> AppResult {
         wait_for_phase(Phase::Faults).await;
         let appends =
             futures_util::future::join(self.append(replica, log), self.append_once(replica, log));
         appends.await.1?;
         self.stopped.borrow_mut().insert(replica.name().to_owned());
+        Ok(())
+    }
+
+    /// Produces until the final phase, and then reports the state of the log.
+    async fn audit(&self, replica: &Replica, log: &Log<LogMessage>) -> Failure {
+        self.produce(replica, log).await?;
         loop {
             let status = retrying(async || log.consumer_group_status(WORKERS).await).await?;
             let end = retrying(async || log.offsets().await).await?.end;
@@ -190,7 +219,7 @@ impl LogWorkload {
     }
 
     /// Appends small batches. A failed append is not retried, because it may be in the log.
-    async fn append(&self, replica: &Replica, log: &Log<LogMessage>) {
+    async fn append<A>(&self, replica: &Replica, log: &Log<LogMessage, A>) {
         let run = &self.run;
         while phase() < Phase::Check {
             let epoch = run.epoch();
@@ -233,7 +262,7 @@ impl LogWorkload {
 
     /// Appends numbered messages, and retries each one until it is acknowledged. Several servers
     /// can act as the same producer, as they do during a surge update.
-    async fn append_once(&self, replica: &Replica, log: &Log<LogMessage>) -> AppResult {
+    async fn append_once<A>(&self, replica: &Replica, log: &Log<LogMessage, A>) -> AppResult {
         let run = &self.run;
         let producer = server_index(replica.name()).map_or(0, |host| host.0 % 3);
         while phase() < Phase::Check {
@@ -265,7 +294,12 @@ impl LogWorkload {
     }
 
     /// Runs a worker or a dead-letter handler, and joins again if the consumer group was lost.
-    async fn work(&self, replica: &Replica, log: &Log<LogMessage>, role: WorkerRole) -> Failure {
+    async fn work<A>(
+        &self,
+        replica: &Replica,
+        log: &Log<LogMessage, A>,
+        role: WorkerRole,
+    ) -> Failure {
         while role == WorkerRole::DeadLetters && !self.handles_dead_letters.get() {
             sleep(SECOND).await;
         }
@@ -331,10 +365,12 @@ impl Workload for LogWorkload {
         }
         let consumer = || Log::builder(&network, LOG).consumer();
         let identify = |message| self.identify(&message);
-        serve(
-            &replica,
-            self.feed.consume(&self.run, &replica, consumer, identify),
-        )
+        serve(&replica, async {
+            select! {
+                failure = self.feed.consume(&self.run, &replica, consumer, identify) => failure,
+                failure = self.client(&network, &replica) => failure,
+            }
+        })
         .await
     }
 
@@ -349,7 +385,7 @@ impl Workload for LogWorkload {
 
     async fn check(&self, control: &Control) -> AppResult {
         let run = &self.run;
-        let servers = control.deployment(SERVERS).replicas();
+        let servers = run.writers(control);
         let have_stopped = || {
             servers
                 .iter()

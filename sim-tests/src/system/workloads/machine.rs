@@ -4,20 +4,21 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::UniqueId;
 use smalti_base::unique_id;
 use smalti_core::groups::{
-    ApplyContext, CommandError, Executed, Group, GroupKey, Serialized, StateMachine,
+    ApplyContext, CommandError, Executed, GroupKey, Queried, QueryError, Serialized, StateMachine,
 };
 use smalti_core::{Consistency, Network, select};
 use smalti_sim::time::SimTime;
 use smalti_sim::{AppResult, Control, Phase, Replica, Workload, phase, reached, wait_for_phase};
 
+use crate::system::SECOND;
 use crate::system::feed::Feed;
 use crate::system::run::{Failure, SystemRun, TimerLedger, is_server, opening, serve};
 use crate::system::writes::{Confirmation, StrongRead, WriteLedger};
-use crate::system::{SECOND, SERVERS};
 use crate::values::Payload;
 
 pub(in crate::system) const MACHINE: &str = "machine";
@@ -140,6 +141,7 @@ impl MachineWorkload {
             .groups()
             .with_key(GroupKey::named(MACHINE))
             .with_state_machine(ReservationMachine::<V>::default())
+            .serve_queries()
             .with_storage(setup.storage)
             .with_consensus_config(setup.consensus_config());
         if let Some(timeout) = setup.command_timeout {
@@ -155,8 +157,39 @@ impl MachineWorkload {
                 return Err(format!("the group has stopped: {reason}").into());
             }
             match self.run.roll(3) {
-                1.. if phase() < Phase::Check => self.execute(replica, &group).await,
-                _ => self.read(replica, &group).await,
+                1.. if phase() < Phase::Check => {
+                    self.execute(replica, V, async |all| group.execute_many(all).await)
+                        .await;
+                }
+                _ => {
+                    self.read(replica, group.query((), Consistency::Strong))
+                        .await
+                }
+            }
+        }
+    }
+
+    /// Executes commands and queries through a gateway, and is never upgraded.
+    async fn client(&self, network: &Network, replica: &Replica) -> Failure {
+        let connect = async || {
+            let builder = network.groups().with_key(GroupKey::named(MACHINE));
+            builder
+                .with_state_machine(ReservationMachine::<0>::default())
+                .client()
+                .await
+        };
+        let client = self.run.client(connect).await?;
+        let execute =
+            async |all: Vec<_>| join_all(all.into_iter().map(|it| client.execute(it))).await;
+        wait_for_phase(Phase::Faults).await;
+        loop {
+            self.run.pause().await;
+            match self.run.roll(3) {
+                1.. if phase() < Phase::Check => self.execute(replica, 0, execute).await,
+                _ => {
+                    self.read(replica, client.query((), Consistency::Strong))
+                        .await
+                }
             }
         }
     }
@@ -192,10 +225,15 @@ impl MachineWorkload {
         }
     }
 
-    async fn execute<const V: u32>(&self, replica: &Replica, group: &Group<ReservationMachine<V>>) {
+    async fn execute(
+        &self,
+        replica: &Replica,
+        version: u32,
+        execute_many: impl AsyncFn(Vec<Reserve>) -> Vec<Result<Executed<u64>, CommandError<Reserve>>>,
+    ) {
         let (run, epoch) = (&self.run, self.run.epoch());
         let count = 1 + run.roll(5) / 3 * run.roll(4);
-        let commands: Vec<_> = (0..count).map(|_| self.command(V)).collect();
+        let commands: Vec<_> = (0..count).map(|_| self.command(version)).collect();
         let ids: Vec<_> = commands.iter().map(|command| command.id.0).collect();
         let is_new: Vec<_> = commands
             .iter()
@@ -205,7 +243,7 @@ impl MachineWorkload {
             .iter()
             .filter_map(|it| Some((it.id.0, it.expires_in?)))
             .collect();
-        let results = group.execute_many(commands).await;
+        let results = execute_many(commands).await;
         assert_eq!(results.len(), ids.len(), "a command has no result");
         for ((id, is_new), result) in ids.into_iter().zip(is_new).zip(results) {
             match result {
@@ -236,11 +274,15 @@ impl MachineWorkload {
         }
     }
 
-    async fn read<const V: u32>(&self, replica: &Replica, group: &Group<ReservationMachine<V>>) {
+    async fn read(
+        &self,
+        replica: &Replica,
+        query: impl Future<Output = Result<Queried<Reservations>, QueryError>>,
+    ) {
         let (run, is_final) = (&self.run, phase() == Phase::Check);
         let read = StrongRead::begin(run);
         let began = run.elapsed();
-        let Ok(queried) = group.query((), Consistency::Strong).await else {
+        let Ok(queried) = query.await else {
             return;
         };
         let state = queried.result;
@@ -280,7 +322,7 @@ impl Workload for MachineWorkload {
     async fn process(&self, network: Network, replica: Replica) -> AppResult {
         let member = async {
             match replica.revision() {
-                _ if !is_server(&replica) => std::future::pending().await,
+                _ if !is_server(&replica) => self.client(&network, &replica).await,
                 0 => self.member::<0>(&network, &replica).await,
                 2 if self.rolls_back => self.member::<0>(&network, &replica).await,
                 _ => self.member::<1>(&network, &replica).await,
@@ -313,7 +355,7 @@ impl Workload for MachineWorkload {
 
     async fn check(&self, control: &Control) -> AppResult {
         let run = &self.run;
-        let servers = control.deployment(SERVERS).replicas();
+        let servers = run.writers(control);
         let has_converged = || {
             let finals = self.finals.borrow();
             let notices = |host| finals.get(host).map(|state| &state.notices);

@@ -1,13 +1,16 @@
-//! A map with linearizable registers, atomic batches, TTLs and resumed watches.
+//! A map with linearizable registers, atomic batches, TTLs and resumed watches. Members and
+//! clients contribute to the same history.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use smalti_core::collections::{CollectionView, Map, MapChange, Reader, Writer};
-use smalti_core::groups::{Generation, Index, Version};
-use smalti_core::{Network, select};
+use smalti_core::collections::{
+    Changed, CollectionClient, CollectionView, Map, MapChange, Reader, Watched, Writer,
+};
+use smalti_core::groups::{Generation, Index, QueryError, Version};
+use smalti_core::{Error, Network, select};
 use smalti_sim::history::ClientId;
 use smalti_sim::linearizability::{
     Checker, HistoryOf, Keyed, KeyedOp, Register, RegisterOp, RegisterOutput,
@@ -56,6 +59,20 @@ fn plain(view: &CollectionView<Entries>) -> PlainMap {
     view.iter().map(|(key, value)| (*key, value.0)).collect()
 }
 
+fn apply(contents: &mut PlainMap, changes: Vec<MapChange<MapKey, Payload>>) {
+    for change in changes {
+        match change {
+            MapChange::Inserted(key, value) => contents.insert(key, value.0),
+            MapChange::Removed(key) => contents.remove(&key),
+            other => panic!("no write causes {other:?}"),
+        };
+    }
+}
+
+fn client_name(host: &str) -> String {
+    format!("the client on {host}")
+}
+
 /// Returns whether `later` precedes `earlier` in the same generation.
 fn regresses(earlier: Option<Version>, later: Option<Version>) -> bool {
     let pair = earlier.zip(later);
@@ -94,16 +111,20 @@ impl MapWorkload {
         writer: Option<&Writer<Entries>>,
     ) -> Failure {
         let client = ClientId(self.run.unique() as u32);
-        let mut seen = None;
+        let (mut seen, local) = (None, async |key| map.get(&key));
         wait_for_phase(Phase::Faults).await;
         loop {
             self.run.pause().await;
             let written = match (writer.filter(|_| phase() < Phase::Check), self.run.roll(10)) {
-                (Some(writer), 0..=3) => self.write_register(client, writer).await,
-                (Some(writer), 4) => self.write_pair(writer).await,
+                (Some(writer), 0..=3) => self.write_register(client, writer, local).await,
+                (Some(writer), 4) => self.write_pair(writer, local).await,
                 (Some(writer), 5) => self.write_session(writer).await,
                 _ => {
-                    let read = self.read(client, replica, map).await;
+                    let strong = async {
+                        let view = map.strong().await.ok()?;
+                        Some((view.version(), plain(&view)))
+                    };
+                    let read = self.read(client, replica.name(), strong).await;
                     assert!(!regresses(seen, read), "a strong read is stale");
                     continue;
                 }
@@ -125,11 +146,48 @@ impl MapWorkload {
         }
     }
 
-    async fn write_register(&self, client: ClientId, map: &Writer<Entries>) -> Option<Version> {
+    /// Like `operate`, but through a gateway.
+    async fn operate_as_client(&self, name: &str, map: &CollectionClient<Entries>) -> Failure {
+        let client = ClientId(self.run.unique() as u32);
+        let (mut seen, remote) = (None, async |key| map.get(&key).await.ok()?);
+        let mut gateway = map.peer();
+        wait_for_phase(Phase::Faults).await;
+        loop {
+            self.run.pause().await;
+            let version = match (phase() < Phase::Check, self.run.roll(10)) {
+                (true, 0..=3) => self.write_register(client, map, remote).await,
+                (true, 4) => self.write_pair(map, remote).await,
+                (true, 5) => self.write_session(map).await,
+                _ => {
+                    let strong = async {
+                        let all = map.range(.., usize::MAX).await.ok()?;
+                        let contents = all.result.iter().map(|(key, value)| (*key, value.0));
+                        Some((all.version, contents.collect()))
+                    };
+                    self.read(client, name, strong).await
+                }
+            };
+            assert!(
+                !regresses(seen, version),
+                "the operations of a client go backwards"
+            );
+            seen = version.or(seen);
+            if version.is_some() && std::mem::replace(&mut gateway, map.peer()) != gateway {
+                reached("a client changed its gateway");
+            }
+        }
+    }
+
+    async fn write_register<A>(
+        &self,
+        client: ClientId,
+        map: &Writer<Entries, A>,
+        get: impl AsyncFn(MapKey) -> Option<Payload>,
+    ) -> Option<Version> {
         let (run, epoch) = (&self.run, self.run.epoch());
         let key = MapKey::Register(epoch, run.roll(REGISTERS));
+        let expected = get(key).await.map(|payload| payload.0);
         let value = run.unique();
-        let expected = map.get(&key).map(|payload| payload.0);
         let op = match run.roll(8) {
             0 => RegisterOp::Write(None),
             1..=3 => RegisterOp::Write(Some(value)),
@@ -142,21 +200,33 @@ impl MapWorkload {
         let id = self.history.borrow_mut().call(client, recorded, run.now());
         let done = |version| (version, RegisterOutput::Done);
         let result = match op {
-            RegisterOp::Write(None) => map.remove(key).await.map(|write| done(write.version)),
+            RegisterOp::Write(None) => {
+                let write = map.remove(key).await;
+                write.map(|write| done(write.version)).map_err(Error::from)
+            }
             RegisterOp::Write(_) => {
                 let write = map.insert(key, Payload(value)).await;
-                write.map(|write| done(write.version))
+                write.map(|write| done(write.version)).map_err(Error::from)
+            }
+            _ if run.roll(2) == 0 => {
+                let (old, new) = (expected.map(Payload), Some(Payload(value)));
+                let update = map
+                    .update(key, move |now| if now == old { new } else { now })
+                    .await;
+                let swapped =
+                    update.map(|it| (it.version, RegisterOutput::Swapped(it.output == new)));
+                swapped.map_err(Error::from)
             }
             _ => {
                 let swap = map.compare_exchange(key, expected.map(Payload), Some(Payload(value)));
-                swap.await.map(|result| match result {
+                swap.await.map_err(Error::from).map(|result| match result {
                     Ok(write) => (write.version, RegisterOutput::Swapped(true)),
                     Err(write) => (write.version, RegisterOutput::Swapped(false)),
                 })
             }
         };
         let mut history = self.history.borrow_mut();
-        match result.map_err(smalti_core::Error::from) {
+        match result {
             Ok((version, output)) => {
                 match epoch {
                     None => history.failed(id),
@@ -171,16 +241,20 @@ impl MapWorkload {
         None
     }
 
-    async fn write_pair(&self, map: &Writer<Entries>) -> Option<Version> {
+    async fn write_pair<A>(
+        &self,
+        map: &Writer<Entries, A>,
+        get: impl AsyncFn(MapKey) -> Option<Payload>,
+    ) -> Option<Version> {
         let value = Payload(self.run.unique());
         let mut batch = map.batch();
         batch.insert(MapKey::Pair(false), value);
-        batch.require(MapKey::Pair(true), map.get(&MapKey::Pair(true)));
+        batch.require(MapKey::Pair(true), get(MapKey::Pair(true)).await);
         batch.insert(MapKey::Pair(true), value);
         Some(map.commit(batch).await.ok()?.version)
     }
 
-    async fn write_session(&self, map: &Writer<Entries>) -> Option<Version> {
+    async fn write_session<A>(&self, map: &Writer<Entries, A>) -> Option<Version> {
         let (run, epoch) = (&self.run, self.run.epoch());
         let id = run.unique();
         let ttl = run.timer_delay();
@@ -200,20 +274,19 @@ impl MapWorkload {
     async fn read(
         &self,
         client: ClientId,
-        replica: &Replica,
-        map: &Reader<Entries>,
+        name: &str,
+        strong: impl Future<Output = Option<(Option<Version>, PlainMap)>>,
     ) -> Option<Version> {
         let (run, is_final) = (&self.run, phase() == Phase::Check);
         let read = StrongRead::begin(run);
         let began = run.elapsed();
-        let view = map.strong().await.ok()?;
-        let contents = plain(&view);
+        let (version, contents) = strong.await?;
         let sessions = contents.keys().filter_map(|key| match key {
             MapKey::Session(id) => Some(*id),
             _ => None,
         });
         self.ttls.check(run, began, sessions);
-        self.record_contents(view.version(), &contents);
+        self.record_contents(version, &contents);
         let now = run.now();
         if run.is_protected(read.epoch) {
             let mut history = self.history.borrow_mut();
@@ -226,7 +299,7 @@ impl MapWorkload {
                 history.returned(id, RegisterOutput::Value(contents.get(&key).copied()), now);
             }
         }
-        let generation = view.version().map(|version| version.generation);
+        let generation = version.map(|version| version.generation);
         for (key, (confirmation, expiry)) in &*self.sessions.borrow() {
             let is_required = now < *expiry && confirmation.is_binding(run, read.began, generation);
             assert!(
@@ -235,58 +308,105 @@ impl MapWorkload {
             );
         }
         if is_final {
-            self.finals
-                .borrow_mut()
-                .insert(replica.name().to_owned(), contents);
+            self.finals.borrow_mut().insert(name.to_owned(), contents);
         }
-        view.version()
+        version
     }
 
     /// Rebuilds the contents from changes. The watch often resumes from its stored version, also
     /// after a restart of the process.
-    async fn watch(&self, replica: &Replica, map: &Reader<Entries>) -> Failure {
-        let host = replica.name();
+    async fn watch(&self, host: &str, map: &Reader<Entries>) -> Failure {
         loop {
-            let stored = self.watches.borrow().get(host).cloned();
-            let (mut version, mut contents) = stored.unwrap_or_default();
-            let mut changes = map.changes(version);
+            let mut changes = map.changes(self.watched_version(host));
             for _ in 0..=self.run.roll(8) {
                 match changes.next().await.ok_or("the watch has ended")? {
-                    Ok(changed) => {
-                        let follows = version.is_none_or(|old| {
-                            old.generation == changed.version.generation
-                                && old.index < changed.version.index
-                        });
-                        assert!(
-                            follows,
-                            "a watch yields {:?} after {version:?}",
-                            changed.version
-                        );
-                        version = Some(changed.version);
-                        for change in changed.changes {
-                            match change {
-                                MapChange::Inserted(key, value) => contents.insert(key, value.0),
-                                MapChange::Removed(key) => contents.remove(&key),
-                                other => panic!("no write causes {other:?}"),
-                            };
-                        }
-                    }
+                    Ok(changed) => self.record_change(host, changed),
                     Err(lagged) => {
-                        reached("a watch lagged");
-                        assert!(
-                            !regresses(version, lagged.view.version()),
-                            "a watch regresses"
-                        );
-                        version = lagged.view.version();
-                        contents = plain(&lagged.view);
+                        self.record_lag(host, lagged.view.version(), plain(&lagged.view))
                     }
                 }
-                self.record_contents(version, &contents);
-                let stored = (version, contents.clone());
-                self.watches.borrow_mut().insert(host.to_owned(), stored);
             }
             drop(changes);
             self.run.pause().await;
+        }
+    }
+
+    /// Like `watch`, but through a gateway.
+    async fn watch_as_client(&self, name: &str, map: &CollectionClient<Entries>) -> Failure {
+        loop {
+            let mut watch = map.watch(self.watched_version(name));
+            for _ in 0..=self.run.roll(32) {
+                match watch.next().await {
+                    Ok(Watched::Changed(changed)) => self.record_change(name, changed),
+                    Ok(Watched::Lagged(all)) => {
+                        let mut contents = PlainMap::new();
+                        apply(&mut contents, all.changes);
+                        self.record_lag(name, Some(all.version), contents);
+                    }
+                    Err(QueryError::Unreachable(_)) => {}
+                    Err(error) => return Err(error.into()),
+                }
+            }
+            drop(watch);
+            self.run.pause().await;
+        }
+    }
+
+    fn watched_version(&self, name: &str) -> Option<Version> {
+        self.watches.borrow().get(name)?.0
+    }
+
+    fn record_change(&self, name: &str, changed: Changed<MapChange<MapKey, Payload>>) {
+        let mut watches = self.watches.borrow_mut();
+        let (version, contents) = watches.entry(name.to_owned()).or_default();
+        let next = changed.version;
+        let follows =
+            version.is_none_or(|old| old.generation == next.generation && old.index < next.index);
+        assert!(follows, "a watch yields {next:?} after {version:?}");
+        *version = Some(next);
+        apply(contents, changed.changes);
+        self.record_contents(*version, contents);
+    }
+
+    fn record_lag(&self, name: &str, version: Option<Version>, contents: PlainMap) {
+        reached("a watch lagged");
+        assert!(
+            !regresses(self.watched_version(name), version),
+            "a watch regresses"
+        );
+        self.record_contents(version, &contents);
+        self.watches
+            .borrow_mut()
+            .insert(name.to_owned(), (version, contents));
+    }
+
+    async fn member(&self, network: &Network, replica: &Replica) -> Failure {
+        let config = self.run.setup.collection_config();
+        let builder = Entries::builder(network, MAP).with_config(config);
+        let (map, writer) = if is_server(replica) {
+            let writer = opening(replica, builder.online_writer()).await?;
+            (writer.reader(), Some(writer))
+        } else {
+            (opening(replica, builder.online_reader()).await?, None)
+        };
+        select! {
+            failure = self.operate(replica, &map, writer.as_ref()) => failure,
+            failure = self.watch(replica.name(), &map) => failure,
+        }
+    }
+
+    async fn client(&self, network: &Network, replica: &Replica) -> Failure {
+        let config = || self.run.setup.collection_config();
+        let connect = async || {
+            Entries::builder(network, MAP)
+                .with_config(config())
+                .client()
+                .await
+        };
+        let (map, name) = (self.run.client(connect).await?, client_name(replica.name()));
+        select! {
+            failure = self.operate_as_client(&name, &map) => failure,
+            failure = self.watch_as_client(&name, &map) => failure,
         }
     }
 }
@@ -296,17 +416,9 @@ impl Workload for MapWorkload {
 
     async fn process(&self, network: Network, replica: Replica) -> AppResult {
         serve(&replica, async {
-            let config = self.run.setup.collection_config();
-            let builder = Entries::builder(&network, MAP).with_config(config);
-            let (map, writer) = if is_server(&replica) {
-                let writer = opening(&replica, builder.online_writer()).await?;
-                (writer.reader(), Some(writer))
-            } else {
-                (opening(&replica, builder.online_reader()).await?, None)
-            };
             select! {
-                failure = self.operate(&replica, &map, writer.as_ref()) => failure,
-                failure = self.watch(&replica, &map) => failure,
+                failure = self.member(&network, &replica) => failure,
+                failure = self.client(&network, &replica) => failure,
             }
         })
         .await
@@ -322,7 +434,15 @@ impl Workload for MapWorkload {
     }
 
     async fn check(&self, control: &Control) -> AppResult {
-        let hosts = self.run.replicas(control);
+        let mut hosts = self.run.replicas(control);
+        if self.run.setup.has_clients {
+            hosts.extend(
+                self.run
+                    .replicas(control)
+                    .iter()
+                    .map(|host| client_name(host)),
+            );
+        }
         let has_converged = || {
             let (finals, watches) = (self.finals.borrow(), self.watches.borrow());
             let Some(first) = finals.get(&hosts[0]) else {

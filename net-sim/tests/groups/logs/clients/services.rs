@@ -1,0 +1,138 @@
+//! The clients of logs, leases and state machines.
+
+use futures_util::future::join;
+use smalti_core::groups::{QueryError, Storage};
+use smalti_core::leases::{LeaseConfig, Leases};
+use smalti_core::logs::Log;
+use smalti_core::{Consistency, Network};
+use smalti_sim::{sleep, timeout};
+
+use super::super::cluster::{LOG, LogCluster, MEMBERS, OUTSIDER, run};
+use super::super::sequencer::{KEY, Sequencer, SequencerCommand};
+use super::super::{SECOND, durable, receive, soon, until};
+
+#[test]
+fn a_worker_keeps_its_deliveries_after_its_gateway_has_crashed() {
+    run(3, async |cluster| {
+        let _members = cluster.open(MEMBERS, &durable()).await;
+        let node = cluster.node(OUTSIDER);
+        let log = Log::<u64>::builder(&node, LOG).client().await?;
+        let mut worker = log.consumer_group("workers").join().await?;
+        for offset in 0..10 {
+            // The worker waits before the message exists.
+            let append = async {
+                sleep(SECOND).await;
+                log.append(offset).await
+            };
+            let (delivery, appended) = soon(join(worker.recv(), append)).await;
+            let delivery = delivery?;
+            assert_eq!(
+                (appended?, delivery.message, delivery.attempt),
+                (offset, offset, 1)
+            );
+            if offset == 5 {
+                cluster
+                    .control()
+                    .crash(MEMBERS[cluster.index_of(log.peer())]);
+            }
+            delivery.ack().await?;
+        }
+        assert_eq!(log.consumer_group_status("workers").await?.pending, 0);
+        assert_eq!((log.offsets().await?, log.read(3).await?), (0..10, 3));
+        receive(&mut log.consumer().start_at(0).build()?, 0..10).await;
+        Ok(())
+    });
+}
+
+#[test]
+fn the_members_return_the_deliveries_of_a_crashed_client() {
+    run(4, async |cluster| {
+        let _members = cluster.open(MEMBERS, &durable()).await;
+        let worker = async |host| {
+            let log = Log::<u64>::builder(&cluster.node(host), LOG)
+                .client()
+                .await?;
+            let worker = log.consumer_group("workers").join().await?;
+            log.append(0).await.map(|_| worker)
+        };
+        let mut crashing = worker("d").await?;
+        let _held = crashing.recv().await?;
+        cluster.control().crash("d");
+        let began = cluster.now();
+        let mut next = worker(OUTSIDER).await?;
+        for expected in [(1, 1), (0, 2)] {
+            let delivery = soon(next.recv()).await?;
+            assert_eq!((delivery.offset, delivery.attempt), expected);
+            delivery.ack().await?;
+        }
+        assert!(
+            cluster.now() - began < 25 * SECOND,
+            "the delivery has timed out instead"
+        );
+        Ok(())
+    });
+}
+
+async fn open_locks(cluster: &LogCluster) -> [Leases<u8>; 3] {
+    let open = async |node: Network| {
+        let locks = Leases::open(&node, "locks")
+            .await
+            .expect("the settings are valid");
+        until(|| locks.status().voters.len() == 3).await;
+        locks
+    };
+    cluster.on_each(MEMBERS, open).await
+}
+
+#[test]
+fn a_lock_survives_the_gateway_but_not_the_isolation_of_its_holder() {
+    run(4, async |cluster| {
+        let _members = open_locks(cluster).await;
+        let connect = async |host| {
+            Leases::<u8>::client(&cluster.node(host), "locks", LeaseConfig::default()).await
+        };
+        let (first, second) = (connect("d").await?, connect(OUTSIDER).await?);
+        let held = first.lock(1).await?;
+        assert!(second.try_lock(1).await?.is_none());
+        assert_eq!(second.get(&1).await?, Some(()));
+
+        let mut waiting = std::pin::pin!(second.lock(1));
+        cluster
+            .control()
+            .crash(MEMBERS[cluster.index_of(first.peer())]);
+        assert!(timeout(40 * SECOND, &mut waiting).await.is_none());
+        assert!(held.is_held());
+
+        cluster.control().partition("d", MEMBERS);
+        let next = soon(waiting).await?;
+        assert!(!held.is_held() && next.token() > held.token());
+        Ok(())
+    });
+}
+
+#[test]
+fn a_client_queries_a_state_machine_only_if_the_members_serve_queries() {
+    for serves_queries in [false, true] {
+        run(1, async move |cluster| {
+            let builder = |host| {
+                let groups = cluster.node(host).groups().with_key(KEY);
+                groups.with_state_machine(Sequencer::default())
+            };
+            let member = builder("a").with_storage(Storage::Durable);
+            let member = if serves_queries {
+                member.serve_queries()
+            } else {
+                member
+            };
+            let _member = member.join().await?;
+            let client = builder(OUTSIDER).client().await?;
+            client.execute(SequencerCommand::SetTimer(7, 1)).await?;
+            sleep(2 * SECOND).await;
+            match client.query((), Consistency::Strong).await {
+                Ok(fired) => assert!(serves_queries && fired.result == [7]),
+                Err(error) => assert!(!serves_queries && matches!(error, QueryError::Invalid(_))),
+            }
+            Ok(())
+        });
+    }
+}

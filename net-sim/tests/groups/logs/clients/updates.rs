@@ -1,0 +1,94 @@
+//! `Map::update` on members and on clients.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+
+use futures_util::future::{join, join_all};
+use smalti_core::groups::ConsensusConfig;
+use smalti_sim::faults::LinkFaults;
+use smalti_sim::sleep;
+
+use super::super::cluster::{MEMBERS, OUTSIDER, run, run_with};
+use super::super::{SECOND, until};
+use super::{open_prices, prices_client};
+
+fn increment(count: Option<u64>) -> Option<u64> {
+    count.unwrap_or(0).checked_add(1)
+}
+
+#[test]
+fn concurrent_updates_share_commands_and_lose_no_increment() {
+    run(3, async |cluster| {
+        let members = open_prices(cluster).await;
+        let client = prices_client(cluster).await;
+        let before = members[0].status().applied;
+        let of_members = members.iter().cycle().take(720);
+        let (mut results, of_client) = join(
+            join_all(of_members.map(|map| map.update("hits".into(), increment))),
+            join_all((0..240).map(|_| client.update("hits".into(), increment))),
+        )
+        .await;
+        results.extend(of_client);
+        let counts: BTreeSet<_> = results.into_iter().map(|it| it.unwrap().output).collect();
+        assert_eq!(counts, (1..=960).map(Some).collect());
+        assert_eq!(client.get("hits").await?, Some(960));
+        let entries = members[0].status().applied.0 - before.0;
+        assert!(entries <= 20, "{entries} entries for 960 increments");
+        Ok(())
+    });
+}
+
+#[test]
+fn an_update_keeps_the_ttl_and_can_remove_the_key() {
+    run(3, async |cluster| {
+        let [map, ..] = &open_prices(cluster).await;
+        map.insert_with_ttl("hits".into(), 1, 10 * SECOND).await?;
+        let began = cluster.now();
+        sleep(6 * SECOND).await;
+        assert_eq!(map.update("hits".into(), increment).await?.output, Some(2));
+        until(|| map.get("hits").is_none()).await;
+        assert!(cluster.now() - began < 12 * SECOND);
+
+        assert_eq!(map.update("hits".into(), increment).await?.output, Some(1));
+        assert_eq!(map.update("hits".into(), |_| None).await?.output, None);
+        assert!(map.is_empty());
+        Ok(())
+    });
+}
+
+pub(in super::super) fn assert_distant_node_gets_turns(config: ConsensusConfig) {
+    run_with(3, config, async |cluster| {
+        let members = open_prices(cluster).await;
+        let slow = LinkFaults::constant(SECOND / 20);
+        cluster.control().path(OUTSIDER, MEMBERS, slow);
+        let client = prices_client(cluster).await;
+        let leader = &members[cluster.index_of(client.leader())];
+        let is_done = Cell::new(false);
+        let near = async {
+            while !is_done.get() {
+                leader
+                    .update("hits".into(), increment)
+                    .await
+                    .expect("the leader runs");
+            }
+        };
+        let distant = async {
+            let began = cluster.now();
+            for _ in 0..5 {
+                client
+                    .update("hits".into(), increment)
+                    .await
+                    .expect("the client gets a turn");
+            }
+            is_done.set(true);
+            assert!(cluster.now() - began < 10 * SECOND);
+        };
+        join(near, distant).await;
+        Ok(())
+    });
+}
+
+#[test]
+fn a_busy_leader_does_not_starve_a_distant_client() {
+    assert_distant_node_gets_turns(ConsensusConfig::default());
+}
