@@ -179,6 +179,12 @@ mutants! {
         "the effect of an entry depends only on the log, not on the member's settings",
     ReaderMessagesUnrestricted: "a read-only member may send only messages that concern itself",
     ReaderRelays: "only members with write access relay messages",
+    LeafWithoutLeader: "a reader without a leader bonds with the other readers",
+    LeafRecoversAlone: "a reader waits for its bonds with the other readers before it recovers",
+    LeafLeads: "a reader that votes or leads bonds with the other readers",
+    LeafDropsRelay: "a reader retains its bonds with the other readers while it uses a relay",
+    LeafMissesReplicas: "a reader counts the other readers before it reports a lost replica",
+    LeafWrites: "a member that executes commands bonds with all members",
     TicketNotRequired: "a group that requires a ticket admits no member without one",
     LostCallRetried: "a non-idempotent call is not retried if it may have run",
     CallRerunAfterRestart:
@@ -295,6 +301,20 @@ mutants! {
     UncopyableMessageAccepted: "a message is small enough to be copied as a dead letter",
     DeadLetterUsesReserve: "the copies of dead letters do not use the reserve of the disk",
     StaleRetryAccepted: "a consumer cannot release a message that was delivered to another one",
+    ForeignSessionAccepted:
+        "a gateway forwards only the commands of the authenticated peer's session",
+    ReadOnlyClientWrites:
+        "a gateway forwards no command of a client that lacks the write key",
+    LaggingGatewayServes:
+        "a gateway serves a client only once it has every version that the client saw",
+    ClientEvictsMember:
+        "the session of a client never evicts that of a member",
+    SessionOutlivesGeneration:
+        "a client resends no command to another generation",
+    InvalidCommandForwarded:
+        "a gateway forwards no command that would stop the members",
+    UpdatesNeverYield:
+        "a node that keeps updating a contended key pauses for the others",
     DigestNotCompared: "catalog entries with equal versions are ordered by their digests",
     RunNotCompared: "an entry of a later run replaces all entries of an earlier run",
     OtherNetworkAccepted: "a catalog accepts no entry of another network",

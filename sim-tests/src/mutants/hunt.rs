@@ -102,6 +102,12 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::ProofOfEitherEnd
         | Mutant::ProofOfAnyLink
         | Mutant::TicketNotRequired
+        | Mutant::LeafWithoutLeader
+        | Mutant::LeafRecoversAlone
+        | Mutant::LeafLeads
+        | Mutant::LeafDropsRelay
+        | Mutant::LeafMissesReplicas
+        | Mutant::LeafWrites
         | Mutant::LostCallRetried
         | Mutant::CallRerunAfterRestart
         | Mutant::ProbesDespiteHeartbeats
@@ -179,6 +185,13 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::DowntimeCountedTwice
         | Mutant::HandshakeNotSampled
         | Mutant::StoppedRelayUsed
+        | Mutant::ForeignSessionAccepted
+        | Mutant::ReadOnlyClientWrites
+        | Mutant::LaggingGatewayServes
+        | Mutant::ClientEvictsMember
+        | Mutant::SessionOutlivesGeneration
+        | Mutant::InvalidCommandForwarded
+        | Mutant::UpdatesNeverYield
         | Mutant::QueueTimeoutRetried
         // The sans-IO campaigns have no bootstrap peers, readers or members with other options.
         | Mutant::DifferencesIgnored

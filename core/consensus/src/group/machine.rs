@@ -2,6 +2,7 @@
 
 mod applying;
 mod catching_up;
+mod clients;
 mod clock;
 mod commands;
 mod conflicts;
@@ -22,7 +23,7 @@ mod switching;
 mod turn;
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
@@ -48,6 +49,7 @@ use super::reads::{PendingReads, ReadOrigin};
 use super::shared_options::Capabilities;
 use super::state::Group;
 use super::versions::Versions;
+use crate::clients::GatewayMachine;
 use crate::events::{EventRange, EventTracker};
 use crate::generations::search::GenerationSearch;
 use crate::raft::{Liveness, ReadIndexOrigin};
@@ -78,6 +80,7 @@ pub struct GroupMachine {
     group: Group,
     replica: Replica,
     client: SessionClient,
+    gateway: GatewayMachine,
     term_bound: TermBound,
     /// The time until which commands wait for the minimum number of replicas, while there are
     /// fewer.
@@ -171,7 +174,7 @@ impl GroupMachine {
             incarnation: HardState::LOST.incarnation,
         };
         let run = Run::default();
-        let mut replica = Replica::new(config.clone(), SessionOwner { member, run }, state)
+        let mut replica = Replica::new(config.clone(), SessionOwner::new(member, run), state)
             .with_supported_release(supported_release);
         let generation = recovered.as_ref().and_then(|it| it.hard_state.generation);
         let initial_state = generation.map(|_| replica.chunks());
@@ -202,12 +205,15 @@ impl GroupMachine {
         if options.is_read_only {
             group.raft.set_read_only();
         }
+        group.is_reader = options.is_reader;
+        group.update_topology(now);
         if let Some(damage) = recovered.as_mut().and_then(|it| it.damage.take()) {
             group.event(Event::Suspended(damage));
         }
         let owner = SessionOwner {
             member: group.raft.me(),
             run: group.raft.run(),
+            is_client: false,
         };
         replica.set_owner(owner);
         let snapshot = recovered.and_then(|recovered| recovered.snapshot);
@@ -228,6 +234,7 @@ impl GroupMachine {
         };
         let mut machine = Self {
             client: SessionClient::new(owner, forward_timeout),
+            gateway: GatewayMachine::default(),
             term_bound: TermBound::default(),
             replica_wait: None,
             transfer: None,
@@ -338,6 +345,18 @@ impl GroupMachine {
     #[must_use]
     pub fn redundancy(&self) -> Redundancy {
         self.group.redundancy()
+    }
+
+    /// Returns whether this member is a *leaf*: a read-only replica that currently needs no bonds
+    /// with other leaves. The driver calls [`expect_bonds`](Self::expect_bonds) when this ends.
+    #[must_use]
+    pub const fn is_leaf(&self) -> bool {
+        self.group.is_leaf()
+    }
+
+    /// Reports the members with which a former leaf is bonding. A recovery waits for these bonds.
+    pub fn expect_bonds(&mut self, peers: BTreeSet<PeerId>) {
+        self.group.expect_bonds(self.now, peers);
     }
 
     /// Returns the application's state at the [applied index](Status::applied), unless a
@@ -457,7 +476,8 @@ impl GroupMachine {
         } else {
             if outgoing.open {
                 let run = owner.run;
-                self.group.send_to(leader, Message::OpenSession { run });
+                self.group
+                    .send_to(leader, Message::OpenSession { run, client: None });
             }
             self.forward(leader, &outgoing.batches);
             if let Some(id) = outgoing.probe {
@@ -531,6 +551,7 @@ impl GroupMachine {
         let owner = SessionOwner {
             member: self.group.raft.me(),
             run: self.group.raft.run(),
+            is_client: false,
         };
         // Compare only the member, because its session may use an adjusted boot number.
         if self.client.owner().member == owner.member {
@@ -602,6 +623,15 @@ impl GroupMachine {
         self.announce_versions(peer);
         self.exchange_event_digests(peer);
         self.sources_changed(now);
+    }
+
+    /// Turns a reader into a writer, because a writer's handle may share its member. Commands wait
+    /// for the minimum number of replicas, and a leaf cannot count the other readers.
+    fn become_writer(&mut self) {
+        if self.group.is_reader && !mutant!(self.group.config, LeafWrites) {
+            self.group.is_reader = false;
+            self.replica_wait = None;
+        }
     }
 
     fn on_peer_unresponsive(&mut self, now: Instant, peer: PeerId) {
@@ -686,6 +716,9 @@ impl Machine for GroupMachine {
         }
         if !self.participates() && concerns_generation(&input) {
             return;
+        }
+        if matches!(input, Input::Execute(..) | Input::ExecuteMany(..)) {
+            self.become_writer();
         }
         self.wake_on_input(now, &input);
         match input {

@@ -17,7 +17,8 @@ use smalti_consensus::{
 use tokio::sync::{Semaphore, broadcast, mpsc};
 
 use super::backlog::CommandBacklog;
-use super::membership::{BUDGET, LocalMember, MemberControls, Membership, Usage};
+use super::commands::{BUDGET, CommandQueue};
+use super::membership::{LocalMember, MemberControls, Membership, Usage};
 use super::registry::{Groups, JoinedGroup};
 use super::reopening::{MemberSettings, OpenReservation, RunningMember, Vacancy};
 use super::stored::GroupDescriptor;
@@ -93,6 +94,8 @@ pub(in crate::groups) struct JoinOptions {
 pub(crate) struct LocalReplica {
     pub(crate) state: Box<dyn ReplicatedState>,
     pub(crate) preference: LeadershipPreference,
+    /// Whether the application opens the replica only to read it.
+    pub(crate) is_reader: bool,
     /// The application version that this node announces.
     pub(crate) version: u32,
     /// The type of the contents, and the state that the handles share with `state`. If this is set,
@@ -161,10 +164,10 @@ impl JoinOptions {
         // There must be no `await` below. Only the worker removes the group from the bond
         // multiplexer, so a join that is cancelled before the worker starts would leave the group
         // registered there.
-        let announcement =
-            Announcement::new(node.discovery.clone(), group, registration.name.clone())?;
+        let (name, is_leaf) = (registration.name.clone(), machine.is_leaf());
+        let announcement = Announcement::new(node.discovery.clone(), group, name, is_leaf)?;
         let (key, multiplexer) = (self.key.clone(), node.multiplexer.clone());
-        multiplexer.join(group, key, access.clone(), gate.clone(), mailbox);
+        multiplexer.join(group, key, access.clone(), gate.clone(), is_leaf, mailbox);
 
         if let Some(store) = store.as_ref().filter(|_| self.joiner != Joiner::Store) {
             self.groups.remember(store, group, descriptor.as_ref());
@@ -286,6 +289,7 @@ impl JoinOptions {
             has_failed: false,
             outputs: None,
             attachment: None,
+            service: None,
         };
         if !self.groups.register(group, joined) {
             return None;
@@ -353,6 +357,7 @@ impl JoinOptions {
         let options = MemberOptions {
             application_version: Some(replica.version),
             is_read_only: !access.may_write(),
+            is_reader: replica.is_reader,
             checks_readiness: true,
             holds_events: true,
             retention: self.retention,
@@ -389,17 +394,25 @@ impl JoinOptions {
         access: &WriteAccess,
         (outputs, shared): (Arc<EventStore>, Option<Arc<dyn Any + Send + Sync>>),
     ) -> LocalMember {
+        let queue = CommandQueue {
+            name: registration.name.clone(),
+            status: registration.status.clone(),
+            tasks: parts.tasks.clone(),
+            command_timeout: self.command_timeout,
+            version_limit: parts.version_limit.clone(),
+            events: registration.events.clone(),
+            budget: parts.budget.clone(),
+            backlog: CommandBacklog::new(),
+            // A read-only member need not wait for the voters' versions, because its commands are
+            // always rejected.
+            knows_voters: AtomicBool::new(!access.may_write()),
+        };
         LocalMember {
             groups: self.groups.clone(),
             outputs,
             group: registration.group,
-            name: registration.name.clone(),
+            queue: Arc::new(queue),
             config: self.config.clone(),
-            version_limit: parts.version_limit.clone(),
-            events: registration.events.clone(),
-            status: registration.status.clone(),
-            budget: parts.budget.clone(),
-            backlog: CommandBacklog::new(),
             notices: parts.notices.downgrade(),
             generation_changes: parts.generation_changes.clone(),
             multiplexer: parts.multiplexer.clone(),
@@ -408,11 +421,6 @@ impl JoinOptions {
             has_write_access: access.may_write(),
             gate: registration.gate.clone(),
             local: self.groups.0.local,
-            tasks: parts.tasks.clone(),
-            command_timeout: self.command_timeout,
-            // A read-only member need not wait for the voters' versions, because its commands are
-            // always rejected.
-            knows_voters: AtomicBool::new(!access.may_write()),
         }
     }
 

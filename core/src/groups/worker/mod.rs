@@ -2,6 +2,7 @@
 
 pub(super) mod announcement;
 pub(super) mod calls;
+mod clients;
 pub(super) mod inbox;
 mod jobs;
 pub(super) mod log;
@@ -23,6 +24,7 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::{Machine, mutant, wire};
 use smalti_consensus as consensus;
+use smalti_consensus::clients::{ClientId, GatewayMessage};
 use smalti_consensus::creation::{GroupInput, GroupOutput};
 use smalti_consensus::group::{DepartedMember, GroupMachine, VersionLimit};
 use smalti_consensus::{
@@ -138,6 +140,8 @@ pub(super) struct GroupWorker {
     outgoing: Vec<Outgoing>,
     buffer: BytesMut,
     bonded: BTreeSet<PeerId>,
+    /// The queue of each client whose gateway is this member.
+    clients: BTreeMap<ClientId, mpsc::UnboundedSender<GatewayMessage>>,
     wait: WaitTracker,
     published: GroupStatus,
     leader: ElectionTimer,
@@ -179,6 +183,7 @@ impl GroupWorker {
             outgoing: Vec::new(),
             buffer: BytesMut::new(),
             bonded: BTreeSet::new(),
+            clients: BTreeMap::new(),
             wait: WaitTracker::default(),
             published: GroupStatus::new(),
             leader: ElectionTimer::default(),
@@ -349,6 +354,7 @@ impl GroupWorker {
                 self.query(now, consistency, query);
                 return;
             }
+            Event::Client(id, event) => return self.handle_client(now, id, event),
             Event::Bonded { peer, may_write } => {
                 self.bonded.insert(peer);
                 self.notice(GroupEvent::Bonded(peer));
@@ -520,7 +526,7 @@ impl GroupWorker {
 
     /// Reports a new claim to the bootstrap peers, and advertises the generation in the catalog if
     /// this node holds its log.
-    fn claim(&self, claim: Claim) {
+    fn claim(&mut self, claim: Claim) {
         let generation = match &claim {
             Claim::Member(registration) => Some(registration.generation),
             _ => None,
@@ -529,6 +535,18 @@ impl GroupWorker {
         self.parts
             .creation
             .send(self.parts.group, GroupInput::Claim(claim));
+    }
+
+    /// Updates the catalog entry and the bonds if this member has become a leaf, or has ceased to
+    /// be one.
+    fn update_leaf(&mut self) {
+        let parts = &mut self.parts;
+        let is_leaf = parts.machine.is_leaf();
+        if parts.announcement.set_leaf(is_leaf) {
+            tracing::debug!(group = %parts.name, is_leaf, "bonds between readers changed");
+            let peers = parts.multiplexer.set_leaf(parts.group, is_leaf);
+            parts.machine.expect_bonds(peers);
+        }
     }
 
     fn set_join_only(&self, join_only: bool) {
@@ -580,6 +598,7 @@ impl GroupWorker {
                 .send(self.parts.group, &mut self.outgoing);
             self.outgoing.clear();
         }
+        self.update_leaf();
         let now = self.now();
         let status = self.parts.machine.status();
         let demand = self.parts.resources.demand_of(status.log_bytes);
@@ -610,6 +629,7 @@ impl GroupWorker {
             self.parts.status.send_replace(status);
         }
         self.log.progress(now, &self.parts.machine.status());
+        self.send_to_clients();
         self.publish_events();
     }
 
