@@ -18,8 +18,6 @@ pub(crate) const MEMBERS: usize = 3;
 const ANY_PORT: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 0);
 /// The time limit for starting a process and for electing a leader.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// The number of consumers that may start before one of them reads from a voter.
-const CONSUMER_ATTEMPTS: usize = 20;
 /// A cluster is idle if its members write less than `IDLE_BYTES` during `IDLE_TIME`.
 const IDLE_TIME: Duration = Duration::from_millis(300);
 const IDLE_BYTES: u64 = 100_000;
@@ -60,9 +58,7 @@ impl System {
     pub(crate) fn settings(self) -> &'static str {
         match self {
             Self::Smalti => "syncs on a majority before it replies; TLS; the leader writes",
-            Self::SmaltiClient => {
-                "syncs on a majority before it replies; TLS; a fourth, non-voting replica writes"
-            }
+            Self::SmaltiClient => "syncs on a majority before it replies; TLS; a client writes",
             Self::Etcd => "syncs on a majority before it replies; no TLS; 8 GiB quota",
             Self::Nats => "replies WITHOUT a sync, which is the default; no TLS; 3 replicas",
             Self::NatsSync => "`sync_interval: always`; no TLS; 3 replicas",
@@ -162,8 +158,12 @@ impl Cluster {
         }
         self.leader()?;
         if system == System::SmaltiClient {
-            let mut client = start_member(&self.new_config("client", false)?)?;
-            online(&mut client, START_TIMEOUT)?.ok_or("timeout while the client joined")?;
+            let role = Role::SmaltiClient {
+                bootstrap: self.members[0].ready(START_TIMEOUT)?,
+                is_log: self.is_log,
+            };
+            let mut client = Process::with_role(&role, &self.directory.0.join("client.log"))?;
+            client.ready(START_TIMEOUT)?;
             self.client = Some(client);
         }
         Ok(())
@@ -279,33 +279,29 @@ impl Cluster {
         Ok(outcome.ok_or("timeout while waiting for the producer")?)
     }
 
-    /// Starts a process that consumes the log from its oldest message, and reads from a voter.
+    /// Starts a process that consumes the log from its oldest message.
     pub(crate) fn start_consumer(&mut self) -> Result<Process> {
         let role = if self.system.is_smalti() {
             Role::LogConsumer(self.members[0].ready(START_TIMEOUT)?)
         } else {
             Role::NatsConsumer(self.servers.clone())
         };
-        // A Smalti consumer may select the non-voting replica, depending on its random id.
-        for _ in 0..CONSUMER_ATTEMPTS {
-            let mut consumer = Process::with_role(&role, &self.directory.0.join("consumer.log"))?;
-            if self.source(&mut consumer)?.is_some() {
-                return Ok(consumer);
-            }
-        }
-        Err("no consumer has selected a voter".into())
+        let mut consumer = Process::with_role(&role, &self.directory.0.join("consumer.log"))?;
+        consumer.ready(START_TIMEOUT)?;
+        Ok(consumer)
     }
 
-    /// Returns the number of the member from which `consumer` reads, unless it is not a voter.
-    pub(crate) fn source(&self, consumer: &mut Process) -> Result<Option<usize>> {
+    /// Returns the number of the member from which `consumer` reads.
+    pub(crate) fn source(&self, consumer: &mut Process) -> Result<usize> {
         let source = consumer.ready(START_TIMEOUT)?;
         if !self.system.is_smalti() {
-            return Ok(Some(source.parse()?));
+            return Ok(source.parse()?);
         }
         // The address of a member starts with its id.
         let is_source = |address: &String| address.starts_with(source.as_str());
         let mut members = self.members.iter();
-        Ok(members.position(|it| it.reports().ready.as_ref().is_some_and(is_source)))
+        let number = members.position(|it| it.reports().ready.as_ref().is_some_and(is_source));
+        Ok(number.ok_or("the consumer's source is not a member")?)
     }
 
     /// Returns the mean of [`Process::written`] over the members.

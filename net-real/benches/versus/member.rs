@@ -1,6 +1,6 @@
-//! A Smalti node with a durable map or log, and default settings.
+//! The members and the client of a durable Smalti map or log, with default settings.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize};
-use smalti::collections::{CollectionConfig, Map, MapWriter};
+use smalti::collections::{CollectionConfig, Map, Writer};
 use smalti::discovery::{self, PeerAddr};
 use smalti::groups::{GroupStatus, Storage};
 use smalti::logs::Log;
@@ -46,7 +46,7 @@ pub(crate) struct Status {
 }
 
 /// Returns the builder of a node that listens on `address`.
-pub(crate) fn network(address: SocketAddr, bootstrap: Option<&str>) -> Result<NetworkBuilder> {
+fn network(address: SocketAddr, bootstrap: Option<&str>) -> Result<NetworkBuilder> {
     let mut discovery = discovery::Config::builder();
     if let Some(peer) = bootstrap {
         discovery = discovery.with_bootstrap(peer.parse::<PeerAddr>()?);
@@ -55,6 +55,27 @@ pub(crate) fn network(address: SocketAddr, bootstrap: Option<&str>) -> Result<Ne
     Ok(builder.with_addresses([address]).with_discovery(discovery))
 }
 
+/// Starts a node without a data directory.
+pub(crate) async fn diskless(bootstrap: &str) -> Result<Network> {
+    let builder = network((Ipv4Addr::LOCALHOST, 0).into(), Some(bootstrap))?;
+    Ok(builder.build().await?)
+}
+
+/// Runs a client, which has no replica.
+pub(crate) async fn run_client(bootstrap: String, is_log: bool, commands: Commands) -> Result<()> {
+    let network = diskless(&bootstrap).await?;
+    if is_log {
+        let log = Log::<Bytes>::builder(&network, NAME).client().await?;
+        Report::Ready(String::new()).send();
+        return node::produce(log, commands).await;
+    }
+    let map = Map::builder(&network, NAME).client().await?;
+    Report::Ready(String::new()).send();
+    let pending = FuturesUnordered::new();
+    commands.serve(MapClient { map, pending }).await
+}
+
+/// Runs a member.
 pub(crate) async fn run(config: Config, commands: Commands) -> Result<()> {
     let builder = network(config.address, config.bootstrap.as_deref())?;
     let builder = builder.with_data_dir(&config.directory);
@@ -107,12 +128,12 @@ async fn report_status(read: impl Fn() -> GroupStatus) {
     }
 }
 
-struct MapClient {
-    map: MapWriter<u64, String>,
+struct MapClient<A> {
+    map: Writer<Map<u64, String>, A>,
     pending: FuturesUnordered<BoxFuture<'static, Reply>>,
 }
 
-impl Client for MapClient {
+impl<A: Send + Sync + 'static> Client for MapClient<A> {
     fn send(&mut self, id: u64, request: Request) {
         let map = self.map.clone();
         self.pending.push(Box::pin(async move {

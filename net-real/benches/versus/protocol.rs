@@ -16,6 +16,11 @@ use crate::{Result, etcd, member, nats};
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Role {
     Member(member::Config),
+    /// A client of Smalti's map or log.
+    SmaltiClient {
+        bootstrap: String,
+        is_log: bool,
+    },
     /// A client of the etcd servers at these addresses.
     EtcdClient(Vec<SocketAddr>),
     /// A client of the NATS servers at these addresses.
@@ -38,7 +43,9 @@ impl Role {
     pub(crate) fn run(json: &str) -> Result<()> {
         let role = serde_json::from_str(json)?;
         let mut builder = match role {
-            Self::Member(_) | Self::LogConsumer(_) => Builder::new_multi_thread(),
+            Self::Member(_) | Self::SmaltiClient { .. } | Self::LogConsumer(_) => {
+                Builder::new_multi_thread()
+            }
             _ => Builder::new_current_thread(),
         };
         let (runtime, commands) = (builder.enable_all().build()?, Commands::from_stdin());
@@ -46,6 +53,9 @@ impl Role {
         runtime.block_on(runtime.spawn(async move {
             match role {
                 Self::Member(config) => member::run(config, commands).await,
+                Self::SmaltiClient { bootstrap, is_log } => {
+                    member::run_client(bootstrap, is_log, commands).await
+                }
                 Self::EtcdClient(servers) => {
                     let client = etcd::EtcdClient::connect(&servers).await?;
                     Report::Ready(String::new()).send();

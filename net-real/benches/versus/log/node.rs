@@ -1,7 +1,5 @@
 //! The producer and the consumer of a Smalti log.
 
-use std::net::Ipv4Addr;
-
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -19,17 +17,21 @@ use crate::workload::Reply;
 /// The maximum number of messages that a consumer receives per reading of the clock.
 const BATCH_LEN: usize = 256;
 
-pub(crate) async fn produce(log: Log<Bytes>, commands: Commands) -> Result<()> {
+/// Runs a producer on a member or on a client.
+pub(crate) async fn produce<A>(log: Log<Bytes, A>, commands: Commands) -> Result<()>
+where
+    A: Send + Sync + 'static,
+{
     let pending = FuturesUnordered::new();
     serve_producer(LogAppender { log, pending }, commands).await
 }
 
-struct LogAppender {
-    log: Log<Bytes>,
+struct LogAppender<A> {
+    log: Log<Bytes, A>,
     pending: FuturesUnordered<BoxFuture<'static, Result<Reply>>>,
 }
 
-impl Appender for LogAppender {
+impl<A: Send + Sync + 'static> Appender for LogAppender<A> {
     fn send(&mut self, id: u64, message: Bytes) {
         let log = self.log.clone();
         self.pending.push(Box::pin(async move {
@@ -56,7 +58,7 @@ impl Appender for LogAppender {
         self.pending.next().await.ok_or("no append is pending")?
     }
 
-    fn join(&self, name: &str) -> impl Future<Output = Result<impl Worker + use<>>> + Send {
+    fn join(&self, name: &str) -> impl Future<Output = Result<impl Worker + use<A>>> + Send {
         let builder = self.log.consumer_group(name);
         async { Ok(builder.join().await?) }
     }
@@ -72,8 +74,7 @@ impl Worker for GroupConsumer<Bytes> {
 
 /// Runs a node that consumes the log without joining its group.
 pub(crate) async fn consume(bootstrap: String, commands: Commands) -> Result<()> {
-    let builder = member::network((Ipv4Addr::LOCALHOST, 0).into(), Some(bootstrap.as_str()))?;
-    let network = builder.build().await?;
+    let network = member::diskless(&bootstrap).await?;
     let builder = Log::<Bytes>::builder(&network, NAME).consumer();
     let consumer = builder.start(Start::Oldest).build()?;
     let subscribed = consumer.when().subscribed();

@@ -13,13 +13,13 @@ use crate::tables::{Cell, Tables};
 use crate::workload::{GRACE, Outcome, SMALL_LEN};
 
 pub(crate) const SETUP: &str = "\
-The Producer column shows where the producer runs. Smalti's producer is a member that stores the
-log. The NATS producer is a client that is connected to the stream's leader. Each consumer is a
-separate process that stores nothing and sends no acknowledgements. The NATS consumer is an ordered
-push consumer that is connected to the server that hosts it. NATS clients detect a killed server
-immediately from a closed TCP connection, and retry every 100 ms. Smalti uses its failure
-detector. A worker runs in the producer's process, and waits for the confirmation of each batch's
-acknowledgements. The NATS worker uses a durable pull consumer with three replicas.";
+The Producer column shows where the producer runs. A client is a separate process that stores
+nothing and is connected to the leader. Each consumer is a separate process that stores nothing and
+sends no acknowledgements. The NATS consumer is an ordered push consumer that is connected to the
+server that hosts it. NATS clients detect a killed server immediately from a closed TCP connection,
+and retry every 100 ms. Smalti uses its failure detector. A worker runs in the producer's process,
+and waits for the confirmation of each batch's acknowledgements. The NATS worker uses a durable pull
+consumer with three replicas.";
 
 /// The title, the message size and the number of appends in flight of each throughput measurement.
 const THROUGHPUTS: [(&str, usize, usize); 3] = [
@@ -91,7 +91,6 @@ pub(crate) fn run(
         producer: match system {
             System::Smalti if phase == LogPhase::Failover => "surviving voter",
             System::Smalti => "leader",
-            System::SmaltiClient => "non-voting replica",
             _ => "client",
         },
         system,
@@ -204,10 +203,7 @@ impl LogTurn<'_> {
             ("kill -9 of the leader", self.cluster.leader()?)
         } else {
             let source = self.cluster.source(&mut consumer)?;
-            (
-                "kill -9 of the consumer's source",
-                source.ok_or("the source is not a voter")?,
-            )
+            ("kill -9 of the consumer's source", source)
         };
         let appends = Appends {
             limit: FAILOVER_TIME,
@@ -218,7 +214,7 @@ impl LogTurn<'_> {
         self.cluster.start_appends(producer, appends)?;
         std::thread::sleep(KILL_DELAY);
         let was_leader = self.cluster.leader()? == victim;
-        let was_source = self.cluster.source(&mut consumer)? == Some(victim);
+        let was_source = self.cluster.source(&mut consumer)? == victim;
         self.cluster.members[victim].kill();
         let outcome = self.finish(producer, appends)?;
         if outcome.failed > 0 {
