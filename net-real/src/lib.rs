@@ -179,7 +179,7 @@ macro_rules! id {
 /// therefore never shadows a type such as `Vec`.
 pub mod prelude {
     #[doc(no_inline)]
-    pub use crate::declare::FunctionDef;
+    pub use crate::declare::{CollectionDef, FunctionDef};
     #[doc(no_inline)]
     pub use crate::env::FromEnv;
     #[doc(no_inline)]
