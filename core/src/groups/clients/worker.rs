@@ -68,8 +68,11 @@ impl ClientState {
     /// Returns why the client has no result.
     pub(super) fn explain(&self) -> String {
         let failures = self.failures.iter().take(FAILURES_MAX);
-        let failures =
-            Vec::from_iter(failures.map(|(peer, end)| format!("peer {}: {end}", peer.short())));
+        let failures = Vec::from_iter(failures.map(|(peer, end)| match end {
+            // The usual cause is a wrong key on this node, and not a faulty member.
+            FollowEnd::Violation(reason) => format!("peer {}: {reason}", peer.short()),
+            end => format!("peer {}: {end}", peer.short()),
+        }));
         match (self.gateway, failures.is_empty()) {
             (_, false) => failures.join("; "),
             (Some((peer, _)), true) => format!("peer {} has not answered", peer.short()),
