@@ -131,7 +131,7 @@ pub(crate) enum Command {
     /// The read is linearizable. It requires the collection's secret and tickets, if any.
     ///
     /// Example: smalti get prices bread -n market -b "$NODE"
-    #[command(after_long_help = EXIT_CODES)]
+    #[command(after_long_help = EXIT_CODES, allow_negative_numbers = true)]
     Get(CollectionArguments),
     /// Print a collection and then its changes as JSON lines
     ///
@@ -139,19 +139,20 @@ pub(crate) enum Command {
     /// continues at another member after a failure. It fails after 10 s without any member.
     ///
     /// Example: smalti watch prices -n market -b "$NODE"
-    #[command(after_long_help = EXIT_CODES)]
+    #[command(after_long_help = EXIT_CODES, allow_negative_numbers = true)]
     Watch(CollectionArguments),
     /// Set a key of a map, an item of a set, or a cell
     ///
     /// Keys and values are JSON, or plain strings. A member rejects the write unless its types can
     /// decode them. The command requires the credentials of `smalti get`, and the write key if the
-    /// collection has one.
+    /// collection has one. It prints the version of the collection after the write.
     ///
     /// Example: smalti put prices bread 310 -n market -b "$NODE"
     #[command(after_long_help = EXIT_CODES, allow_negative_numbers = true)]
     Put {
-        #[command(flatten)]
-        arguments: WriteArguments,
+        /// The name or group id prefix of the collection
+        #[arg(value_name = "COLLECTION")]
+        name: String,
 
         /// The key of a map, the item of a set, or the value of a cell
         #[arg(value_name = "KEY")]
@@ -160,6 +161,9 @@ pub(crate) enum Command {
         /// The value, if the collection is a map
         #[arg(value_name = "VALUE")]
         second: Option<String>,
+
+        #[command(flatten)]
+        arguments: WriteArguments,
     },
     /// Remove a key of a map, an item of a set, or a cell's value
     ///
@@ -169,11 +173,15 @@ pub(crate) enum Command {
     /// Example: smalti remove prices bread -n market -b "$NODE"
     #[command(after_long_help = EXIT_CODES, allow_negative_numbers = true)]
     Remove {
+        /// The name or group id prefix of the collection
+        #[arg(value_name = "COLLECTION")]
+        name: String,
+
+        /// The key or the item, as JSON or as a plain string; omit it for a cell
+        key: Option<String>,
+
         #[command(flatten)]
         arguments: WriteArguments,
-
-        /// The key or the item, as JSON or as a plain string
-        key: Option<String>,
     },
     /// Append a message to a log, and print its offset
     ///
@@ -183,8 +191,9 @@ pub(crate) enum Command {
     /// Example: smalti append orders '{"item":"bread"}' -n market -b "$NODE"
     #[command(after_long_help = EXIT_CODES, allow_negative_numbers = true)]
     Append {
-        #[command(flatten)]
-        arguments: WriteArguments,
+        /// The name or group id prefix of the log
+        #[arg(value_name = "LOG")]
+        name: String,
 
         /// The message as JSON; any other text is a string
         message: String,
@@ -192,6 +201,9 @@ pub(crate) enum Command {
         /// Order the message after the earlier ones with this key in consumer groups
         #[arg(long, env = "SMALTI_MESSAGE_KEY", value_name = "KEY")]
         message_key: Option<String>,
+
+        #[command(flatten)]
+        arguments: WriteArguments,
     },
     /// Print the messages of a stream as JSON lines
     ///

@@ -21,6 +21,7 @@ use smalti::network;
 use tracing_subscriber::EnvFilter;
 
 use crate::args::{Arguments, Command, Verbosity};
+use crate::data::write::{append, put, remove};
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
@@ -46,22 +47,22 @@ fn main() -> ExitCode {
         Command::Get(arguments) => exit_code_of_check(runtime.block_on(data::get(arguments))),
         Command::Watch(arguments) => exit_code_of_check(runtime.block_on(data::watch(arguments))),
         Command::Put {
-            arguments,
+            name,
             first,
             second,
-        } => exit_code_of_check(runtime.block_on(data::write::put(arguments, first, second))),
-        Command::Remove { arguments, key } => {
-            exit_code_of_check(runtime.block_on(data::write::remove(arguments, key)))
-        }
+            arguments,
+        } => exit_code_of_check(runtime.block_on(put(&name, arguments, first, second))),
+        Command::Remove {
+            name,
+            key,
+            arguments,
+        } => exit_code_of_check(runtime.block_on(remove(&name, arguments, key))),
         Command::Append {
-            arguments,
+            name,
             message,
             message_key,
-        } => exit_code_of_check(runtime.block_on(data::write::append(
             arguments,
-            message,
-            message_key,
-        ))),
+        } => exit_code_of_check(runtime.block_on(append(&name, arguments, message, message_key))),
         Command::Tap(arguments) => exit_code_of_check(runtime.block_on(data::tap(arguments))),
         Command::Completions { shell } => exit_code(completions(shell)),
         Command::Id(arguments) => exit_code(id::run(&arguments)),

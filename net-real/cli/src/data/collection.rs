@@ -8,7 +8,7 @@ use super::element::find_key;
 use super::{CollectionArguments, Line, collection, connect, failed, finish};
 use crate::Failure;
 use crate::group::Credentials;
-use crate::observer::observe;
+use crate::observer::observe_members;
 
 /// Prints the contents of a collection.
 pub(crate) async fn get(arguments: CollectionArguments) -> Result<bool, Failure> {
@@ -27,7 +27,8 @@ async fn run(arguments: CollectionArguments, watch: bool) -> Result<bool, Failur
         true => Consistency::Weak,
         false => Consistency::Strong,
     };
-    observe(arguments.observer, credentials.key(), async |observer| {
+    let key = credentials.key();
+    observe_members(arguments.observer, key, &name, async |observer| {
         let gateway = connect(observer, &name, &credentials, consistency).await?;
         let client = collection(observer, &name, &gateway)?;
         if let Some(peer) = gateway.peer().filter(|_| gateway.leader().is_none()) {

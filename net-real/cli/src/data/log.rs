@@ -12,7 +12,7 @@ use super::{Line, connect, failed, finish};
 use crate::Failure;
 use crate::args::ObserverArguments;
 use crate::group::{CredentialArguments, Credentials, consumer_group};
-use crate::observer::{Observer, observe};
+use crate::observer::{Observer, observe_members};
 
 /// The options of all commands that read from a log.
 #[derive(Debug, Args)]
@@ -78,8 +78,8 @@ pub(crate) async fn dead_letters(
     wanted: Option<String>,
 ) -> Result<bool, Failure> {
     let credentials = Credentials::new(arguments.credentials, None)?;
-    let listed = observe(arguments.observer, credentials.key(), async |observer| {
-        let name = &arguments.name;
+    let (key, name) = (credentials.key(), &arguments.name);
+    let listed = observe_members(arguments.observer, key, name, async |observer| {
         let gateway = connect(observer, name, &credentials, Consistency::Strong).await?;
         let log = open(observer, name, &gateway)?;
         let mut stats = log.stats().await.map_err(failed)?;
@@ -116,7 +116,8 @@ pub(crate) async fn read(
         arguments.name,
         Credentials::new(arguments.credentials, None)?,
     );
-    let printed = observe(arguments.observer, credentials.key(), async |observer| {
+    let key = credentials.key();
+    let printed = observe_members(arguments.observer, key, &name, async |observer| {
         let gateway = connect(observer, &name, &credentials, Consistency::Strong).await?;
         let offsets = open(observer, &name, &gateway)?
             .offsets()

@@ -11,15 +11,11 @@ use super::{Line, collection, failed, source};
 use crate::Failure;
 use crate::args::ObserverArguments;
 use crate::group::{CredentialArguments, Credentials, UNCHECKED_TICKETS, WriteKeyArguments};
-use crate::observer::{Observer, observe};
+use crate::observer::{Observer, observe_members};
 
 /// The options of all commands that write.
 #[derive(Debug, Args)]
 pub(crate) struct WriteArguments {
-    /// The name or group id prefix of the collection or log
-    #[arg(value_name = "NAME")]
-    name: String,
-
     #[command(flatten)]
     pub(crate) observer: ObserverArguments,
 
@@ -30,21 +26,22 @@ pub(crate) struct WriteArguments {
     write_key: WriteKeyArguments,
 }
 
-/// Connects to the group, runs `write`, and prints its result.
+/// Connects to the group `name`, runs `write`, and prints its result.
 async fn run(
+    name: &str,
     arguments: WriteArguments,
-    write: impl AsyncFnOnce(&Observer, &str, Gateway) -> Result<Line, Failure>,
+    write: impl AsyncFnOnce(&Observer, Gateway) -> Result<Line, Failure>,
 ) -> Result<bool, Failure> {
     let credentials = Credentials::new(arguments.credentials, Some(arguments.write_key))?;
-    let name = arguments.name;
-    observe(arguments.observer, credentials.key(), async |observer| {
+    let key = credentials.key();
+    observe_members(arguments.observer, key, name, async |observer| {
         credentials.tickets.present(observer)?;
-        let gateway = source::connect(observer, &name, &credentials, Consistency::Strong).await?;
+        let gateway = source::connect(observer, name, &credentials, Consistency::Strong).await?;
         // A node without a ticket could otherwise receive the value, and report a success.
         if gateway.requires_tickets() && !credentials.covers_tickets() {
             return Err(Failure::Impossible(UNCHECKED_TICKETS.to_owned()));
         }
-        write(observer, &name, gateway).await?.print()?;
+        write(observer, gateway).await?.print()?;
         Ok(true)
     })
     .await
@@ -61,6 +58,11 @@ fn explain(error: WriteError<()>) -> Failure {
     }
 }
 
+/// Returns whether the gateway has rejected a write because it cannot decode it.
+fn is_mistyped(error: &WriteError<()>) -> bool {
+    matches!(error, WriteError::Command(it) if matches!(**it, CommandError::Unencodable { .. }))
+}
+
 fn wrong_arguments(client: &RawClient, name: &str, [map, set, cell]: [&str; 3]) -> Failure {
     Failure::Impossible(match client.kind() {
         CollectionKind::Map => format!("'{name}' is a map; pass {map}"),
@@ -74,26 +76,30 @@ fn wrong_arguments(client: &RawClient, name: &str, [map, set, cell]: [&str; 3]) 
 
 /// Sets a key of a map, inserts an item into a set, or sets the value of a cell.
 pub(crate) async fn put(
+    name: &str,
     arguments: WriteArguments,
     first: String,
     second: Option<String>,
 ) -> Result<bool, Failure> {
-    run(arguments, async |observer, name, gateway| {
+    run(name, arguments, async |observer, gateway| {
         let client = collection(observer, name, &gateway)?;
         let key = find_key(&client, name, &first);
+        let expected = ["a key and a value", "one item", "one value"];
         let (key, value) = match (client.kind(), &second) {
             (CollectionKind::Map, Some(value)) => (Some(key.await?), Some(value)),
             (CollectionKind::Set, None) => (Some(key.await?), None),
             (CollectionKind::Cell, None) => (None, Some(&first)),
-            _ => return Err(wrong_arguments(&client, name, ["a key and a value", "one item", "one value"])),
+            _ => return Err(wrong_arguments(&client, name, expected)),
         };
-        let mut values = value.map(|text| candidates(text)).unwrap_or_default().into_iter();
+        let mut values = value
+            .map(|text| candidates(text))
+            .unwrap_or_default()
+            .into_iter();
         let mut result = client.insert(key.clone(), values.next()).await;
-        // The gateway has rejected the value, which may have been meant as a string.
-        let is_mistyped = |error: &WriteError<()>| {
-            matches!(error, WriteError::Command(it) if matches!(**it, CommandError::Unencodable { .. }))
-        };
-        while result.as_ref().is_err_and(is_mistyped) && let Some(value) = values.next() {
+        // The value may have been meant as a string. If it was not, the first error is reported.
+        while result.as_ref().is_err_and(is_mistyped)
+            && let Some(value) = values.next()
+        {
             match client.insert(key.clone(), Some(value)).await {
                 Err(error) if is_mistyped(&error) => {}
                 other => result = other,
@@ -106,23 +112,19 @@ pub(crate) async fn put(
 
 /// Removes a key from a map or a set, or the value from a cell.
 pub(crate) async fn remove(
+    name: &str,
     arguments: WriteArguments,
     key: Option<String>,
 ) -> Result<bool, Failure> {
-    run(arguments, async |observer, name, gateway| {
+    run(name, arguments, async |observer, gateway| {
         let client = collection(observer, name, &gateway)?;
+        let expected = ["a key", "an item", "no key"];
         let key = match (client.kind(), &key) {
             (CollectionKind::Map | CollectionKind::Set, Some(key)) => {
                 Some(find_key(&client, name, key).await?)
             }
             (CollectionKind::Cell, None) => None,
-            _ => {
-                return Err(wrong_arguments(
-                    &client,
-                    name,
-                    ["a key", "an item", "no key"],
-                ));
-            }
+            _ => return Err(wrong_arguments(&client, name, expected)),
         };
         let removed = client.remove(key).await.map_err(explain)?;
         let line = Line::default().with("version", Some(removed.version.index));
@@ -133,11 +135,12 @@ pub(crate) async fn remove(
 
 /// Appends one message to a log.
 pub(crate) async fn append(
+    name: &str,
     arguments: WriteArguments,
     message: String,
     key: Option<String>,
 ) -> Result<bool, Failure> {
-    run(arguments, async |observer, name, gateway| {
+    run(name, arguments, async |observer, gateway| {
         let log = super::log::open(observer, name, &gateway)?;
         let log = key.map_or_else(|| log.clone(), |key| log.with_key(key));
         match log.append(parse(&message)).await {

@@ -11,8 +11,11 @@ use smalti::{GroupId, PeerId, SecretKey, UniqueId};
 use crate::observer::Observer;
 use crate::{Failure, secret};
 
+/// The heading of these options in the help. `next_help_heading` would also apply to the arguments
+/// that follow them.
+const HEADING: &str = "Credentials";
+
 #[derive(Debug, Args)]
-#[command(next_help_heading = "Credentials")]
 pub(crate) struct CredentialArguments {
     /// Set the group key, or the secret of the collection
     ///
@@ -26,11 +29,13 @@ pub(crate) struct CredentialArguments {
         value_name = "SECRET"
     )]
     #[arg(value_parser = secret::parse)]
+    #[arg(help_heading = HEADING)]
     group_secret: Option<String>,
 
     /// Read the group secret from a file
     #[arg(long, env = "SMALTI_GROUP_SECRET_FILE", value_name = "FILE")]
     #[arg(value_parser = secret::read_file, conflicts_with = "group_secret")]
+    #[arg(help_heading = HEADING)]
     group_secret_file: Option<String>,
 
     /// Set the collection's name or store id [default: as reported]
@@ -39,6 +44,7 @@ pub(crate) struct CredentialArguments {
     /// `GroupKey::named`. This option is required only if the nodes report a different name, for
     /// example because the application uses a raw id.
     #[arg(long, env = "SMALTI_COLLECTION", value_name = "NAME")]
+    #[arg(help_heading = HEADING)]
     collection: Option<String>,
 
     /// Trust members without verifying their tickets
@@ -47,6 +53,7 @@ pub(crate) struct CredentialArguments {
     /// that has the group's keys but no ticket can receive the command and any backup that it
     /// contains.
     #[arg(long, env = "SMALTI_NO_TICKET_CHECK", conflicts_with = "ticket_key")]
+    #[arg(help_heading = HEADING)]
     no_ticket_check: bool,
 
     #[command(flatten)]
@@ -54,7 +61,6 @@ pub(crate) struct CredentialArguments {
 }
 
 #[derive(Debug, Args)]
-#[command(next_help_heading = "Credentials")]
 pub(crate) struct WriteKeyArguments {
     /// Set the write key of the group or collection
     ///
@@ -67,17 +73,18 @@ pub(crate) struct WriteKeyArguments {
         value_name = "SECRET"
     )]
     #[arg(value_parser = secret::parse)]
+    #[arg(help_heading = HEADING)]
     write_key: Option<String>,
 
     /// Read the write key from a file
     #[arg(long, env = "SMALTI_WRITE_KEY_FILE", value_name = "FILE")]
     #[arg(value_parser = secret::read_file, conflicts_with = "write_key")]
+    #[arg(help_heading = HEADING)]
     write_key_file: Option<String>,
 }
 
 /// The identity of the command, its tickets, and the validation of other nodes' tickets.
 #[derive(Debug, Args)]
-#[command(next_help_heading = "Credentials")]
 pub(crate) struct TicketOptions {
     /// Authenticate with this operator key [default: a new key]
     ///
@@ -86,6 +93,7 @@ pub(crate) struct TicketOptions {
     /// Other users of this machine can read the command line, so prefer --operator-key-file.
     #[arg(long, env = "SMALTI_OPERATOR_KEY", hide_env_values = true)]
     #[arg(value_name = "KEY", value_parser = secret::parse)]
+    #[arg(help_heading = HEADING)]
     operator_key: Option<String>,
 
     /// Read the operator key from a file
@@ -95,6 +103,7 @@ pub(crate) struct TicketOptions {
         conflicts_with = "operator_key"
     )]
     #[arg(value_name = "FILE", value_parser = secret::read_file)]
+    #[arg(help_heading = HEADING)]
     operator_key_file: Option<String>,
 
     /// Present this JWT to the members; may be repeated
@@ -107,15 +116,18 @@ pub(crate) struct TicketOptions {
         value_name = "TOKEN"
     )]
     #[arg(value_parser = secret::parse)]
+    #[arg(help_heading = HEADING)]
     ticket: Vec<String>,
 
     /// Read a JWT from a file; may be repeated
     #[arg(long, env = "SMALTI_TICKET_FILE", value_name = "FILE")]
     #[arg(value_parser = secret::read_file)]
+    #[arg(help_heading = HEADING)]
     ticket_file: Vec<String>,
 
     /// Verify the members' JWTs with this public key (PEM)
     #[arg(long, env = "SMALTI_TICKET_KEY", value_name = "FILE")]
+    #[arg(help_heading = HEADING)]
     ticket_key: Option<PathBuf>,
 
     /// Require this issuer in the members' JWTs
@@ -125,6 +137,7 @@ pub(crate) struct TicketOptions {
         value_name = "NAME",
         requires = "ticket_key"
     )]
+    #[arg(help_heading = HEADING)]
     ticket_issuer: Option<String>,
 
     /// Require this audience in the members' JWTs
@@ -134,6 +147,7 @@ pub(crate) struct TicketOptions {
         value_name = "NAME",
         requires = "ticket_key"
     )]
+    #[arg(help_heading = HEADING)]
     ticket_audience: Option<String>,
 }
 
@@ -215,6 +229,11 @@ impl Credentials {
     /// these keys, so its group cannot match them.
     pub(crate) const fn has_keys(&self) -> bool {
         self.secret.is_some() || self.write_key.is_some()
+    }
+
+    /// Returns whether the user has passed a write key.
+    pub(crate) const fn has_write_key(&self) -> bool {
+        self.write_key.is_some()
     }
 
     /// Returns whether the user has either enabled or declined the check of the members' tickets.

@@ -23,6 +23,7 @@ pub(crate) use self::report::{Function, Group, Lease, Leases, Member, Peer, Repo
 use self::report::{InspectionResponses, Names};
 use crate::Failure;
 use crate::args::ObserverArguments;
+use crate::group::select;
 use crate::node::{configure, runtime};
 
 /// The time without membership changes after which discovery is considered settled. A join takes
@@ -69,6 +70,19 @@ struct InspectionRound {
     answers: BTreeMap<PeerId, Inspection>,
 }
 
+impl InspectionRound {
+    fn claims(&self) -> Vec<Claim> {
+        let claims = self.answers.iter().flat_map(|(peer, answer)| {
+            answer.groups.iter().map(|it| Claim {
+                peer: *peer,
+                group: it.group,
+                name: it.name.to_string(),
+            })
+        });
+        claims.collect()
+    }
+}
+
 /// Joins a network and runs `task` with the observer.
 ///
 /// The node leaves gracefully when `task` returns or the process receives a signal. Otherwise its
@@ -76,6 +90,26 @@ struct InspectionRound {
 pub(crate) async fn observe<R>(
     arguments: ObserverArguments,
     key: Option<SecretKey>,
+    task: impl AsyncFnOnce(&mut Observer) -> Result<R, Failure>,
+) -> Result<R, Failure> {
+    run(arguments, key, None, task).await
+}
+
+/// Runs `task` like [`observe`], but as soon as the members of `group` are known. The observer may
+/// not have inspected any other peer.
+pub(crate) async fn observe_members<R>(
+    arguments: ObserverArguments,
+    key: Option<SecretKey>,
+    group: &str,
+    task: impl AsyncFnOnce(&mut Observer) -> Result<R, Failure>,
+) -> Result<R, Failure> {
+    run(arguments, key, Some(group), task).await
+}
+
+async fn run<R>(
+    arguments: ObserverArguments,
+    key: Option<SecretKey>,
+    group: Option<&str>,
     task: impl AsyncFnOnce(&mut Observer) -> Result<R, Failure>,
 ) -> Result<R, Failure> {
     let kinds = [
@@ -106,7 +140,7 @@ pub(crate) async fn observe<R>(
     }
     let network = builder.build_on(runtime.clone()).await?;
     let running = async {
-        let mut observer = Observer::join(network.clone(), runtime, &arguments).await?;
+        let mut observer = Observer::join(network.clone(), runtime, &arguments, group).await?;
         task(&mut observer).await
     };
     let result = smalti::select! {
@@ -120,17 +154,29 @@ pub(crate) async fn observe<R>(
 }
 
 impl Observer {
-    /// Joins the network and waits for discovery to settle.
+    /// Joins the network, and waits for discovery to settle unless `group` is found before.
     async fn join(
         network: Network,
         runtime: Arc<QuicRuntime>,
         arguments: &ObserverArguments,
+        group: Option<&str>,
     ) -> Result<Self, Failure> {
         let deadline = runtime.now() + arguments.timeout;
         join(&network, &runtime, deadline, arguments).await?;
-        let watch = network.discovery().catalog_watch();
-        let has_settled = settle(watch, &runtime, deadline).await;
-        let latest = inspect_peers(&network, &runtime, None).await;
+        let mut members = None;
+        // A bootstrap peer has sent its whole catalog, but the DHT may have found only one peer.
+        // Safety: all groups are inspected, so that an impostor's group makes the name ambiguous.
+        if let Some(group) = group.filter(|_| !arguments.common.dht) {
+            let round = inspect_peers(&network, &runtime, None, has_groups).await;
+            members = select(&round.claims(), group).is_ok().then_some(round);
+        }
+        let (has_settled, latest) = match members {
+            Some(round) => (false, round),
+            None => (
+                settle(network.discovery().catalog_watch(), &runtime, deadline).await,
+                inspect_peers(&network, &runtime, None, |_| true).await,
+            ),
+        };
         Ok(Self {
             network,
             runtime,
@@ -158,25 +204,19 @@ impl Observer {
 
     /// Inspects all peers, and returns the memberships that they report.
     pub(crate) async fn claims(&mut self) -> Vec<Claim> {
-        self.latest = inspect_peers(&self.network, &self.runtime, Some(&self.latest)).await;
+        self.latest =
+            inspect_peers(&self.network, &self.runtime, Some(&self.latest), |_| true).await;
         self.latest_claims()
     }
 
     /// Returns the memberships that the peers reported in the latest inspection.
     pub(crate) fn latest_claims(&self) -> Vec<Claim> {
-        let claims = self.latest.answers.iter().flat_map(|(peer, answer)| {
-            answer.groups.iter().map(|it| Claim {
-                peer: *peer,
-                group: it.group,
-                name: it.name.to_string(),
-            })
-        });
-        claims.collect()
+        self.latest.claims()
     }
 
     /// Inspects all peers, and ignores the group reports for which `is_included` returns `false`.
     async fn report(&mut self, is_included: impl Fn(PeerId, GroupId) -> bool) -> Report {
-        let now = inspect_peers(&self.network, &self.runtime, Some(&self.latest)).await;
+        let now = inspect_peers(&self.network, &self.runtime, Some(&self.latest), |_| true).await;
         let mut before = std::mem::replace(&mut self.latest, now);
         for (peer, answer) in before.answers.iter_mut().chain(&mut self.latest.answers) {
             answer.groups.retain(|it| is_included(*peer, it.group));
@@ -209,14 +249,20 @@ impl Observer {
     }
 }
 
-/// Inspects all peers concurrently. Peers that do not respond are omitted from the answers.
+fn has_groups(entry: &PeerEntry) -> bool {
+    !entry.groups().is_empty()
+}
+
+/// Inspects the selected peers concurrently. The answers omit the peers that do not respond.
 async fn inspect_peers(
     network: &Network,
     runtime: &QuicRuntime,
     before: Option<&InspectionRound>,
+    is_selected: fn(&PeerEntry) -> bool,
 ) -> InspectionRound {
     let (now, catalog) = (runtime.now(), network.discovery().catalog());
-    let requests = catalog.peers().map(|entry| async move {
+    let peers = catalog.peers().filter(|entry| is_selected(entry));
+    let requests = peers.map(|entry| async move {
         let peer = *entry.id();
         let was_unresponsive = before.is_some_and(|before| {
             before.catalog.get(&peer).is_some() && !before.answers.contains_key(&peer)

@@ -1,4 +1,4 @@
-//! `smalti get`, `watch` and `tap`, and the leases in `smalti inspect`.
+//! `smalti get`, `watch`, `put`, `remove`, `append` and `tap`, and the leases in `smalti inspect`.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::process::Stdio;
@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use smalti::collections::{self, Cell, CollectionConfig, Map, Once, PriorityQueue, Set};
 use smalti::groups::{GroupKey, WriteKey};
 use smalti::leases::{LeaseConfig, Leases};
+use smalti::logs::Log;
 use smalti::streams::{History, Raw};
 use smalti::{Network, SecretKey};
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -103,8 +104,230 @@ async fn get_prints_every_kind_of_collection() {
     node.shutdown().await;
 }
 
+/// Runs a command that must succeed and print one line of JSON.
+async fn printed(node: &Network, arguments: &str) -> Value {
+    serde_json::from_str(&output(node, arguments).await).unwrap()
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watch_prints_changes_and_fails_when_the_member_leaves() {
+async fn put_and_remove_change_maps_sets_and_cells() {
+    let node = node().build().await.unwrap();
+    let map = Map::<String, Price>::builder(&node, "prices").online_writer();
+    let map = map.await.unwrap();
+    let put = printed(&node, r#"put prices bread {"note":null,"cents":310}"#).await;
+    assert!(map.get("bread") == Some(price(310)) && put["version"].is_u64());
+    let removed = printed(&node, "remove prices bread").await;
+    assert!(removed["removed"] == true && removed["version"].as_u64() > put["version"].as_u64());
+    assert!(map.is_empty());
+    assert_eq!(
+        printed(&node, "remove prices bread").await["removed"],
+        false
+    );
+
+    let set = Set::<(i8, bool)>::builder(&node, "set").online_writer();
+    let set = set.await.unwrap();
+    output(&node, "put set [-1,true]").await;
+    assert!(set.contains(&(-1, true)));
+    assert_eq!(
+        printed(&node, "remove set [-1,true]").await["removed"],
+        true
+    );
+    assert!(set.is_empty());
+
+    let cell = Cell::<i64>::builder(&node, "cell").online_writer();
+    let cell = cell.await.unwrap();
+    output(&node, "put cell -7").await;
+    assert_eq!(cell.read(), Some(-7));
+    assert_eq!(printed(&node, "remove cell").await["removed"], true);
+    assert_eq!(cell.read(), None);
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_types_of_the_members_decide_what_an_argument_means() {
+    let node = node().build().await.unwrap();
+    let strings = Map::<String, String>::builder(&node, "strings").online_writer();
+    let strings = strings.await.unwrap();
+    for (arguments, key, value) in [("5 true", "5", "true"), (r#""a" "b""#, "a", "b")] {
+        output(&node, &format!("put strings {arguments}")).await;
+        assert_eq!(strings.get(key).as_deref(), Some(value));
+    }
+    let numbers = Map::<i32, f64>::builder(&node, "numbers").online_writer();
+    let numbers = numbers.await.unwrap();
+    output(&node, "put numbers -5 2").await;
+    assert_eq!(numbers.get(&-5), Some(2.0));
+    assert_eq!(printed(&node, "get numbers -5").await["key"], -5);
+    // The application's condition holds although the stored value is encoded as an integer.
+    let exchanged = numbers.compare_exchange(-5, Some(2.0), Some(2.5)).await;
+    assert!(exchanged.unwrap().is_ok());
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_invalid_write_changes_nothing_and_stops_no_member() {
+    let node = node().build().await.unwrap();
+    let map = Map::<u8, Price>::builder(&node, "prices").online_writer();
+    let map = map.await.unwrap();
+    let set = Set::<u8>::builder(&node, "set").online_writer();
+    let set = set.await.unwrap();
+    let cell = Cell::<u8>::builder(&node, "cell").online_writer();
+    let cell = cell.await.unwrap();
+    let vec = collections::Vec::<u8>::builder(&node, "vec").online_writer();
+    let vec = vec.await.unwrap();
+    let once = Once::<u8>::builder(&node, "once").online_writer();
+    let once = once.await.unwrap();
+    let _locks = Leases::<u8>::open(&node, "locks").await.unwrap();
+    let log = Log::<u8>::builder(&node, "log").open().await.unwrap();
+
+    for (arguments, expected) in [
+        (r#"put prices bread {"cents":1}"#, "another key type"),
+        (r#"put prices 256 {"cents":1}"#, "another key type"),
+        ("remove prices bread", "another key type"),
+        ("put set bread", "another key type"),
+        ("put prices 1 310", "another value type"),
+        (r#"put prices 1 {"cents":-1}"#, "another value type"),
+        (r#"put prices 1 {"cents":"#, "another value type"),
+        ("put cell 256", "another value type"),
+        ("put prices 1", "is a map; pass a key and a value"),
+        ("remove prices", "is a map; pass a key"),
+        ("put set 1 2", "is a set; pass one item"),
+        ("put cell 1 2", "is a cell; pass one value"),
+        ("remove cell 1", "is a cell; pass no key"),
+        ("put vec 0 1", "is not a map, a set or a cell"),
+        ("put once 1", "is not a map, a set or a cell"),
+        ("remove locks 1", "is not a map, a set or a cell"),
+        ("put log 1 2", "is a log"),
+        ("append prices 1", "is a collection"),
+        ("put missing 1 2", "there is no group 'missing'"),
+    ] {
+        fails(&node, arguments, expected).await;
+    }
+    assert!(map.is_empty() && set.is_empty() && vec.is_empty());
+    assert_eq!((cell.read(), once.read()), (None, None));
+    assert_eq!(log.offsets().await.unwrap(), 0..0);
+    for status in [map.status(), set.status(), cell.status(), vec.status()] {
+        assert!(status.is_online && status.stopped.is_none(), "{status:?}");
+    }
+    output(&node, r#"put prices 1 {"cents":1}"#).await;
+    assert!(map.get(&1) == Some(price(1)));
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn append_prints_the_offset() {
+    let node = node().build().await.unwrap();
+    let log = Log::<Price>::builder(&node, "sales").open().await.unwrap();
+    let first = printed(&node, r#"append sales {"cents":5}"#).await;
+    assert_eq!(first, json!({"offset": 0}));
+    assert!(log.read(0).await.unwrap() == price(5));
+    // The members never decode messages, so a message of another type does not affect them.
+    let second = printed(&node, "append sales refund --message-key alice").await;
+    assert_eq!(second, json!({"offset": 1}));
+    let read = printed(&node, "log read sales --from 1").await;
+    assert_eq!(read["value"], "refund");
+    assert_eq!(log.append(price(6)).await.unwrap(), 2);
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_require_the_secret_the_write_key_and_a_ticket() {
+    let node = node().build().await.unwrap();
+    let config = CollectionConfig::default()
+        .with_secret(GroupKey::from_bytes([7; 32]))
+        .with_write_secret(WriteKey::from_bytes([8; 32]));
+    let map = Map::<u8, u8>::builder(&node, "map").with_config(config.clone());
+    let map = map.online_writer().await.unwrap();
+    let log = Log::<u8>::builder(&node, "log").with_config(config);
+    let log = log.open().await.unwrap();
+    map.insert(1, 1).await.unwrap();
+    let secret = format!("--group-secret {}", "07".repeat(32));
+    let key = |byte: &str| format!("{secret} --write-key {}", byte.repeat(32));
+    let writes = ["put map 2 2", "remove map 1", "append log 3"];
+    for write in writes {
+        fails(&node, write, "--group-secret-file").await;
+        fails(&node, &format!("{write} {secret}"), "--write-key-file").await;
+        fails(&node, &format!("{write} {}", key("09")), "--write-key-file").await;
+    }
+    assert_eq!((map.get(&1), map.get(&2)), (Some(1), None));
+    assert_eq!(log.offsets().await.unwrap(), 0..0);
+    for write in writes {
+        output(&node, &format!("{write} {}", key("08"))).await;
+    }
+    assert_eq!((map.get(&1), map.get(&2)), (None, Some(2)));
+    assert_eq!(log.read(0).await.unwrap(), 3);
+
+    node.discovery()
+        .add_ticket(ticket(node.local().id()))
+        .unwrap();
+    let config = CollectionConfig::default().require_ticket(staff());
+    let gated = Cell::<u8>::builder(&node, "gated").with_config(config);
+    let gated = gated.online_writer().await.unwrap();
+    fails(&node, "put gated 1", "--ticket-file").await;
+    let token = ticket(SecretKey::from(OPERATOR).peer_id()).data;
+    for (arguments, expected) in [
+        ("put gated 1", None),
+        ("put gated 1 --no-ticket-check", Some(1)),
+    ] {
+        let mut put = command(&node, arguments);
+        put.env("SMALTI_OPERATOR_KEY", OPERATOR);
+        put.env("SMALTI_TICKET", str::from_utf8(&token).unwrap());
+        let output = put.output().await.unwrap();
+        assert_eq!(output.status.success(), expected.is_some(), "{output:?}");
+        assert_eq!(gated.read(), expected);
+    }
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn put_refuses_a_name_that_two_groups_have() {
+    let first = node().build().await.unwrap();
+    let second = node().with_bootstrap(first.local().addr());
+    let second = second.build().await.unwrap();
+    let config = CollectionConfig::default().with_secret(GroupKey::from_bytes([7; 32]));
+    let real = Cell::<u8>::builder(&first, "cell").with_config(config);
+    let (real, impostor) = tokio::join!(
+        real.online_writer(),
+        Cell::<u8>::builder(&second, "cell").online_writer()
+    );
+    let (real, impostor) = (real.unwrap(), impostor.unwrap());
+    fails(&second, "put cell 1", "several groups are called 'cell'").await;
+    let secret = "07".repeat(32);
+    output(&second, &format!("put cell 2 --group-secret {secret}")).await;
+    assert_eq!((real.read(), impostor.read()), (Some(2), None));
+    tokio::join!(first.shutdown(), second.shutdown());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watch_continues_when_its_gateway_leaves() {
+    let first = node().build().await.unwrap();
+    let old = Map::<u8, u8>::builder(&first, "stock").online_writer();
+    let old = old.await.unwrap();
+    let mut watch = command(&first, "watch stock");
+    let mut watch = watch.stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(watch.stdout.take().unwrap()).lines();
+    let mut next = async || -> Value {
+        serde_json::from_str(&lines.next_line().await.unwrap().unwrap()).unwrap()
+    };
+    bounded(async {
+        assert_eq!(next().await["event"], "snapshot");
+        assert_eq!(next().await["event"], "synced");
+        let second = node().with_bootstrap(first.local().addr());
+        let second = second.build().await.unwrap();
+        let map = Map::<u8, u8>::builder(&second, "stock").online_writer();
+        let map = map.await.unwrap();
+        map.insert(1, 10).await.unwrap();
+        assert_eq!(next().await["key"], 1);
+        old.leave().await.unwrap();
+        first.shutdown().await;
+        map.insert(2, 20).await.unwrap();
+        assert_eq!(next().await["key"], 2);
+        second.shutdown().await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watch_prints_changes_and_fails_when_the_last_member_leaves() {
     let node = node().build().await.unwrap();
     let map = Map::<u8, u8>::builder(&node, "stock")
         .online_writer()
@@ -228,6 +451,16 @@ async fn inspect_shows_how_many_failures_a_group_tolerates() {
             }
         })
         .await;
+    }
+}
+
+#[test]
+fn the_help_lists_only_credentials_under_their_heading() {
+    for arguments in [&["put", "-h"][..], &["log", "drop", "-h"]] {
+        let help = String::from_utf8(smalti(arguments).output().unwrap().stdout).unwrap();
+        let (_, credentials) = help.split_once("Credentials:\n").unwrap();
+        let is_option = |line: &str| line.trim_start().starts_with("--");
+        assert!(credentials.lines().all(is_option), "{help}");
     }
 }
 
