@@ -403,7 +403,7 @@ impl ConsumerWorker {
             };
             match &state {
                 State::BackingOff { refusal, .. } => {
-                    self.counters(peer).set_refusal(refusal.clone())
+                    self.counters(peer).set_refusal(refusal.clone());
                 }
                 // A refusal applies until the next attempt has a result.
                 State::Connecting => {}

@@ -96,7 +96,7 @@ fn run<F: Future<Output = AppResult> + 'static>(
             test(control.take().expect("the script has run"), cluster).await
         }
     });
-    simulation.run().unwrap();
+    simulation.run().expect("the test passes");
 }
 
 fn with(config: ConsensusConfig) -> CollectionConfig {

@@ -17,7 +17,7 @@ use smalti_core::streams::{
 use smalti_core::{Network, select};
 use smalti_sim::faults::FaultPlan;
 use smalti_sim::{AppResult, Simulation};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::log::warnings;
 
@@ -128,13 +128,13 @@ async fn flood(builder: ProducerBuilder<Post>) -> AppResult {
 }
 
 /// Receives the messages of [`flood`], and returns the longest pause between two of them.
-async fn receive_all(consumer: &mut Consumer<Post>) -> Duration {
+async fn receive_all(network: &Network, consumer: &mut Consumer<Post>) -> Duration {
     assert_eq!(next_number(consumer).await, 0);
     let mut longest = Duration::ZERO;
     for number in 1..400 {
-        let start = Instant::now();
+        let start = network.clock().now();
         assert_eq!(next_number(consumer).await, number);
-        longest = longest.max(start.elapsed());
+        longest = longest.max(network.clock().now().since(start));
     }
     longest
 }
@@ -162,10 +162,10 @@ fn a_stuck_consumer_delays_the_others_on_its_node_only_for_the_lag_timeout() {
             .host("gateway", move |network| async move {
                 let (mut stuck, mut fast) = (slow_consumer(&network)?, topic(&network, "fast")?);
                 let mut events = stuck.events();
-                let pause = receive_all(&mut fast).await;
+                let pause = receive_all(&network, &mut fast).await;
                 assert!(pause >= SECOND && pause < 2 * SECOND, "{pause:?}");
                 if has_history {
-                    receive_all(&mut stuck).await;
+                    receive_all(&network, &mut stuck).await;
                     return Ok(());
                 }
                 loop {
@@ -202,7 +202,7 @@ fn a_slow_consumer_that_shares_a_subscription_misses_nothing() {
                         sleep(pause).await;
                     }
                 };
-                futures_util::future::join(slowly, receive_all(&mut fast)).await;
+                futures_util::future::join(slowly, receive_all(&network, &mut fast)).await;
                 Ok(())
             })
             .run()
@@ -229,9 +229,13 @@ fn consumers_with_equal_criteria_share_the_bandwidth() {
             let consumers = (0..10).map(|_| topic(&network, "news"));
             let mut consumers: Vec<_> = consumers.collect::<Result<_, _>>()?;
             consumers[0].when().subscribed().await?;
-            let start = Instant::now();
-            futures_util::future::join_all(consumers.iter_mut().map(receive_all)).await;
-            assert!(start.elapsed() < 8 * SECOND, "{:?}", start.elapsed());
+            let start = network.clock().now();
+            futures_util::future::join_all(
+                consumers.iter_mut().map(|it| receive_all(&network, it)),
+            )
+            .await;
+            let elapsed = network.clock().now().since(start);
+            assert!(elapsed < 8 * SECOND, "{elapsed:?}");
             Ok(())
         })
         .run()

@@ -23,7 +23,7 @@ pub const HELLO_EXPORTER_LABEL: &[u8] = b"EXPORTER-smalti-hello";
 ///
 /// Two nodes are compatible if their ranges overlap. Raising `min` prevents rolling upgrades from
 /// older versions.
-pub const WIRE_VERSIONS: VersionRange = VersionRange { min: 16, max: 16 };
+pub const WIRE_VERSIONS: VersionRange = VersionRange { min: 17, max: 17 };
 
 /// An inclusive range of wire protocol versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -163,7 +163,7 @@ impl MachineWorkload {
                 }
                 _ => {
                     self.read(replica, group.query((), Consistency::Strong))
-                        .await
+                        .await;
                 }
             }
         }
@@ -188,7 +188,7 @@ impl MachineWorkload {
                 1.. if phase() < Phase::Check => self.execute(replica, 0, execute).await,
                 _ => {
                     self.read(replica, client.query((), Consistency::Strong))
-                        .await
+                        .await;
                 }
             }
         }

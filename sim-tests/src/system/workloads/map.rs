@@ -322,7 +322,7 @@ impl MapWorkload {
                 match changes.next().await.ok_or("the watch has ended")? {
                     Ok(changed) => self.record_change(host, changed),
                     Err(lagged) => {
-                        self.record_lag(host, lagged.view.version(), plain(&lagged.view))
+                        self.record_lag(host, lagged.view.version(), plain(&lagged.view));
                     }
                 }
             }

@@ -264,7 +264,10 @@ pub(in super::super) fn assert_wrong_keys_are_rejected(config: ConsensusConfig) 
         let members = open_prices(cluster).await;
         let node = cluster.node(OUTSIDER);
         let wrong = Map::<(u8, bool), u64>::builder(&node, MAP).client().await?;
-        let error = wrong.insert((1, true), 1).await.unwrap_err();
+        let error = wrong
+            .insert((1, true), 1)
+            .await
+            .expect_err("the key is invalid");
         assert!(error.is_rejected(), "{error}");
         assert!(matches!(
             wrong.get(&(1, true)).await,
