@@ -117,6 +117,8 @@ pub(super) struct ChangeFollower {
     cursor: ChangeCursor,
     /// The keys whose changes are yielded, or `None` for all changes.
     pub(super) keys: Option<KeyRange>,
+    /// The last version that has changed only other keys.
+    pub(super) skipped: Option<Version>,
 }
 
 /// The position of a change stream in the history.
@@ -196,6 +198,7 @@ impl ChangeFollower {
             status: status.waiter(),
             cursor: ChangeCursor::new(since),
             keys: None,
+            skipped: None,
         }
     }
 
@@ -241,6 +244,7 @@ impl ChangeFollower {
                 return Poll::Ready(Some(Ok(Changed { version, changes })));
             }
             skipped += all.count();
+            self.skipped = Some(version);
         }
         cx.waker().wake_by_ref();
         Poll::Pending

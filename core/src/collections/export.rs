@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 use futures_util::FutureExt;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{GroupId, UniqueId};
+use smalti_base::time::Duration;
 use smalti_base::wire;
 use smalti_collections::remote::{CollectionQuery, CollectionReply, ElementTypes};
 use smalti_collections::{AnyChange, Collection, KeyRange, Row};
@@ -23,6 +24,11 @@ const PART_BYTES: usize = 128 << 10;
 
 /// The size of the changes in bytes at which a result includes no further version.
 const CHANGES_BYTES: usize = 1 << 20;
+
+/// The interval at which a watch learns of the versions that have changed only other keys. It would
+/// otherwise lag after a failover, because those changes have displaced its version from the
+/// history.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The size that each row counts for, in addition to its elements.
 const ROW_OVERHEAD: usize = 64;
@@ -192,10 +198,18 @@ async fn send_changes(
 ) -> ServiceResult {
     let mut follower = ChangeFollower::new(shared, &read.queue.status, since);
     follower.keys = Some(keys.clone());
-    let mut next = match poll_fn(|cx| follower.poll(cx))
-        .await
-        .ok_or(ServiceError::Unavailable)?
-    {
+    let first = loop {
+        let (tasks, next) = (&read.queue.tasks, poll_fn(|cx| follower.poll(cx)));
+        match tasks
+            .timeout(PROGRESS_INTERVAL, "watch of a client", next)
+            .await
+        {
+            Some(first) => break first.ok_or(ServiceError::Unavailable)?,
+            None if follower.skipped.is_some() => return Ok(follower.skipped),
+            None => {}
+        }
+    };
+    let mut next = match first {
         Ok(changed) => changed,
         Err(view) => return send_rows(view, (keys, u64::MAX), read).await,
     };

@@ -1,6 +1,6 @@
 //! The task with which each writer of a set of leases expires sessions.
 //!
-//! It runs even if the application has no handle, because the holders may all be clients.
+//! The task runs even if the application has no handle, because the holders may all be clients.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

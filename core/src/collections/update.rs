@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use smalti_base::sync::IgnorePoison;
-use smalti_base::time::Instant;
 use smalti_base::value::EncodeError;
 use smalti_collections::reply::Stored;
 use smalti_collections::{AnyKey, AnyValue, ExpectedValue, Key, MapOperation, UpdateStreak, Value};
@@ -24,7 +24,8 @@ type Updated<V> = Result<Executed<Option<V>>, CommandError<()>>;
 
 struct QueuedUpdate<V> {
     apply: Box<dyn FnMut(Option<V>) -> Option<V> + Send>,
-    deadline: Instant,
+    /// Set by the task while the update may be applied, or by the caller when it times out.
+    is_taken: Arc<AtomicBool>,
     /// Receives the result, or the panic of `apply`.
     reply: oneshot::Sender<std::thread::Result<Updated<V>>>,
 }
@@ -38,7 +39,9 @@ struct UpdateQueues<K, V> {
 impl<K: Key, V: Value, A> Writer<Map<K, V>, A> {
     /// Replaces the value of `key` atomically with the result of `update`, and returns the new
     /// value. `None` stands for an absent key. A key that remains present keeps its
-    /// [TTL](Self::insert_with_ttl).
+    /// [TTL](Self::insert_with_ttl). A key that `update` creates has no TTL, so leave an absent key
+    /// absent if all keys should expire, and create it with
+    /// [`insert_if_absent_with_ttl`](Self::insert_if_absent_with_ttl).
     ///
     /// The concurrent updates of one key through this handle and its clones are applied in order,
     /// and share one compare-and-exchange. If another node has changed the value in the meantime,
@@ -48,8 +51,9 @@ impl<K: Key, V: Value, A> Writer<Map<K, V>, A> {
     /// # Errors
     /// The update may have been applied unless the error
     /// [is a rejection](CommandError::is_rejected). Updates that were combined have the same error.
-    /// - [`CommandError::TimedOut`] if other writes keep changing the value for the command
-    ///   timeout.
+    /// - [`CommandError::TimedOut`] or [`CommandError::Unknown`] after the command timeout, also if
+    ///   other writes keep changing the value.
+    /// - [`CommandError::TooLong`] if the old and the new value together exceed 8 MiB.
     /// - [`CommandError::Unencodable`] if the key or the new value cannot be stored, or if this
     ///   node cannot decode the current value.
     /// - The errors of [`Group::execute`](crate::Group::execute).
@@ -82,10 +86,10 @@ impl<K: Key, V: Value, A> Writer<Map<K, V>, A> {
             .downcast()
             .expect("a map has one pair of types");
         let (commands, (reply, result)) = (&self.access.access.commands, oneshot::channel());
-        let deadline = commands.tasks.runtime().now() + commands.command_timeout;
+        let is_taken = Arc::new(AtomicBool::new(false));
         let update = QueuedUpdate {
             apply: Box::new(update),
-            deadline,
+            is_taken: is_taken.clone(),
             reply,
         };
         let is_first = {
@@ -102,10 +106,15 @@ impl<K: Key, V: Value, A> Writer<Map<K, V>, A> {
             };
             commands.tasks.spawn("update a key", updater.run());
         }
-        match result.await {
-            Ok(result) => result.unwrap_or_else(|panic| resume_unwind(panic)),
-            // The node has shut down.
-            Err(_) => Err(CommandError::Unknown),
+        match commands
+            .tasks
+            .timeout(commands.command_timeout, "update", result)
+            .await
+        {
+            Some(Ok(result)) => result.unwrap_or_else(|panic| resume_unwind(panic)),
+            None if !is_taken.swap(true, Ordering::SeqCst) => Err(CommandError::TimedOut(())),
+            // The update is in flight, or the node has shut down.
+            None | Some(Err(_)) => Err(CommandError::Unknown),
         }
     }
 }
@@ -157,15 +166,15 @@ impl<K: Key, V: Value> KeyUpdater<K, V> {
                 })) => {
                     streak.won(config, runtime.now(), version.index);
                     known = values.last().cloned();
-                    for (update, output) in updates.drain(..).zip(values) {
+                    for (update, output) in updates.drain(..values.len()).zip(values) {
                         update.end(Ok(Executed { version, output }));
                     }
                 }
                 Ok(Err(actual)) => {
                     (streak, known) = (UpdateStreak::default(), Some(actual));
-                    let now = runtime.now();
-                    let late = updates.extract_if(.., |update| update.deadline <= now);
-                    late.for_each(|update| update.end(Err(CommandError::TimedOut(()))));
+                    updates
+                        .iter()
+                        .for_each(|it| it.is_taken.store(false, Ordering::SeqCst));
                 }
                 Err(error) => updates
                     .drain(..)
@@ -190,8 +199,8 @@ impl<K: Key, V: Value> KeyUpdater<K, V> {
         self.key.is_some()
     }
 
-    /// Applies `updates` to `current`, and stores the result. Returns the value after each update,
-    /// or the actual value if it was not `current`.
+    /// Applies the first `updates` to `current`, and stores the result. Returns the value after
+    /// each applied update, or the actual value if it was not `current`.
     async fn attempt(
         &self,
         key: &K,
@@ -201,6 +210,14 @@ impl<K: Key, V: Value> KeyUpdater<K, V> {
         let mut values: Vec<Option<V>> = Vec::new();
         for mut update in std::mem::take(updates) {
             let previous = values.last().unwrap_or(&current).clone();
+            // A removal also removes the TTL, so later updates need another command.
+            if previous.is_none() && current.is_some() {
+                updates.push(update);
+                continue;
+            }
+            if update.is_taken.swap(true, Ordering::SeqCst) {
+                continue;
+            }
             match catch_unwind(AssertUnwindSafe(|| (update.apply)(previous))) {
                 Ok(value) => {
                     values.push(value);

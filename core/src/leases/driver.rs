@@ -253,11 +253,13 @@ impl LeaseDriver {
             let moment = now(&*runtime);
             let granted = |session, claim| self.grants.granted.get(&(session, claim)).copied();
             self.client.observe(moment, granted);
+            self.deliver_events(closed.is_some());
+            // This point follows the grants, because a short lease sees no further turn.
             if !self.leases.is_empty() && BuggifyPoint::LostLease.fires() {
                 let wall = self.client.deadline().wall;
-                self.client.observe(Moment { wall, ..moment }, granted);
+                self.client.observe(Moment { wall, ..moment }, |_, _| None);
+                self.deliver_events(closed.is_some());
             }
-            self.deliver_events(closed.is_some());
             if self.client.is_finished() {
                 break;
             }

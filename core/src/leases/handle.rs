@@ -215,8 +215,9 @@ impl<K: Key, V: Value> Leases<K, V> {
     /// are not reentrant, so a second request of the same node also waits.
     ///
     /// # Errors
-    /// Fails if the request is not committed within the command timeout, if the key or the value
-    /// cannot be stored, or if the node shuts down.
+    /// Fails if the request is not committed, if the key or the value cannot be stored, or if the
+    /// node shuts down. A request follows the handle's previous command, so it fails after at most
+    /// two command timeouts.
     ///
     /// # Cancel safety
     /// If the future is dropped, the request leaves the queue.

@@ -110,7 +110,7 @@ impl<K> Lease<K> {
     /// Releases the key, and returns `false` if the lease had already been lost.
     ///
     /// This method waits until the group has applied the release. Without a quorum, it returns
-    /// after the command timeout and the release is retried in the background.
+    /// after at most two command timeouts, and the release is retried in the background.
     ///
     /// # Cancel safety
     /// The key is released even if the future is dropped.

@@ -21,7 +21,7 @@ use super::handle::{Log, decode};
 use super::member::LogAccess;
 use super::service::LogQuery;
 use super::workers::ConsumerGuard;
-use crate::groups::ReadMode;
+use crate::groups::{Generation, ReadMode};
 use crate::runtime::BoxFuture;
 
 /// The maximum number of messages that one command claims or acknowledges.
@@ -302,6 +302,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
             request: Mutex::default(),
             consumer: Arc::new(ConsumerGuard::new(log, name, queue)),
             fetched: Vec::new(),
+            generation: None,
         })
     }
 }
@@ -332,6 +333,8 @@ pub struct GroupConsumer<T> {
     request: Mutex<Option<(Vec<Granted>, MessageRequest)>>,
     /// The granted messages that have been read but not returned.
     fetched: Vec<(Granted, T, WallTime)>,
+    /// The generation to which the offsets in `fetched` belong.
+    generation: Option<Generation>,
 }
 
 type MessageRequest = BoxFuture<'static, Result<Vec<Result<StoredMessage, FetchError>>, LogError>>;
@@ -388,7 +391,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
 
     /// Waits for at least one message, and returns up to `limit` of them in ascending order. The
     /// limit is clamped to between 1 and 4,096. All returned messages are held in memory, so use a
-    /// small limit for large messages.
+    /// small limit for large messages. A client receives about 1 MiB at a time.
     ///
     /// # Errors
     /// Fails under the same conditions as [`recv`](Self::recv).
@@ -484,10 +487,13 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
         let consumer = self.consumer.clone();
         let ConsumerGuard { workers, id, .. } = &*consumer;
         loop {
-            let granted = workers.update(|state, now| {
+            let (granted, generation) = workers.update(|state, now| {
                 state.client.request(*id, limit);
-                state.client.granted(now, *id)
+                (state.client.granted(now, *id), state.generation)
             });
+            if std::mem::replace(&mut self.generation, generation) != generation {
+                self.fetched.clear();
+            }
             let granted = granted.map_err(to_error)?;
             let Some(first) = granted.first() else {
                 consumer.woken.notified().await;
@@ -537,12 +543,15 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
     /// Reads the longest readable prefix of `granted` into `fetched`. Fails if that prefix is
     /// empty. Cancel safe.
     async fn fetch(&mut self, granted: &[Granted]) -> Result<(), LogError> {
-        let known = self.fetched.iter().zip(granted);
-        self.fetched
-            .truncate(known.take_while(|(old, new)| old.0 == **new).count());
+        // Liveness: a message that took longer to read than its delivery lasted is claimed again.
+        // If it were also read again, the application would never receive it.
+        let known = self.fetched.iter_mut().zip(granted);
+        let known = known.take_while(|(old, new)| old.0.claimed.offset == new.claimed.offset);
+        let known = known.map(|(old, new)| old.0 = *new).count();
+        self.fetched.truncate(known);
         let (log, missing) = (&self.consumer.log, &granted[self.fetched.len()..]);
         let mut received = Vec::new().into_iter();
-        if log.local.is_none() && !missing.is_empty() {
+        if log.local.is_none() && known == 0 {
             let request = self.request.get_mut().ignore_poison();
             request.take_if(|(requested, _)| requested != missing);
             let query = LogQuery::Messages(missing.iter().map(|it| it.claimed.offset).collect());

@@ -1,6 +1,6 @@
 //! The task with which each writer of a log expires sessions and copies dead letters.
 //!
-//! It runs even if the application has no handle, because the workers may all be clients.
+//! The task runs even if the application has no handle, because the workers may all be clients.
 
 use smalti_base::time::Duration;
 use smalti_collections::log::{LogChore, LogControl, WorkerCommand, split_key};

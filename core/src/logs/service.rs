@@ -22,6 +22,10 @@ use crate::watch;
 /// its file again.
 const FETCHERS_MAX: usize = 4;
 
+/// The size in bytes after which a result contains no further message. On a slow path, a worker
+/// could otherwise not read a batch before its deliveries end.
+const MESSAGES_BYTES: usize = 1 << 20;
+
 /// The maximum number of dead letters in one part of a result.
 const DEAD_LETTERS_MAX: usize = 4_096;
 
@@ -46,7 +50,7 @@ pub(super) enum LogQuery {
     Status(String),
     /// `Vec<DeadLetter>`, with no part if the consumer group does not exist.
     DeadLetters(String),
-    /// `Result<StoredMessage, FetchError>` for each offset, up to the first error.
+    /// `Result<StoredMessage, FetchError>` for each offset, up to the first error or about 1 MiB.
     Messages(Vec<u64>),
     /// `Vec<Availability>`, once a queue has messages for the session.
     Available(Option<SessionId>, WatchedQueues),
@@ -139,13 +143,15 @@ impl LogService {
                 .position(|it| offsets.first().is_some_and(|at| it.continues_at(*at)));
             found.map(|index| idle.remove(index)).unwrap_or_default()
         };
+        let mut bytes = 0;
         for offset in offsets {
             let fetched = fetcher.fetch(read.groups, &self.log, *offset).await;
             if fetched == Err(FetchError::Stopped) {
                 return Err(ServiceError::Unavailable);
             }
             read.send(|| &fetched).await?;
-            if fetched.is_err() {
+            bytes += fetched.as_ref().map_or(0, |it| it.event.len());
+            if fetched.is_err() || bytes >= MESSAGES_BYTES {
                 break;
             }
         }

@@ -15,7 +15,7 @@ use smalti_core::streams::{
     SubscriptionRefusal, SubscriptionState, TryRecvError,
 };
 use smalti_core::{Network, select};
-use smalti_sim::faults::FaultPlan;
+use smalti_sim::faults::{FaultPlan, LinkFaults};
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::sleep;
 
@@ -144,6 +144,30 @@ fn slow_consumer(network: &Network) -> Result<Consumer<Post>, ConsumerError> {
     builder
         .with_criteria(Criteria::field("topic").is("slow"))
         .build()
+}
+
+#[test]
+fn large_messages_for_a_stuck_consumer_do_not_block_the_others() {
+    Simulation::new(1)
+        .service("api", |network| async move {
+            let mut producer = network.streams().producer().build()?;
+            producer.when().subscribed().minimum_of(2).await?;
+            for number in 0..10 {
+                producer.send(post("slow", number, 15 << 20)).await?;
+            }
+            producer.send(post("fast", 0, 1)).await?;
+            std::future::pending().await
+        })
+        .host("gateway", |network| async move {
+            let (_stuck, mut fast) = (topic(&network, "slow")?, topic(&network, "fast")?);
+            assert_eq!(next_number(&mut fast).await, 0);
+            Ok(())
+        })
+        .script(|control| async move {
+            control.path("gateway", "api", LinkFaults::constant(SECOND / 10));
+        })
+        .run()
+        .unwrap();
 }
 
 #[test]

@@ -46,6 +46,7 @@ pub enum Event {
 struct InFlight {
     sent: Moment,
     header: Header,
+    /// The requests that fail if the command fails.
     requests: Vec<ClaimId>,
 }
 
@@ -243,6 +244,8 @@ impl Client {
             if self.waiting.remove(&id).is_some() {
                 self.events.push_back(Event::Failed(id));
                 self.releases.insert(id);
+            } else if self.unsent.remove(&id).is_some() {
+                self.events.push_back(Event::Failed(id));
             }
         }
         // Liveness: retry the releases of the failed update. Otherwise their claims would stay in
@@ -309,10 +312,12 @@ impl Client {
             requests.push(sized.0.clone());
             self.waiting.insert(id, sized);
         }
+        // Liveness: without a quorum, the withheld requests would otherwise wait indefinitely.
+        let withheld = self.unsent.keys().copied().filter(|_| is_renewal_only);
         self.in_flight = Some(InFlight {
             sent: now,
             header: header.clone(),
-            requests: requests.iter().map(|it| it.id).collect(),
+            requests: requests.iter().map(|it| it.id).chain(withheld).collect(),
         });
         Update { header, requests }
     }

@@ -279,4 +279,8 @@ fn a_renewal_follows_a_failed_update_without_further_requests() {
     it.request(0, 2, 2, 1);
     it.advance(TTL / 2);
     assert!(matches!(it.command(0), Some(LeaseOperation::Update(it)) if it.requests.is_empty()));
+
+    // The withheld request fails together with the renewal.
+    it.clients[0].completed(it.now, None);
+    assert!(it.events(0).contains(&Event::Failed(2)));
 }

@@ -121,7 +121,8 @@ pub struct WorkerClient<E> {
     /// The source of consumer ids and of positions in the line.
     counter: u64,
     releases: Vec<Release>,
-    /// What a replica has [shown](super::LogState::available) since the last command.
+    /// The [availability](super::LogState::available) that a replica has reported since the last
+    /// command.
     available: BTreeMap<(Arc<str>, Queue), Option<u64>>,
     /// The update in flight, with the time at which it was sent.
     in_flight: Option<(Moment, Renewal, Vec<Release>, Vec<ClaimRequest>)>,

@@ -35,7 +35,7 @@ pub enum Input {
     /// it has [left](Self::Left). This input may precede [`Joined`](Self::Joined).
     ///
     /// A leaf offers no bond to another leaf, and ends a bond when both members have become leaves.
-    /// It accepts all offers, because its catalog may be out of date.
+    /// A leaf accepts all offers, because its catalog may be out of date.
     Leaf {
         /// The group.
         group: GroupId,

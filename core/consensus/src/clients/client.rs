@@ -7,7 +7,7 @@ use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
-use super::protocol::{ClientMessage, GatewayMessage, GatewayStatus};
+use super::protocol::{ClientMessage, GatewayMessage, GatewayStatus, MESSAGE_LEN_MAX, READ_WINDOW};
 use crate::replica::{Applied, SessionClient};
 use crate::{
     CallId, Commands, Config, Index, Outcome, Rejection, SEQUENCE_MAX, SessionOwner, Term, Version,
@@ -87,6 +87,10 @@ pub struct ClientMachine {
     /// The calls that were cancelled because a gateway cannot decode them, with the reason.
     invalid: BTreeMap<CallId, String>,
     reads: BTreeMap<u64, ClientRead>,
+    /// The beginning of the next part.
+    fragments: Vec<u8>,
+    /// The number of received bytes of results that the gateway does not know of yet.
+    unreported: usize,
     check_at: Instant,
     answers: VecDeque<(u64, Result<ReadAnswer, ReadFailure>)>,
     messages: Vec<ClientMessage>,
@@ -107,6 +111,8 @@ impl ClientMachine {
             status: None,
             invalid: BTreeMap::new(),
             reads: BTreeMap::new(),
+            fragments: Vec::new(),
+            unreported: 0,
             check_at: Instant::ZERO,
             answers: VecDeque::new(),
             messages: Vec::new(),
@@ -142,6 +148,7 @@ impl ClientMachine {
     pub fn detach(&mut self, now: Instant) {
         self.status = None;
         self.messages.clear();
+        (self.fragments, self.unreported) = (Vec::new(), 0);
         // Without a leader, the session marks all commands for resending.
         self.session.outgoing(now, None, Term::default());
     }
@@ -240,7 +247,22 @@ impl ClientMachine {
                     self.session.detect_loss(Index::ZERO);
                 }
             }
-            (GatewayMessage::Part(id, part), _) => {
+            (GatewayMessage::Fragment(bytes), _) => {
+                self.unreported += bytes.len();
+                if self.fragments.len() < MESSAGE_LEN_MAX {
+                    self.fragments.extend_from_slice(&bytes);
+                }
+                // The other reads wait for this part, so the gateway has not failed them.
+                self.reads
+                    .values_mut()
+                    .for_each(|read| read.progress_at = now);
+            }
+            (GatewayMessage::Part(id, mut part), _) => {
+                self.unreported += part.len();
+                if !self.fragments.is_empty() {
+                    self.fragments.extend_from_slice(&part);
+                    part = std::mem::take(&mut self.fragments).into();
+                }
                 if let Some(read) = self.reads.get_mut(&id) {
                     read.parts.push(part);
                     read.progress_at = now;
@@ -315,6 +337,11 @@ impl ClientMachine {
         let (leader, term) = leader.unzip();
         let outgoing = self.session.outgoing(now, leader, term.unwrap_or_default());
         let messages = &mut self.messages;
+        if self.unreported >= READ_WINDOW / 4 {
+            messages.push(ClientMessage::Received(std::mem::take(
+                &mut self.unreported,
+            )));
+        }
         messages.extend(outgoing.open.then_some(ClientMessage::Open(self.opening)));
         messages.extend(outgoing.batches.into_iter().map(ClientMessage::Submit));
         messages.extend(outgoing.probe.map(ClientMessage::Probe));

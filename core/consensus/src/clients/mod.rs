@@ -16,8 +16,9 @@ mod tests;
 pub use self::client::{ClientMachine, READS_MAX, ReadAnswer, ReadFailure, ReadMode};
 pub(crate) use self::gateway::{Forwarded, GatewayMachine};
 pub use self::protocol::{
-    CLIENTS_ALPN, ClientId, ClientMessage, ClientRequest, GatewayAccepted, GatewayMessage,
-    GatewayRefusal, GatewayStatus, IDLE_INTERVAL, MESSAGE_LEN_MAX, Service,
+    CLIENTS_ALPN, ClientId, ClientMessage, ClientRequest, FRAGMENT_LEN, GatewayAccepted,
+    GatewayMessage, GatewayRefusal, GatewayStatus, IDLE_INTERVAL, MESSAGE_LEN_MAX, READ_WINDOW,
+    Service,
 };
 pub use self::selection::MemberSelection;
 pub use crate::replica::Applied;

@@ -25,6 +25,15 @@ pub const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 /// as two commands, because its priority and its value can be written separately.
 pub const MESSAGE_LEN_MAX: usize = 2 * COMMAND_LEN_MAX + (512 << 10);
 
+/// The maximum number of bytes of a result in one message.
+pub const FRAGMENT_LEN: usize = 32 << 10;
+
+/// The number of bytes of results that a gateway sends before it waits for a
+/// [`ClientMessage::Received`]. The outcomes of commands, such as the renewal of a lease, wait
+/// behind these bytes. The much larger window of the transport would delay them for seconds on a
+/// slow path.
+pub const READ_WINDOW: usize = 256 << 10;
+
 /// Identifies the stream of a client on its gateway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClientId(pub u64);
@@ -124,6 +133,8 @@ pub enum ClientMessage {
     },
     /// Cancels a read.
     Cancel(u64),
+    /// Reports that this many further bytes of results have arrived.
+    Received(usize),
 }
 
 /// The state of a group as its gateway sees it.
@@ -154,7 +165,9 @@ pub enum GatewayMessage {
     Invalid(SessionId, Sequence, String),
     /// The gateway has reported every command that has reached its log before this probe.
     Probed(u64),
-    /// The next part of the result of a read.
+    /// The next bytes of a part that is longer than [`FRAGMENT_LEN`]. Parts are not interleaved.
+    Fragment(Bytes),
+    /// The next part of the result of a read, or the end of that part if fragments precede it.
     Part(u64, Bytes),
     /// Ends a read, with the version that it has seen or the reason why the query is invalid.
     Answered(u64, Result<Option<Version>, String>),

@@ -173,8 +173,8 @@ pub struct Config {
     /// The number of entries that are retained below a snapshot, so that a slightly lagging member
     /// can catch up from the log. Default: 16,384.
     pub log_window: u64,
-    /// The maximum number of client sessions. Opening another one evicts the least recently used
-    /// session. Default: 4,096.
+    /// The maximum number of sessions of members, and separately of clients. Opening another one
+    /// evicts the least recently used session of the same kind. Default: 4,096.
     pub sessions_max: u32,
     /// The maximum size in bytes of the command outputs that are retained per session. The oldest
     /// outputs are evicted first. A lower limit applies while all sessions together retain more

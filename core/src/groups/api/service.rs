@@ -137,7 +137,12 @@ impl<M: StateMachine> ClientService for MachineService<M> {
             let unsupported =
                 || "the member has not called `GroupBuilder::serve_queries`".to_owned();
             let (answer, query) = (self.0.ok_or_else(unsupported)?, query.to_vec());
-            let query = query::erase(move |it: &Adapter<M>| answer(&it.machine, &query));
+            // A panic would stop this member, and the client would repeat its query at each other
+            // one. A query cannot change the state, so the member can continue.
+            let query = query::erase(move |it: &Adapter<M>| {
+                let answered = catch_unwind(AssertUnwindSafe(|| answer(&it.machine, &query)));
+                answered.unwrap_or_else(|_| Err("the query has panicked on the gateway".to_owned()))
+            });
             let queried = read.queue.query(Consistency::Weak, query).await;
             let queried = queried.map_err(|_| ServiceError::Unavailable)?;
             let result = queried.result?;

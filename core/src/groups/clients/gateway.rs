@@ -8,8 +8,8 @@ use smalti_base::id::{GroupId, PeerId};
 use smalti_base::mutant;
 use smalti_base::time::Duration;
 use smalti_consensus::clients::{
-    Applied, ClientId, ClientMessage, GatewayMessage, GatewayRefusal, IDLE_INTERVAL,
-    MESSAGE_LEN_MAX, READS_MAX,
+    Applied, ClientId, ClientMessage, FRAGMENT_LEN, GatewayMessage, GatewayRefusal, IDLE_INTERVAL,
+    MESSAGE_LEN_MAX, READ_WINDOW, READS_MAX,
 };
 use smalti_consensus::{Batch, Index, Sequence};
 use tokio::sync::{Semaphore, mpsc};
@@ -24,9 +24,6 @@ use crate::groups::worker::inbox::{ClientEvent, Event};
 use crate::groups::{ClientService, CommandQueue, Groups, QueryError, ReadContext, ServiceError};
 use crate::task::optional;
 use crate::task::timer::Timer;
-
-/// The number of unsent bytes at which the reads of a client pause.
-const UNSENT_MAX: usize = 256 << 10;
 
 /// The number of consecutive idle intervals for which a client may accept no data. It limits how
 /// long a read retains an old version of the state.
@@ -75,6 +72,12 @@ pub(super) struct GatewayStream {
     /// The running reads, each with its cost in bytes.
     reads: BTreeMap<u64, (DropGuard, usize)>,
     read_bytes: usize,
+    /// The id of a read, and the unsent rest of its current part.
+    part: Option<(u64, Bytes)>,
+    /// The number of sent bytes of results that the client has not reported yet.
+    in_flight: usize,
+    /// The number of consecutive idle intervals in which the client has accepted no data.
+    stalls: u32,
 }
 
 impl GatewayStream {
@@ -104,6 +107,9 @@ impl GatewayStream {
             budget: Arc::new(Semaphore::new(QUEUED_KIB_MAX)),
             reads: BTreeMap::new(),
             read_bytes: 0,
+            part: None,
+            in_flight: 0,
+            stalls: 0,
         }
     }
 
@@ -122,26 +128,31 @@ impl GatewayStream {
         let (mut timer, mut check_at) =
             (Timer::new(runtime.clone()), runtime.now() + IDLE_INTERVAL);
         // The applied index, the commit index and the unsent bytes at the last check.
-        let (mut progress, mut unsent_before, mut stalls) = ((Index::ZERO, Index::ZERO), 0, 0);
+        let (mut progress, mut unsent_before) = ((Index::ZERO, Index::ZERO), 0);
         let mut messages = Vec::new();
         loop {
+            while let Some(fragment) = self.next_fragment() {
+                queue(sender, &fragment)?;
+            }
             let unsent = sender.unsent();
+            let has_room = self.in_flight < READ_WINDOW && unsent < READ_WINDOW;
             charge(unsent + receiver.buffered() + self.read_bytes);
             crate::select! {
                 flushed = optional((unsent > 0).then(|| sender.flush())) => {
                     flushed?;
-                    stalls = 0;
+                    unsent_before = 0;
                 },
                 _ = timer.until(Some((check_at, "health of a gateway"))) => {
                     let status = self.member.status.get();
                     // A member that cannot apply still answers the failure detector.
                     let (applied, committed) = std::mem::replace(&mut progress, (status.applied, status.committed));
                     let is_stuck = status.applied == applied && applied < committed;
-                    let is_unread = sender.unsent() >= std::mem::replace(&mut unsent_before, sender.unsent()).max(1);
-                    stalls = if is_unread { stalls + 1 } else { 0 };
+                    let before = std::mem::replace(&mut unsent_before, sender.unsent());
+                    let is_unread = before > 0 && sender.unsent() >= before;
+                    self.stalls = if is_unread || self.in_flight >= READ_WINDOW { self.stalls + 1 } else { 0 };
                     messages.push(match check_health(&self.groups, self.group, self.allows_stale) {
                         Err(refusal) => GatewayMessage::Refused(refusal),
-                        Ok(()) if is_stuck || stalls > STALLED_INTERVALS_MAX => {
+                        Ok(()) if is_stuck || self.stalls > STALLED_INTERVALS_MAX => {
                             GatewayMessage::Refused(GatewayRefusal::Unavailable)
                         }
                         Ok(()) => GatewayMessage::Idle,
@@ -151,7 +162,10 @@ impl GatewayStream {
                 count = self.reports.recv_many(&mut messages, 1_024) => if count == 0 {
                     return Ok(GatewayRefusal::Unavailable);
                 },
-                part = optional((unsent < UNSENT_MAX).then(|| parts.recv())) => messages.extend(part),
+                part = optional(has_room.then(|| parts.recv())) => match part {
+                    Some(GatewayMessage::Part(id, part)) => self.part = Some((id, part)),
+                    end => messages.extend(end),
+                },
                 message = receive(receiver) => {
                     messages.extend(self.handle(message?, &results).await.map_err(|it| receiver.violation(it))?);
                 },
@@ -181,6 +195,18 @@ impl GatewayStream {
         }
     }
 
+    /// Returns the next bytes of the current part, if the window has room.
+    fn next_fragment(&mut self) -> Option<GatewayMessage> {
+        let (id, mut rest) = self.part.take_if(|_| self.in_flight < READ_WINDOW)?;
+        let bytes = rest.split_to(rest.len().min(FRAGMENT_LEN));
+        self.in_flight += bytes.len();
+        if rest.is_empty() {
+            return Some(GatewayMessage::Part(id, bytes));
+        }
+        self.part = Some((id, rest));
+        Some(GatewayMessage::Fragment(bytes))
+    }
+
     /// Handles a message of the client, and returns the immediate reply if there is one.
     async fn handle(
         &mut self,
@@ -206,6 +232,10 @@ impl GatewayStream {
             }
             ClientMessage::Cancel(id) => {
                 self.end_read(*id);
+                return Ok(None);
+            }
+            ClientMessage::Received(bytes) => {
+                (self.in_flight, self.stalls) = (self.in_flight.saturating_sub(*bytes), 0);
                 return Ok(None);
             }
             ClientMessage::Submit(batch) => {

@@ -76,8 +76,8 @@ impl ClientState {
         match (self.gateway, failures.is_empty()) {
             (_, false) => failures.join("; "),
             (Some((peer, _)), true) => format!("peer {} has not answered", peer.short()),
-            (None, true) => "no member was found; check the network, the name and the secret, and \
-                             that a node has opened the group"
+            (None, true) => "no member was found; check the network, the name, the kind and the \
+                             secret, and that a node has opened the group"
                 .to_owned(),
         }
     }

@@ -1,4 +1,5 @@
-//! Servers and a client take turns holding one lock. Each server also holds a key that shows its presence.
+//! Servers and a client take turns holding one lock. Each server also holds a key that shows its
+//! presence.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -112,7 +113,7 @@ impl LeaseWorkload {
         }
     }
 
-    /// Waits until every server and client has had `count` further turns, and returns the turns of each.
+    /// Waits until every server and client has had `count` further turns, and returns their turns.
     async fn count_turns(
         &self,
         control: &Control,

@@ -25,8 +25,9 @@ const FULL_LEN: usize = 256 << 10;
 /// The number of buffered bytes at which a channel is paused. It resumes at half of this number.
 const PAUSE_LEN: usize = 1 << 20;
 /// The number of buffered bytes of one channel at which the node stops reading for all channels.
-/// It exceeds the largest flow-control window, which is still in flight when a channel is paused.
-const BUFFER_LEN_MAX: usize = 64 << 20;
+/// Only a faulty producer reaches the limit. A correct one can send two frames of 16 MiB before the
+/// channel is paused, and then a flow-control window of 32 MiB and the batch that it is writing.
+const BUFFER_LEN_MAX: usize = 128 << 20;
 /// The memory overhead in bytes of a buffered frame.
 const FRAME_COST: usize = 96;
 /// The maximum number of ended channels that a producer tracks per subscription.

@@ -6,6 +6,7 @@ use futures_util::future::{join, join_all};
 use smalti_core::ErrorKind;
 use smalti_core::collections::{self, Cell, Map, MapChange, PriorityQueue, Set, Watched};
 use smalti_core::groups::{ConsensusConfig, QueryError};
+use smalti_sim::faults::LinkFaults;
 use smalti_sim::{sleep, timeout};
 
 use super::super::cluster::{MEMBERS, OUTSIDER, run, run_with};
@@ -282,4 +283,58 @@ pub(in super::super) fn assert_wrong_keys_are_rejected(config: ConsensusConfig) 
 #[test]
 fn a_client_with_another_key_type_cannot_stop_the_members() {
     assert_wrong_keys_are_rejected(ConsensusConfig::default());
+}
+
+#[test]
+fn a_quiet_watch_does_not_lag_after_a_failover() {
+    run(3, async |cluster| {
+        let members = open_prices(cluster).await;
+        let client = prices_client(cluster).await;
+        let mut watch = client.watch_range(.."b".to_owned(), client.contents().await?.version);
+        let gateway = cluster.index_of(client.peer());
+        let write = async {
+            let other = &members[(gateway + 1) % 3];
+            // Together, these batches are longer than the change history.
+            for _ in 0..20 {
+                other
+                    .extend((0..1_000).map(|value| ("tea".into(), value)))
+                    .await?;
+                sleep(SECOND).await;
+            }
+            cluster.control().crash(MEMBERS[gateway]);
+            other.insert("apple".into(), 1).await
+        };
+        let (next, written) = join(watch.next(), write).await;
+        written?;
+        assert!(matches!(next?, Watched::Changed(it) if it.changes == [inserted("apple", 1)]));
+        Ok(())
+    });
+}
+
+#[test]
+fn a_large_read_on_a_slow_path_neither_times_out_nor_delays_writes() {
+    run(1, async |cluster| {
+        let (member, node) = (cluster.node("a"), cluster.node(OUTSIDER));
+        let map = Map::<u8, String>::builder(&member, MAP)
+            .online_writer()
+            .await?;
+        map.insert(0, "x".repeat(5 << 20)).await?;
+        let client = Map::<u8, String>::builder(&node, MAP).client().await?;
+        let slow = LinkFaults::constant(SECOND / 100).with_bandwidth(125_000);
+        cluster.control().path("a", OUTSIDER, slow);
+        let others = async {
+            sleep(5 * SECOND).await;
+            assert!(matches!(
+                timeout(4 * SECOND, client.insert(1, "y".into())).await,
+                Some(Ok(_))
+            ));
+            client.get(&1).await
+        };
+        let (large, small) = join(client.get(&0), others).await;
+        assert_eq!(
+            (large?.map(|it| it.len()), small?.as_deref()),
+            (Some(5 << 20), Some("y"))
+        );
+        Ok(())
+    });
 }

@@ -1,10 +1,11 @@
 //! The clients of logs, leases and state machines.
 
 use futures_util::future::join;
-use smalti_core::groups::{QueryError, Storage};
+use smalti_core::groups::{ApplyContext, QueryError, Serialized, StateMachine, Storage};
 use smalti_core::leases::{LeaseConfig, Leases};
-use smalti_core::logs::Log;
-use smalti_core::{Consistency, Network};
+use smalti_core::logs::{Log, Retention};
+use smalti_core::{Consistency, Network, UniqueId};
+use smalti_sim::faults::LinkFaults;
 use smalti_sim::{sleep, timeout};
 
 use super::super::cluster::{LOG, LogCluster, MEMBERS, OUTSIDER, run};
@@ -135,4 +136,81 @@ fn a_client_queries_a_state_machine_only_if_the_members_serve_queries() {
             Ok(())
         });
     }
+}
+
+#[test]
+fn a_worker_on_a_slow_path_receives_large_messages_at_the_first_attempt() {
+    // The first batch, and the single message, take longer to transfer than a delivery lasts.
+    for (count, len) in [(40, 100_000), (1, 3_500_000)] {
+        run(3, async move |cluster| {
+            let [member, ..] = &cluster.open_texts(MEMBERS, Retention::default()).await;
+            let log = Log::<String>::builder(&cluster.node(OUTSIDER), LOG)
+                .client()
+                .await?;
+            let mut worker = log.consumer_group("workers").join().await?;
+            member
+                .append_many((0..count).map(|_| "x".repeat(len)))
+                .await;
+            let slow = LinkFaults::constant(SECOND / 100).with_bandwidth(125_000);
+            cluster.control().path(MEMBERS, OUTSIDER, slow);
+            let mut next = 0;
+            while next < count {
+                let deliveries = soon(worker.recv_many(100)).await?;
+                for delivery in &deliveries {
+                    assert_eq!((delivery.offset, delivery.attempt), (next, 1));
+                    next += 1;
+                }
+                worker.ack_all(&deliveries).await?;
+            }
+            Ok(())
+        });
+    }
+}
+
+/// A state machine whose query panics if its argument is zero.
+struct Divider;
+
+impl StateMachine for Divider {
+    type Command = ();
+    type Output = ();
+    type Query = u8;
+    type QueryResult = u8;
+    type Snapshot = Serialized<()>;
+
+    fn signature(&self) -> UniqueId {
+        UniqueId::from("divider")
+    }
+
+    fn apply(&mut self, (): (), _: ApplyContext) {}
+
+    fn query(&self, divisor: u8) -> u8 {
+        12 / divisor
+    }
+
+    fn snapshot(&self) -> Serialized<()> {
+        Serialized(())
+    }
+
+    fn restore(&mut self, _: Serialized<()>) {}
+}
+
+#[test]
+fn a_query_that_panics_stops_no_member() {
+    run(1, async |cluster| {
+        let builder = |host| {
+            cluster
+                .node(host)
+                .groups()
+                .with_key(KEY)
+                .with_state_machine(Divider)
+        };
+        let _member = builder("a").serve_queries().join().await?;
+        let client = builder(OUTSIDER).client().await?;
+        assert!(matches!(
+            client.query(0, Consistency::Weak).await,
+            Err(QueryError::Invalid(_))
+        ));
+        assert_eq!(client.query(4, Consistency::Strong).await?.result, 3);
+        Ok(())
+    });
 }

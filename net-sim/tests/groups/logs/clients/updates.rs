@@ -92,3 +92,37 @@ pub(in super::super) fn assert_distant_node_gets_turns(config: ConsensusConfig) 
 fn a_busy_leader_does_not_starve_a_distant_client() {
     assert_distant_node_gets_turns(ConsensusConfig::default());
 }
+
+#[test]
+fn a_key_that_a_combined_update_creates_again_has_no_ttl() {
+    run(3, async |cluster| {
+        let [map, ..] = &open_prices(cluster).await;
+        map.insert_with_ttl("hits".into(), 7, SECOND).await?;
+        let (removed, created) = join(
+            map.update("hits".into(), |_| None),
+            map.update("hits".into(), increment),
+        )
+        .await;
+        assert_eq!((removed?.output, created?.output), (None, Some(1)));
+        sleep(5 * SECOND).await;
+        assert_eq!(map.get("hits"), Some(1));
+        Ok(())
+    });
+}
+
+#[test]
+fn a_queued_update_fails_after_one_command_timeout() {
+    run(3, async |cluster| {
+        let [map, ..] = &open_prices(cluster).await;
+        cluster.control().partition("a", ["b", "c"]);
+        let began = cluster.now();
+        let update = async |delay| {
+            sleep(delay).await;
+            map.update("hits".into(), increment).await
+        };
+        let (first, second) = join(update(SECOND / 10), update(SECOND)).await;
+        assert!(first.is_err() && second.is_err());
+        assert!(cluster.now() - began < 32 * SECOND);
+        Ok(())
+    });
+}
