@@ -138,7 +138,8 @@ impl CollectionService {
                 return send_changes(shared, (self.types.keys(&keys)?, since), read).await;
             }
             CollectionQuery::Grants(session, claims) => loop {
-                let seen = read.queue.status.borrow().applied;
+                // The applied index of the status does not advance while a value is undecodable.
+                let updated = Condition::counted(shared.snapshot.published(), &read.queue.status);
                 let contents = shared.snapshot.view().into_current();
                 let granted =
                     |claim: &u64| Some((*claim, contents.leases()?.granted(session, *claim)?));
@@ -147,8 +148,7 @@ impl CollectionService {
                     break (CollectionReply::Grants(grants), None);
                 }
                 drop(contents);
-                let applied = Condition::when(&read.queue.status, move |it| it.applied != seen);
-                applied.await.map_err(|_| ServiceError::Unavailable)?;
+                updated.await.map_err(|_| ServiceError::Unavailable)?;
             },
         };
         read.send(|| reply).await?;

@@ -11,7 +11,7 @@ use smalti_collections::sessions::SessionExpiry;
 use smalti_collections::{Command, Operations};
 
 use super::member::MemberShared;
-use crate::groups::{CommandSender, Condition, Group, GroupStatus};
+use crate::groups::{CommandSender, Condition, Group};
 use crate::observer;
 use crate::runtime::BoxFuture;
 use crate::task::optional;
@@ -33,9 +33,9 @@ async fn run(commands: CommandSender, id: StoreId, shared: Arc<MemberShared>) {
     let runtime = commands.tasks.runtime();
     let (mut timer, mut expiry) = (Timer::new(runtime.clone()), SessionExpiry::default());
     let mut command: Option<BoxFuture<'_, ()>> = None;
-    let progress = |status: &GroupStatus| (status.generation, status.applied, status.is_leader());
+    let mut updated = Condition::counted(shared.snapshot.published(), &commands.status);
     loop {
-        let seen @ (.., is_leader) = progress(&commands.status.borrow());
+        let is_leader = commands.status.borrow().is_leader();
         // Sessions have no values, so they expire even while a value is undecodable.
         let contents = shared.snapshot.view().into_current();
         // Safety: read the clock after taking the view. The expiry of a lease is timed from this
@@ -59,9 +59,10 @@ async fn run(commands: CommandSender, id: StoreId, shared: Arc<MemberShared>) {
                     .await;
             }));
         }
-        let changed = Condition::when(&commands.status, move |it| progress(it) != seen);
+        let changed = Condition::when(&commands.status, move |it| it.is_leader() != is_leader);
         crate::select! {
             () = optional(command.as_mut()) => command = None,
+            updated = &mut updated => if updated.is_err() { return },
             changed = changed => if changed.is_err() { return },
             _ = timer.until(expiry.poll_timeout(now).map(|at| (at, "expiry of leases"))) => {},
         }

@@ -320,6 +320,7 @@ fn a_large_read_on_a_slow_path_neither_times_out_nor_delays_writes() {
             .await?;
         map.insert(0, "x".repeat(5 << 20)).await?;
         let client = Map::<u8, String>::builder(&node, MAP).client().await?;
+        client.insert(1, "x".into()).await?;
         let slow = LinkFaults::constant(SECOND / 100).with_bandwidth(125_000);
         cluster.control().path("a", OUTSIDER, slow);
         let others = async {

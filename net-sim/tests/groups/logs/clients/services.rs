@@ -184,7 +184,10 @@ impl StateMachine for Divider {
     fn apply(&mut self, (): (), _: ApplyContext) {}
 
     fn query(&self, divisor: u8) -> u8 {
-        12 / divisor
+        // A simulation fails if the panic hook runs.
+        12_u8
+            .checked_div(divisor)
+            .unwrap_or_else(|| std::panic::resume_unwind(Box::new(())))
     }
 
     fn snapshot(&self) -> Serialized<()> {
