@@ -149,6 +149,15 @@ impl<C: Collection> Writer<C, Gateway> {
     ///
     /// # Errors
     /// Fails under the same conditions as [`len`](Self::len).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::*;
+    /// # async fn example(prices: CollectionClient<Map<String, u64>>)
+    /// #     -> Result<(), smalti::Error> {
+    /// assert!(prices.is_empty().await?);
+    /// # Ok(()) }
+    /// ```
     pub async fn is_empty(&self) -> Result<bool, QueryError> {
         Ok(self.len().await? == 0)
     }

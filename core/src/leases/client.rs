@@ -48,7 +48,13 @@ impl<K: Key, V: Value> Leases<K, V> {
     /// This method is cancel safe.
     ///
     /// # Examples
-    /// See [`LeaseClient`].
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), smalti::Error> {
+    /// use smalti::leases::{LeaseConfig, Leases};
+    ///
+    /// let locks = Leases::<String>::client(&network, "locks", LeaseConfig::default()).await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn client(
         network: &Network,
         id: impl Into<StoreId>,

@@ -187,7 +187,11 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> LogBuilder<'_, T> {
     /// This method is cancel safe.
     ///
     /// # Examples
-    /// See [`LogClient`].
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), smalti::Error> {
+    /// let log = smalti::logs::Log::<String>::builder(&network, "orders").client().await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn client(self) -> Result<LogClient<T>, LogError> {
         let gateway = self
             .config
@@ -272,6 +276,13 @@ impl<T> Log<T, Gateway> {
     ///
     /// # Errors
     /// [`LogError::Query`] if no quorum responds in time.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(log: smalti::logs::LogClient<String>) -> Result<(), smalti::Error> {
+    /// println!("{:?}", log.stats().await?.offsets);
+    /// # Ok(()) }
+    /// ```
     pub async fn stats(&self) -> Result<LogStats, LogError> {
         self.member.query(ReadMode::Strong, &LogQuery::Stats).await
     }
@@ -281,6 +292,13 @@ impl<T> Log<T, Gateway> {
     ///
     /// # Errors
     /// Fails under the same conditions as [`read`](Self::read), except that it decodes nothing.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(log: smalti::logs::LogClient<String>) -> Result<(), smalti::Error> {
+    /// println!("{} bytes", log.read_encoded(0).await?.len());
+    /// # Ok(()) }
+    /// ```
     pub async fn read_encoded(&self, offset: u64) -> Result<Bytes, LogError> {
         let event = self.member.message(offset).await?.event;
         Ok(event.slice_ref(split_key(&event).1))
