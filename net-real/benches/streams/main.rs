@@ -1,7 +1,7 @@
 //! Benchmarks streams against raw quinn, which sends the same bytes in 64 KiB writes with the same
 //! transport settings.
 //!
-//! - `throughput`: one and four consumers. Includes NATS if `nats-server` is on the `PATH`.
+//! - `throughput`: one and four consumers.
 //! - `latency`: one-way latency.
 //! - `topics`: CPU time per message with one topic and with 10,000.
 //!
@@ -9,7 +9,6 @@
 
 #[path = "../common/cpu.rs"]
 mod cpu;
-mod nats;
 mod topics;
 
 use std::future::Future;
@@ -47,26 +46,21 @@ fn main() {
     }
 }
 
-/// Prints a Markdown table of throughput. Each round measures all systems in turn, so that a
+/// Prints a Markdown table of throughput. Each round measures all columns in turn, so that a
 /// temporary slowdown of the machine affects all of them.
 fn throughput() {
-    let nats = nats::Server::start()
-        .inspect_err(|error| {
-            println!("skipping NATS: failed to start `nats-server`: {error}");
-        })
-        .ok();
     println!("Thousands of messages delivered per second: median and range of {ROUNDS} rounds.\n");
     println!(
-        "| bytes | consumers | Smalti, unbatched | Smalti, batched | raw quinn | NATS | batched, \
-         % of quinn | batched, CPU ns per message |"
+        "| bytes | consumers | Smalti, unbatched | Smalti, batched | raw quinn | batched, % of \
+         quinn | batched, CPU ns per message |"
     );
-    println!("|{}", " --- |".repeat(8));
+    println!("|{}", " --- |".repeat(7));
     for (len, delivered) in [(64, 4_000_000), (1_024, 500_000), (65_536, 10_000)] {
         for consumers in [1, 4] {
             let messages = delivered / consumers;
             let rate = |time: Duration| delivered as f64 / time.as_secs_f64() / 1e3;
-            let mut columns: [Vec<f64>; 6] = Default::default();
-            let [of_one, of_many, of_quinn, of_nats, shares, costs] = &mut columns;
+            let mut columns: [Vec<f64>; 5] = Default::default();
+            let [of_one, of_many, of_quinn, shares, costs] = &mut columns;
             for _ in 0..ROUNDS {
                 of_one.push(rate(run(streams(len, messages, consumers, Batching::One))));
                 let before = cpu::cpu_time();
@@ -75,10 +69,6 @@ fn throughput() {
                 let raw = rate(run(quinn(len, messages, consumers)));
                 of_many.push(many);
                 of_quinn.push(raw);
-                of_nats.extend(
-                    nats.as_ref()
-                        .map(|nats| rate(nats.measure(len, messages, consumers))),
-                );
                 shares.push(100.0 * many / raw);
                 costs.push(cost.as_nanos() as f64 / delivered as f64);
             }

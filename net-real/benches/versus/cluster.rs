@@ -1,17 +1,18 @@
-//! The systems under test, and a running cluster of one of them.
+//! The running processes of one system.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
-use std::{fmt, fs, io};
+use std::{fs, io};
 
-use crate::log::{Appends, Work};
-use crate::member::{self, Status};
-use crate::options::Options;
+use crate::consumer::Received;
+use crate::node::member::{self, Status};
 use crate::process::{Process, wait_for};
-use crate::protocol::{Command, Role};
-use crate::workload::{GRACE, Outcome, State, Workload};
+use crate::protocol::{Command, Role, Target};
+use crate::system::{Service, System};
+use crate::values::State;
+use crate::workload::{GRACE, Outcome, Workload};
 use crate::{Result, etcd, nats};
 
 pub(crate) const MEMBERS: usize = 3;
@@ -19,86 +20,8 @@ const ANY_PORT: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 0);
 /// The time limit for starting a process and for electing a leader.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// A cluster is idle if its members write less than `IDLE_BYTES` during `IDLE_TIME`.
-const IDLE_TIME: Duration = Duration::from_millis(300);
-const IDLE_BYTES: u64 = 100_000;
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum System {
-    Smalti,
-    SmaltiClient,
-    Etcd,
-    Nats,
-    NatsSync,
-}
-
-impl System {
-    pub(crate) const ALL: [Self; 5] = [
-        Self::Smalti,
-        Self::SmaltiClient,
-        Self::Etcd,
-        Self::Nats,
-        Self::NatsSync,
-    ];
-
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Smalti => "smalti",
-            Self::SmaltiClient => "smalti-client",
-            Self::Etcd => "etcd",
-            Self::Nats => "nats",
-            Self::NatsSync => "nats-sync",
-        }
-    }
-
-    pub(crate) fn is_smalti(self) -> bool {
-        matches!(self, Self::Smalti | Self::SmaltiClient)
-    }
-
-    /// Describes the durability of a write, the encryption and the client.
-    pub(crate) fn settings(self) -> &'static str {
-        match self {
-            Self::Smalti => "syncs on a majority before it replies; TLS; the leader writes",
-            Self::SmaltiClient => "syncs on a majority before it replies; TLS; a client writes",
-            Self::Etcd => "syncs on a majority before it replies; no TLS; 8 GiB quota",
-            Self::Nats => "replies WITHOUT a sync, which is the default; no TLS; 3 replicas",
-            Self::NatsSync => "`sync_interval: always`; no TLS; 3 replicas",
-        }
-    }
-
-    /// Returns the version, or the reason why the system cannot run.
-    pub(crate) fn version(self) -> Result<String> {
-        let program = match self {
-            Self::Smalti | Self::SmaltiClient => return Ok(env!("CARGO_PKG_VERSION").to_owned()),
-            Self::Etcd => etcd::PROGRAM,
-            Self::Nats | Self::NatsSync => nats::PROGRAM,
-        };
-        let output = std::process::Command::new(program)
-            .arg("--version")
-            .output();
-        let output = output.map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => format!("`{program}` is not on the PATH; install it first"),
-            _ => format!("failed to run `{program}`: {error}"),
-        })?;
-        // The first line is "etcd Version: 3.4.16" or "nats-server: v2.9.10".
-        let text = String::from_utf8(output.stdout)?;
-        let word = text.lines().next().and_then(|it| it.rsplit(' ').next());
-        let version = word.ok_or_else(|| format!("`{program}` did not print its version"))?;
-        let version = version.trim_start_matches('v');
-        let numbers = version.split('.').map_while(|it| it.parse::<u32>().ok());
-        if self == Self::NatsSync && numbers.lt(nats::SYNC_VERSION) {
-            let [major, minor] = nats::SYNC_VERSION;
-            let reason = format!("it requires `{program}` {major}.{minor} or later, not {version}");
-            return Err(reason.into());
-        }
-        Ok(version.to_owned())
-    }
-}
-
-impl fmt::Display for System {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
-    }
-}
+const IDLE_TIME: Duration = Duration::from_millis(150);
+const IDLE_BYTES: u64 = 50_000;
 
 /// A directory that is deleted when dropped.
 struct Directory(PathBuf);
@@ -113,40 +36,57 @@ impl Drop for Directory {
 
 pub(crate) struct Cluster {
     system: System,
-    is_log: bool,
+    service: Service,
+    /// The servers. For messaging, the only member is Smalti's handler or a NATS server.
     pub(crate) members: Vec<Process>,
-    /// The process that writes, or `None` if the leader writes.
+    /// The process that sends the requests, or `None` if a member sends them.
     client: Option<Process>,
+    /// The process that watches the map, or consumes the log or the stream.
+    consumer: Option<Process>,
+    /// The process that answers requests through the NATS server.
+    responder: Option<Process>,
     /// The client addresses of the etcd or NATS servers.
-    servers: Vec<SocketAddr>,
+    pub(crate) servers: Vec<SocketAddr>,
     /// This field is last, so that the processes end before their data is deleted.
     directory: Directory,
 }
 
 impl Cluster {
-    /// Starts a cluster in a new directory, and waits until it accepts writes.
-    pub(crate) fn start(system: System, options: &Options) -> Result<Self> {
-        let parent = &options.directory;
+    /// Starts a cluster in a new directory below `parent`, and waits until it accepts requests.
+    pub(crate) fn start(system: System, service: Service, parent: &Path) -> Result<Self> {
         let path = parent.join(format!("versus-{}", std::process::id()));
         fs::create_dir_all(parent)?;
         fs::create_dir(&path)?;
         let mut cluster = Self {
             system,
-            is_log: options.is_log,
+            service,
             members: Vec::new(),
             client: None,
+            consumer: None,
+            responder: None,
             servers: Vec::new(),
             directory: Directory(path),
         };
-        if system.is_smalti() {
-            cluster.start_smalti(system)?;
-        } else {
-            cluster.start_servers(system)?;
+        match (system.is_smalti(), service) {
+            (true, Service::Messaging) => {
+                let handler = cluster.spawn(&Role::Handler, "handler")?;
+                cluster.members.push(handler);
+            }
+            (true, _) => cluster.start_members()?,
+            (false, Service::Messaging) => {
+                cluster.start_servers(1, 0)?;
+                let role = Role::Responder(cluster.servers[0]);
+                cluster.responder = Some(cluster.spawn(&role, "responder")?);
+            }
+            (false, _) => cluster.start_servers(MEMBERS, MEMBERS)?,
+        }
+        if system != System::Smalti {
+            cluster.start_clients(1)?;
         }
         Ok(cluster)
     }
 
-    fn start_smalti(&mut self, system: System) -> Result<()> {
+    fn start_members(&mut self) -> Result<()> {
         for number in 0..MEMBERS {
             let config = self.new_config(&number.to_string(), true)?;
             let mut member = start_member(&config)?;
@@ -156,17 +96,7 @@ impl Cluster {
         for member in &mut self.members {
             online(member, START_TIMEOUT)?.ok_or("timeout while a member joined")?;
         }
-        self.leader()?;
-        if system == System::SmaltiClient {
-            let role = Role::SmaltiClient {
-                bootstrap: self.members[0].ready(START_TIMEOUT)?,
-                is_log: self.is_log,
-            };
-            let mut client = Process::with_role(&role, &self.directory.0.join("client.log"))?;
-            client.ready(START_TIMEOUT)?;
-            self.client = Some(client);
-        }
-        Ok(())
+        self.leader().map(drop)
     }
 
     fn new_config(&mut self, name: &str, is_voter: bool) -> Result<member::Config> {
@@ -176,40 +106,83 @@ impl Cluster {
             bootstrap: first.map(|it| it.ready(START_TIMEOUT)).transpose()?,
             directory: self.directory.0.join(name),
             is_voter,
-            is_log: self.is_log,
+            service: self.service,
         })
     }
 
-    fn start_servers(&mut self, system: System) -> Result<()> {
-        let addresses = free_addresses(2 * MEMBERS)?;
-        let (clients, peers) = addresses.split_at(MEMBERS);
-        for number in 0..MEMBERS {
+    fn start_servers(&mut self, count: usize, peers: usize) -> Result<()> {
+        let addresses = free_addresses(count + peers)?;
+        let (clients, peers) = addresses.split_at(count);
+        for number in 0..count {
             let data = self.directory.0.join(number.to_string());
-            let command = match system {
+            let syncs = self.system == System::NatsSync;
+            let command = match self.system {
                 System::Etcd => etcd::server(number, clients, peers, &data),
-                _ => nats::server(number, clients, peers, &data, system == System::NatsSync)?,
+                _ => nats::server(number, clients, peers, &data, syncs)?,
             };
             let server = Process::start(command, &data.with_extension("log"))?;
             self.members.push(server);
         }
         self.servers = clients.to_vec();
-        let role = match system {
-            System::Etcd => Role::EtcdClient(clients.to_vec()),
-            _ if self.is_log => Role::NatsProducer(clients.to_vec()),
-            _ => Role::NatsClient(clients.to_vec()),
-        };
-        let mut client = Process::with_role(&role, &self.directory.0.join("client.log"))?;
-        let ready = client.ready(START_TIMEOUT);
-        // The error of a server explains more than the timeout of the client.
+        Ok(())
+    }
+
+    /// Starts a process, and waits until it is ready.
+    fn spawn(&mut self, role: &Role, name: &str) -> Result<Process> {
+        let mut process = Process::with_role(role, &self.directory.0.join(format!("{name}.log")))?;
+        let ready = process.ready(START_TIMEOUT);
+        // The error of a server explains more than the timeout of its client.
         self.check()?;
-        self.client = Some(client);
-        ready.map(drop)
+        ready.map(|_| process)
+    }
+
+    fn target(&mut self) -> Result<Target> {
+        Ok(match self.system {
+            System::Smalti | System::SmaltiClient => {
+                Target::Smalti(self.members[0].ready(START_TIMEOUT)?)
+            }
+            System::Etcd => Target::Etcd(self.servers.clone()),
+            System::Nats | System::NatsSync => Target::Nats(self.servers.clone()),
+        })
+    }
+
+    /// Replaces the client process with a process that runs each workload on `count` clients.
+    pub(crate) fn start_clients(&mut self, count: usize) -> Result<()> {
+        self.client = None;
+        let role = Role::Clients(self.target()?, self.service, count);
+        self.client = Some(self.spawn(&role, "client")?);
+        Ok(())
+    }
+
+    /// Starts the consumer. A consumer of a log starts with the oldest message.
+    pub(crate) fn start_consumer(&mut self) -> Result<()> {
+        self.stop_consumer();
+        let role = Role::Consumer(self.target()?, self.service);
+        self.consumer = Some(self.spawn(&role, "consumer")?);
+        Ok(())
+    }
+
+    pub(crate) fn stop_consumer(&mut self) {
+        self.consumer = None;
+    }
+
+    fn consumer(&mut self) -> Result<&mut Process> {
+        Ok(self.consumer.as_mut().ok_or("no consumer is running")?)
+    }
+
+    fn processes(&mut self) -> impl Iterator<Item = &mut Process> {
+        let others = [&mut self.client, &mut self.consumer, &mut self.responder];
+        self.members.iter_mut().chain(others.into_iter().flatten())
     }
 
     /// Returns an error if a process has exited.
     fn check(&mut self) -> Result<()> {
-        let mut processes = self.members.iter_mut().chain(&mut self.client);
-        processes.try_for_each(Process::check)
+        self.processes().try_for_each(Process::check)
+    }
+
+    /// Returns the total CPU time of all running processes.
+    pub(crate) fn cpu_time(&mut self) -> Result<Duration> {
+        self.processes().map(|it| it.cpu_time()).sum()
     }
 
     /// Returns the latest status of each member. Only Smalti's members report a status.
@@ -217,8 +190,8 @@ impl Cluster {
         self.members.iter().map(|it| it.reports().status).collect()
     }
 
-    /// Waits until a Smalti member is the leader of three voters, and returns its number. For a
-    /// JetStream log, returns the leader at the time when the producer started.
+    /// Waits until a Smalti member is the leader of three voters, and returns its number. For the
+    /// other systems, returns the leader at the time when the client started.
     pub(crate) fn leader(&mut self) -> Result<usize> {
         if !self.system.is_smalti() {
             return Ok(self.writer(None).ready(START_TIMEOUT)?.parse()?);
@@ -238,15 +211,30 @@ impl Cluster {
         may_finish: impl Fn(&[Status]) -> bool,
     ) -> Result<Outcome> {
         let leader = self.client.is_none().then(|| self.leader()).transpose()?;
-        self.writer(leader).send(&Command::Run(workload))?;
+        self.begin(leader, workload)?;
+        self.finish(leader, workload, may_finish)
+    }
+
+    /// Starts a workload on the client if there is one, and otherwise on `member`.
+    pub(crate) fn begin(&mut self, member: Option<usize>, workload: Workload) -> Result<()> {
+        self.writer(member).send(&Command::Run(workload))
+    }
+
+    /// Waits for the outcome of the workload that [`begin`](Self::begin) has started.
+    pub(crate) fn finish(
+        &mut self,
+        member: Option<usize>,
+        workload: Workload,
+        may_finish: impl Fn(&[Status]) -> bool,
+    ) -> Result<Outcome> {
         let mut awaits_finish = workload.awaits_finish;
         let outcome = wait_for(workload.limit + 2 * GRACE, || {
             self.check()?;
             if awaits_finish && may_finish(&self.statuses()) {
                 awaits_finish = false;
-                self.writer(leader).send(&Command::Finish)?;
+                self.writer(member).send(&Command::Finish)?;
             }
-            Ok(self.writer(leader).reports().outcome.take())
+            Ok(self.writer(member).reports().outcome.take())
         })?;
         Ok(outcome.ok_or("timeout while waiting for the writing process")?)
     }
@@ -258,42 +246,19 @@ impl Cluster {
         writer.expect("a member writes if there is no client")
     }
 
-    /// Starts `appends` on the client if there is one, and otherwise on `member`.
-    pub(crate) fn start_appends(&mut self, member: usize, appends: Appends) -> Result<()> {
-        self.writer(Some(member)).send(&Command::Append(appends))
-    }
-
-    /// Runs a worker in the producer's process, and returns its outcome.
-    pub(crate) fn work(&mut self, work: Work, timeout: Duration) -> Result<Outcome> {
-        let leader = self.leader()?;
-        self.writer(Some(leader)).send(&Command::Work(work))?;
-        self.finish_appends(leader, timeout)
-    }
-
-    /// Waits for the outcome of [`start_appends`](Self::start_appends).
-    pub(crate) fn finish_appends(&mut self, member: usize, timeout: Duration) -> Result<Outcome> {
-        let outcome = wait_for(timeout, || {
+    /// Waits until the consumer has received `count` messages in total or has stopped receiving.
+    pub(crate) fn receive(&mut self, count: u64, timeout: Duration) -> Result<Received> {
+        self.consumer()?.send(&Command::Expect(count))?;
+        let received = wait_for(timeout, || {
             self.check()?;
-            Ok(self.writer(Some(member)).reports().outcome.take())
+            Ok(self.consumer()?.reports().received.take())
         })?;
-        Ok(outcome.ok_or("timeout while waiting for the producer")?)
+        Ok(received.ok_or("timeout while waiting for the consumer")?)
     }
 
-    /// Starts a process that consumes the log from its oldest message.
-    pub(crate) fn start_consumer(&mut self) -> Result<Process> {
-        let role = if self.system.is_smalti() {
-            Role::LogConsumer(self.members[0].ready(START_TIMEOUT)?)
-        } else {
-            Role::NatsConsumer(self.servers.clone())
-        };
-        let mut consumer = Process::with_role(&role, &self.directory.0.join("consumer.log"))?;
-        consumer.ready(START_TIMEOUT)?;
-        Ok(consumer)
-    }
-
-    /// Returns the number of the member from which `consumer` reads.
-    pub(crate) fn source(&self, consumer: &mut Process) -> Result<usize> {
-        let source = consumer.ready(START_TIMEOUT)?;
+    /// Returns the number of the member from which the consumer reads the log.
+    pub(crate) fn source(&mut self) -> Result<usize> {
+        let source = self.consumer()?.ready(START_TIMEOUT)?;
         if !self.system.is_smalti() {
             return Ok(source.parse()?);
         }
@@ -307,7 +272,7 @@ impl Cluster {
     /// Returns the mean of [`Process::written`] over the members.
     pub(crate) fn written(&self) -> Result<u64> {
         let total: Result<u64> = self.members.iter().map(Process::written).sum();
-        Ok(total? / MEMBERS as u64)
+        Ok(total? / self.members.len() as u64)
     }
 
     /// Waits until the members have stopped writing. Returns `false` after `timeout`.
@@ -329,11 +294,8 @@ impl Cluster {
     }
 
     /// Returns the resident memory of a process that holds `state` in a `BTreeMap`, in bytes.
-    pub(crate) fn baseline_memory(&self, state: State) -> Result<u64> {
-        let log = self.directory.0.join("baseline.log");
-        let mut process = Process::with_role(&Role::Baseline(state), &log)?;
-        process.ready(START_TIMEOUT)?;
-        process.memory()
+    pub(crate) fn baseline_memory(&mut self, state: State) -> Result<u64> {
+        self.spawn(&Role::Baseline(state), "baseline")?.memory()
     }
 
     /// Kills and restarts a Smalti follower. Returns the time until it is online, or `None` after

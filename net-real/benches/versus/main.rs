@@ -1,33 +1,40 @@
-//! Compares a durable Smalti map with etcd and NATS JetStream, with small and large state, and
-//! a durable Smalti log with a JetStream stream.
+//! Compares Smalti's maps, locks, logs, calls and streams with etcd and NATS.
 //!
-//! The systems take turns. Each turn starts a new cluster of three processes on loopback, runs its
-//! phases and deletes the cluster. Smalti's members and all clients are this binary, started with a
-//! [`Role`]. The benchmark reads `/proc`, so it requires Linux.
+//! The systems take turns. Each turn starts a new cluster on loopback, runs the phases of one
+//! service and deletes the cluster. Smalti's members and all clients are this binary, started with
+//! a [`Role`]. The benchmark reads `/proc`, so it requires Linux.
 //!
 //! `cargo bench -p smalti --bench versus [-- --help]`
 
 mod cluster;
 mod connection;
+mod consumer;
 mod etcd;
-mod log;
-mod member;
+mod histogram;
 mod nats;
+mod node;
 mod options;
 mod phases;
 mod process;
 mod protocol;
+mod system;
 mod tables;
+mod values;
 mod workload;
 
 use std::process::ExitCode;
 
-use self::cluster::System;
-use self::options::{Case, Options, USAGE};
+use self::options::{Options, USAGE};
 use self::protocol::Role;
+use self::system::System;
 use self::tables::Tables;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
+
+const LEGEND: &str = "\
+The tables show the median of the rounds. Counts of incidents, such as failed requests, lost
+messages and elections, are totals. CPU time is the sum of all servers and clients, divided by the
+number of successful operations.";
 
 fn main() -> ExitCode {
     // Cargo adds `--bench`.
@@ -54,24 +61,16 @@ fn compare(options: &Options) -> Result<()> {
     if systems.is_empty() {
         return Err("none of the selected systems is available".into());
     }
-    if options.is_log {
-        println!("{}\n", log::phases::SETUP);
-    }
+    println!("{LEGEND}");
     let (mut tables, mut failures) = (Tables::new(), 0);
-    let cases = (0..options.rounds).flat_map(|_| options.cases());
+    let cases = options.cases();
+    let cases = (0..options.rounds).flat_map(|_| &cases);
     let turns = cases.flat_map(|case| systems.iter().map(move |system| (*system, case)));
+    let turns = turns.filter(|(system, case)| case.includes(*system));
     for (system, case) in turns.take_while(|_| !process::is_interrupted()) {
-        let name = match case {
-            Case::Map(megabytes) => format!("{system} with {megabytes} MB"),
-            Case::Log(phase) if phase.includes(system) => format!("{system}, {}", phase.name()),
-            Case::Log(_) => continue,
-        };
+        let name = format!("{system}, {case}");
         tables.progress(&name);
-        let result = match case {
-            Case::Map(megabytes) => phases::run(system, megabytes, options, &mut tables),
-            Case::Log(phase) => log::phases::run(system, phase, options, &mut tables),
-        };
-        if let Err(error) = result {
+        if let Err(error) = case.run(system, options, &mut tables) {
             tables.note(format!("{name} failed: {error}"));
             failures += 1;
         }

@@ -5,48 +5,36 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use crate::Result;
-use crate::cluster::System;
-use crate::log::phases::LogPhase;
-use crate::phases::Phase;
+use crate::phases::{Case, PHASES, Phase};
+use crate::system::{Service, System};
 
 pub(crate) const USAGE: &str = "\
-Compare Smalti with etcd and NATS JetStream
+Compare Smalti with etcd and NATS
 
 Usage: cargo bench -p smalti --bench versus -- [OPTIONS]
 
-  --workload NAME    map, log [default: map]
   --systems LIST     smalti, smalti-client, etcd, nats, nats-sync [default: all]
-  --states LIST      State sizes in MB [default: 1,100]
-  --phases LIST      latency, puts, overwrite, footprint, restart, join [default: all]
-  --seconds SECONDS  Duration of the latency and puts phases [default: 5]
-  --timeout SECONDS  Time limit of loading and of each other phase [default: 60]
-  --rounds COUNT     Number of turns for each system and state size [default: 1]
+  --phases LIST      Phases or services from the list below [default: all without a *]
+  --states LIST      Sizes of the map in MB [default: 100]
+  --size MB          Size of the log in the growth phase [default: 5000]
+  --seconds SECONDS  Duration of each timed measurement [default: 2]
+  --timeout SECONDS  Time limit of each other step [default: 120]
+  --rounds COUNT     Number of turns for each system and service [default: 1]
   --dir PATH         Parent of the data directories [default: target/tmp]
 
-Lists are separated by commas. The phases run in the given order.
+Lists are separated by commas. The phases always run in the following order, and the name of a
+service selects its phases without a *.
 
-The log workload omits etcd and ignores --states. These options differ:
-
-  --phases LIST      append, latency, consume, acknowledge, failover, growth
-                     [default: all but growth]
-  --seconds SECONDS  Duration of each measurement of append and latency [default: 3]
-  --timeout SECONDS  Time limit of each other step [default: 120]
-  --size MB          Size of the log in the growth phase, which only runs smalti [default: 5000]";
-
-/// The measurement for which each system starts a new cluster.
-#[derive(Clone, Copy)]
-pub(crate) enum Case {
-    /// All phases of a map with this number of megabytes.
-    Map(u64),
-    Log(LogPhase),
-}
+  map        footprint, puts, reads, watches, overwrite*, restart*, join*, clients
+  locks      locks
+  log        consume, acknowledge, latency, append, failover*, growth*
+  messaging  calls, streams";
 
 pub(crate) struct Options {
-    pub(crate) is_log: bool,
     pub(crate) systems: Vec<System>,
+    /// The names of the selected phases and services.
+    phases: Vec<String>,
     megabytes: Vec<u64>,
-    pub(crate) phases: Vec<Phase>,
-    log_phases: Vec<LogPhase>,
     /// The size of the log at the end of the growth phase.
     pub(crate) log_megabytes: u64,
     pub(crate) duration: Duration,
@@ -57,16 +45,13 @@ pub(crate) struct Options {
 
 impl Options {
     pub(crate) fn parse(arguments: &[String]) -> Result<Self> {
-        let is_log = arguments.chunks(2).any(|it| it == ["--workload", "log"]);
         let mut options = Self {
-            is_log,
             systems: System::ALL.into(),
-            megabytes: vec![1, 100],
-            phases: Phase::ALL.into(),
-            log_phases: LogPhase::DEFAULT.into(),
+            phases: PHASES.iter().map(|it| it.service.to_string()).collect(),
+            megabytes: vec![100],
             log_megabytes: 5_000,
-            duration: Duration::from_secs(if is_log { 3 } else { 5 }),
-            timeout: Duration::from_secs(if is_log { 120 } else { 60 }),
+            duration: Duration::from_secs(2),
+            timeout: Duration::from_secs(120),
             rounds: 1,
             // The system's temporary directory is often in memory, which would make syncs free.
             directory: env!("CARGO_TARGET_TMPDIR").into(),
@@ -77,33 +62,40 @@ impl Options {
                 return Err(format!("invalid option `{}`\n\n{USAGE}", pair.join(" ")).into());
             }
         }
-        options.systems.retain(|it| !is_log || *it != System::Etcd);
         Ok(options)
     }
 
     /// Returns the cases of one round.
     pub(crate) fn cases(&self) -> Vec<Case> {
-        if self.is_log {
-            self.log_phases.iter().copied().map(Case::Log).collect()
-        } else {
-            self.megabytes.iter().copied().map(Case::Map).collect()
+        let is_selected = |phase: &Phase| self.phases.iter().any(|name| phase.matches(name));
+        let phases = Vec::from_iter(PHASES.into_iter().filter(is_selected));
+        let mut cases = Vec::new();
+        for phases in phases.chunk_by(Phase::shares_cluster_with) {
+            let case = |megabytes| Case::new(phases, megabytes);
+            match phases[0].service {
+                Service::Map => cases.extend(self.megabytes.iter().copied().map(Some).map(case)),
+                _ => cases.push(case(None)),
+            }
         }
+        cases
     }
 
     /// Sets one option. Returns `None` if the flag or the value is invalid.
     fn set(&mut self, flag: &str, value: &str) -> Option<()> {
         let system = |name: &str| System::ALL.into_iter().find(|it| it.name() == name);
-        let phase = |name: &str| Phase::ALL.into_iter().find(|it| it.name() == name);
-        let log_phase = |name: &str| LogPhase::ALL.into_iter().find(|it| it.name() == name);
+        let phase = |name: &str| {
+            PHASES
+                .iter()
+                .any(|it| it.matches(name))
+                .then(|| name.to_owned())
+        };
         match flag {
-            "--workload" if matches!(value, "map" | "log") => {}
             "--systems" => self.systems = list(value, system)?,
+            "--phases" => self.phases = list(value, phase)?,
             "--states" => self.megabytes = list(value, positive)?,
             "--size" => self.log_megabytes = positive(value)?,
-            "--phases" if self.is_log => self.log_phases = list(value, log_phase)?,
-            "--phases" => self.phases = list(value, phase)?,
-            "--seconds" => self.duration = Duration::from_secs(positive(value)?),
-            "--timeout" => self.timeout = Duration::from_secs(positive(value)?),
+            "--seconds" => self.duration = seconds(value)?,
+            "--timeout" => self.timeout = seconds(value)?,
             "--rounds" => self.rounds = positive(value)?,
             "--dir" => self.directory = value.into(),
             _ => return None,
@@ -119,4 +111,11 @@ fn list<T>(text: &str, parse: impl Fn(&str) -> Option<T>) -> Option<Vec<T>> {
 fn positive(text: &str) -> Option<u64> {
     let number = u32::from_str(text).ok().filter(|number| *number > 0);
     number.map(u64::from)
+}
+
+fn seconds(text: &str) -> Option<Duration> {
+    let number = f64::from_str(text).ok();
+    number
+        .filter(|it| (0.001..1e6).contains(it))
+        .map(Duration::from_secs_f64)
 }

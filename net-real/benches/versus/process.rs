@@ -11,12 +11,14 @@ use std::time::{Duration, Instant};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::Result;
-use crate::log::Received;
-use crate::member::Status;
+use crate::consumer::Received;
+use crate::node::member::Status;
 use crate::protocol::{Command, Report, Role};
 use crate::workload::Outcome;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The unit of the CPU times in `/proc`, which is the same on all common architectures.
+const CPU_TICK: Duration = Duration::from_millis(10);
 
 static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
@@ -193,12 +195,30 @@ impl Process {
         Ok(self.counter("status", "VmHWM:")? * 1_024)
     }
 
-    fn counter(&self, file: &str, name: &str) -> Result<u64> {
+    /// Returns the user and system time of all threads.
+    pub(crate) fn cpu_time(&self) -> Result<Duration> {
+        let stat = self.read("stat")?;
+        // The name of the process, in parentheses, may contain spaces.
+        let (_, fields) = stat.rsplit_once(')').ok_or("`stat` lacks a name")?;
+        let mut times = fields.split_whitespace().skip(11);
+        let (user, system) = times
+            .next()
+            .zip(times.next())
+            .ok_or("`stat` is too short")?;
+        Ok(CPU_TICK * (user.parse::<u32>()? + system.parse::<u32>()?))
+    }
+
+    fn read(&self, file: &str) -> Result<String> {
         let path = format!("/proc/{}/{file}", self.child.id());
-        let text =
-            fs::read_to_string(&path).map_err(|error| format!("failed to read {path}: {error}"))?;
+        fs::read_to_string(&path).map_err(|error| format!("failed to read {path}: {error}").into())
+    }
+
+    fn counter(&self, file: &str, name: &str) -> Result<u64> {
+        let text = self.read(file)?;
         let mut words = text.split_whitespace().skip_while(|word| *word != name);
-        let value = words.nth(1).ok_or_else(|| format!("{path} lacks {name}"))?;
+        let value = words
+            .nth(1)
+            .ok_or_else(|| format!("`{file}` lacks {name}"))?;
         Ok(value.parse()?)
     }
 }

@@ -4,33 +4,41 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use futures_util::future::try_join_all;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Builder;
 use tokio::sync::mpsc;
 
-use crate::log::{Appends, Received, Work, jetstream, node};
-use crate::workload::{Client, Outcome, State, Workload};
-use crate::{Result, etcd, member, nats};
+use crate::consumer::Received;
+use crate::node::{self, member};
+use crate::system::Service;
+use crate::values::State;
+use crate::workload::{Client, Outcome, Workload};
+use crate::{Result, etcd, nats};
+
+/// The distance between the first request numbers of two clients, so that they use different keys.
+const CLIENT_STRIDE: u64 = 1_009;
+
+/// The cluster to which a child process connects.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Target {
+    /// The address of a bootstrap peer.
+    Smalti(String),
+    Etcd(Vec<SocketAddr>),
+    Nats(Vec<SocketAddr>),
+}
 
 /// The task of a child process that runs this binary.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Role {
     Member(member::Config),
-    /// A client of Smalti's map or log.
-    SmaltiClient {
-        bootstrap: String,
-        is_log: bool,
-    },
-    /// A client of the etcd servers at these addresses.
-    EtcdClient(Vec<SocketAddr>),
-    /// A client of the NATS servers at these addresses.
-    NatsClient(Vec<SocketAddr>),
-    /// A producer of a JetStream stream on the servers at these addresses.
-    NatsProducer(Vec<SocketAddr>),
-    /// A consumer of a JetStream stream on the servers at these addresses.
-    NatsConsumer(Vec<SocketAddr>),
-    /// A Smalti node that consumes the log, and has this bootstrap peer.
-    LogConsumer(String),
+    /// A Smalti node that answers calls.
+    Handler,
+    /// A client of this NATS server that answers requests.
+    Responder(SocketAddr),
+    /// This number of clients that run workloads.
+    Clients(Target, Service, usize),
+    Consumer(Target, Service),
     /// Holds the state in a `BTreeMap`, as the baseline for memory usage.
     Baseline(State),
 }
@@ -41,41 +49,40 @@ impl Role {
 
     /// Runs the role that `json` describes, until the parent process ends.
     pub(crate) fn run(json: &str) -> Result<()> {
-        let role = serde_json::from_str(json)?;
+        let role: Self = serde_json::from_str(json)?;
         let mut builder = match role {
-            Self::Member(_) | Self::SmaltiClient { .. } | Self::LogConsumer(_) => {
-                Builder::new_multi_thread()
-            }
+            Self::Member(_)
+            | Self::Handler
+            | Self::Clients(Target::Smalti(_), ..)
+            | Self::Consumer(Target::Smalti(_), _) => Builder::new_multi_thread(),
             _ => Builder::new_current_thread(),
         };
         let (runtime, commands) = (builder.enable_all().build()?, Commands::from_stdin());
         // A spawned task runs on a worker thread, like the tasks of an application.
-        runtime.block_on(runtime.spawn(async move {
-            match role {
-                Self::Member(config) => member::run(config, commands).await,
-                Self::SmaltiClient { bootstrap, is_log } => {
-                    member::run_client(bootstrap, is_log, commands).await
-                }
-                Self::EtcdClient(servers) => {
-                    let client = etcd::EtcdClient::connect(&servers).await?;
-                    Report::Ready(String::new()).send();
-                    commands.serve(client).await
-                }
-                Self::NatsClient(servers) => {
-                    let client = nats::NatsClient::connect(&servers).await?;
-                    Report::Ready(String::new()).send();
-                    commands.serve(client).await
-                }
-                Self::NatsProducer(servers) => jetstream::produce(servers, commands).await,
-                Self::NatsConsumer(servers) => jetstream::consume(servers, commands).await,
-                Self::LogConsumer(bootstrap) => node::consume(bootstrap, commands).await,
-                Self::Baseline(state) => {
-                    let _map = std::hint::black_box(state.to_map());
-                    Report::Ready(String::new()).send();
-                    std::future::pending().await
-                }
+        runtime.block_on(runtime.spawn(role.perform(commands)))?
+    }
+
+    async fn perform(self, commands: Commands) -> Result<()> {
+        match self {
+            Self::Member(config) => member::run(config, commands).await,
+            Self::Handler => node::messaging::respond().await,
+            Self::Responder(server) => nats::messaging::respond(server).await,
+            Self::Clients(target, service, count) => match target {
+                Target::Smalti(peer) => node::run_clients(service, &peer, count, commands).await,
+                Target::Etcd(servers) => etcd::run_clients(&servers, count, commands).await,
+                Target::Nats(servers) => nats::run_clients(service, servers, count, commands).await,
+            },
+            Self::Consumer(target, service) => match target {
+                Target::Smalti(peer) => node::run_consumer(service, &peer, commands).await,
+                Target::Etcd(servers) => etcd::watch(&servers, commands).await,
+                Target::Nats(servers) => nats::run_consumer(service, servers, commands).await,
+            },
+            Self::Baseline(state) => {
+                let _map = std::hint::black_box(state.to_map());
+                Report::Ready(String::new()).send();
+                std::future::pending().await
             }
-        }))?
+        }
     }
 }
 
@@ -85,8 +92,6 @@ pub(crate) enum Command {
     Run(Workload),
     /// Allows the running workload to end. See [`Workload::awaits_finish`].
     Finish,
-    Append(Appends),
-    Work(Work),
     /// Requests a report from a consumer once it has received this number of messages.
     Expect(u64),
 }
@@ -94,8 +99,9 @@ pub(crate) enum Command {
 /// A message from a child to the parent process.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Report {
-    /// The child has started. A Smalti member includes its address, and a NATS producer names
-    /// the leader. A consumer names its source, and repeats the report if the source changes.
+    /// The child has started. A Smalti member includes its address, and a client of etcd or
+    /// JetStream names the leader. A consumer of a log names its source, and repeats the report if
+    /// the source changes.
     Ready(String),
     Status(member::Status),
     Done(Outcome),
@@ -144,12 +150,17 @@ impl Commands {
         self.receiver.recv().await
     }
 
-    /// Runs each workload with `client`, and reports the outcome.
-    pub(crate) async fn serve(mut self, mut client: impl Client) -> Result<()> {
-        let mut next_id = 0;
-        while let Some(Command::Run(workload)) = self.recv().await {
-            let outcome = workload.run(&mut client, &mut next_id, &self.may_finish);
-            Report::Done(outcome.await?).send();
+    /// Runs each workload on all `clients` simultaneously, and reports the combined outcome.
+    pub(crate) async fn serve(mut self, clients: Vec<impl Client>) -> Result<()> {
+        let mut clients = Vec::from_iter(clients.into_iter().map(|client| (client, 0)));
+        while let Some(Command::Run(mut workload)) = self.recv().await {
+            let mut runs = Vec::new();
+            for (client, next_id) in &mut clients {
+                runs.push(workload.run(client, next_id, &self.may_finish));
+                workload.first += CLIENT_STRIDE;
+            }
+            let outcome = try_join_all(runs).await?.into_iter().reduce(Outcome::merge);
+            Report::Done(outcome.ok_or("the process has no client")?).send();
         }
         Ok(())
     }

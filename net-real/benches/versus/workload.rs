@@ -1,4 +1,4 @@
-//! The contents of the state, and the load generator that all systems share.
+//! The load generator that all systems and all phases share.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,144 +7,156 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use crate::Result;
+use crate::histogram::Histogram;
+use crate::values::{State, unix_nanos};
 
-/// The size of a value in a single put, in bytes.
-pub(crate) const SMALL_LEN: usize = 100;
-/// The size of a value in the loaded state, in bytes.
-const LARGE_LEN: usize = 1_000;
-/// The number of values per batch. A batch must fit into the initial window of an HTTP/2 stream.
-const BATCH_LEN: u64 = 50;
-/// The total size of the values in a batch, in bytes.
-pub(crate) const BATCH_BYTES: u64 = BATCH_LEN * LARGE_LEN as u64;
-/// The number of large values per key that receives single puts.
-const LARGE_PER_SMALL: u64 = 10;
-/// The time that requests have to complete after the time limit of a workload.
-pub(crate) const GRACE: Duration = Duration::from_secs(10);
+/// The number of requests per batch in [`Mix::Overwrite`]. The other requests are single puts.
+pub(crate) const OVERWRITE_CYCLE: u64 = 16;
+/// The number of messages in a [`Request::Publish`].
+pub(crate) const PUBLISH_LEN: u64 = 1_000;
+/// The time that requests have to complete after the time limit of a workload. It allows for
+/// several NATS elections.
+pub(crate) const GRACE: Duration = Duration::from_secs(40);
 
-/// The key space. Large values have even keys, and small values have odd keys between them, so that
-/// single puts touch all parts of an index.
-#[derive(Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct State {
-    /// The number of batches that fill the state.
-    pub(crate) batches: u64,
-}
-
-impl State {
-    pub(crate) fn of_megabytes(megabytes: u64) -> Self {
-        let batches = megabytes * 1_000_000 / BATCH_BYTES;
-        Self { batches }
-    }
-
-    pub(crate) fn megabytes(self) -> f64 {
-        (self.batches * BATCH_BYTES) as f64 / 1e6
-    }
-
-    fn small_keys(self) -> u64 {
-        self.batches * BATCH_LEN / LARGE_PER_SMALL
-    }
-
-    fn put(self, number: u64) -> Request {
-        // Multiplying by a large prime visits every key in a scattered order.
-        let slot = number % self.small_keys() * 1_000_000_007 % self.small_keys();
-        Request::Put(slot * LARGE_PER_SMALL * 2 + 1)
-    }
-
-    fn batch(self, number: u64) -> Request {
-        Request::Batch(number % self.batches * BATCH_LEN * 2)
-    }
-
-    /// Returns the contents after every key has been written.
-    pub(crate) fn to_map(self) -> BTreeMap<u64, String> {
-        let batches = (0..self.batches).map(|number| self.batch(number));
-        let puts = (0..self.small_keys()).map(|number| self.put(number));
-        let mut map = BTreeMap::new();
-        map.extend(batches.chain(puts).flat_map(Request::entries));
-        map
-    }
-}
-
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) enum Request {
-    /// Writes a small value to this key.
-    Put(u64),
-    /// Writes large values, starting at this key.
+    /// Writes the small value with this number.
+    Put { key: u64, number: u64 },
+    /// Writes the batch of large values with this index.
     Batch(u64),
+    /// Reads this key with the strongest consistency of the system. The key must exist.
+    Get(u64),
+    /// Acquires and releases a lock.
+    Lock,
+    /// Appends a message of `len` bytes to the log.
+    Append { number: u64, len: usize },
+    /// Appends a small message that is deduplicated, and retried until it is acknowledged. No
+    /// other request may be in flight.
+    AppendOnce(u64),
+    /// Receives this number of messages in a consumer group, acknowledges them, and waits for the
+    /// confirmation. The first request creates the group. No other request may be in flight.
+    Process(usize),
+    /// Sends the small message with this number to a process that returns it.
+    Call(u64),
+    /// Publishes [`PUBLISH_LEN`] small messages, starting with this number.
+    Publish(u64),
 }
 
 impl Request {
-    pub(crate) fn entries(self) -> impl Iterator<Item = (u64, String)> {
-        let (first, count, len) = match self {
-            Self::Put(key) => (key, 1, SMALL_LEN),
-            Self::Batch(first) => (first, BATCH_LEN, LARGE_LEN),
-        };
-        (0..count).map(move |index| (first + index * 2, "x".repeat(len)))
+    /// Returns the error of a client that has received a request for another service.
+    pub(crate) fn unsupported<T>(self) -> Result<T> {
+        Err(format!("the client does not support {self:?}").into())
     }
 }
 
 /// The result of the request with the given id.
 pub(crate) struct Reply {
     pub(crate) id: u64,
-    pub(crate) is_ok: bool,
+    pub(crate) result: Result<()>,
 }
 
-/// A pipelining client of one system.
+/// A pipelining client of one system. An error of either method ends the turn.
 pub(crate) trait Client: Send {
-    /// Queues a request. Ids are consecutive and start at zero.
-    fn send(&mut self, id: u64, request: Request);
+    /// Queues a request. Each request of a client has a different id.
+    fn send(&mut self, id: u64, request: Request) -> Result<()>;
 
     /// Sends the queued requests and waits for the next reply.
     fn receive(&mut self) -> impl Future<Output = Result<Reply>> + Send;
 }
 
 /// The kinds of requests in a workload.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) enum Mix {
-    /// Single puts until the time limit.
-    Puts,
-    /// Batches until the whole state has been written.
+    Puts(State),
     Batches,
-    /// Like `Batches`, with this number of single puts after each batch.
-    Both(u64),
+    /// Batches that overwrite the state, with single puts between them.
+    Overwrite(State),
+    Gets(State),
+    Locks,
+    /// Appends of this number of bytes.
+    Appends(usize),
+    DeduplicatedAppends,
+    /// Acknowledged consumption in batches of this number of messages.
+    Processing(usize),
+    Calls,
+    Publications,
 }
 
-/// A closed loop of requests: each reply is followed by the next request.
+impl Mix {
+    fn request(self, number: u64) -> Request {
+        match self {
+            Self::Overwrite(state) if number.is_multiple_of(OVERWRITE_CYCLE) => {
+                Request::Batch(number / OVERWRITE_CYCLE % state.batches)
+            }
+            Self::Puts(state) | Self::Overwrite(state) => {
+                let key = state.small_key(number);
+                Request::Put { key, number }
+            }
+            Self::Batches => Request::Batch(number),
+            Self::Gets(state) => Request::Get(state.small_key(number)),
+            Self::Locks => Request::Lock,
+            Self::Appends(len) => Request::Append { number, len },
+            Self::DeduplicatedAppends => Request::AppendOnce(number),
+            Self::Processing(len) => Request::Process(len),
+            Self::Calls => Request::Call(number),
+            Self::Publications => Request::Publish(number * PUBLISH_LEN),
+        }
+    }
+}
+
+/// A closed loop of requests, in which each reply is followed by the next request.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Workload {
-    pub(crate) state: State,
     pub(crate) mix: Mix,
+    /// The number of the first request.
+    pub(crate) first: u64,
+    /// The maximum number of requests.
+    pub(crate) count: u64,
     pub(crate) in_flight: usize,
     /// The time after which no request is sent.
     pub(crate) limit: Duration,
-    /// Whether batches continue to overwrite the state until the parent process sends `Finish`.
+    /// Whether requests continue beyond `count` until the parent process sends `Finish`.
     pub(crate) awaits_finish: bool,
 }
 
 /// The measurements of a workload.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Outcome {
+    /// The wall-clock time of the first request.
+    pub(crate) started: u64,
     pub(crate) elapsed: Duration,
-    /// The number of successful single puts or appends.
-    pub(crate) puts: u64,
-    /// The number of successful batches.
-    pub(crate) batches: u64,
+    pub(crate) succeeded: u64,
     /// The number of requests that failed or had no reply.
     pub(crate) failed: u64,
-    /// Whether the workload ended before its time limit.
-    pub(crate) is_complete: bool,
-    pub(crate) median: Duration,
-    pub(crate) p99: Duration,
-    pub(crate) p999: Duration,
-    pub(crate) longest: Duration,
+    /// The reason for the first failure.
+    pub(crate) error: Option<String>,
+    pub(crate) latencies: Histogram,
 }
 
 impl Outcome {
-    /// Sets the percentiles and the maximum. Returns `None` if `latencies` is empty.
-    pub(crate) fn set_latencies(&mut self, latencies: &mut [Duration]) -> Option<()> {
-        latencies.sort_unstable();
-        let last = latencies.len().checked_sub(1)?;
-        [self.median, self.p99, self.p999, self.longest] =
-            [500, 990, 999, 1_000].map(|permille| latencies[last * permille / 1_000]);
-        Some(())
+    pub(crate) fn sent(&self) -> u64 {
+        self.succeeded + self.failed
+    }
+
+    /// Combines the outcomes of two clients that have run simultaneously.
+    pub(crate) fn merge(mut self, other: Self) -> Self {
+        self.elapsed = self.elapsed.max(other.elapsed);
+        self.succeeded += other.succeeded;
+        self.failed += other.failed;
+        self.error = self.error.or(other.error);
+        self.latencies.merge(&other.latencies);
+        self
+    }
+
+    fn add(&mut self, sent: Instant, result: Result<()>) {
+        self.latencies.add(sent.elapsed());
+        match result {
+            Ok(()) => self.succeeded += 1,
+            Err(error) => {
+                self.failed += 1;
+                self.error.get_or_insert_with(|| error.to_string());
+            }
+        }
     }
 }
 
@@ -155,61 +167,42 @@ impl Workload {
         next_id: &mut u64,
         may_finish: &AtomicBool,
     ) -> Result<Outcome> {
-        let (start, mut outcome) = (Instant::now(), Outcome::default());
-        let (mut pending, mut latencies) = (BTreeMap::new(), Vec::new());
-        let (mut puts, mut batches) = (0, 0);
+        let mut outcome = Outcome {
+            started: unix_nanos(),
+            ..Outcome::default()
+        };
+        let (start, mut pending, mut count) = (Instant::now(), BTreeMap::new(), 0);
+        let may_end = || !self.awaits_finish || may_finish.load(Ordering::Relaxed);
         let sending = async {
             loop {
-                while pending.len() < self.in_flight && start.elapsed() < self.limit {
-                    let may_end = !self.awaits_finish || may_finish.load(Ordering::Relaxed);
-                    if may_end && batches >= self.state.batches {
-                        outcome.is_complete = true;
+                while pending.len() < self.in_flight && (count < self.count || !may_end()) {
+                    let now = Instant::now();
+                    if now - start >= self.limit {
                         break;
                     }
-                    let request = self.request(puts, batches);
-                    match request {
-                        Request::Put(_) => puts += 1,
-                        Request::Batch(_) => batches += 1,
-                    }
-                    pending.insert(*next_id, (Instant::now(), request));
-                    client.send(*next_id, request);
+                    pending.insert(*next_id, now);
+                    client.send(*next_id, self.mix.request(self.first + count))?;
                     *next_id += 1;
+                    count += 1;
                 }
                 if pending.is_empty() {
                     return Result::Ok(());
                 }
                 let reply = client.receive().await?;
                 // An unknown id belongs to an earlier workload that timed out.
-                if let Some((sent, request)) = pending.remove(&reply.id) {
-                    latencies.push(sent.elapsed());
-                    match request {
-                        _ if !reply.is_ok => outcome.failed += 1,
-                        Request::Put(_) => outcome.puts += 1,
-                        Request::Batch(_) => outcome.batches += 1,
-                    }
+                if let Some(sent) = pending.remove(&reply.id) {
+                    outcome.add(sent, reply.result);
                 }
             }
         };
-        match tokio::time::timeout(self.limit + GRACE, sending).await {
-            Ok(result) => result?,
-            Err(_) => outcome.is_complete = false,
+        if let Ok(result) = tokio::time::timeout(self.limit + GRACE, sending).await {
+            result?;
         }
         outcome.elapsed = start.elapsed();
         // Omitting the requests without a reply would hide the longest waits.
-        outcome.failed += pending.len() as u64;
-        latencies.extend(pending.values().map(|(sent, _)| sent.elapsed()));
-        outcome
-            .set_latencies(&mut latencies)
-            .ok_or("no request was sent")?;
-        Ok(outcome)
-    }
-
-    /// Returns the request that follows the given numbers of puts and batches.
-    fn request(self, puts: u64, batches: u64) -> Request {
-        match self.mix {
-            Mix::Puts => self.state.put(puts),
-            Mix::Both(ratio) if puts < batches * ratio => self.state.put(puts),
-            Mix::Both(_) | Mix::Batches => self.state.batch(batches),
+        for sent in pending.into_values() {
+            outcome.add(sent, Err("no reply".into()));
         }
+        Ok(outcome)
     }
 }

@@ -1,0 +1,142 @@
+//! The clients and the watcher of etcd.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use super::grpc::Grpc;
+use super::protobuf::{field, get, integer, next};
+use super::{RANGE, leader};
+use crate::Result;
+use crate::consumer::{self, Subscriber};
+use crate::protocol::{Commands, Report};
+use crate::values::{self, Stamp};
+use crate::workload::{Client, Reply, Request};
+
+/// The TTL of a client's lease, which is long enough that the client never has to renew it.
+const LEASE_SECONDS: u64 = 24 * 3_600;
+
+/// Runs `count` clients, each with a dedicated connection to the leader.
+pub(crate) async fn run_clients(
+    servers: &[SocketAddr],
+    count: usize,
+    commands: Commands,
+) -> Result<()> {
+    let (leader, mut clients) = (leader(servers).await, Vec::new());
+    for _ in 0..count {
+        clients.push(EtcdClient::connect(servers[leader]).await?);
+    }
+    Report::Ready(leader.to_string()).send();
+    commands.serve(clients).await
+}
+
+/// The action that follows a successful call.
+enum Then {
+    Reply,
+    CheckValue,
+    Unlock,
+}
+
+struct EtcdClient {
+    grpc: Grpc,
+    /// The lease that owns all locks of this client, like a session of the official client.
+    lease: u64,
+    /// The id of the request on each stream.
+    pending: BTreeMap<u32, (u64, Then)>,
+}
+
+impl EtcdClient {
+    async fn connect(server: SocketAddr) -> Result<Self> {
+        let (mut grpc, request) = (Grpc::open(server).await?, integer(1, LEASE_SECONDS));
+        let granted = grpc
+            .call("/etcdserverpb.Lease/LeaseGrant", &request)
+            .await?;
+        Ok(Self {
+            grpc,
+            // `ID`
+            lease: get(&granted, 2)?.integer,
+            pending: BTreeMap::new(),
+        })
+    }
+
+    fn start(&mut self, id: u64, path: &str, message: &[u8], then: Then) {
+        let stream = self.grpc.start(path, message);
+        self.pending.insert(stream, (id, then));
+    }
+}
+
+impl Client for EtcdClient {
+    fn send(&mut self, id: u64, request: Request) -> Result<()> {
+        let put = |key: u64, value: String| {
+            [field(1, &key.to_be_bytes()), field(2, value.as_bytes())].concat()
+        };
+        match request {
+            Request::Put { key, number } => {
+                let message = put(key, values::small_value(number));
+                self.start(id, "/etcdserverpb.KV/Put", &message, Then::Reply);
+            }
+            Request::Batch(index) => {
+                // `success.request_put`
+                let operation = |(key, value)| field(2, &field(2, &put(key, value)));
+                let message = Vec::from_iter(values::batch(index).map(operation)).concat();
+                self.start(id, "/etcdserverpb.KV/Txn", &message, Then::Reply);
+            }
+            // A range request is linearizable by default.
+            Request::Get(key) => {
+                self.start(id, RANGE, &field(1, &key.to_be_bytes()), Then::CheckValue);
+            }
+            Request::Lock => {
+                let message = [field(1, b"versus"), integer(2, self.lease)].concat();
+                self.start(id, "/v3lockpb.Lock/Lock", &message, Then::Unlock);
+            }
+            _ => return request.unsupported(),
+        }
+        Ok(())
+    }
+
+    async fn receive(&mut self) -> Result<Reply> {
+        loop {
+            let response = self.grpc.next().await?;
+            let request = self.pending.remove(&response.stream);
+            let (id, then) = request.ok_or("the response has no request")?;
+            let result = match (response.message, then) {
+                (Err(error), _) => Err(error),
+                (Ok(_), Then::Reply) => Ok(()),
+                // `kvs`
+                (Ok(message), Then::CheckValue) => get(&message, 2).map(drop),
+                (Ok(message), Then::Unlock) => {
+                    let key = field(1, get(&message, 2)?.bytes);
+                    self.start(id, "/v3lockpb.Lock/Unlock", &key, Then::Reply);
+                    continue;
+                }
+            };
+            return Ok(Reply { id, result });
+        }
+    }
+}
+
+/// Watches all keys on the leader.
+pub(crate) async fn watch(servers: &[SocketAddr], commands: Commands) -> Result<()> {
+    let leader = leader(servers).await;
+    let mut grpc = Grpc::open(servers[leader]).await?;
+    // `create_request`, in which a zero byte as `key` and `range_end` selects all keys
+    let request = field(1, &[field(1, &[0]), field(2, &[0])].concat());
+    grpc.start_streaming("/etcdserverpb.Watch/Watch", &request);
+    // `created`
+    get(&grpc.next().await?.message?, 3)?;
+    Report::Ready(leader.to_string()).send();
+    consumer::serve(Watcher(grpc), commands).await
+}
+
+struct Watcher(Grpc);
+
+impl Subscriber for Watcher {
+    async fn receive(&mut self, batch: &mut Vec<Stamp>) -> Result<()> {
+        let response = self.0.next().await?.message?;
+        let mut fields = &response[..];
+        // `events.kv.value`
+        while let Some(event) = next(&mut fields, 11)? {
+            batch.push(Stamp::of_value(get(get(event.bytes, 2)?.bytes, 5)?.bytes)?);
+        }
+        Ok(())
+    }
+}
