@@ -145,6 +145,11 @@ impl TicketStore {
             let removed = of_class.iter().filter(|held| is_removed(&held.ticket));
             let newest: BTreeMap<u64, u64> = removed.map(|it| (it.series, it.number)).collect();
             of_class.retain(|held| newest.get(&held.series).is_none_or(|it| held.number > *it));
+            // Safety: the version tag must not return to an earlier value. A peer that has
+            // requested that version may have received the removed ticket, and would retain it.
+            if let Some(last) = of_class.last_mut().filter(|_| !newest.is_empty()) {
+                last.number = self.0.added.fetch_add(1, Ordering::Relaxed);
+            }
             if of_class.is_empty() {
                 tickets.remove(&class);
             }
@@ -238,5 +243,24 @@ pub(crate) async fn fetch(
     match link.recv().await? {
         Some(TicketMessage::Response(tickets)) if tickets.len() <= TICKETS_MAX => Ok(tickets),
         Some(_) | None => Err(LinkError::NoResponse { peer }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn version_tag_does_not_repeat_after_a_removal() {
+        let (store, class) = (TicketStore::new([0; 32]), TicketClass::from("pass"));
+        let tags = ["first", "second"].map(|data| {
+            let added = store.put(Ticket::new(class, data), None, None, WallTime::default());
+            assert_eq!(added, Ok(()));
+            store.version_tags()
+        });
+        store.remove(class, |ticket| ticket.data == "third");
+        assert_eq!(store.version_tags(), tags[1], "nothing was removed");
+        store.remove(class, |ticket| ticket.data == "second");
+        assert!(!tags.contains(&store.version_tags()));
     }
 }

@@ -422,13 +422,15 @@ proptest! {
                 });
             }
         };
-        let named = |has: Option<u64>| has.map_or(Some(TicketVersionTags::default()), marks);
-        for step in steps {
+        let mut version_tags = Some(TicketVersionTags::default());
+        for (number, step) in (0..).zip(steps) {
             match step {
-                Step::Want => case.input(wants(named(has))),
+                Step::Want => case.input(wants(version_tags.clone())),
                 Step::Mark(ticket) => {
                     has = ticket;
-                    case.input(announces(named(has)));
+                    // A node never repeats a version tag, even if it returns to an earlier ticket.
+                    version_tags = has.map_or(Some(TicketVersionTags::default()), |_| marks(number));
+                    case.input(announces(version_tags.clone()));
                 }
                 Step::Absent => case.input(announces(None)),
                 Step::Answer(answers) => answer(&mut case, has, answers),
@@ -447,7 +449,7 @@ proptest! {
             }
             last = case.decided().pop().unwrap_or(last);
         }
-        case.input(wants(named(has)));
+        case.input(wants(version_tags));
         for _ in 0..100 {
             answer(&mut case, has, true);
             second += 1;
