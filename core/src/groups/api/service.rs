@@ -1,6 +1,7 @@
 //! The checks and the reads that a gateway performs for its clients.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use serde::Serialize;
@@ -8,7 +9,7 @@ use serde::de::DeserializeOwned;
 use smalti_base::{value, wire};
 use smalti_consensus::Version;
 use smalti_consensus::clients::{GatewayMessage, MESSAGE_LEN_MAX};
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::commands::CommandQueue;
 use super::registry::Groups;
@@ -19,6 +20,12 @@ use crate::runtime::BoxFuture;
 
 /// The maximum size of one part of a result in bytes, which leaves room for its header.
 const PART_LEN_MAX: usize = MESSAGE_LEN_MAX - 64;
+
+/// The number of messages that the reads of one client can queue.
+const QUEUED_RESULTS_MAX: usize = 64;
+
+/// The size in bytes above which a part is large. Only one large part is queued at a time.
+const SMALL_PART_LEN_MAX: usize = 4 << 10;
 
 /// The version that a read has seen, if it matters for later reads.
 pub(crate) type ServiceResult = Result<Option<Version>, ServiceError>;
@@ -61,7 +68,26 @@ pub(in crate::groups) enum ReadOutput {
     /// A handle of the member has made the read.
     Local(Vec<Bytes>),
     /// The id of a client's read, and the queue of its stream.
-    Remote(u64, mpsc::Sender<GatewayMessage>),
+    Remote(u64, ResultSender),
+}
+
+/// A message of a read. A large part holds the permit to encode, until the stream takes the part.
+pub(in crate::groups) type QueuedResult = (GatewayMessage, Option<OwnedSemaphorePermit>);
+
+/// The queue from the reads of one client to its stream, in which small results form batches.
+#[derive(Clone)]
+pub(in crate::groups) struct ResultSender {
+    pub(in crate::groups) messages: mpsc::Sender<QueuedResult>,
+    /// The single permit to encode a part.
+    encoding: Arc<Semaphore>,
+}
+
+impl ResultSender {
+    pub(in crate::groups) fn channel() -> (Self, mpsc::Receiver<QueuedResult>) {
+        let (messages, receiver) = mpsc::channel(QUEUED_RESULTS_MAX);
+        let encoding = Arc::new(Semaphore::new(1));
+        (Self { messages, encoding }, receiver)
+    }
 }
 
 /// A read that a member is answering.
@@ -87,18 +113,18 @@ impl ReadContext<'_> {
         };
         match &mut self.output {
             ReadOutput::Local(parts) => parts.push(encode()?),
-            ReadOutput::Remote(id, parts) => {
-                let slot = parts
-                    .reserve()
-                    .await
-                    .map_err(|_| ServiceError::Unavailable)?;
+            ReadOutput::Remote(id, results) => {
+                let slot = results.messages.reserve().await;
+                let slot = slot.map_err(|_| ServiceError::Unavailable)?;
+                let permit = results.encoding.clone().acquire_owned().await.ok();
                 let part = encode()?;
                 if part.len() > PART_LEN_MAX {
                     return Err(
                         format!("the result exceeds the maximum of {PART_LEN_MAX} bytes").into(),
                     );
                 }
-                slot.send(GatewayMessage::Part(*id, part));
+                let permit = permit.filter(|_| part.len() > SMALL_PART_LEN_MAX);
+                slot.send((GatewayMessage::Part(*id, part), permit));
             }
         }
         Ok(())

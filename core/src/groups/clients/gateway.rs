@@ -19,7 +19,7 @@ use super::event_server::OFFLINE_TIMEOUT;
 use super::server::{ClientProtocol, queue, receive};
 use crate::connections::LinkError;
 use crate::connections::link::{LinkReceiver, LinkSender};
-use crate::groups::api::service::ReadOutput;
+use crate::groups::api::service::{ReadOutput, ResultSender};
 use crate::groups::worker::inbox::{ClientEvent, Event};
 use crate::groups::{ClientService, CommandQueue, Groups, QueryError, ReadContext, ServiceError};
 use crate::task::optional;
@@ -124,7 +124,7 @@ impl GatewayStream {
         charge: impl Fn(usize),
     ) -> Result<GatewayRefusal, LinkError> {
         let runtime = self.member.tasks.runtime().clone();
-        let (results, mut parts) = mpsc::channel(1);
+        let (results, mut parts) = ResultSender::channel();
         let (mut timer, mut check_at) =
             (Timer::new(runtime.clone()), runtime.now() + IDLE_INTERVAL);
         // The applied index, the commit index and the unsent bytes at the last check.
@@ -162,9 +162,16 @@ impl GatewayStream {
                 count = self.reports.recv_many(&mut messages, 1_024) => if count == 0 {
                     return Ok(GatewayRefusal::Unavailable);
                 },
-                part = optional(has_room.then(|| parts.recv())) => match part {
-                    Some(GatewayMessage::Part(id, part)) => self.part = Some((id, part)),
-                    end => messages.extend(end),
+                mut result = optional(has_room.then(|| parts.recv())) => {
+                    // Take all results that fit into the window, so that they share packets.
+                    while let Some((message, _permit)) = result {
+                        match message {
+                            GatewayMessage::Part(id, part) => self.part = Some((id, part)),
+                            end => messages.push(end),
+                        }
+                        messages.extend(std::iter::from_fn(|| self.next_fragment()));
+                        result = (self.in_flight < READ_WINDOW).then(|| parts.try_recv().ok()).flatten();
+                    }
                 },
                 message = receive(receiver) => {
                     messages.extend(self.handle(message?, &results).await.map_err(|it| receiver.violation(it))?);
@@ -211,7 +218,7 @@ impl GatewayStream {
     async fn handle(
         &mut self,
         message: ClientMessage,
-        results: &mpsc::Sender<GatewayMessage>,
+        results: &ResultSender,
     ) -> Result<Option<GatewayMessage>, LinkError> {
         let mut kib = 1;
         match &message {
@@ -276,12 +283,7 @@ impl GatewayStream {
             })
     }
 
-    fn start_read(
-        &mut self,
-        (id, is_strong): (u64, bool),
-        query: Bytes,
-        results: mpsc::Sender<GatewayMessage>,
-    ) {
+    fn start_read(&mut self, (id, is_strong): (u64, bool), query: Bytes, results: ResultSender) {
         let (cancelled, cost) = (CancellationToken::new(), READ_OVERHEAD + query.len());
         self.reads
             .insert(id, (cancelled.clone().drop_guard(), cost));
@@ -313,7 +315,7 @@ impl GatewayStream {
                 }
             };
             // The stream may have ended.
-            let _ = results.send(message).await;
+            let _ = results.messages.send((message, None)).await;
         };
         self.member.tasks.spawn("read for a client", async move {
             cancelled.run_until_cancelled(read).await;
