@@ -14,6 +14,9 @@ use super::collection::{OutOfBounds, Reply};
 /// exhausts the memory of every member.
 pub const RESULTS_LEN_MAX: usize = COMMAND_LEN_MAX;
 
+/// The usual size in bytes of an encoded [`Command`] without its operations.
+const HEADER_LEN: usize = 8;
+
 /// A command of a collection's group: a batch of operations that is applied atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command<'a> {
@@ -36,6 +39,7 @@ pub struct Command<'a> {
 impl<'a> Command<'a> {
     /// Appends the command's encoding.
     pub fn encode(&self, to: &mut BytesMut) {
+        to.reserve(HEADER_LEN + self.operations.len());
         wire::encode_into(self, to).expect("numbers and byte strings can be encoded");
         to.extend_from_slice(self.operations);
     }

@@ -55,6 +55,10 @@ impl<T> ChangeCollector<T> {
         }
         let change = change();
         self.bytes += (self.size_of_change)(&change);
+        // Most commands have one change, and the history would have to shrink a longer vector.
+        if self.changes.is_empty() {
+            self.changes.reserve_exact(1);
+        }
         self.changes.push(change);
         if self.changes.len() > CHANGES_MAX || self.bytes > BYTES_MAX {
             self.has_overflowed = true;

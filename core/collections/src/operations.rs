@@ -92,6 +92,7 @@ impl PartialEq for Expectation {
 impl Operations {
     /// Adds an operation and returns its index.
     pub fn push(&mut self, operation: &dyn Encode) -> u32 {
+        self.encoded.reserve(smalti_base::wire::INITIAL_CAPACITY);
         let mut encoder = Encoder {
             bytes: std::mem::take(&mut self.encoded),
             batch: Some(std::mem::take(&mut self.summary)),

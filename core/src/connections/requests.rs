@@ -111,9 +111,12 @@ async fn handle<P: Protocol, F: Future<Output = ()>>(
     let held = Arc::downgrade(&permit.0);
     let mut response = pin!(handler(link, request, permit));
     let expired = async {
-        let runtime = tasks.runtime();
-        let deadline = runtime.now() + RESPONSE_TIMEOUT;
-        runtime.sleep_until(deadline, "response").await;
+        // Most handlers release the permit immediately, and need no timer.
+        if held.strong_count() > 0 {
+            let runtime = tasks.runtime();
+            let deadline = runtime.now() + RESPONSE_TIMEOUT;
+            runtime.sleep_until(deadline, "response").await;
+        }
         if held.strong_count() == 0 {
             std::future::pending::<()>().await;
         }

@@ -4,7 +4,7 @@ use std::fmt;
 
 use bytes::{Bytes, BytesMut};
 use smalti_base::id::{Digest, FunctionId};
-use smalti_base::text;
+use smalti_base::{text, wire};
 use smalti_messaging::datum::{Datum, DecodeError, EncodeError, serde_schema};
 use smalti_messaging::functions::call::Failure;
 use smalti_messaging::functions::{CallRefusal, FUNCTIONS_MAX, PAYLOAD_LEN_MAX};
@@ -59,7 +59,7 @@ pub(super) enum PayloadError {
 
 /// Encodes a request, reply or error, and checks its size.
 pub(super) fn payload(encoder: &MessageEncoder, datum: &impl Datum) -> Result<Bytes, PayloadError> {
-    let mut out = BytesMut::new();
+    let mut out = BytesMut::with_capacity(wire::INITIAL_CAPACITY);
     encoder
         .encode(datum, &mut out)
         .map_err(PayloadError::Encode)?;

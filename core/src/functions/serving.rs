@@ -3,7 +3,7 @@
 use std::any::Any;
 use std::marker::PhantomData;
 use std::panic::{AssertUnwindSafe, resume_unwind};
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex};
 
 use futures_core::Stream;
@@ -182,13 +182,12 @@ where
         self.tasks.runtime().now()
     }
 
-    async fn until_deadline<T>(
+    fn until_deadline<T>(
         &self,
         deadline: Instant,
         future: impl Future<Output = T>,
-    ) -> Option<T> {
-        let left = deadline.since(self.now());
-        self.tasks.timeout(left, "end of a call", future).await
+    ) -> impl Future<Output = Option<T>> {
+        self.tasks.timeout_at(deadline, "end of a call", future)
     }
 
     async fn handle_call(self: Arc<Self>, incoming: IncomingCall) {
@@ -389,9 +388,8 @@ where
     async fn while_authorized<T>(
         &self,
         call: &CallContext,
-        future: impl Future<Output = T>,
+        mut future: Pin<&mut impl Future<Output = T>>,
     ) -> Option<T> {
-        let mut future = pin!(future);
         loop {
             let output = while_admitted(self.gate.as_ref(), &call.caller, future.as_mut()).await;
             if output.is_some() {
@@ -476,7 +474,7 @@ where
                         reply = replies.next() => Some(reply),
                     }
                 };
-                let next = self.while_authorized(call, next).await;
+                let next = self.while_authorized(call, pin!(next)).await;
                 let Some(reply) = reset_if_expired(next, sender).flatten() else {
                     is_wanted = false;
                     continue;
@@ -509,7 +507,7 @@ where
                     false => deadline,
                 };
                 let sending = self.until_deadline(until, outgoing.send_to(sender));
-                let sent = self.while_authorized(call, sending).await;
+                let sent = self.while_authorized(call, pin!(sending)).await;
                 is_wanted = matches!(reset_if_expired(sent, sender), Some(Some(Ok(()))));
             }
             if is_last {
@@ -575,7 +573,7 @@ where
             Some(())
         };
         let delivery = self.until_deadline(context.deadline, delivery);
-        let delivery = self.while_authorized(&context, delivery).await;
+        let delivery = self.while_authorized(&context, pin!(delivery)).await;
         reset_if_expired(delivery, &mut sender);
     }
 

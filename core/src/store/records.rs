@@ -281,6 +281,10 @@ impl RecordReader {
     }
 }
 
+/// The size in bytes up to which a writer reuses its buffer after a sync. A new buffer would be
+/// copied each time it grows, and would cause a page fault for each page.
+const RETAINED_BUFFER_LEN_MAX: usize = 10 << 20;
+
 /// Appends records to a file. Every call can be repeated after an error.
 ///
 /// After a failed sync, the operating system may treat the affected pages as written, so another
@@ -352,8 +356,18 @@ impl RecordWriter {
         self.written = 0;
         file.sync()?;
         self.synced_len = self.len();
-        self.unsynced = BytesMut::new();
+        self.unsynced.clear();
+        if self.unsynced.capacity() > RETAINED_BUFFER_LEN_MAX {
+            self.release_buffer();
+        }
         Ok(())
+    }
+
+    /// Frees the buffer if all records are durable.
+    pub(crate) fn release_buffer(&mut self) {
+        if self.unsynced.is_empty() {
+            self.unsynced = BytesMut::new();
+        }
     }
 }
 

@@ -7,6 +7,7 @@ pub(crate) mod driver;
 pub(crate) mod events;
 pub(crate) mod future_set;
 pub(crate) mod log_limit;
+mod race;
 pub mod select;
 mod sessions;
 pub(crate) mod stopped;
@@ -15,6 +16,7 @@ pub(crate) mod timer;
 pub mod watch;
 
 pub(crate) use self::log_limit::warn_limited;
+pub(crate) use self::race::race;
 pub(crate) use self::sessions::SessionTasks;
 pub(crate) use self::tasks::Tasks;
 

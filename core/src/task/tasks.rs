@@ -3,10 +3,12 @@
 use std::future::Future;
 use std::sync::Arc;
 
-use smalti_base::time::Duration;
+use futures_util::FutureExt;
+use smalti_base::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::log_limit::{Callsite, LogLimits};
+use super::{optional, race};
 use crate::runtime::{BoxFuture, Runtime};
 use crate::watch;
 
@@ -79,13 +81,7 @@ impl Tasks {
         name: &'static str,
         task: impl Future<Output = ()> + Send + 'static,
     ) {
-        let cancelled = self.cancelled.clone();
-        self.spawn_until_done(name, async move {
-            crate::select! {
-                () = cancelled.cancelled() => (),
-                () = task => (),
-            }
-        });
+        self.spawn_boxed(name, Some(self.cancelled.clone()), Box::pin(task));
     }
 
     /// Spawns `task` and runs it to completion, even if the owner is cancelled.
@@ -94,10 +90,22 @@ impl Tasks {
         name: &'static str,
         task: impl Future<Output = ()> + Send + 'static,
     ) {
+        self.spawn_boxed(name, None, Box::pin(task));
+    }
+
+    /// Takes a boxed task, because each async block that awaits a future by value holds two copies
+    /// of that future, and is compiled again for each type.
+    fn spawn_boxed(
+        &self,
+        name: &'static str,
+        cancelled: Option<CancellationToken>,
+        task: BoxFuture<'static, ()>,
+    ) {
         let guard = self.running();
-        let task: BoxFuture<'static, ()> = Box::pin(async move {
+        let task = Box::pin(async move {
             let _guard = guard;
-            task.await;
+            let cancelled = cancelled.as_ref().map(CancellationToken::cancelled);
+            race(optional(cancelled), task).await;
         });
         self.runtime.spawn(name, task);
     }
@@ -129,17 +137,29 @@ impl Tasks {
     }
 
     /// Runs `future` with a timeout. If `limit` elapses first, drops the future and returns `None`.
-    pub(crate) async fn timeout<F: Future>(
+    pub(crate) fn timeout<F: Future>(
         &self,
         limit: Duration,
         reason: &'static str,
         future: F,
-    ) -> Option<F::Output> {
-        let deadline = self.runtime.now() + limit;
-        crate::select! {
-            output = future => Some(output),
-            () = self.runtime.sleep_until(deadline, reason) => None,
-        }
+    ) -> impl Future<Output = Option<F::Output>> {
+        self.timeout_at(self.runtime.now() + limit, reason, future)
+    }
+
+    /// Runs `future` like [`timeout`](Self::timeout), until `deadline`.
+    pub(crate) fn timeout_at<F: Future>(
+        &self,
+        deadline: Instant,
+        reason: &'static str,
+        future: F,
+    ) -> impl Future<Output = Option<F::Output>> {
+        let elapsed = self.sleep_lazily(deadline, reason);
+        race(future.map(Some), elapsed.map(|()| None))
+    }
+
+    /// Starts the timer only when it is polled, so that a future that is ready needs no timer.
+    async fn sleep_lazily(&self, deadline: Instant, reason: &'static str) {
+        self.runtime.sleep_until(deadline, reason).await;
     }
 }
 

@@ -6,6 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use futures_util::FutureExt;
 use im::OrdMap;
 use im::ordmap::DiffItem;
 use smalti_base::id::PeerId;
@@ -16,6 +17,7 @@ use tokio::sync::mpsc;
 use super::validator::TicketValidator;
 use super::worker::{Event, TicketWaiter};
 use crate::runtime::oneshot;
+use crate::task::race;
 use crate::watch;
 
 /// Whether each peer is admitted by a gate. Peers that are not in the map are undecided.
@@ -180,21 +182,19 @@ impl Gate {
 
 /// Runs `future` while `gate` admits `peer`, or to completion if there is no gate. Returns `None`
 /// if the peer is no longer admitted.
-pub(crate) async fn while_admitted<F: Future>(
+pub(crate) fn while_admitted<F: Future>(
     gate: Option<&Gate>,
     peer: &PeerId,
     future: F,
-) -> Option<F::Output> {
-    let revoked = async {
+) -> impl Future<Output = Option<F::Output>> {
+    let revoked = async move {
         match gate {
             Some(gate) => gate.revoked(peer).await,
             None => std::future::pending().await,
         }
+        None
     };
-    crate::select! {
-        () = revoked => None,
-        output = future => Some(output),
-    }
+    race(revoked, future.map(Some))
 }
 
 /// Returns the peers whose decisions differ between `before` and `now`.

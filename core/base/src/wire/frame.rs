@@ -41,6 +41,7 @@ pub fn encode_frame<T: Serialize + ?Sized>(
     out: &mut BytesMut,
 ) -> Result<(), FrameError> {
     let start = out.len();
+    out.reserve(super::INITIAL_CAPACITY);
     out.extend_from_slice(&[0; FRAME_HEADER_LEN]);
     let encoded = encode_into(value, out);
     let len = out.len() - start - FRAME_HEADER_LEN;

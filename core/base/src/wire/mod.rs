@@ -27,3 +27,7 @@ pub use hello::{
 };
 pub use host_addr::{HostAddr, ParseHostAddrError};
 pub use peer_addr::{ADDRESSES_MAX, ParsePeerAddrError, PeerAddr, parse_addresses};
+
+/// The capacity in bytes with which a buffer for one message starts. A buffer that grows from zero
+/// needs five allocations to reach this size.
+pub const INITIAL_CAPACITY: usize = 192;

@@ -79,6 +79,15 @@ impl Envelope {
         }
     }
 
+    /// Returns the approximate size of the message's log entries in bytes.
+    #[must_use]
+    pub fn entries_size(&self) -> usize {
+        match &self.message {
+            Message::Append(append) => append.entries.iter().map(Entry::size).sum(),
+            _ => 0,
+        }
+    }
+
     /// Returns the urgency with which the transport sends the message.
     #[must_use]
     pub fn priority(&self) -> Priority {

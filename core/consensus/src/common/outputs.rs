@@ -140,8 +140,8 @@ impl Serialize for Outputs {
 
 impl<'de> Deserialize<'de> for Outputs {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let (index, outputs) = <(Index, Vec<Option<Bytes>>)>::deserialize(deserializer)?;
-        Ok(Self::of(index, outputs.iter().map(Option::as_deref)))
+        let (index, outputs) = <(Index, Vec<Option<&[u8]>>)>::deserialize(deserializer)?;
+        Ok(Self::of(index, outputs))
     }
 }
 

@@ -341,6 +341,15 @@ impl GroupMachine {
         }
     }
 
+    /// Returns the generation and the applied index of the [status](Self::status).
+    #[must_use]
+    pub fn version(&self) -> Option<Version> {
+        Some(Version {
+            generation: self.group.raft.generation()?,
+            index: self.replica.applied().index,
+        })
+    }
+
     /// Returns the copies of the log that this member can reach.
     #[must_use]
     pub fn redundancy(&self) -> Redundancy {

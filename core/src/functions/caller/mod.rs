@@ -303,7 +303,8 @@ async fn route(
             RouterAction::Await => None,
             RouterAction::Wait(pause) => {
                 let tasks = &core.functions.0.tasks;
-                Some(tasks.timeout(pause, "pause before a call", core.wait_for_new_handler()))
+                let has_handler = Box::pin(core.wait_for_new_handler());
+                Some(tasks.timeout(pause, "pause before a call", has_handler))
             }
             RouterAction::Fail(failure) => return Err(failure),
         };

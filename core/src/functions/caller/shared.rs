@@ -171,9 +171,8 @@ impl CallerCore {
             return Some(permit);
         }
         let acquire = pin!(self.running.clone().acquire_owned());
-        let limit = deadline.since(self.now());
         let tasks = &self.functions.0.tasks;
-        let permit = tasks.timeout(limit, "turn of a call", Budgeted::new(acquire));
+        let permit = tasks.timeout_at(deadline, "turn of a call", Budgeted::new(acquire));
         permit.await?.ok()
     }
 

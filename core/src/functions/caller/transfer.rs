@@ -1,6 +1,6 @@
 //! One attempt of a call or a job: connects, sends the request and waits for the first answer.
 
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -127,15 +127,17 @@ impl RunningAttempt {
                         .0
                         .connections
                         .open::<FunctionProtocol>(attempt.peer);
-                    self.supervise(attempt.connect_by, false, opening)
-                        .await?
-                        .map_err(unreachable)?
+                    let link = self
+                        .supervise(attempt.connect_by, false, pin!(opening))
+                        .await?;
+                    link.map_err(unreachable)?
                 }
             };
             let sending = SentCall::send(link, self.header(key, request), request.clone());
-            self.supervise(attempt.deadline, false, sending)
-                .await?
-                .map_err(unreachable)
+            let sent = self
+                .supervise(attempt.deadline, false, pin!(sending))
+                .await?;
+            sent.map_err(unreachable)
         };
         // Safety: send the request only while the handler has a valid ticket, because the request
         // may be confidential. The ticket can expire while this node connects, or before a call
@@ -150,7 +152,8 @@ impl RunningAttempt {
             );
         }
         let answer = core.answer(attempt.peer, &mut sent);
-        match self.supervise(attempt.deadline, true, answer).await? {
+        let answer = self.supervise(attempt.deadline, true, pin!(answer)).await?;
+        match answer {
             Ok(HandlerResponse::Refused(refusal)) => Err(AttemptError::Refused(refusal)),
             Ok(answer) => Ok((answer, sent)),
             Err(failure) => Err(AttemptError::Lost(
@@ -181,17 +184,14 @@ impl RunningAttempt {
         &self,
         deadline: Instant,
         is_sent: bool,
-        future: F,
+        mut future: Pin<&mut F>,
     ) -> Result<F::Output, AttemptError> {
-        let (tasks, mut future) = (&self.core.functions.0.tasks, pin!(future));
-        let left = || deadline.since(self.core.now());
+        let tasks = &self.core.functions.0.tasks;
         // Run for one sampling period of the failure detector before watching the handler. Most
         // calls end sooner, and never involve the detector.
         let period = self.core.functions.0.connections.liveness().period();
-        if let Some(output) = tasks
-            .timeout(left().min(period), "call", future.as_mut())
-            .await
-        {
+        let watch_from = deadline.min(self.core.now() + period);
+        if let Some(output) = tasks.timeout_at(watch_from, "call", future.as_mut()).await {
             return Ok(output);
         }
         let timed_out = match is_sent {
@@ -199,7 +199,7 @@ impl RunningAttempt {
             false => AttemptError::Unreachable,
         };
         crate::select! {
-            output = tasks.timeout(left(), "call", future) => output.ok_or(timed_out),
+            output = tasks.timeout_at(deadline, "call", future) => output.ok_or(timed_out),
             () = Box::pin(self.suspected(is_sent)) => Err(AttemptError::Unreachable),
         }
     }

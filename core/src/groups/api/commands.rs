@@ -78,8 +78,11 @@ impl CommandSender {
     /// Executes a command that `C` encodes. `C` must match the group's state.
     pub(crate) async fn execute<C: CommandCodec>(&self, command: C::Command) -> ExecuteResult<C> {
         let span = tracing::debug_span!("execute", group = %self.name);
-        let pending = Submitted::<C>::feed(self, command, None, SendMode::Ordered);
-        async { pending.await?.await }.instrument(span).await
+        let executed = async {
+            let pending = Submitted::<C>::feed(self, command, None, SendMode::Ordered).await?;
+            pending.await
+        };
+        executed.instrument(span).await
     }
 
     /// Executes commands that `C` encodes. `C` must match the group's state.

@@ -428,7 +428,7 @@ impl JoinOptions {
     fn spawn_worker(self, parts: GroupWorkerParts, access: WriteAccess, guard: RegistryGuard) {
         let (group, multiplexer) = (parts.group, parts.multiplexer.clone());
         let name = parts.name.clone();
-        let (key, worker) = (self.key, GroupWorker::new(parts));
+        let (key, worker) = (self.key, Box::new(GroupWorker::new(parts)));
         self.groups.0.tasks.spawn("group", async move {
             let WorkerExit {
                 store,

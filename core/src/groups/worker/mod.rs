@@ -66,9 +66,6 @@ use crate::watch;
 /// write.
 const EVENTS_PER_TURN_MAX: usize = 1_024;
 
-/// The size of each allocation of the buffer for encoding messages, in bytes.
-const ENCODE_BUFFER_LEN: usize = 64 << 10;
-
 /// The duration of a simulated lag. It is too short to cause an election with the default settings.
 const LAG: Duration = Duration::from_millis(750);
 
@@ -138,7 +135,6 @@ pub(super) struct GroupWorker {
     /// to another generation while the state still belongs to the previous one.
     weak_reads: Vec<Query>,
     outgoing: Vec<Outgoing>,
-    buffer: BytesMut,
     bonded: BTreeSet<PeerId>,
     /// The queue of each client whose gateway is this member.
     clients: BTreeMap<ClientId, mpsc::UnboundedSender<GatewayMessage>>,
@@ -181,7 +177,6 @@ impl GroupWorker {
             next_read_id: 0,
             weak_reads: Vec::new(),
             outgoing: Vec::new(),
-            buffer: BytesMut::new(),
             bonded: BTreeSet::new(),
             clients: BTreeMap::new(),
             wait: WaitTracker::default(),
@@ -204,7 +199,7 @@ impl GroupWorker {
     }
 
     /// Runs the group until it ends on this node.
-    pub(super) async fn run(mut self) -> WorkerExit {
+    pub(super) async fn run(mut self: Box<Self>) -> WorkerExit {
         let mut batch = Vec::new();
         let mut timer = Timer::new(self.parts.tasks.runtime().clone());
         let mut closing = pin!(self.parts.closing.clone().cancelled_owned());
@@ -508,11 +503,7 @@ impl GroupWorker {
     }
 
     fn version(&self) -> Option<Version> {
-        let status = self.parts.machine.status();
-        status.generation.map(|generation| Version {
-            generation,
-            index: status.applied,
-        })
+        self.parts.machine.version()
     }
 
     /// Runs a query on the state. If the query panics, the group stops at the end of the turn.
@@ -567,9 +558,9 @@ impl GroupWorker {
     /// Executes the state machine's outputs, and publishes the status.
     fn end_turn(&mut self) {
         self.count_undecodable_values();
-        let (started, applied) = (self.now(), self.parts.machine.status().applied);
+        let (started, before) = (self.now(), self.version());
         self.drain_outputs();
-        if self.parts.machine.status().applied > applied {
+        if self.version().map(|it| it.index) > before.map(|it| it.index) {
             self.record_inline_apply(started);
         }
         self.count_undecodable_values();
@@ -747,17 +738,14 @@ impl GroupWorker {
     }
 
     fn send(&mut self, peer: PeerId, envelope: &Envelope) {
-        if self.buffer.capacity() < ENCODE_BUFFER_LEN / 16 {
-            self.buffer.reserve(ENCODE_BUFFER_LEN);
-        }
-        if let Err(error) = wire::encode_into(envelope, &mut self.buffer) {
+        let mut payload = BytesMut::with_capacity(wire::INITIAL_CAPACITY + envelope.entries_size());
+        if let Err(error) = wire::encode_into(envelope, &mut payload) {
             debug_assert!(false, "internal messages can be encoded: {error}");
-            self.buffer.clear();
             return;
         }
         self.outgoing.push(Outgoing {
             peer,
-            payload: self.buffer.split().freeze(),
+            payload: payload.freeze(),
             priority: envelope.priority(),
         });
     }

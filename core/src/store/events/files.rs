@@ -328,6 +328,7 @@ impl EventFiles {
             self.cursor = None;
             for open in self.appending.iter_mut().flatten() {
                 open.file = None;
+                open.writer.release_buffer();
             }
         }
         is_synced
