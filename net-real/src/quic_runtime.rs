@@ -39,7 +39,7 @@ use crate::mdns::Mdns;
 use crate::metrics_server;
 use crate::os_disk::OsDisk;
 use crate::transport::interfaces::interface_addresses;
-use crate::transport::{EndpointParts, QuicEndpoint, Tuning, socket};
+use crate::transport::{EndpointParts, QuicEndpoint, Tuning, batching, socket};
 
 /// The production backend, which uses QUIC for networking and the file system for storage.
 ///
@@ -482,7 +482,7 @@ impl quinn::Runtime for QuinnRuntime {
     }
 
     fn spawn(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
-        self.0.spawn(future);
+        self.0.spawn(batching::after_ready_tasks(future));
     }
 
     fn wrap_udp_socket(&self, socket: UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {

@@ -10,6 +10,7 @@
 //! a UDP socket. The simulator replaces these parts and runs the same code above them.
 
 mod accept;
+pub(crate) mod batching;
 mod congestion;
 mod connection;
 mod credits;

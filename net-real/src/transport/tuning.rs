@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use quinn::congestion::{BbrConfig, ControllerFactory, CubicConfig};
-use quinn::{MtuDiscoveryConfig, TransportConfig, VarInt};
+use quinn::{AckFrequencyConfig, MtuDiscoveryConfig, TransportConfig, VarInt};
 use smalti_core::runtime::limits;
 
 use super::congestion::YieldingFactory;
@@ -52,6 +52,13 @@ impl PeerLocation {
 /// initial MTU of 1,200. This constant lies between half of that gain (126) and the whole gain
 /// (252). The search therefore skips the midpoint and sends a single probe of the maximum size.
 const MTU_CHANGE_MIN: u16 = 200;
+
+/// The number of packets that a peer may receive without sending an acknowledgement immediately.
+///
+/// With the default of 1, a follower that receives a commit index and the next entry sends a packet
+/// that contains only an acknowledgement. With 2, its reply carries the acknowledgement. A higher
+/// number would stall a connection whose congestion window is small.
+const UNACKNOWLEDGED_PACKETS_MAX: u32 = 2;
 
 /// The size of the datagram buffers, in bytes, which is enough for a few hundred small datagrams.
 /// On overflow, the oldest are dropped.
@@ -227,8 +234,11 @@ impl Tuning {
             inner: self.congestion_control.factory(self.initial_window.into()),
             endpoint_closes,
         };
+        let mut acknowledgements = AckFrequencyConfig::default();
+        acknowledgements.ack_eliciting_threshold(UNACKNOWLEDGED_PACKETS_MAX.into());
         let mut transport = TransportConfig::default();
         transport
+            .ack_frequency_config(Some(acknowledgements))
             .max_idle_timeout(Some(self.idle_timeout.try_into()?))
             .keep_alive_interval(Some(self.keep_alive_interval))
             .initial_rtt(self.initial_rtt)
