@@ -1,0 +1,163 @@
+//! Bounds the allocations, packets, syncs and wakeups of each operation.
+//!
+//! The nodes use QUIC on loopback and the write-ahead log. They share one thread and a paused
+//! clock, so the counts do not depend on the speed or the load of the machine. Each limit is about
+//! a tenth above the count.
+//!
+//! `cargo test -p smalti --test costs -- --nocapture` prints the counts.
+
+mod backend;
+mod cluster;
+
+use std::time::Duration;
+
+use smalti::collections::{Map, MapWriter};
+use smalti::declare::FunctionDef;
+use smalti::logs::Log;
+
+use self::cluster::{Cluster, Cost};
+
+smalti::function!(Echo = fn(String) -> String, "costs.echo");
+
+/// The number of keys, which are overwritten repeatedly.
+const KEYS: u64 = 1_000;
+
+const fn limit(allocations: u32, bytes: u32, packets: f64, syncs: f64, wakeups: f64) -> Cost {
+    Cost {
+        allocations: allocations as f64,
+        bytes: bytes as f64,
+        packets,
+        syncs,
+        wakeups,
+    }
+}
+
+/// Returns the cost of a put of 100 B on the leader. The puts are spread over all `maps`.
+fn put(
+    cluster: &Cluster,
+    maps: &[Vec<MapWriter<u64, String>>],
+    count: u64,
+    in_flight: usize,
+) -> Cost {
+    cluster.cost(count, in_flight, async |number| {
+        let leader = &maps[number as usize % maps.len()][0];
+        let written = leader.insert(number % KEYS, "x".repeat(100)).await;
+        written.expect("the put failed");
+    })
+}
+
+#[test]
+fn put_on_the_leader() {
+    let cluster = Cluster::start(3);
+    let maps = [cluster.open_map("map")];
+    put(&cluster, &maps, 200, 1).assert_within(limit(205, 49_000, 6.6, 3.3, 22.0));
+    put(&cluster, &maps, 4_096, 256).assert_within(limit(42, 8_500, 0.11, 0.03, 2.9));
+}
+
+#[test]
+fn put_and_read_of_a_client() {
+    let cluster = Cluster::start(3);
+    let _members = cluster.open_map("map");
+    let client = cluster.run(Map::<u64, String>::builder(&cluster.outsider, "map").client());
+    let client = client.expect("failed to connect");
+    let put = async |number| {
+        let written = client.insert(number % KEYS, "x".repeat(100)).await;
+        written.expect("the put failed");
+    };
+    let read = async |number| {
+        let value = client.get(&(number % KEYS)).await;
+        assert!(value.expect("the read failed").is_some());
+    };
+    let cost = cluster.cost(4_096, 256, put);
+    cost.assert_within(limit(45, 10_000, 0.18, 0.03, 3.0));
+    let cost = cluster.cost(200, 1, put);
+    cost.assert_within(limit(233, 51_000, 8.8, 3.3, 29.0));
+    let cost = cluster.cost(2_048, 256, read);
+    cost.assert_within(limit(56, 11_000, 0.16, 0.0, 6.2));
+}
+
+#[test]
+fn append_of_a_client() {
+    let cluster = Cluster::start(3);
+    let _members = cluster.open_log("log");
+    let client = cluster.run(Log::<String>::builder(&cluster.outsider, "log").client());
+    let client = client.expect("failed to connect");
+    let append = async |_| {
+        let appended = client.append("x".repeat(1_024)).await;
+        appended.expect("the append failed");
+    };
+    let cost = cluster.cost(4_096, 256, append);
+    cost.assert_within(limit(15, 35_000, 0.67, 0.04, 3.0));
+    let cost = cluster.cost(200, 1, append);
+    cost.assert_within(limit(265, 125_000, 8.8, 3.3, 35.0));
+}
+
+/// Starts a handler, and returns the cost of its calls with each number of calls in flight.
+fn calls<const N: usize>(in_flight: [usize; N]) -> [Cost; N] {
+    let cluster = Cluster::start(1);
+    let (_handler, caller) = cluster.run(async {
+        let handler = Echo::handler(&cluster.members[0]);
+        let handler = handler.serve(|request, _| std::future::ready(Ok(request)));
+        let caller = Echo::caller(&cluster.outsider).build();
+        caller.available().await.expect("the node has stopped");
+        (handler.expect("failed to register the handler"), caller)
+    });
+    in_flight.map(|in_flight| {
+        cluster.cost(500 + 2 * in_flight as u64, in_flight, async |_| {
+            caller.call("x".repeat(64)).await.expect("the call failed");
+        })
+    })
+}
+
+#[test]
+fn call() {
+    let [single, concurrent] = calls([1, 256]);
+    single.assert_within(limit(85, 21_000, 3.3, 0.0, 9.0));
+    concurrent.assert_within(limit(70, 19_000, 0.08, 0.0, 4.6));
+}
+
+#[test]
+fn cost_is_linear_in_concurrency() {
+    let cluster = Cluster::start(3);
+    let maps = [cluster.open_map("map")];
+    let few = put(&cluster, &maps, 8_192, 256);
+    put(&cluster, &maps, 8_192, 4_096).assert_within(few.times(1.25));
+    let [few, many] = calls([128, 1_024]);
+    many.assert_within(few.times(1.25));
+}
+
+#[test]
+fn cost_is_linear_in_groups() {
+    let [few, many] = [8, 64].map(|groups| {
+        let cluster = Cluster::start(3);
+        let maps = Vec::from_iter((0..groups).map(|it| cluster.open_map(&it.to_string())));
+        put(&cluster, &maps, 10 * groups as u64, groups)
+    });
+    many.assert_within(few.times(1.25));
+    // The groups share packets and syncs. A single group needs six packets and three syncs.
+    assert!(many.packets < 0.6 && many.syncs < 0.6, "{many:?}");
+}
+
+#[test]
+fn cost_is_linear_in_members() {
+    let [few, many] = [3, 9].map(|members| {
+        let cluster = Cluster::start(members);
+        let cost = put(&cluster, &[cluster.open_map("map")], 200, 1);
+        cost.times(1.0 / (members - 1) as f64)
+    });
+    many.assert_within(few.times(1.1));
+}
+
+#[test]
+fn memory_of_an_idle_group() {
+    const GROUPS: u32 = 32;
+    let cluster = Cluster::start(3);
+    let mut maps = vec![cluster.open_map("first")];
+    let allocated = allocation_counter::measure(|| {
+        maps.extend((0..GROUPS).map(|it| cluster.open_map(&it.to_string())));
+        cluster.run(async { tokio::time::sleep(Duration::from_secs(10)).await });
+    });
+    let bytes = allocated.bytes_current / i64::from(3 * GROUPS);
+    println!("a member of an idle group occupies {bytes} B");
+    assert!(bytes < 110_000, "{bytes} B");
+}
