@@ -1,4 +1,4 @@
-//! Benchmarks writes to an in-memory replicated map with one or three writers and a reader.
+//! Benchmarks writes to in-memory replicated maps with one or three writers and a reader.
 //!
 //! The nodes run in one process and use QUIC on loopback.
 //!
@@ -12,15 +12,15 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use smalti::Network;
 use smalti::collections::{Map, MapReader, MapWriter};
-use smalti::{Network, StoreId, unique_id};
 
 use self::cpu::cpu_time;
 
 const ROUNDS: usize = 3;
-const ID: StoreId = unique_id!("map of the benchmark");
-/// The writer counts to measure. One writer commits alone, and three need a quorum.
-const WRITERS: [usize; 2] = [1, 3];
+/// The numbers of writers and of maps to measure. One writer commits alone, and three need a
+/// quorum. Each map is a separate Raft group.
+const LAYOUTS: [(usize, usize); 3] = [(1, 1), (3, 1), (3, 100)];
 /// The duration of each throughput measurement.
 const SPAN: Duration = Duration::from_secs(2);
 /// The number of entries per `extend`.
@@ -32,9 +32,9 @@ type Numbers = Map<u64, u64>;
 async fn main() {
     for round in 1..=ROUNDS {
         println!("round {round}");
-        for writers in WRITERS {
-            println!("  writers: {writers}");
-            let cluster = Cluster::start(writers).await;
+        for (writers, maps) in LAYOUTS {
+            println!("  writers: {writers}, maps: {maps}");
+            let cluster = Cluster::start(writers, maps).await;
             rates(&cluster).await;
             cluster.shut_down().await;
         }
@@ -54,30 +54,34 @@ async fn node(bootstrap: Option<&Network>) -> Network {
 
 struct Cluster {
     networks: Vec<Network>,
+    maps: Vec<Replicas>,
+}
+
+/// The handles of one map.
+struct Replicas {
     /// The leader.
     writer: MapWriter<u64, u64>,
     _others: Vec<MapWriter<u64, u64>>,
     reader: MapReader<u64, u64>,
 }
 
-impl Cluster {
-    async fn start(count: usize) -> Self {
-        let mut networks: Vec<Network> = Vec::new();
-        for _ in 0..=count {
-            networks.push(node(networks.first()).await);
-        }
+impl Replicas {
+    /// Opens a reader on the last node, and writers on the others.
+    async fn open(networks: &[Network], name: String) -> Self {
         let (reading, writing) = networks.split_last().expect("the list should not be empty");
         let opening = writing
             .iter()
-            .map(|node| Numbers::builder(node, ID).online_writer());
+            .map(|node| Numbers::builder(node, name.as_str()).online_writer());
         let writers = join_all(opening).await.into_iter();
         let mut writers: Vec<_> = writers
             .map(|it| it.expect("a quorum should be available"))
             .collect();
-        let reader = Numbers::builder(reading, ID).online_reader().await;
+        let reader = Numbers::builder(reading, name.as_str())
+            .online_reader()
+            .await;
         let reader = reader.expect("a quorum should be available");
         // Wait until all writers are voters.
-        while writers[0].status().voters.len() < count {
+        while writers[0].status().voters.len() < writing.len() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         writers.sort_by_key(|writer| !writer.status().is_leader());
@@ -85,8 +89,19 @@ impl Cluster {
             writer: writers.remove(0),
             _others: writers,
             reader,
-            networks,
         }
+    }
+}
+
+impl Cluster {
+    async fn start(writers: usize, maps: usize) -> Self {
+        let mut networks: Vec<Network> = Vec::new();
+        for _ in 0..=writers {
+            networks.push(node(networks.first()).await);
+        }
+        let opening = (0..maps).map(|number| Replicas::open(&networks, format!("map {number}")));
+        let maps = join_all(opening).await;
+        Self { networks, maps }
     }
 
     async fn shut_down(self) {
@@ -102,33 +117,32 @@ async fn rates(cluster: &Cluster) {
         let (start, since) = (Instant::now(), cpu_time());
         let (mut written, mut next) = (0_u64, 0_u64);
         let mut calls = FuturesUnordered::new();
-        let mut last = None;
+        let mut maps = cluster.maps.iter().cycle();
         loop {
             while calls.len() < in_flight && start.elapsed() < SPAN {
                 let first = next % (1 << 20);
                 next += entries;
-                let writer = cluster.writer.clone();
+                let writer = &maps.next().expect("the cycle has no end").writer;
                 calls.push(async move {
                     if entries == 1 {
-                        writer.insert(first, first).await.map(|it| it.version)
+                        writer.insert(first, first).await.map(drop)
                     } else {
                         let all = (first..first + entries).map(|number| (number, number));
-                        writer.extend(all).await.map(|it| it.version)
+                        writer.extend(all).await.map(drop)
                     }
                 });
             }
-            let Some(version) = calls.next().await else {
+            let Some(result) = calls.next().await else {
                 break;
             };
-            last = Some(version.expect("a quorum should be available"));
+            result.expect("a quorum should be available");
             written += entries;
         }
-        cluster
-            .reader
-            .when()
-            .reaches(last.expect("something was written"))
-            .await
-            .expect("the node should be running");
+        for map in &cluster.maps {
+            let last = map.writer.version().expect("the writer is online");
+            let replicated = map.reader.when().reaches(last).await;
+            replicated.expect("the node should be running");
+        }
         let rate = written as f64 / start.elapsed().as_secs_f64();
         let cost = (cpu_time() - since).as_secs_f64() * 1e6 / written as f64;
         let workload = if entries == 1 {

@@ -18,7 +18,7 @@ mod late;
 mod process;
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Barrier};
+use std::sync::Barrier;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -32,7 +32,7 @@ use tokio::runtime::Runtime;
 
 use self::baseline::{Quorum, ScratchFile};
 use self::common::{CALLS, loopback, mode_and_rounds, percentiles, raw_round_trip, runtime};
-use self::counters::{Cost, CountingBackend, SyncCounter};
+use self::counters::Cost;
 use self::process::resident;
 
 const NODES: usize = 3;
@@ -145,20 +145,10 @@ struct Cluster {
     members: Vec<(Network, Group<Counter>)>,
     joined_in: Duration,
     storage: Storage,
-    syncs: Arc<SyncCounter>,
     _scratch: Scratch,
 }
 
 async fn node(bootstrap: Option<&Network>, directory: Option<PathBuf>) -> Network {
-    node_with(bootstrap, directory, &Arc::default()).await
-}
-
-/// Starts a node whose store records its syncs in `syncs`.
-async fn node_with(
-    bootstrap: Option<&Network>,
-    directory: Option<PathBuf>,
-    syncs: &Arc<SyncCounter>,
-) -> Network {
     let mut config = discovery::Config::builder();
     if let Some(bootstrap) = bootstrap {
         config = config.with_bootstrap(bootstrap.local().addr());
@@ -170,7 +160,7 @@ async fn node_with(
         builder = builder.with_data_dir(directory);
     }
     let builder = builder.with_discovery(config);
-    let network = builder.build_on(CountingBackend::new(syncs.clone())).await;
+    let network = builder.build().await;
     network.expect("failed to start a node on loopback")
 }
 
@@ -183,12 +173,12 @@ async fn join(network: &Network, storage: Storage) -> Group<Counter> {
 
 impl Cluster {
     async fn start(storage: Storage) -> Self {
-        let (scratch, syncs) = (Scratch::new(), Arc::default());
+        let scratch = Scratch::new();
         let mut networks: Vec<Network> = Vec::new();
         for number in 0..NODES {
             let directory =
                 (storage == Storage::Durable).then(|| scratch.0.join(number.to_string()));
-            networks.push(node_with(networks.first(), directory, &syncs).await);
+            networks.push(node(networks.first(), directory).await);
         }
         let started = Instant::now();
         let groups = join_all(networks.iter().map(|network| join(network, storage))).await;
@@ -218,7 +208,6 @@ impl Cluster {
             members,
             joined_in,
             storage,
-            syncs,
             _scratch: scratch,
         }
     }
@@ -239,7 +228,7 @@ impl Cluster {
             return each;
         }
         let (syncs, took) = {
-            let (all, in_all) = self.syncs.so_far();
+            let (all, in_all) = self.syncs();
             (all - syncs, in_all - took)
         };
         let of_member = syncs as f64 / NODES as f64;
@@ -250,8 +239,17 @@ impl Cluster {
         )
     }
 
+    /// Returns the number of synced writes of all members so far, and their total duration.
+    fn syncs(&self) -> (u64, Duration) {
+        let networks = self.members.iter().map(|(network, _)| network);
+        let writes = networks.filter_map(|network| network.metrics().read().disk_writes);
+        writes.fold((0, Duration::ZERO), |(count, took), writes| {
+            (count + writes.count(), took + writes.sum)
+        })
+    }
+
     fn since(&self) -> (Cost, (u64, Duration)) {
-        (Cost::so_far(), self.syncs.so_far())
+        (Cost::so_far(), self.syncs())
     }
 }
 
