@@ -6,6 +6,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 use std::{fmt, io};
@@ -193,7 +194,10 @@ impl QuicRuntime {
     /// ```
     pub fn bind_quic(&self, config: EndpointConfig) -> Result<Arc<QuicEndpoint>, BindError> {
         let socket = self.bind_socket(config.addresses)?;
-        let runtime = Arc::new(QuinnRuntime(self.tokio.clone()));
+        let runtime = Arc::new(QuinnRuntime {
+            tokio: self.tokio.clone(),
+            has_endpoint: AtomicBool::new(false),
+        });
         let socket = quinn::Runtime::wrap_udp_socket(&*runtime, socket)
             .map_err(|error| BindError::Configuration(error.to_string().into()))?;
         let parts = EndpointParts {
@@ -473,20 +477,28 @@ pub(crate) fn crypto_provider() -> CryptoProvider {
 /// A quinn runtime bound to a tokio handle, so that a node can also be used from threads outside
 /// that tokio runtime.
 #[derive(Debug)]
-struct QuinnRuntime(Handle);
+struct QuinnRuntime {
+    tokio: Handle,
+    /// Whether the first task has been spawned, which drives the endpoint and receives its packets.
+    has_endpoint: AtomicBool,
+}
 
 impl quinn::Runtime for QuinnRuntime {
     fn new_timer(&self, deadline: std::time::Instant) -> Pin<Box<dyn AsyncTimer>> {
-        let _context = self.0.enter();
+        let _context = self.tokio.enter();
         quinn::TokioRuntime.new_timer(deadline)
     }
 
     fn spawn(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
-        self.0.spawn(batching::after_ready_tasks(future));
+        if self.has_endpoint.swap(true, Ordering::Relaxed) {
+            self.tokio.spawn(batching::after_ready_tasks(future));
+        } else {
+            self.tokio.spawn(future);
+        }
     }
 
     fn wrap_udp_socket(&self, socket: UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
-        let _context = self.0.enter();
+        let _context = self.tokio.enter();
         quinn::TokioRuntime.wrap_udp_socket(socket)
     }
 

@@ -125,7 +125,6 @@ impl Encoder {
 /// Encodes stored elements, for example as a reply.
 pub(super) fn encoded(elements: &dyn Encode) -> Bytes {
     let mut encoder = Encoder::default();
-    encoder.bytes.reserve(wire::INITIAL_CAPACITY);
     elements
         .encode(&mut encoder)
         .expect("each stored key has been encoded before");

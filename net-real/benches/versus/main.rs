@@ -41,7 +41,7 @@ fn main() -> ExitCode {
     let arguments = std::env::args().skip(1).filter(|it| it != "--bench");
     let result = match &arguments.collect::<Vec<_>>()[..] {
         [flag, role] if flag == Role::FLAG => Role::run(role),
-        [flag] if flag == "--help" => {
+        flags if flags.iter().any(|flag| flag == "--help" || flag == "-h") => {
             println!("{USAGE}");
             Ok(())
         }
@@ -61,9 +61,17 @@ fn compare(options: &Options) -> Result<()> {
     if systems.is_empty() {
         return Err("none of the selected systems is available".into());
     }
+    let cases = options.cases();
+    if !cases
+        .iter()
+        .any(|case| systems.iter().any(|system| case.includes(*system)))
+    {
+        return Err(
+            "no selected system has any of these phases; try `--systems smalti-client`".into(),
+        );
+    }
     println!("{LEGEND}");
     let (mut tables, mut failures) = (Tables::new(), 0);
-    let cases = options.cases();
     let cases = (0..options.rounds).flat_map(|_| &cases);
     let turns = cases.flat_map(|case| systems.iter().map(move |system| (*system, case)));
     let turns = turns.filter(|(system, case)| case.includes(*system));

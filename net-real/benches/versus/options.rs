@@ -62,6 +62,11 @@ impl Options {
                 return Err(format!("invalid option `{}`\n\n{USAGE}", pair.join(" ")).into());
             }
         }
+        // A repeated system would count as another round.
+        let selected = System::ALL
+            .into_iter()
+            .filter(|it| options.systems.contains(it));
+        options.systems = selected.collect();
         Ok(options)
     }
 

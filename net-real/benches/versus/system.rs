@@ -75,7 +75,7 @@ impl System {
         match self {
             Self::Smalti => "syncs on a majority before it replies; TLS; the leader writes",
             Self::SmaltiClient => "syncs on a majority before it replies; TLS; a client writes",
-            Self::Etcd => "syncs on a majority before it replies; no TLS; compacts its history",
+            Self::Etcd => "syncs on a majority before it replies; no TLS; compacts in `footprint`",
             Self::Nats => "replies WITHOUT a sync, which is the default; no TLS; 3 replicas",
             Self::NatsSync => "`sync_interval: always`; no TLS; 3 replicas",
         }

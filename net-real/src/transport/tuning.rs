@@ -235,7 +235,10 @@ impl Tuning {
             endpoint_closes,
         };
         let mut acknowledgements = AckFrequencyConfig::default();
-        acknowledgements.ack_eliciting_threshold(UNACKNOWLEDGED_PACKETS_MAX.into());
+        acknowledgements
+            .ack_eliciting_threshold(UNACKNOWLEDGED_PACKETS_MAX.into())
+            // A packet after a gap is acknowledged immediately, so that a loss is found early.
+            .reordering_threshold(VarInt::from_u32(1));
         let mut transport = TransportConfig::default();
         transport
             .ack_frequency_config(Some(acknowledgements))

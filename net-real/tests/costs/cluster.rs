@@ -13,7 +13,7 @@ use smalti::Network;
 use smalti::collections::{CollectionConfig, Map, MapWriter};
 use smalti::groups::{GroupStatus, Storage};
 use smalti::logs::Log;
-use tokio::runtime::Runtime;
+use tokio::runtime::{Builder, Runtime};
 
 use crate::backend::{Counters, CountingBackend};
 
@@ -72,12 +72,16 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     pub(crate) fn start(members: usize) -> Self {
+        Self::start_on(Builder::new_current_thread().start_paused(true), members)
+    }
+
+    /// Starts the nodes on another runtime. The allocations of its threads are not counted.
+    pub(crate) fn start_on(runtime: &mut Builder, members: usize) -> Self {
         static STARTED: AtomicU64 = AtomicU64::new(0);
         let number = STARTED.fetch_add(1, Ordering::Relaxed);
         let name = format!("costs-{}-{number}", std::process::id());
         let directory = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(name);
-        let mut builder = tokio::runtime::Builder::new_current_thread();
-        let runtime = builder.enable_all().start_paused(true).build();
+        let runtime = runtime.enable_all().build();
         let runtime = runtime.expect("failed to start a runtime");
         let counters = Arc::new(Counters::default());
         let mut nodes: Vec<Network> = Vec::new();

@@ -11,9 +11,12 @@ mod cluster;
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use smalti::collections::{Map, MapWriter};
 use smalti::declare::FunctionDef;
+use smalti::functions::{Caller, Handler, Never};
 use smalti::logs::Log;
+use tokio::runtime::Builder;
 
 use self::cluster::{Cluster, Cost};
 
@@ -51,7 +54,7 @@ fn put_on_the_leader() {
     let cluster = Cluster::start(3);
     let maps = [cluster.open_map("map")];
     put(&cluster, &maps, 200, 1).assert_within(limit(205, 49_000, 6.6, 3.3, 22.0));
-    put(&cluster, &maps, 4_096, 256).assert_within(limit(42, 8_500, 0.11, 0.03, 2.9));
+    put(&cluster, &maps, 4_096, 256).assert_within(limit(45, 8_500, 0.11, 0.03, 2.9));
 }
 
 #[test]
@@ -69,7 +72,7 @@ fn put_and_read_of_a_client() {
         assert!(value.expect("the read failed").is_some());
     };
     let cost = cluster.cost(4_096, 256, put);
-    cost.assert_within(limit(45, 10_000, 0.18, 0.03, 3.0));
+    cost.assert_within(limit(48, 10_000, 0.18, 0.03, 3.0));
     let cost = cluster.cost(200, 1, put);
     cost.assert_within(limit(233, 51_000, 8.8, 3.3, 29.0));
     let cost = cluster.cost(2_048, 256, read);
@@ -92,21 +95,61 @@ fn append_of_a_client() {
     cost.assert_within(limit(265, 125_000, 8.8, 3.3, 35.0));
 }
 
-/// Starts a handler, and returns the cost of its calls with each number of calls in flight.
-fn calls<const N: usize>(in_flight: [usize; N]) -> [Cost; N] {
-    let cluster = Cluster::start(1);
-    let (_handler, caller) = cluster.run(async {
+#[test]
+fn large_batch() {
+    const OPERATIONS: u64 = 10_000;
+    let cluster = Cluster::start(3);
+    let map = &cluster.open_map("map")[0];
+    let cost = cluster.cost(1, 1, async |_| {
+        let mut batch = map.batch();
+        for key in 0..OPERATIONS {
+            batch.remove(key);
+        }
+        map.commit(batch).await.expect("the batch failed");
+    });
+    let bytes = cost.bytes / OPERATIONS as f64;
+    assert!(bytes < 1_250.0, "{bytes} B per operation");
+}
+
+/// Starts a handler on the first member, and returns it with a caller on the outsider.
+fn echo(cluster: &Cluster) -> (Handler, Caller<String, String, Never>) {
+    cluster.run(async {
         let handler = Echo::handler(&cluster.members[0]);
         let handler = handler.serve(|request, _| std::future::ready(Ok(request)));
         let caller = Echo::caller(&cluster.outsider).build();
         caller.available().await.expect("the node has stopped");
         (handler.expect("failed to register the handler"), caller)
-    });
+    })
+}
+
+/// Returns the cost of a call for each number of calls in flight.
+fn calls<const N: usize>(in_flight: [usize; N]) -> [Cost; N] {
+    let cluster = Cluster::start(1);
+    let (_handler, caller) = echo(&cluster);
     in_flight.map(|in_flight| {
         cluster.cost(500 + 2 * in_flight as u64, in_flight, async |_| {
             caller.call("x".repeat(64)).await.expect("the call failed");
         })
     })
+}
+
+/// Only tokio's multi-threaded scheduler runs a woken task ahead of the others, which would send
+/// one packet for each request and each reply. Raft groups share packets in the same way.
+#[test]
+fn concurrent_tasks_share_packets() {
+    const CALLS: usize = 200;
+    let cluster = Cluster::start_on(Builder::new_multi_thread().worker_threads(1), 1);
+    let (_handler, caller) = echo(&cluster);
+    let cost = cluster.cost(4, 1, async |_| {
+        let call = |caller: Caller<_, _, _>| async move { caller.call(String::new()).await };
+        let calls = Vec::from_iter((0..CALLS).map(|_| call(caller.clone())));
+        // The worker spawns the calls, so that all of them are ready before the first one runs.
+        let replies = tokio::spawn(async { join_all(calls.into_iter().map(tokio::spawn)).await });
+        for reply in replies.await.expect("the task panicked") {
+            reply.expect("the task panicked").expect("the call failed");
+        }
+    });
+    assert!(cost.packets < 0.5 * CALLS as f64, "{cost:?}");
 }
 
 #[test]

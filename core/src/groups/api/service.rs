@@ -100,8 +100,8 @@ pub(crate) struct ReadContext<'a> {
 }
 
 impl ReadContext<'_> {
-    /// Sends the next part. `part` is called only once the stream has room, so that the reads of a
-    /// slow client hold no encoded results.
+    /// Sends the next part. `part` is called only once the stream's queue has room, so that the
+    /// waiting reads of a slow client hold no encoded results.
     pub(crate) async fn send<T: Serialize>(
         &mut self,
         part: impl FnOnce() -> T,

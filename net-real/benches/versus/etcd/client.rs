@@ -124,12 +124,12 @@ pub(crate) async fn watch(servers: &[SocketAddr], commands: Commands) -> Result<
     // `created`
     get(&grpc.next().await?.message?, 3)?;
     Report::Ready(leader.to_string()).send();
-    consumer::serve(Watcher(grpc), commands).await
+    consumer::serve(EtcdWatcher(grpc), commands).await
 }
 
-struct Watcher(Grpc);
+struct EtcdWatcher(Grpc);
 
-impl Subscriber for Watcher {
+impl Subscriber for EtcdWatcher {
     async fn receive(&mut self, batch: &mut Vec<Stamp>) -> Result<()> {
         let response = self.0.next().await?.message?;
         let mut fields = &response[..];

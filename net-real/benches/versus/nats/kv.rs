@@ -105,12 +105,12 @@ pub(super) async fn watch(servers: &[SocketAddr], commands: Commands) -> Result<
         }
     };
     Report::Ready(leader.to_string()).send();
-    consumer::serve(Watcher(watcher), commands).await
+    consumer::serve(NatsWatcher(watcher), commands).await
 }
 
-struct Watcher(OrderedConsumer);
+struct NatsWatcher(OrderedConsumer);
 
-impl Subscriber for Watcher {
+impl Subscriber for NatsWatcher {
     async fn receive(&mut self, batch: &mut Vec<Stamp>) -> Result<()> {
         batch.push(Stamp::of_value(&self.0.next().await?)?);
         Ok(())

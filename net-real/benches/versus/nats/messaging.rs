@@ -41,14 +41,14 @@ pub(crate) async fn respond(server: SocketAddr) -> Result<()> {
 
 /// Runs the client that sends requests and publishes messages.
 pub(super) async fn send(server: SocketAddr, commands: Commands) -> Result<()> {
-    let sender = Sender(NatsConnection::open(server).await?);
+    let sender = NatsSender(NatsConnection::open(server).await?);
     Report::Ready(String::new()).send();
     commands.serve(vec![sender]).await
 }
 
-struct Sender(NatsConnection);
+struct NatsSender(NatsConnection);
 
-impl Client for Sender {
+impl Client for NatsSender {
     fn send(&mut self, id: u64, request: Request) -> Result<()> {
         let payload = |number| Order::new(number, SMALL_LEN).to_bytes();
         match request {
@@ -76,12 +76,12 @@ impl Client for Sender {
 }
 
 pub(super) async fn consume(server: SocketAddr, commands: Commands) -> Result<()> {
-    consumer::serve(Orders(subscribe(server, ORDERS).await?), commands).await
+    consumer::serve(OrderSubscriber(subscribe(server, ORDERS).await?), commands).await
 }
 
-struct Orders(NatsConnection);
+struct OrderSubscriber(NatsConnection);
 
-impl Subscriber for Orders {
+impl Subscriber for OrderSubscriber {
     async fn receive(&mut self, batch: &mut Vec<Stamp>) -> Result<()> {
         let mut next = Some(self.0.next_message().await?);
         while let Some(message) = next {
