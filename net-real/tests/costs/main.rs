@@ -54,7 +54,7 @@ fn put_on_the_leader() {
     let cluster = Cluster::start(3);
     let maps = [cluster.open_map("map")];
     put(&cluster, &maps, 200, 1).assert_within(limit(205, 49_000, 6.6, 3.3, 22.0));
-    put(&cluster, &maps, 4_096, 256).assert_within(limit(45, 8_500, 0.11, 0.03, 2.9));
+    put(&cluster, &maps, 4_096, 256).assert_within(limit(42, 8_200, 0.11, 0.03, 2.9));
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn put_and_read_of_a_client() {
         assert!(value.expect("the read failed").is_some());
     };
     let cost = cluster.cost(4_096, 256, put);
-    cost.assert_within(limit(48, 10_000, 0.18, 0.03, 3.0));
+    cost.assert_within(limit(45, 9_700, 0.18, 0.03, 3.0));
     let cost = cluster.cost(200, 1, put);
     cost.assert_within(limit(233, 51_000, 8.8, 3.3, 29.0));
     let cost = cluster.cost(2_048, 256, read);

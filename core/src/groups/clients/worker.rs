@@ -295,6 +295,8 @@ impl ClientWorker {
     fn record_failure(&self, peer: PeerId, end: FollowEnd) {
         let members = self.search.target.members();
         self.state.send_modify(|state| {
+            // The previous gateway is still published if the leader has failed during a move.
+            state.gateway = None;
             state.failures.retain(|other, _| members.contains(other));
             state.failures.insert(peer, end);
             state.have_all_failed = members.iter().all(|it| state.failures.contains_key(it));
