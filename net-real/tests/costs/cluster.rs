@@ -153,7 +153,7 @@ impl Cluster {
     pub(crate) fn cost(&self, count: u64, in_flight: usize, operation: impl AsyncFn(u64)) -> Cost {
         let counted = async |number| self.counters.count_polls(pin!(operation(number))).await;
         let run = || {
-            let operations = stream::iter(0..count).map(|number| counted(number));
+            let operations = stream::iter(0..count).map(&counted);
             self.run(operations.buffer_unordered(in_flight).count());
         };
         // The first run opens sessions and streams, and lets buffers and windows grow.

@@ -8,6 +8,7 @@ mod corruption;
 mod crashes;
 mod errors;
 mod identity;
+mod loading;
 mod script;
 mod snapshot_files;
 mod writes;

@@ -14,7 +14,7 @@ use smalti_consensus::{
 
 use super::READING;
 use super::format::{Head, MANIFEST, SnapshotHead, WalPosition, WalRecord, encode};
-use super::segments::{Location, Segments};
+use super::segments::{Location, ReadAhead, Segments};
 use crate::store::files::disk_error;
 use crate::store::snapshots::{SnapshotFiles, StagedSnapshot, StoredSnapshot};
 
@@ -257,14 +257,14 @@ impl StoredGroup {
         };
         let covered = snapshot.as_ref().map(|it| it.manifest.position.index);
         let mut damage = None;
-        let mut entries = Vec::new();
+        let (mut entries, mut ahead) = (Vec::new(), ReadAhead::default());
         for index in self
             .head
             .log
             .iter()
             .flat_map(|(first, last)| first.0..=last.0)
         {
-            match self.read_entry(Index(index), segments)? {
+            match self.read_entry(Index(index), segments, &mut ahead)? {
                 Some(entry) => entries.push(entry),
                 // The snapshot includes the entry.
                 None if Some(Index(index)) <= covered => entries.clear(),
@@ -407,8 +407,15 @@ impl StoredGroup {
         &self,
         index: Index,
         segments: &mut Segments,
+        ahead: &mut ReadAhead,
     ) -> Result<Option<Entry>, StorageError> {
-        let entry = self.read(index, segments, |bytes| wire::decode::<Entry>(bytes).ok())?;
+        let Some(location) = self.records.get(&index) else {
+            return Ok(None);
+        };
+        let later = self.records.range(index.next()..).map(|(_, later)| *later);
+        let payload = segments.read_ahead(*location, later, ahead);
+        let payload = payload.map_err(|error| disk_error(&error, READING))?;
+        let entry = payload.and_then(|payload| wire::decode::<Entry>(contents(&payload)?).ok());
         Ok(entry.filter(|entry| match &entry.payload {
             _ if entry.index != index => false,
             Payload::Commands(batch) => batch.commands.is_well_formed(),
@@ -427,10 +434,12 @@ impl StoredGroup {
         };
         let payload = segments.read(*location);
         let payload = payload.map_err(|error| disk_error(&error, READING))?;
-        Ok(payload.and_then(|payload| {
-            let mut rest = &payload[..];
-            wire::take::<WalRecord>(&mut rest).ok()?;
-            decode(rest)
-        }))
+        Ok(payload.and_then(|payload| decode(contents(&payload)?)))
     }
+}
+
+/// Returns the entry or the manifest in the payload of a record.
+fn contents(mut payload: &[u8]) -> Option<&[u8]> {
+    wire::take::<WalRecord>(&mut payload).ok()?;
+    Some(payload)
 }

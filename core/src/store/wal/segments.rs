@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
@@ -12,6 +13,21 @@ use super::warn_damaged;
 use crate::runtime::{Disk, DiskFile};
 use crate::store::files::{create_empty, remove_if_present, unless_missing};
 use crate::store::records::{Extent, RecordWriter};
+
+/// The maximum size in bytes of one read that covers several records.
+const READ_AHEAD_LEN_MAX: u64 = 1 << 20;
+
+/// The maximum number of unneeded bytes between two records of one read.
+const READ_GAP_MAX: u64 = 8 << 10;
+
+/// A part of a segment that has been read ahead.
+#[derive(Default)]
+pub(super) struct ReadAhead {
+    segment: u64,
+    range: Range<u64>,
+    /// `None` if the read has failed.
+    bytes: Option<Bytes>,
+}
 
 /// The location of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -228,16 +244,59 @@ impl Segments {
     /// Reads the payload of a record that has been synced. Returns `None` if it is damaged.
     pub(super) fn read(&mut self, location: Location) -> io::Result<Option<Bytes>> {
         let Location { segment, extent } = location;
-        let file = match &self.reading {
-            _ if segment == self.active.number => &self.active.file,
-            Some((number, file)) if *number == segment => file,
-            _ => match self.disk.open(&name_of(segment)) {
-                Ok(file) => &self.reading.insert((segment, file)).1,
-                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-                Err(error) => return Err(error),
-            },
+        match self.file(segment) {
+            Ok(file) => file_id(segment).read_record(file, extent),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Reads a record like [`read`](Self::read). If `ahead` lacks the record, it is replaced with
+    /// the record and those of `later` that follow closely, in one read of the disk.
+    pub(super) fn read_ahead(
+        &mut self,
+        location: Location,
+        later: impl Iterator<Item = Location>,
+        ahead: &mut ReadAhead,
+    ) -> io::Result<Option<Bytes>> {
+        let Location { segment, extent } = location;
+        if ahead.segment != segment || !ahead.range.contains(&extent.position) {
+            let mut range = extent.position..extent.end();
+            for next in later {
+                let gap = next.extent.position.checked_sub(range.end);
+                let is_close = gap.is_some_and(|gap| gap <= READ_GAP_MAX);
+                let fits = next.extent.end() <= range.start + READ_AHEAD_LEN_MAX;
+                if next.segment != segment || !is_close || !fits {
+                    break;
+                }
+                range.end = next.extent.end();
+            }
+            let mut bytes = vec![0; (range.end - range.start) as usize];
+            let read = (self.file(segment)).and_then(|file| file.read_at(range.start, &mut bytes));
+            *ahead = ReadAhead {
+                segment,
+                range,
+                bytes: read.ok().map(|()| bytes.into()),
+            };
+        }
+        let offset = (extent.position - ahead.range.start) as usize;
+        let record = ahead.bytes.as_ref().map(|bytes| bytes.slice(offset..));
+        match record.and_then(|record| file_id(segment).decode_record(extent.position, &record)) {
+            Some(payload) => Ok(Some(payload)),
+            // Only a separate read shows whether this record is damaged, or which error it has.
+            None => self.read(location),
+        }
+    }
+
+    fn file(&mut self, segment: u64) -> io::Result<&dyn DiskFile> {
+        if segment == self.active.number {
+            return Ok(&*self.active.file);
+        }
+        let open = match self.reading.take() {
+            Some(open) if open.0 == segment => open,
+            _ => (segment, self.disk.open(&name_of(segment))?),
         };
-        file_id(segment).read_record(&**file, extent)
+        Ok(&*self.reading.insert(open).1)
     }
 
     /// Returns whether the record at `location` has been written and synced.
