@@ -110,22 +110,38 @@ impl Jobs {
             tracing::debug!(delivery.offset, delivery.attempt, "message delivered");
             self.check_attempt(&delivery, role);
             match role {
-                WorkerRole::DeadLetters if self.run.roll(10) == 0 => drop(delivery.retry().await),
+                WorkerRole::DeadLetters if self.handler_fails(delivery.attempt) => {
+                    drop(delivery.retry().await)
+                }
                 WorkerRole::DeadLetters => self.acknowledge(&delivery).await,
                 _ => self.process(replica, &delivery, role).await,
             }
         }
     }
 
+    /// Returns the number of deliveries after which a message becomes a dead letter.
+    fn attempts_max(&self) -> u32 {
+        match self.run.setup.has_shipped_settings {
+            true => DELIVERIES_MAX_DEFAULT,
+            false => DELIVERIES_MAX,
+        }
+    }
+
+    /// Returns whether a dead-letter handler fails. The backoff doubles with each failure, so a
+    /// series of failures must end with the faults, or it would exceed any limit on liveness.
+    fn handler_fails(&self, attempt: u32) -> bool {
+        let may_fail = phase() == Phase::Faults || attempt <= self.attempts_max() + 5;
+        self.run.roll(10) == 0 && may_fail
+    }
+
     fn check_attempt(&self, delivery: &LogDelivery<LogMessage>, role: WorkerRole) {
         let (run, is_dead) = (&self.run, role == WorkerRole::DeadLetters);
         let is_shipped = run.setup.has_shipped_settings;
-        let attempts_max = if is_shipped {
-            DELIVERIES_MAX_DEFAULT
-        } else {
-            DELIVERIES_MAX
-        };
-        assert_eq!(delivery.attempt > attempts_max, is_dead, "{delivery:?}");
+        assert_eq!(
+            delivery.attempt > self.attempts_max(),
+            is_dead,
+            "{delivery:?}"
+        );
         let is_innocent = is_shipped && !delivery.message.is_poison();
         assert!(
             !(is_dead && is_innocent),
