@@ -111,7 +111,7 @@ impl Jobs {
             self.check_attempt(&delivery, role);
             match role {
                 WorkerRole::DeadLetters if self.handler_fails(delivery.attempt) => {
-                    drop(delivery.retry().await)
+                    drop(delivery.retry().await);
                 }
                 WorkerRole::DeadLetters => self.acknowledge(&delivery).await,
                 _ => self.process(replica, &delivery, role).await,
