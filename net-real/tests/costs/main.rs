@@ -2,7 +2,8 @@
 //!
 //! The nodes use QUIC on loopback and the write-ahead log. They share one thread and a paused
 //! clock, so the counts do not depend on the speed or the load of the machine. Each limit is about
-//! a tenth above the count.
+//! a tenth above the count. Only the test of shared packets needs a worker thread, and therefore
+//! runs on the real clock.
 //!
 //! `cargo test -p smalti --test costs -- --nocapture` prints the counts.
 
