@@ -1,7 +1,7 @@
 //! The lifecycle of groups in simulated deployments, with fixed sequences of operations.
 //!
-//! The results appear in `docs/src/lifecycle-results.md`. This command measures them again with
-//! more seeds and rewrites the page:
+//! The results appear in `results.md` in this directory. This command measures them again with more
+//! seeds and rewrites the page:
 //!
 //! ```console
 //! $ SMALTI_REWRITE=1 cargo test -p smalti-sim-tests --test integration lifecycle::

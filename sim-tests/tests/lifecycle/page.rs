@@ -1,14 +1,11 @@
-//! The page of the book that shows the measurements.
+//! The page that shows the measurements.
 
 use std::ops::Range;
 use std::sync::Mutex;
 
 use smalti_base::sync::IgnorePoison;
 
-const PATH: &str = concat!(
-    env!("CARGO_MANIFEST_DIR"),
-    "/../docs/src/lifecycle-results.md"
-);
+const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lifecycle/results.md");
 
 /// Serializes the tests that access the page.
 static PAGE: Mutex<()> = Mutex::new(());
