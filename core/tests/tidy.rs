@@ -458,6 +458,27 @@ fn messages_that_the_book_explains_exist() {
     }
 }
 
+/// The last cell of each row on the page of guarantees names the tests that check the guarantee.
+#[test]
+fn every_guarantee_names_an_existing_test() {
+    let page = "docs/src/guarantees.md";
+    let page = fs::read_to_string(root().join(page)).expect("the page should exist");
+    let sources = files(".", &[".rs"]);
+    let is_header = |line: &str| line == "| Guarantee | Test |" || line.starts_with("| ---");
+    let is_row = |line: &&str| line.starts_with('|') && !is_header(line);
+    let rows: Vec<&str> = page.lines().filter(is_row).collect();
+    assert!(rows.len() > 10, "the tables are missing");
+    for row in rows {
+        let cell = row.rsplit('|').nth(1).unwrap_or_default();
+        assert!(names(cell).next().is_some(), "no test is named in {row}");
+        for test in names(cell) {
+            let definition = format!("fn {test}(");
+            let exists = sources.iter().any(|file| file.text.contains(&definition));
+            assert!(exists, "a guarantee names {test}, which does not exist");
+        }
+    }
+}
+
 /// Rejects project-specific jargon that has a standard equivalent.
 #[test]
 fn sources_use_standard_terminology() {
