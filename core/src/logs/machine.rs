@@ -221,6 +221,8 @@ impl ReplicatedState for LogMachine {
     }
 
     fn adds_data(&self) -> fn(&[u8]) -> bool {
+        // The copies of dead letters count as data, so that the reserve remains for the commands
+        // with which an operator frees a full disk.
         if mutant!(self.config, DeadLetterUsesReserve) {
             return |mut command| {
                 matches!(wire::take(&mut command), Ok(LogOperation::Append { .. }))

@@ -264,6 +264,8 @@ impl Client {
     }
 
     fn has_lapsed(&self, now: Moment) -> bool {
+        // Safety: the monotonic clock stops while the machine is suspended, and the wall clock can
+        // be set back, so both clocks count.
         match mutant!(self, SuspendIgnored) {
             true => now.monotonic >= self.session.deadline.monotonic,
             false => now.has_reached(self.session.deadline),

@@ -196,6 +196,7 @@ impl LeaseTable {
                         .sessions
                         .get(&id)
                         .is_some_and(|it| it.may_expire(sequence));
+                    // Safety: the node that submitted the expiry may have missed a renewal.
                     if is_unchanged || mutant!(self, RenewedSessionExpired) {
                         self.close(id, changes);
                     }

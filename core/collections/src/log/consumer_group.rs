@@ -185,6 +185,7 @@ impl ConsumerGroup {
     /// Returns the first offset that retention must not remove.
     pub(super) fn first_needed(&self, config: &Config) -> u64 {
         let mut held = self.held.iter();
+        // Safety: the payload of a dead letter would be lost if it were removed before its copy.
         let first = match mutant!(config, DeadLetterNotHeld) {
             true => held.find(|offset| !self.dead_letters.contains(offset)),
             false => held.next(),
@@ -298,6 +299,8 @@ impl ConsumerGroup {
     /// Makes the next message pending. The group must have [room](Self::room).
     pub(super) fn admit(&mut self, config: &Config, key: Option<MessageKey>) {
         self.held.insert(self.next);
+        // Safety: only one message of a key may be in flight, or a redelivery could overwrite the
+        // effect of a later message.
         self.enqueue(self.next, key.filter(|_| !mutant!(config, KeyOrderIgnored)));
         self.next += 1;
     }
@@ -460,12 +463,15 @@ impl ConsumerGroup {
             DeliveryEnd::Abandoned => (backoff(2), true),
             DeliveryEnd::Lost => (None, true),
         };
+        // A node holds only one suspect message at a time. Otherwise, a message that crashes its
+        // node would use up the attempts of other messages.
         message.is_suspect = is_suspect && !mutant!(config, SuspectsDeliveredTogether);
         if message.queue == Queue::Messages && message.attempts >= self.max_deliveries {
             (message.queue, delay) = (Queue::DeadLetters, None);
             self.dead_letters.insert(offset);
             self.free_key(offset, message.key);
         }
+        // Without a backoff, a brief outage would use up all attempts.
         let delay = delay.filter(|it| !it.is_zero() && !mutant!(config, RetryWithoutBackoff));
         message.deadline = delay.map(|delay| now.saturating_add(delay));
         self.insert(offset, message);

@@ -106,6 +106,7 @@ impl LogState {
         check_name(&producer)?;
         let is_full = self.producers.len() >= PRODUCERS_MAX;
         match self.producers.get_mut(&producer) {
+            // Safety: the retry of a producer must not append the message twice.
             Some(progress)
                 if sequence < progress.next && !mutant!(config, ProducerSequenceIgnored) =>
             {
@@ -151,6 +152,7 @@ impl LogState {
         event: &[u8],
         context: ApplyContext,
     ) -> Result<u64, LogRefusal> {
+        // Liveness: a dead letter can be copied only if the message fits into a command.
         if event.len() > MESSAGE_LEN_MAX && !mutant!(config, UncopyableMessageAccepted) {
             return Err(LogRefusal::TooLarge);
         }
@@ -280,6 +282,8 @@ impl LogState {
                         .sessions
                         .get(&id)
                         .is_some_and(|it| it.may_expire(sequence));
+                    // Liveness: the messages and their keys would otherwise wait for their
+                    // timeouts.
                     if is_due && !mutant!(config, DeliveryOutlivesSession) {
                         self.release_all(config, (id, DeliveryEnd::Lost), context, |_| true);
                         self.sessions.remove(&id);
@@ -312,6 +316,8 @@ impl LogState {
             true => DeliveryEnd::Retried(Some(Duration::ZERO)),
             false => DeliveryEnd::Returned,
         };
+        // If unreceived deliveries counted as attempts, rollouts would turn healthy messages into
+        // dead letters.
         let unreceived = returned(mutant!(config, UnreceivedDeliveryCounted));
         for release in releases {
             match release {
@@ -338,6 +344,7 @@ impl LogState {
         let grant = |request| self.grant(config, update, &request, context);
         let grants = requests.into_iter().map(grant).collect();
         if renewal.closes {
+            // A graceful shutdown is not a failure of the message, so it counts no attempt.
             let end = returned(mutant!(config, ShutdownCountsAttempt));
             self.release_all(config, (session, end), context, |_| true);
         }

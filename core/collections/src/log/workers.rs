@@ -497,6 +497,7 @@ impl<E: Clone> WorkerClient<E> {
     }
 
     fn return_unreceived(&mut self, id: ConsumerId) {
+        // Liveness: the messages and their keys would otherwise wait for their timeouts.
         if let Some(consumer) = self.consumers.get_mut(&id)
             && !consumer.granted.is_empty()
             && !mutant!(self.config, CancelledDeliveryKept)
@@ -567,6 +568,7 @@ impl<E: Clone> WorkerClient<E> {
             }
             *requested += u64::from(limit);
             total += limit;
+            // Liveness: a few bad messages would otherwise starve all others.
             let prefers_new =
                 consumer.failures.0 > 0 && !mutant!(self.config, RetriesStarveNewMessages);
             let consumer = *id;

@@ -7,8 +7,8 @@
 //!
 //! Messages are lost if their link fails or its send queue overflows. On one link, a group's
 //! messages arrive at most once, and in order except that [control](crate::Priority::Control)
-//! messages overtake a backlog. The book's page on bonds describes the handshake, the data to which
-//! a proof is bound, and the tests of each invariant.
+//! messages overtake a backlog. The book's page on bonds describes the handshake and the data to
+//! which a proof is bound.
 
 mod config;
 mod io;

@@ -184,6 +184,8 @@ impl Bootstrap {
         }
         let (uptime, is_by_name) = (now.since(self.started), self.is_by_name());
         let sync = &mut self.sync;
+        // Safety: without the first sync, a peer that has lost its record of a group and a peer
+        // that never had one could form a quorum, and the group would be created again.
         sync.is_complete |= !list.is_fallback && list.is_unanimous(|it| sync.received.contains(it));
         sync.is_complete |= mutant!(self.config, FirstSyncSkipped);
         sync.has_majority |= uptime >= FAILURE_TIMEOUT && list.has_quorum(&sync.received, true);

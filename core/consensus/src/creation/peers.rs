@@ -144,6 +144,8 @@ impl Peers {
         is_overdue: bool,
         allows_fallback: bool,
     ) -> bool {
+        // A DNS name requires all of its addresses until the wait is overdue. The set of addresses
+        // can grow, and majorities of the old and the new set need not intersect.
         let is_overdue = is_overdue || mutant!(self.config, MajorityOfAddresses);
         let has_quorum = |list: &BootstrapList, agreeing: &BTreeSet<PeerId>| {
             if !list.is_fallback {

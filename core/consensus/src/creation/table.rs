@@ -115,6 +115,8 @@ impl GroupRows {
             // A node that is still alive reconnects within the link timeout.
             silence < LINK_TIMEOUT
         });
+        // Safety: a durable registration never expires. A group whose members are down would
+        // otherwise be created again, empty.
         if mutant!(config, DurableRegistrationExpires)
             && self.members(&Deletions::NONE).next().is_none()
         {

@@ -54,7 +54,7 @@ impl Group {
         let mut nonce = [0; 32];
         // A random nonce makes each generation unique, even if one node creates the group
         // repeatedly. Otherwise, the node could mistake delayed messages of an earlier generation
-        // for messages of the new one (schedule H1).
+        // for messages of the new one.
         if !mutant!(self.config, GenerationWithoutFreshBytes) {
             self.ctx.rng.fill_bytes(&mut nonce);
         }

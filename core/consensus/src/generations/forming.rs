@@ -17,7 +17,7 @@ const LEFT_MAX: usize = 16;
 impl Group {
     /// Joins the generation of the peer that has sent `hello`, if this node belongs to none.
     ///
-    /// The generation need not have a leader (schedule H14).
+    /// The generation need not have a leader.
     pub(crate) fn join_generation_of(&mut self, now: Instant, id: PeerId, hello: &Hello) {
         // A reader could name a generation that has never existed.
         let peer = self.ctx.peers.get(&id).filter(|peer| peer.may_write);

@@ -206,6 +206,7 @@ impl Group {
     /// applied locally or reported by a member that has left.
     pub(super) fn seal_to_leave_by(&self, now: Instant) -> Option<Seal> {
         let ours = self.raft.generation()?;
+        // Safety: until the seal is committed, the generation may still count on this member.
         if mutant!(self.config, LeavesBeforeCommit) {
             return self.uncommitted_seal(ours);
         }

@@ -4,7 +4,7 @@
 //! state of the generation. If the answers prove that no leader can ever be elected, the member
 //! with the most up-to-date log creates a new generation from its state, as the only voter. The
 //! other members fetch that state and join as learners. The book's page on consensus describes the
-//! protocol in full.
+//! protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -308,7 +308,10 @@ impl Group {
         if has_new_members {
             self.recovering.known = named;
         }
+        // Safety: without a proof, a recovery would fork a group whose majority is only
+        // unreachable.
         let is_proved = survivors.is_proved() || mutant!(self.config, RecoveryWithoutProof);
+        // Safety: any other log may lack entries that were acknowledged.
         let is_ours =
             survivors.candidate == self.raft.me() || mutant!(self.config, RecoveryFromAnyLog);
         let is_due = is_proved || self.recovering.forced.is_some();

@@ -531,8 +531,7 @@ mod tests {
             evaluate(&ours, at(4, 1), &[(member(2, 1), OF, two)]),
             ProbeOutcome::Available
         );
-        // Schedule D4: only peer 1 has the configuration change that removes peer 2, and peer 3 has
-        // failed.
+        // Only peer 1 has the configuration change that removes peer 2, and peer 3 has failed.
         let ours = part(at(6, 1), at(5, 1), &[1, 3]);
         let others = [
             (member(2, 1), OF, part(at(5, 1), at(5, 1), &[1, 2, 3])),

@@ -34,6 +34,8 @@ impl Group {
     /// Records the name and uptime from a writer's hello.
     pub(crate) fn record_name(&mut self, now: Instant, peer: PeerId, named: (NodeName, Duration)) {
         let (name, uptime) = named;
+        // Safety: a successor must have started after the last message from its predecessor. A
+        // duplicate name could otherwise fork the group during a partition.
         let ignores_uptime = mutant!(self.config, SuccessorStartedEarlier);
         let started_at = if ignores_uptime { now } else { now - uptime };
         self.ctx.names.insert(peer, name, started_at, now);

@@ -499,7 +499,7 @@ impl GroupMachine {
     ///
     /// The leader refuses a session to a run whose boot number is lower than the one in the session
     /// table. This can affect the current run if the local store was rolled back. In that case, the
-    /// returned owner has the table's boot number plus one (schedule H26).
+    /// returned owner has the table's boot number plus one.
     ///
     /// Only sessions use the adjusted number. Other members must see the real, lower number, from
     /// which they detect that this member has forgotten its votes and acknowledgements.

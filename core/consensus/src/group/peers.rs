@@ -245,6 +245,8 @@ impl Group {
             self.record_name(now, id, named);
         }
         self.ctx.names.insert_reported(now, &hello.voter_names);
+        // A restarted member adopts the elapsed time of the running members. Rolling restarts would
+        // otherwise postpone timers indefinitely.
         if let Some(report) = hello.clock
             && received.generation.is_some()
             && self
@@ -485,6 +487,7 @@ impl Group {
         let runs = (received.run, &received.hello.runs);
         let known = (received.hello.recovered, commit);
         let is_certain = leading.joined(now, received.sender, last, is_new_run, runs, known);
+        // Safety: the rollback is remembered in later terms, or the member could vote twice in one.
         is_certain && !mutant!(self.config, SuspicionEndsWithTerm)
     }
 }

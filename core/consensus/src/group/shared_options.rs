@@ -71,6 +71,8 @@ impl Group {
         if let Some(difference) = handshake.difference.filter(|it| Some(*it) != known) {
             self.event(Event::Differs(id, difference));
         }
+        // Safety: in-memory acknowledgements would otherwise count as durable, or one log would
+        // produce two states.
         let is_compatible = difference.is_none() || mutant!(self.config, DifferencesIgnored);
         if !is_compatible {
             self.reset_peer(now, id);

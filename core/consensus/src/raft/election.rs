@@ -246,15 +246,14 @@ impl Raft {
     ) -> bool {
         // Never vote for a rolled-back candidate. It may have lost entries that it helped to
         // commit, and this member may never have received them. Its own vote and this member's vote
-        // could then elect a leader that lacks committed entries (schedule H26).
+        // could then elect a leader that lacks committed entries.
         if self.is_rolled_back(&candidate) && !mutant!(self.config, VoteForRolledBack) {
             return false;
         }
         // A member votes even if its own configuration does not list it, because its vote may be
-        // needed before it learns of its promotion (schedule H17). An observer is never promoted,
-        // so it normally refuses. The exception is an observer that may still be a voter from
-        // before it became an observer. The other voters may need its vote to elect the leader that
-        // replaces it.
+        // needed before it learns of its promotion. An observer is never promoted, so it normally
+        // refuses. The exception is an observer that may still be a voter from before it became an
+        // observer. The other voters may need its vote to elect the leader that replaces it.
         if self.is_observer() && !self.is_voter() && request.last <= self.last() {
             return false;
         }
@@ -267,11 +266,11 @@ impl Raft {
             return false;
         }
         // Only the logs are compared. A member that lags behind the candidate must vote for it too.
-        // Otherwise, no candidate could win after a leader fails with unreplicated entries
-        // (schedule H5).
+        // Otherwise, no candidate could win after a leader fails with unreplicated entries.
         if mutant!(self.config, AbstainWhenBehind) && self.last() < request.last {
             return false;
         }
+        // Safety: a leader with a less up-to-date log would overwrite committed entries.
         let is_up_to_date = request.last >= self.last() || mutant!(self.config, VoteForShorterLog);
         if pre {
             return request.term > self.term && is_up_to_date;
@@ -295,8 +294,7 @@ impl Raft {
             self.become_follower(ctx, now, vote.seen, None);
             return;
         }
-        // A rolled-back voter may have forgotten a vote for another candidate in this term
-        // (schedule H26).
+        // A rolled-back voter may have forgotten a vote for another candidate in this term.
         if self.is_rolled_back(&voter) {
             return;
         }
@@ -318,6 +316,8 @@ impl Raft {
         let (RoleState::PreCandidate(ballot) | RoleState::Candidate(ballot)) = &self.state else {
             return;
         };
+        // Safety: a joint configuration needs both majorities, or the old and the new voters could
+        // each elect a leader.
         let configuration =
             self.quorum_configuration(mutant!(self.config, JointElectionByNewVoters));
         // Two incarnations of one peer are different members. A vote only counts for the
@@ -376,7 +376,7 @@ impl Raft {
         is_requested: bool,
     ) {
         let is_from_leader = self.leader.is_some_and(|leader| leader.peer == from);
-        // A delayed message would depose a leader that has been elected since (schedule H29).
+        // A delayed message would depose a leader that has been elected since.
         if term == self.term && is_from_leader && self.is_voter() && !self.is_observer() {
             self.placement.is_pinned = is_requested;
             self.start_election(ctx, now, true);

@@ -20,7 +20,7 @@ use crate::common::is_majority;
 use crate::{Intent, LeadershipPreference, Member, Message, Payload};
 
 /// The number of election timeouts for which a member that was demoted must stay caught up before
-/// the voter set grows to include it (schedule H16).
+/// the voter set grows to include it.
 const PROBATION_TIMEOUTS: u32 = 4;
 /// The maximum number of entries that a caught-up member may lack.
 const LAG_MAX: u64 = 256;
@@ -158,7 +158,7 @@ impl Raft {
             return true;
         }
         // Wait for a commit in this term. Until then, a new leader does not know which
-        // configuration is committed (schedule H6).
+        // configuration is committed.
         let own_term = self.has_committed_in_term()
             || mutant!(self.config, ConfigurationBeforeOwnTermCommitted);
         // Wait for the previous configuration to commit. Until a joint entry has committed, the old
@@ -406,6 +406,8 @@ impl Raft {
                         && !mutant!(self.config, ReadyOnProbation);
                     let is_spare = self.is_spare(&member) && is_settled && !is_delayed;
                     awaits_replies |= !is_spare;
+                    // If a needed member were ready before it votes, an orchestrator could stop a
+                    // voter that the group still needs.
                     is_spare || mutant!(self.config, ReadyBeforeVoting)
                 }
                 Intent::Stopping if votes => is_settled,

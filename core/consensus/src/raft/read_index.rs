@@ -19,6 +19,8 @@ impl Raft {
     /// the request.
     pub(crate) fn read_index(&mut self, ctx: &mut Context, reader: ReadIndexOrigin) {
         let commit = self.commit;
+        // Safety: until a new leader has committed an entry, its commit index may lack writes that
+        // its predecessor has acknowledged.
         let is_ready =
             self.has_committed_in_term() || mutant!(self.config, ReadBeforeOwnTermCommitted);
         let serves_stale = mutant!(self.config, StaleLeaderServesReads);
@@ -42,7 +44,7 @@ impl Raft {
             return;
         }
         // Only a round that starts after the read has arrived proves that there was no other leader
-        // at that time. A reply that is already in flight may be older (schedule H21).
+        // at that time. A reply that is already in flight may be older.
         leading.is_round_due = true;
         leading
             .reads

@@ -450,7 +450,7 @@ impl Raft {
     /// Appends fetched committed entries that directly follow the commit index.
     ///
     /// The entries are committed regardless of their source. They do not establish a match with the
-    /// leader's log, however, which requires the leader's own consistency check (schedule H9).
+    /// leader's log, however, which requires the leader's own consistency check.
     pub(crate) fn append_committed(
         &mut self,
         ctx: &mut Context,

@@ -1,5 +1,5 @@
 //! Tracks voters whose store was rolled back to an earlier state. Such a voter has lost votes and
-//! acknowledged entries without knowing it (schedule H26).
+//! acknowledged entries without knowing it.
 
 use std::collections::BTreeSet;
 

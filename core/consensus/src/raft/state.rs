@@ -167,6 +167,7 @@ impl Raft {
             raft.vote = hard_state.vote;
             raft.is_suspended = hard_state.is_suspended;
         }
+        // Safety: a member that forgot its vote could elect two leaders in one term.
         if mutant!(raft.config, ForgetVoteAtRestart) {
             raft.vote = None;
         }
@@ -538,7 +539,7 @@ impl Raft {
     /// Becomes the leader of the generation that this run has created.
     ///
     /// The leader sends nothing until the generation is durable. Otherwise, it could announce the
-    /// generation, lose it in a crash and then join another one (schedule A-v).
+    /// generation, lose it in a crash and then join another one.
     pub(crate) fn lead_as_creator(&mut self, ctx: &mut Context, now: Instant) {
         self.creation_write = ctx.disk.latest();
         self.become_leader(ctx, now);

@@ -96,13 +96,13 @@ fn size(config: &Config, contenders: &[Contender]) -> usize {
 
     let voters = count(&|it| !matches!(it.rank, Rank::Learner | Rank::OnProbation));
     // Seats are added in pairs, and only if healthy members fill all of them. If a group grew from
-    // one voter to two, the exit of a short-lived member would cost it its quorum (schedule H15b).
-    // Probation keeps members that fail repeatedly from enlarging the quorum (schedule H16).
+    // one voter to two, the exit of a short-lived member would cost it its quorum. Probation keeps
+    // members that fail repeatedly from enlarging the quorum.
     let filled = healthy(Rank::Learner).max(healthy(Rank::OnProbation).min(3));
     let grown = odd(filled.min(max));
     // Seats are removed in pairs, once two voters have failed or stopped. That never shrinks a
     // group below three voters. Shrinking to two would gain nothing, because a majority would still
-    // be two, and the third voter may return (schedule H15).
+    // be two, and the third voter may return.
     let needed = (up_to(Rank::OnProbation) | 1).max(3);
     let mut size = voters.min(needed).min(max).min(up_to(Rank::Unfit));
     if mutant!(config, ThreeDemotedToTwo) {

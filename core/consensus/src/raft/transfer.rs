@@ -234,8 +234,8 @@ impl Raft {
 
     /// Returns whether this member leads and may append entries.
     ///
-    /// The log must not grow during a transfer, because the target needs all of it (schedule H29).
-    /// Entries after the end of a generation would have no effect.
+    /// The log must not grow during a transfer, because the target needs all of it. Entries after
+    /// the end of a generation would have no effect.
     pub(crate) const fn accepts_commands(&self) -> bool {
         match &self.state {
             RoleState::Leader(leading) => leading.transfer.is_none() && !self.has_ended,

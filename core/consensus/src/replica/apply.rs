@@ -314,6 +314,8 @@ impl Replica {
 
     /// Returns the rules under which the next entry is applied.
     pub(crate) fn rules(&self) -> Rules {
+        // Safety: the rules come from the log. With their local settings, members could evict
+        // different sessions, and one would apply a command that another rejects.
         if mutant!(self.config, RulesFromLocalConfig) {
             return Rules::new(self.rules.release, self.rules.machine, &self.config);
         }
@@ -413,6 +415,7 @@ impl Replica {
 
     /// Returns whether replacing the state would remove writes from the disk.
     fn needs_backup(&self) -> bool {
+        // Without a backup, a wrong `resolve` or `restore` could not be undone.
         self.config.storage == StorageClass::Durable
             && self.conflict_state.has_writes()
             && !mutant!(self.config, ReplacedWithoutBackup)
@@ -447,6 +450,8 @@ impl Replica {
     }
 
     fn open(&mut self, id: SessionId, owner: SessionOwner, report: &mut impl FnMut(Applied)) {
+        // Clients and members have separate limits, so that short-lived processes cannot make the
+        // commands of members fail.
         let opened = self.sessions.open(id, owner, self.rules().sessions_max);
         if mutant!(self.config, ClientEvictsMember) {
             self.sessions.evict(!owner.is_client, 0);
@@ -472,6 +477,7 @@ impl Replica {
         if is_skew && !mutant!(self.config, TimestampDecreases) {
             time.wall = time.wall.max(previous);
         }
+        // Safety: without the hold, an unacknowledged message could not be delivered again.
         if mutant!(self.config, RetentionIgnoresHold) {
             self.effects.set_hold(None);
         }

@@ -120,6 +120,7 @@ impl ConflictState {
             .or(self.inherited);
         let mut state = Self {
             seal: None,
+            // Safety: a durable loser stays sealed, or it would accept writes that are discarded.
             winner: self
                 .winner
                 .filter(|_| !mutant!(config, ConflictEndsWithRecovery)),
@@ -196,6 +197,9 @@ impl ConflictState {
     ) {
         match &entry.payload {
             Payload::Sealed { target } => {
+                // Safety: compare the generations again. Otherwise, a write that was acknowledged
+                // after the leader's comparison could be discarded, or two generations could yield
+                // to each other.
                 let is_unchecked = self.is_open() && mutant!(config, SealNotRevalidated);
                 if self.yields_to(config, ours, target) || is_unchecked {
                     let seal = Seal {
@@ -209,6 +213,8 @@ impl ConflictState {
             }
             Payload::Reopened { seal } if self.seal.is_some_and(|it| it.at == *seal) => {
                 self.seal = None;
+                // Safety: a durable loser stays sealed. It would otherwise acknowledge writes that
+                // are discarded when the winner returns.
                 if mutant!(config, ConflictEndsWithReopening) {
                     self.winner = None;
                 }

@@ -6,6 +6,21 @@
 //!
 //! `SMALTI_REWRITE=1 cargo test -p smalti-consensus --test integration raft::` overwrites the
 //! expected traces with the actual ones. Only do this if you understand why they have changed.
+//!
+//! Commands start and crash members, delay, drop and duplicate messages, complete or fail disk
+//! writes, and advance time. These commands control jobs and events:
+//!
+//! | Command | Effect |
+//! | --- | --- |
+//! | `defer KIND NODES` | Holds back the jobs of one kind |
+//! | `finish KIND NODES` | Runs the deferred jobs |
+//! | `failjob KIND NODES` | Fails the oldest deferred job |
+//! | `damage NODE OFFSET [unnoticed]` | Damages a stored event |
+//! | `lose NODE OFFSET` | Declares an event lost |
+//! | `events NODES` | Prints the intact events |
+//!
+//! In a trace, `n1'` is the second incarnation of `n1`, `X` and `Y` are generations, `4@2` is entry
+//! 4 from term 2, and `-x` is a lost message.
 
 mod commands;
 mod mutants;
@@ -324,19 +339,4 @@ fn every_script_is_a_test() {
     let mut listed = SCRIPTS.to_vec();
     listed.sort_unstable();
     assert_eq!(found, listed);
-}
-
-#[test]
-fn every_script_is_in_the_book() {
-    let page = concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../../docs/src/consensus-rules.md"
-    );
-    let page = std::fs::read_to_string(page).expect("the page exists");
-    for name in SCRIPTS {
-        assert!(
-            page.contains(&format!("`{name}`")),
-            "{name} is missing from the page"
-        );
-    }
 }

@@ -8,7 +8,16 @@ use smalti_consensus::Config;
 use crate::raft::script;
 
 /// The script that detects each bug. Bugs without a script are covered by simulations with fault
-/// injection.
+/// injection. No script detects these bugs, because another rule prevents the failure first:
+///
+/// - `GenerationIgnored` and `GenerationWithoutFreshBytes`: members of different generations also
+///   have different incarnations.
+/// - `SnapshotOverNewerLog`: a snapshot transfer at or below the commit index is cancelled.
+/// - `TruncateBelowCommit`: no leader requests such a truncation.
+/// - `ConfigurationBeforeOwnTermCommitted`: the leader loses its quorum before it would demote the
+///   unreachable voter.
+/// - `FetchedAcknowledged`: a member fetches only committed entries, so acknowledging them early
+///   cannot commit a wrong entry.
 const CAUGHT: &[(Mutant, &str)] = &[
     (
         Mutant::PassiveCompactsWithoutEvents,

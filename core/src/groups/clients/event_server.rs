@@ -37,6 +37,7 @@ async fn resolve(
     store: &EventStore,
     (group, mut start): (GroupId, EventStart),
 ) -> Result<(EventPosition, EventStatus), GatewayRefusal> {
+    // Safety: only the epoch shows that a recovery or a restore has reused the offsets.
     if let EventStart::At(position) = &mut start
         && mutant!(groups.default_config(), EventEpochIgnored)
     {

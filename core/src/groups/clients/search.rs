@@ -214,6 +214,7 @@ impl ClientTarget {
             {
                 return reply.map_err(|_| FollowEnd::Lost);
             }
+            // Liveness: a member whose disk hangs would otherwise block its consumers.
             if receiver.buffered() == buffered
                 && !mutant!(self.groups.default_config(), HangingSourceRetained)
             {

@@ -486,6 +486,8 @@ impl GroupWorker {
 
     fn query(&mut self, now: Instant, consistency: Consistency, query: Query) {
         match consistency {
+            // A weak query waits for the end of the turn. It could otherwise miss earlier commands,
+            // or return discarded state under the id of the next generation.
             Consistency::Weak
                 if mutant!(self.config(), QueryWithinTurn) && self.state().is_some() =>
             {

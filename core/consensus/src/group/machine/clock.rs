@@ -59,6 +59,8 @@ impl GroupMachine {
             estimate.record_entry(self.now, self.group.raft.generation(), time);
         }
         if self.group.time.has_restarted && self.group.accepts_commands() {
+            // The shortest downtime of all members applies, because one wrong wall clock could
+            // otherwise expire all keys.
             let ignores_others = mutant!(self.group.config, DowntimeOfOneClock);
             self.group.time.assume_leadership(self.now, ignores_others);
         }
@@ -68,6 +70,8 @@ impl GroupMachine {
     fn next_time(&mut self) -> LogTime {
         self.observe_log_time();
         let mut time = self.group.time.next_time(self.now);
+        // Timers use the monotonic clock. A leader with a wrong wall clock would otherwise fire all
+        // timers early, or delay them.
         if mutant!(self.group.config, TimersFollowWallClock) {
             time.elapsed = time.wall.as_micros();
         }
@@ -104,6 +108,8 @@ impl GroupMachine {
         }
         let applied = effects.time().elapsed;
         let mut due = deadline.max(clock.ticked_at.saturating_add(TICK_INTERVAL_MIN));
+        // Liveness: without a checkpoint, each restart of an idle group would start the delay
+        // again, and the timer might never fire.
         if !mutant!(self.group.config, TimeNotCheckpointed) {
             due = due.min(applied.saturating_add(CHECKPOINT_INTERVAL));
         }

@@ -259,6 +259,7 @@ impl GroupMachine {
             && self.unrestored.is_none()
             && missing_until >= offsets.end
             && (fetch.is_some_and(EventFetch::has_no_copy) || self.sources().is_empty());
+        // Safety: an operator's mistake must not discard events that another member has.
         let is_allowed = has_no_copy || mutant!(self.group.config, IntactEventsDeclaredLost);
         if is_allowed && !offsets.is_empty() && self.group.accepts_commands() && !self.is_full() {
             self.group.append_own(Payload::EventsLost(offsets));

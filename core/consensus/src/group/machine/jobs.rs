@@ -99,6 +99,8 @@ impl GroupMachine {
                 self.group.send(peer, chunk);
             }
             (JobPurpose::ServeEvents(peer, _, range), JobResult::Events(batches)) => {
+                // A read error may be transient. If it counted as damage, an operator could declare
+                // intact events lost.
                 if batches.is_empty() && mutant!(self.group.config, ReadErrorIsDamage) {
                     self.events_damaged(range);
                 }

@@ -68,6 +68,7 @@ impl GroupMachine {
             return self.group.next_output();
         };
         loop {
+            // Safety: a crash must not undo a change on which the application has acted.
             let is_early = mutant!(group.config, GenerationReportedBeforeDurable);
             if let Some(event) = held.pop(|write| is_early || group.ctx.disk.is_durable(write)) {
                 return Some(Output::Event(event));

@@ -19,6 +19,7 @@ const COPIES: u64 = 2;
 impl GroupMachine {
     pub(super) fn set_limits(&mut self, now: Instant, limits: NodeLimits) {
         let before = std::mem::replace(&mut self.group.ctx.limits, limits);
+        // Liveness: the reserve leaves space for the votes and entries that free the disk.
         if mutant!(self.group.config, ReserveIgnored) {
             self.group.ctx.limits.disk = before.disk;
         } else if before.disk.level != limits.disk.level {

@@ -44,6 +44,8 @@ impl GroupMachine {
         let Some(peer) = group.ctx.peers.get(&id).filter(|_| !is_term_invalid) else {
             return;
         };
+        // Safety: any node that knows the group key could otherwise write, lead, or make members
+        // discard their state.
         if !peer.may_write && !mutant!(group.config, ReaderMessagesUnrestricted) {
             let Some(message) = access::sanitize(envelope.message) else {
                 group.ctx.outputs.push_back(Output::AccessViolation(id));
@@ -238,6 +240,7 @@ impl GroupMachine {
                 raft.read_index(ctx, reader);
             }
             Message::ReadIndexReply { id, index } => {
+                // Safety: a member that has not applied the read index would return stale data.
                 let skips_wait = mutant!(group.config, ReadBeforeApplied);
                 let index = if skips_wait { Index::ZERO } else { index };
                 self.reads.set_read_index(id, index);

@@ -193,7 +193,7 @@ impl GroupMachine {
         let distance = self.snapshot_distance();
         let group = &mut self.group;
         // A restart loads the durable snapshot and replays the log. Compacting beyond that snapshot
-        // would leave a gap (schedule H25).
+        // would leave a gap.
         let base = self.encoder.base.as_ref().map(|base| base.position.index);
         let mut covered = self.saving.durable_index().or(base).unwrap_or(Index::ZERO);
         if mutant!(group.config, CompactBeyondDurableSnapshot) {
