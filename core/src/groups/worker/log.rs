@@ -1,4 +1,4 @@
-//! Logs the state changes of a group for operators. `docs/src/monitoring.md` lists the lines.
+//! Logs the state changes of a group for operators. `docs/src/monitoring.md` has an example.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
