@@ -9,9 +9,9 @@
 
 // Each module imports only from the rows below it. `tests/tidy.rs` checks this.
 //
-//   error
+//   error, internal
 //   network
-//   admin
+//   admin, monitoring
 //   leases
 //   collections
 //   groups
@@ -23,7 +23,7 @@
 //   task
 //   runtime
 
-mod admin;
+pub mod admin;
 #[doc(hidden)]
 pub mod buggify;
 pub mod collections;
@@ -33,9 +33,11 @@ mod encoder;
 mod error;
 pub mod functions;
 pub mod groups;
+pub mod internal;
 pub mod leases;
 pub mod logs;
 mod meters;
+pub mod monitoring;
 pub mod network;
 pub mod observer;
 mod relays;
@@ -52,18 +54,16 @@ pub use bytes::Bytes;
 pub use smalti_base::id::{
     Digest, FunctionId, GroupId, NetworkId, PeerId, SecretKey, StoreId, StreamId, Tag, UniqueId,
 };
-pub use smalti_base::{id, tag, time, unique_id};
+pub use smalti_base::{Error, ErrorKind, id, tag, time, unique_id};
 pub use smalti_consensus::keys::GroupKey;
 pub use smalti_messaging::datum::{Datum, Raw};
 pub use smalti_messaging::streams::Criteria;
 
-pub use self::admin::metrics as monitoring;
 pub use self::buggify::{buggify, spawn};
 pub use self::collections::declare::{
     CollectionDef, CollectionReader, CollectionWriter, ConsumerOf, ProducerOf, ReaderOf,
     StreamConsumer, StreamDef, StreamProducer, WriterOf,
 };
-pub use self::error::{Error, ErrorKind};
 pub use self::groups::{Consistency, Group};
 pub use self::network::{Network, NetworkBuilder};
 #[doc(hidden)]
@@ -124,8 +124,8 @@ pub mod primitives {
     #[doc(no_inline)]
     pub use bytes::{Bytes, BytesMut};
     pub use smalti_base::id::{
-        Digest, FunctionId, GroupId, Id, Incarnation, InvalidSignature, Kind, NetworkId,
-        ParseIdError, PeerId, SecretKey, Signature, StoreId, StreamId, Tag, UniqueId, kind,
+        Digest, FunctionId, GroupId, Id, Incarnation, Kind, NetworkId, PeerId, SecretKey,
+        Signature, StoreId, StreamId, Tag, UniqueId, kind,
     };
     pub use smalti_base::time::{Instant, WallTime};
     pub use smalti_base::value::{DecodeError, EncodeError};

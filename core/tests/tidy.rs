@@ -177,7 +177,6 @@ fn folders_of_groups_import_only_from_lower_folders() {
 /// Returns the module that defines `name`, which the crate root may re-export.
 fn root_module(name: &str) -> &str {
     match name {
-        "monitoring" => "admin",
         "watch" | "select" => "task",
         other => other,
     }

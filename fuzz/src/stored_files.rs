@@ -6,7 +6,7 @@ use std::task::{Context, Poll, Waker};
 
 use bytes::{Bytes, BytesMut};
 use smalti_base::text::escape;
-use smalti_core::groups::Backup;
+use smalti_core::admin::Backup;
 use smalti_core::runtime::Disk;
 use smalti_core::testing::{FileId, FileKind, RecordReader};
 use smalti_sim::disk::SimDisk;

@@ -49,6 +49,7 @@ use std::net::SocketAddr;
 use std::str::FromStr;
 use std::time::Duration;
 
+use smalti_base::error::{Error, invalid_input};
 use smalti_core::discovery::{self, BootstrapPeer};
 use smalti_core::{NetworkBuilder, SecretKey};
 
@@ -73,7 +74,7 @@ pub trait FromEnv: Sized {
     /// let network = NetworkBuilder::from_env()?.with_name("worker-1").build().await?;
     /// # Ok(()) }
     /// ```
-    fn from_env() -> Result<Self, EnvError> {
+    fn from_env() -> Result<Self, Error> {
         Self::from_vars(std::env::vars_os())
     }
 
@@ -91,46 +92,22 @@ pub trait FromEnv: Sized {
     /// // Reads the environment, with a default for the network name.
     /// let defaults = [("SMALTI_NETWORK".into(), "shop".into())];
     /// let builder = NetworkBuilder::from_vars(defaults.into_iter().chain(std::env::vars_os()))?;
-    /// # Ok::<(), smalti::env::EnvError>(())
+    /// # Ok::<(), smalti::Error>(())
     /// ```
     fn from_vars(
         variables: impl IntoIterator<Item = (impl Into<OsString>, impl Into<OsString>)>,
-    ) -> Result<Self, EnvError>;
+    ) -> Result<Self, Error>;
 }
 
-/// An environment variable is missing or invalid. The message never contains a secret.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("environment variable {variable}: {reason}")]
-pub struct EnvError {
-    variable: String,
-    reason: String,
-}
-
-impl From<EnvError> for crate::Error {
-    fn from(error: EnvError) -> Self {
-        Self::new(crate::ErrorKind::InvalidInput, error)
-    }
-}
-
-impl EnvError {
-    fn new(variable: &str, reason: impl Display) -> Self {
-        Self {
-            variable: variable.to_owned(),
-            reason: reason.to_string(),
-        }
-    }
-
-    /// Returns the name of the variable.
-    #[must_use]
-    pub fn variable(&self) -> &str {
-        &self.variable
-    }
+/// Returns the error for a missing or invalid variable. `reason` must never contain a secret.
+fn invalid(variable: &str, reason: impl Display) -> Error {
+    invalid_input(format!("environment variable {variable}: {reason}"))
 }
 
 impl FromEnv for NetworkBuilder {
     fn from_vars(
         variables: impl IntoIterator<Item = (impl Into<OsString>, impl Into<OsString>)>,
-    ) -> Result<Self, EnvError> {
+    ) -> Result<Self, Error> {
         let pairs = variables.into_iter();
         Variables(
             pairs
@@ -144,21 +121,21 @@ impl FromEnv for NetworkBuilder {
 struct Variables(BTreeMap<OsString, OsString>);
 
 impl Variables {
-    fn builder(&self) -> Result<NetworkBuilder, EnvError> {
+    fn builder(&self) -> Result<NetworkBuilder, Error> {
         // `SMALTI_SECRET` is an obsolete name. Reject it, because ignoring it would start the node
         // without the secret that the user has set.
         if self.text("SMALTI_SECRET")?.is_some() {
             let reason = "not supported; use SMALTI_NETWORK_SECRET or SMALTI_NODE_KEY";
-            return Err(EnvError::new("SMALTI_SECRET", reason));
+            return Err(invalid("SMALTI_SECRET", reason));
         }
-        let missing = || EnvError::new("SMALTI_NETWORK", "not set; set it to the network's name");
+        let missing = || invalid("SMALTI_NETWORK", "not set; set it to the network's name");
         let network = self.text("SMALTI_NETWORK")?.ok_or_else(missing)?;
         let peers = self
             .text("SMALTI_BOOTSTRAP")?
             .unwrap_or_default()
             .split_whitespace();
         let peers: Result<Vec<BootstrapPeer>, _> = peers.map(str::parse).collect();
-        let peers = peers.map_err(|error| EnvError::new("SMALTI_BOOTSTRAP", error))?;
+        let peers = peers.map_err(|error| invalid("SMALTI_BOOTSTRAP", error))?;
         let tags = self
             .text("SMALTI_TAG")?
             .into_iter()
@@ -216,36 +193,35 @@ impl Variables {
         Ok(builder)
     }
 
-    fn text(&self, name: &str) -> Result<Option<&str>, EnvError> {
+    fn text(&self, name: &str) -> Result<Option<&str>, Error> {
         match self
             .0
             .get(&OsString::from(name))
             .map(|value| value.to_str())
         {
             None => Ok(None),
-            Some(None) => Err(EnvError::new(name, "not valid UTF-8")),
+            Some(None) => Err(invalid(name, "not valid UTF-8")),
             // An unset variable in a script or a manifest expands to an empty string.
-            Some(Some(text)) if text.trim().is_empty() => Err(EnvError::new(
-                name,
-                "empty; set a value or remove the variable",
-            )),
+            Some(Some(text)) if text.trim().is_empty() => {
+                Err(invalid(name, "empty; set a value or remove the variable"))
+            }
             Some(text) => Ok(text),
         }
     }
 
-    fn parse<T: FromStr<Err: Display>>(&self, name: &str) -> Result<Option<T>, EnvError> {
+    fn parse<T: FromStr<Err: Display>>(&self, name: &str) -> Result<Option<T>, Error> {
         let value = self.text(name)?.map(str::parse).transpose();
-        value.map_err(|error| EnvError::new(name, error))
+        value.map_err(|error| invalid(name, error))
     }
 
-    fn secret(&self, name: &str) -> Result<Option<String>, EnvError> {
+    fn secret(&self, name: &str) -> Result<Option<String>, Error> {
         let file = format!("{name}_FILE");
         match (self.text(name)?, self.text(&file)?) {
             (secret, None) => Ok(secret.map(str::to_owned)),
             (None, Some(path)) => read_secret_file(path)
                 .map(Some)
-                .map_err(|reason| EnvError::new(&file, reason)),
-            (Some(_), Some(_)) => Err(EnvError::new(
+                .map_err(|reason| invalid(&file, reason)),
+            (Some(_), Some(_)) => Err(invalid(
                 name,
                 format!("conflicts with {file}; set only one of them"),
             )),

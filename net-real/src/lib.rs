@@ -72,6 +72,7 @@
 //! | Authorize peers | [`tickets`] |
 //! | Handle errors | [`Error`] |
 //! | Export metrics and health checks | [`Network::metrics`], [`monitoring`] |
+//! | Inspect nodes, and back up or recover groups | [`Network::admin`], [`admin`] |
 //! | Use timers that a simulation controls | [`Network::clock`] |
 //! | Tune the QUIC transport | [`backend`] |
 //! | Run a node without an application | [`standalone`], or the command `smalti node` |
@@ -148,9 +149,9 @@ pub use smalti_core::{
     CollectionReader, CollectionWriter, Consistency, Consumer, ConsumerOf, Criteria, Datum, Digest,
     Error, ErrorKind, FunctionId, Group, GroupId, GroupKey, Network, NetworkBuilder, NetworkId,
     PeerId, Producer, ProducerOf, ReaderOf, SecretKey, StoreId, StreamConsumer, StreamId,
-    StreamProducer, Tag, UniqueId, WriterOf, buggify, collection, collections, declare, discovery,
-    function, functions, groups, leases, logs, monitoring, network, primitives, select, spawn,
-    stream, streams, tag, unique_id,
+    StreamProducer, Tag, UniqueId, WriterOf, admin, buggify, collection, collections, declare,
+    discovery, function, functions, groups, leases, logs, monitoring, network, primitives, select,
+    spawn, stream, streams, tag, unique_id,
 };
 
 /// An alias of [`unique_id!`].

@@ -162,7 +162,7 @@ fn host_is_dialled_at_the_address_that_relays_observe() {
         move |network| {
             let reached = reached.clone();
             async move {
-                while network.inspect(other).await.is_err() {
+                while network.admin().inspect(other).await.is_err() {
                     network.clock().sleep(Duration::from_millis(100)).await;
                 }
                 assert_ne!(network.path_to(other), Some(PeerPath::Relayed));
@@ -191,7 +191,7 @@ async fn inspect_immediately(
     let other = peers
         .find(|id| *id != relay)
         .ok_or("there is no other peer")?;
-    network.inspect(other).await?;
+    network.admin().inspect(other).await?;
     answers.set(answers.get() + 1);
     std::future::pending().await
 }

@@ -4,6 +4,7 @@ use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use serde::Deserialize;
 
+use crate::error::{Error, invalid_input};
 use crate::time::Duration;
 
 /// An exponential backoff with jitter.
@@ -44,30 +45,11 @@ struct UncheckedBackoff {
 }
 
 impl TryFrom<UncheckedBackoff> for Backoff {
-    type Error = BackoffError;
+    type Error = Error;
 
-    fn try_from(fields: UncheckedBackoff) -> Result<Self, BackoffError> {
+    fn try_from(fields: UncheckedBackoff) -> Result<Self, Error> {
         Self::new(fields.first, fields.max, fields.jitter)
     }
-}
-
-/// The error returned by [`Backoff::new`] for invalid parameters.
-#[derive(Clone, Copy, Debug, PartialEq, thiserror::Error)]
-#[non_exhaustive]
-pub enum BackoffError {
-    /// The first delay is zero or exceeds the maximum delay.
-    #[error(
-        "the first delay ({first:?}) must be greater than zero and at most the maximum ({max:?})"
-    )]
-    Delays {
-        /// The first delay.
-        first: Duration,
-        /// The maximum delay.
-        max: Duration,
-    },
-    /// The jitter is not between 0 and 1.
-    #[error("the jitter ({0}) must be between 0 and 1")]
-    Jitter(f64),
 }
 
 impl Backoff {
@@ -76,8 +58,7 @@ impl Backoff {
     /// Each delay is reduced by a random fraction of at most `jitter`.
     ///
     /// # Errors
-    /// - [`BackoffError::Delays`] if `first` is zero or greater than `max`.
-    /// - [`BackoffError::Jitter`] if `jitter` is not between 0 and 1.
+    /// Fails if `first` is zero or greater than `max`, or if `jitter` is not between 0 and 1.
     ///
     /// # Examples
     /// ```
@@ -89,12 +70,17 @@ impl Backoff {
     /// assert!(Backoff::new(first, max, 0.5).is_ok());
     /// assert!(Backoff::new(max, first, 0.5).is_err());
     /// ```
-    pub fn new(first: Duration, max: Duration, jitter: f64) -> Result<Self, BackoffError> {
+    pub fn new(first: Duration, max: Duration, jitter: f64) -> Result<Self, Error> {
         if first.is_zero() || first > max {
-            return Err(BackoffError::Delays { first, max });
+            return Err(invalid_input(format!(
+                "the first delay ({first:?}) must be greater than zero and at most the maximum \
+                 ({max:?})"
+            )));
         }
         if !(0.0..=1.0).contains(&jitter) {
-            return Err(BackoffError::Jitter(jitter));
+            return Err(invalid_input(format!(
+                "the jitter ({jitter}) must be between 0 and 1"
+            )));
         }
         Ok(Self { first, max, jitter })
     }
@@ -188,10 +174,7 @@ mod tests {
         let second = Duration::from_secs(1);
         assert!(Backoff::new(Duration::ZERO, second, 0.0).is_err());
         assert!(Backoff::new(second * 2, second, 0.0).is_err());
-        assert_eq!(
-            Backoff::new(second, second, 1.5),
-            Err(BackoffError::Jitter(1.5))
-        );
+        assert!(Backoff::new(second, second, 1.5).is_err());
         assert!(Backoff::new(second, second, f64::NAN).is_err());
     }
 }

@@ -4,6 +4,7 @@
 //! This is an internal crate. Applications depend on `smalti`.
 
 pub mod backoff;
+pub mod error;
 pub mod id;
 pub mod liveness;
 mod machine;
@@ -19,6 +20,7 @@ pub mod time;
 pub mod value;
 pub mod wire;
 
+pub use error::{Error, ErrorKind};
 pub use machine::Machine;
 #[cfg(feature = "testing")]
 pub use mutants::{Mutant, MutantTest, assert_noticed};

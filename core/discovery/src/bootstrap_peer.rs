@@ -5,8 +5,9 @@ use std::net::SocketAddr;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+use smalti_base::Error;
 use smalti_base::id::{Digest, PeerId};
-use smalti_base::wire::{HostAddr, ParsePeerAddrError, PeerAddr, parse_addresses};
+use smalti_base::wire::{HostAddr, PeerAddr, parse_addresses};
 
 /// A peer through which a node joins the network.
 ///
@@ -105,7 +106,7 @@ impl fmt::Display for BootstrapPeer {
 }
 
 impl FromStr for BootstrapPeer {
-    type Err = ParsePeerAddrError;
+    type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         if text.contains('@') {
@@ -130,7 +131,7 @@ impl From<BootstrapPeer> for String {
 }
 
 impl TryFrom<String> for BootstrapPeer {
-    type Error = ParsePeerAddrError;
+    type Error = Error;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
         text.parse()

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Deserializer};
+use smalti_base::error::{Error, invalid_input};
 use smalti_base::id::Tag;
 use smalti_base::wire::PeerAddr;
 
@@ -26,7 +27,7 @@ pub const BOOTSTRAP_MAX: usize = 64;
 ///     .with_announce_interval(Duration::from_secs(5))
 ///     .build()?;
 /// assert_eq!(config.tags.len(), 2);
-/// # Ok::<(), smalti::discovery::ConfigError>(())
+/// # Ok::<(), smalti_base::Error>(())
 /// ```
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -131,7 +132,7 @@ impl Config {
     /// Validates the settings.
     ///
     /// # Errors
-    /// Returns the first [`ConfigError`] that applies:
+    /// Fails in these cases:
     ///
     /// - `announce_interval` or `rtt_probe_interval` is below 100 ms.
     /// - `announce_jitter` is not in the range `0.0..1.0`.
@@ -143,45 +144,50 @@ impl Config {
     /// # Examples
     /// ```
     /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }
-    /// use smalti::discovery::{Config, ConfigError};
+    /// use smalti::discovery::Config;
     ///
     /// let mut config = Config::default();
     /// config.announce_jitter = 1.5;
-    /// assert_eq!(config.validate(), Err(ConfigError::Jitter(1.5)));
+    /// assert!(config.validate().is_err());
     /// ```
-    pub fn validate(&self) -> Result<(), ConfigError> {
-        if self.announce_interval < MIN_INTERVAL {
-            return Err(ConfigError::TooShort {
-                field: "announce_interval",
-                value: self.announce_interval,
-            });
-        }
-        if self.rtt_probe_interval < MIN_INTERVAL {
-            return Err(ConfigError::TooShort {
-                field: "rtt_probe_interval",
-                value: self.rtt_probe_interval,
-            });
+    pub fn validate(&self) -> Result<(), Error> {
+        for (field, value) in [
+            ("announce_interval", self.announce_interval),
+            ("rtt_probe_interval", self.rtt_probe_interval),
+        ] {
+            if value < MIN_INTERVAL {
+                return Err(invalid_input(format!(
+                    "{field} is {value:?}; it must be at least {MIN_INTERVAL:?}"
+                )));
+            }
         }
         // This also rejects NaN, which no range contains.
         if !(0.0..1.0).contains(&self.announce_jitter) {
-            return Err(ConfigError::Jitter(self.announce_jitter));
+            return Err(invalid_input(format!(
+                "announce_jitter is {}; it must be at least 0 and below 1",
+                self.announce_jitter
+            )));
         }
         let longest = self.announce_interval.mul_f64(1.0 + self.announce_jitter);
         if self.purge_after < longest * 2 || self.purge_after > MAX_PURGE_AFTER {
-            return Err(ConfigError::PurgeAfter {
-                purge_after: self.purge_after,
-                min: longest * 2,
-            });
+            return Err(invalid_input(format!(
+                "purge_after is {:?}; it must be at least {:?} (twice the longest time between two \
+                 announcements) and at most {MAX_PURGE_AFTER:?}",
+                self.purge_after,
+                longest * 2
+            )));
         }
         if self.events_backlog == 0 {
-            return Err(ConfigError::NoBacklog);
+            return Err(invalid_input("events_backlog is 0; it must be at least 1"));
         }
         for (field, count, max) in [
             ("bootstrap peers", self.bootstrap.len(), BOOTSTRAP_MAX),
             ("tags", self.tags.len(), TAGS_MAX),
         ] {
             if count > max {
-                return Err(ConfigError::TooMany { field, count, max });
+                return Err(invalid_input(format!(
+                    "{count} {field} exceed the maximum of {max}"
+                )));
             }
         }
         Ok(())
@@ -193,48 +199,6 @@ const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Ages are encoded as 32-bit milliseconds.
 const MAX_PURGE_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
-
-/// An invalid discovery setting.
-#[derive(Clone, Debug, PartialEq, thiserror::Error)]
-#[non_exhaustive]
-pub enum ConfigError {
-    /// An interval is below the minimum of 100 ms.
-    #[error("discovery: {field} is {value:?}; it must be at least {MIN_INTERVAL:?}")]
-    TooShort {
-        /// The name of the setting.
-        field: &'static str,
-        /// The configured value.
-        value: Duration,
-    },
-    /// `announce_jitter` is not in the range `0.0..1.0`.
-    #[error("discovery: announce_jitter is {0}; it must be at least 0 and below 1")]
-    Jitter(f64),
-    /// `purge_after` is so short that live peers would expire between two announcements, or exceeds
-    /// 24 h.
-    #[error(
-        "discovery: purge_after is {purge_after:?}; it must be at least {min:?} (twice the longest \
-         time between two announcements) and at most {MAX_PURGE_AFTER:?}"
-    )]
-    PurgeAfter {
-        /// The configured value.
-        purge_after: Duration,
-        /// The minimum for the configured announce interval and jitter.
-        min: Duration,
-    },
-    /// `events_backlog` is 0, so no event could be delivered.
-    #[error("discovery: events_backlog is 0; it must be at least 1")]
-    NoBacklog,
-    /// There are too many bootstrap peers or tags.
-    #[error("discovery: {count} {field} exceed the maximum of {max}")]
-    TooMany {
-        /// The kind of item.
-        field: &'static str,
-        /// The number of items.
-        count: usize,
-        /// The maximum number of items.
-        max: usize,
-    },
-}
 
 /// Defines [`ConfigBuilder`], given the fields of [`Config`] that hold a single value.
 macro_rules! builder {
@@ -254,7 +218,7 @@ macro_rules! builder {
         ///     .with_announce_interval(Duration::from_secs(5))
         ///     .with_purge_after(Duration::from_secs(30))
         ///     .build()?;
-        /// # Ok::<(), smalti::discovery::ConfigError>(())
+        /// # Ok::<(), smalti_base::Error>(())
         /// ```
         #[derive(Clone, Debug, Default)]
         #[must_use]
@@ -292,7 +256,7 @@ macro_rules! builder {
             /// Returns the configuration.
             ///
             /// # Errors
-            /// Returns a [`ConfigError`] if an interval is below 100 ms, the jitter is not in the
+            /// Fails if an interval is below 100 ms, the jitter is not in the
             /// range `0.0..1.0`, `purge_after` is too short or too long, `events_backlog` is 0, or
             /// there are too many bootstrap peers or tags. [`Config::validate`] lists the limits.
             ///
@@ -304,7 +268,7 @@ macro_rules! builder {
             /// assert!(Config::builder().with_events_backlog(1_000).build().is_ok());
             /// assert!(Config::builder().with_events_backlog(0).build().is_err());
             /// ```
-            pub fn build(self) -> Result<Config, ConfigError> {
+            pub fn build(self) -> Result<Config, Error> {
                 let default = Config::default();
                 let config = Config {
                     bootstrap: self.bootstrap,

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
+use smalti_base::error::{Error, invalid_input};
 use smalti_base::id::{
     Digest, FunctionId, GroupId, Incarnation, NetworkId, PeerId, SecretKey, Signature, StreamId,
     Tag, is_valid_node_name,
@@ -353,12 +354,15 @@ impl PeerEntry {
             && self.content == other.content
     }
 
-    pub(super) fn check(&self) -> Result<(), EntryError> {
+    pub(super) fn check(&self) -> Result<(), Error> {
         if self.protocol != PROTOCOL_VERSION {
-            return Err(EntryError::Protocol(self.protocol));
+            return Err(invalid(format_args!(
+                "has format {}; this node reads format {PROTOCOL_VERSION}",
+                self.protocol
+            )));
         }
         if self.name().is_some_and(|name| !is_valid_node_name(name)) {
-            return Err(EntryError::InvalidName);
+            return Err(invalid("has an invalid node name"));
         }
         let content = &self.content;
         for (field, count, max) in [
@@ -369,7 +373,9 @@ impl PeerEntry {
             ("extensions", content.extensions.len(), EXTENSIONS_MAX),
         ] {
             if count > max {
-                return Err(EntryError::TooMany { field, count, max });
+                return Err(invalid(format_args!(
+                    "has {count} {field}, which exceeds the maximum of {max}"
+                )));
             }
         }
         Ok(())
@@ -390,9 +396,9 @@ impl SignedPeerEntry {
     /// Decodes the entry, and checks its limits and its signature.
     ///
     /// # Errors
-    /// Returns an [`EntryError`] if the entry cannot be decoded, has an unsupported format version
+    /// Fails if the entry cannot be decoded, has an unsupported format version
     /// or an invalid name, exceeds a limit, or has an invalid signature.
-    pub fn verify(&self) -> Result<VerifiedEntry, EntryError> {
+    pub fn verify(&self) -> Result<VerifiedEntry, Error> {
         let digest = self.digest();
         self.verify_unless(|_| None, digest)
     }
@@ -402,7 +408,7 @@ impl SignedPeerEntry {
     ///
     /// # Errors
     /// Fails under the same conditions as [`verify`](Self::verify).
-    pub fn verify_with(&self, catalog: &super::Catalog) -> Result<VerifiedEntry, EntryError> {
+    pub fn verify_with(&self, catalog: &super::Catalog) -> Result<VerifiedEntry, Error> {
         let digest = self.digest();
         self.verify_unless(|id| catalog.get_by_digest(id, &digest).cloned(), digest)
     }
@@ -411,15 +417,14 @@ impl SignedPeerEntry {
         &self,
         known: impl Fn(&PeerId) -> Option<VerifiedEntry>,
         digest: Digest,
-    ) -> Result<VerifiedEntry, EntryError> {
+    ) -> Result<VerifiedEntry, Error> {
         if self.bytes.len() > ENTRY_BYTES_MAX {
-            return Err(EntryError::TooLarge(self.bytes.len()));
+            return Err(too_large(self.bytes.len()));
         }
-        let (entry, rest) = postcard::take_from_bytes::<PeerEntry>(&self.bytes)?;
+        let (entry, rest) = postcard::take_from_bytes::<PeerEntry>(&self.bytes)
+            .map_err(|error| invalid(format_args!("cannot be decoded: {error}")))?;
         if !rest.is_empty() {
-            return Err(EntryError::Malformed(
-                postcard::Error::DeserializeBadEncoding,
-            ));
+            return Err(invalid("is followed by trailing bytes"));
         }
         if let Some(known) = known(&entry.id) {
             return Ok(known);
@@ -428,7 +433,7 @@ impl SignedPeerEntry {
         entry
             .id
             .verify(digest.as_bytes(), &self.signature)
-            .map_err(|_| EntryError::Signature(entry.id))?;
+            .map_err(|_| not_signed_by(entry.id))?;
         let signed = self.clone();
         Ok(VerifiedEntry(Arc::new(Verified {
             entry: Arc::new(entry),
@@ -456,21 +461,24 @@ impl VerifiedEntry {
     /// Signs `entry` with `key`.
     ///
     /// # Errors
-    /// Returns [`EntryError::Signature`] if `key` does not belong to the entry's peer, and another
-    /// [`EntryError`] if the entry is invalid or exceeds a limit.
-    pub fn sign(entry: PeerEntry, key: &SecretKey) -> Result<Self, EntryError> {
+    /// Fails if `key` does not belong to the entry's peer, or if the entry is invalid or exceeds a
+    /// limit.
+    pub fn sign(entry: PeerEntry, key: &SecretKey) -> Result<Self, Error> {
         if key.peer_id() != entry.id {
-            return Err(EntryError::Signature(entry.id));
+            return Err(not_signed_by(entry.id));
         }
         Self::sign_own(entry, key)
     }
 
     /// Signs `entry` without checking that `key` belongs to the entry's peer.
-    pub(super) fn sign_own(entry: PeerEntry, key: &SecretKey) -> Result<Self, EntryError> {
+    pub(super) fn sign_own(entry: PeerEntry, key: &SecretKey) -> Result<Self, Error> {
         entry.check()?;
-        let bytes = Bytes::from(postcard::to_stdvec(&entry)?);
+        let bytes = Bytes::from(
+            postcard::to_stdvec(&entry)
+                .map_err(|error| invalid(format_args!("cannot be encoded: {error}")))?,
+        );
         if bytes.len() > ENTRY_BYTES_MAX {
-            return Err(EntryError::TooLarge(bytes.len()));
+            return Err(too_large(bytes.len()));
         }
         let digest = Digest::of("peer entry", &[&bytes]);
         let signature = key.sign(digest.as_bytes());
@@ -556,35 +564,18 @@ impl Serialize for VerifiedEntry {
     }
 }
 
-/// An invalid peer entry.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum EntryError {
-    /// The entry cannot be decoded.
-    #[error("failed to decode the peer entry: {0}")]
-    Malformed(#[from] postcard::Error),
-    /// The entry has an unsupported format version.
-    #[error("the peer entry has format {0}; this node reads format {PROTOCOL_VERSION}")]
-    Protocol(u16),
-    /// The encoded entry exceeds 60 KiB.
-    #[error("the peer entry has {0} bytes, which exceeds the maximum of {ENTRY_BYTES_MAX}")]
-    TooLarge(usize),
-    /// The entry has too many addresses, tags, streams, groups or extensions.
-    #[error("the peer entry has {count} {field}, which exceeds the maximum of {max}")]
-    TooMany {
-        /// The kind of item.
-        field: &'static str,
-        /// The number of items.
-        count: usize,
-        /// The maximum number of items.
-        max: usize,
-    },
-    /// The node name is empty or too long, or contains a character that is not allowed.
-    #[error("the peer entry has an invalid node name")]
-    InvalidName,
-    /// The entry is not signed by the peer that it describes.
-    #[error("the peer entry is not signed by its peer {0}")]
-    Signature(PeerId),
+fn invalid(reason: impl fmt::Display) -> Error {
+    invalid_input(format!("the peer entry {reason}"))
+}
+
+fn too_large(len: usize) -> Error {
+    invalid(format_args!(
+        "has {len} bytes, which exceeds the maximum of {ENTRY_BYTES_MAX}"
+    ))
+}
+
+fn not_signed_by(peer: PeerId) -> Error {
+    invalid(format_args!("is not signed by its peer {peer}"))
 }
 
 #[cfg(test)]
@@ -712,19 +703,14 @@ mod tests {
                 is_leaf: false,
             },
         );
-        assert!(matches!(
-            VerifiedEntry::sign(full, &key),
-            Err(EntryError::TooMany {
-                field: "groups",
-                ..
-            })
-        ));
+        let error = VerifiedEntry::sign(full, &key).unwrap_err().to_string();
+        assert!(error.contains("groups, which exceeds"), "{error}");
     }
 
     #[test]
     fn signature_by_another_key_is_rejected() {
         let (key, other) = (SecretKey::from("k"), SecretKey::from("other"));
-        let refused = Err(EntryError::Signature(key.peer_id()));
+        let refused = Err(not_signed_by(key.peer_id()));
         assert_eq!(VerifiedEntry::sign(entry(&key), &other), refused);
         let forged = VerifiedEntry::sign_own(entry(&key), &other).unwrap();
         assert_eq!(forged.signed().verify(), refused);
@@ -766,7 +752,10 @@ mod tests {
         };
         assert_eq!(verify("shop-0").unwrap().name(), Some("shop-0"));
         for name in ["", "a\nb", "\u{202e}", &"a".repeat(129)] {
-            assert_eq!(verify(name).err(), Some(EntryError::InvalidName));
+            assert_eq!(
+                verify(name).err(),
+                Some(invalid("has an invalid node name"))
+            );
         }
     }
 }

@@ -4,11 +4,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use smalti_base::Error;
 use smalti_base::id::{GroupId, Incarnation, NetworkId, PeerId, SecretKey, StreamId, Tag};
 use smalti_base::time::{Duration, WallTime};
 use smalti_base::wire::PeerAddr;
 
-use super::entry::{EntryError, GroupInfo, PeerEntry, StreamInfo, VerifiedEntry};
+use super::entry::{GroupInfo, PeerEntry, StreamInfo, VerifiedEntry};
 use super::messages::{Message, SyncMessage};
 
 /// The identity of the local node, which the state machine receives at startup.
@@ -178,7 +179,7 @@ impl LocalChange {
 pub enum RequestError {
     /// The changed or inserted entry is invalid or exceeds a limit.
     #[error(transparent)]
-    Entry(#[from] EntryError),
+    Entry(#[from] Error),
     /// The catalog rejected the entry that was fed to it.
     #[error("the entry was rejected: {0}")]
     Refused(#[from] EntryRefusal),
@@ -203,6 +204,16 @@ pub enum RequestError {
     /// The node has left the network.
     #[error("this node has left the network")]
     Left,
+}
+
+smalti_base::classify! {
+    type RequestError {
+        Self::Entry(_) | Self::Refused(_) | Self::LocalPeer => InvalidInput,
+        Self::SyncFailed { .. } => Unavailable,
+        Self::SyncBusy(_) => Busy,
+        Self::UnsignedFull(_) => LimitExceeded,
+        Self::Left => Stopped,
+    }
 }
 
 /// The reason why a catalog sync did not complete.

@@ -31,11 +31,11 @@ pub mod tickets;
 
 pub use bootstrap_peer::BootstrapPeer;
 pub use catalog::{Catalog, PeerInfo};
-pub use config::{BOOTSTRAP_MAX, Config, ConfigBuilder, ConfigError, Many, One, OneOrMany};
+pub use config::{BOOTSTRAP_MAX, Config, ConfigBuilder, Many, One, OneOrMany};
 pub use entry::{
-    ENTRY_BYTES_MAX, EXTENSIONS_MAX, EntryError, EntryVersion, FUNCTIONS_EXTENSION, FUNCTIONS_MAX,
-    GROUPS_MAX, GroupInfo, PROTOCOL_VERSION, PeerEntry, STREAMS_MAX, SignedPeerEntry, Status,
-    StreamInfo, TAGS_MAX, VerifiedEntry,
+    ENTRY_BYTES_MAX, EXTENSIONS_MAX, EntryVersion, FUNCTIONS_EXTENSION, FUNCTIONS_MAX, GROUPS_MAX,
+    GroupInfo, PROTOCOL_VERSION, PeerEntry, STREAMS_MAX, SignedPeerEntry, Status, StreamInfo,
+    TAGS_MAX, VerifiedEntry,
 };
 pub use io::{
     Command, EntryRefusal, Event, Identity, Input, LocalChange, Output, RequestError, RequestId,

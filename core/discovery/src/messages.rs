@@ -6,11 +6,12 @@
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use smalti_base::Error;
 use smalti_base::id::PeerId;
 use smalti_base::wire::{PeerAddr, bounded_list};
 
 use super::catalog::Catalog;
-use super::entry::{ENTRY_BYTES_MAX, EntryError, EntryVersion, SignedPeerEntry, VerifiedEntry};
+use super::entry::{ENTRY_BYTES_MAX, EntryVersion, SignedPeerEntry, VerifiedEntry};
 use super::range::{Fingerprint, PARTS, Range};
 
 /// The maximum size of an encoded message, in bytes. Senders target [`MESSAGE_BYTES_TARGET`].
@@ -345,5 +346,5 @@ pub enum MessageError {
     Trailing(usize),
     /// The message contains an invalid entry.
     #[error("the message contains an invalid entry: {0}")]
-    Entry(#[from] EntryError),
+    Entry(#[from] Error),
 }

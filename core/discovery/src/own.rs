@@ -2,15 +2,14 @@
 
 use std::net::SocketAddr;
 
+use smalti_base::Error;
 use smalti_base::backoff::Backoff;
 use smalti_base::id::{Incarnation, NetworkId, PeerId, SecretKey, is_valid_node_name};
 use smalti_base::time::{Duration, Instant, WallTime};
 use smalti_base::wire::{ADDRESSES_MAX, PeerAddr};
 
 use super::config::Config;
-use super::entry::{
-    Content, EntryError, EntryVersion, PROTOCOL_VERSION, PeerEntry, Status, VerifiedEntry,
-};
+use super::entry::{Content, EntryVersion, PROTOCOL_VERSION, PeerEntry, Status, VerifiedEntry};
 use super::io::{Identity, LocalChange};
 
 /// The initial backoff between two version bumps caused by conflicting entries.
@@ -138,11 +137,7 @@ impl LocalEntryState {
     }
 
     /// Applies `change`, and returns whether the entry has changed.
-    pub(super) fn change(
-        &mut self,
-        wall: WallTime,
-        change: LocalChange,
-    ) -> Result<bool, EntryError> {
+    pub(super) fn change(&mut self, wall: WallTime, change: LocalChange) -> Result<bool, Error> {
         let mut content = self.content.clone();
         apply(&mut content, change);
         if content == self.content {
@@ -159,7 +154,7 @@ impl LocalEntryState {
         wall: WallTime,
         status: Status,
         content: Content,
-    ) -> Result<VerifiedEntry, EntryError> {
+    ) -> Result<VerifiedEntry, Error> {
         let version = if self.floor >= self.entry.version {
             // Start a new run number, so that peers that saw the previous run fail can tell the two
             // runs apart.

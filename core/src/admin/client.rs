@@ -70,7 +70,7 @@ impl<'a> AdminClient<'a> {
             }
             Ok::<_, OperationError>(())
         };
-        let copy = async { Ok(Backup::open(reader).await?.copy_to(out).await?) };
+        let copy = async { Ok(Backup::read_start(reader).await?.copy_to(out).await?) };
         Ok(try_join(receive, copy).await?.1)
     }
 

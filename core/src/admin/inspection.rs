@@ -54,7 +54,7 @@ pub(crate) enum Report {
     ),
 }
 
-/// The state that a node reports about itself when it is [inspected](crate::Network::inspect).
+/// The state that a node reports about itself when it is [inspected](crate::admin::Admin::inspect).
 ///
 /// The contents are not verified. All strings are escaped and truncated, so that they are safe to
 /// print.
@@ -65,7 +65,7 @@ pub(crate) enum Report {
 /// #     network: smalti::Network,
 /// #     peer: smalti::PeerId,
 /// # ) -> Result<(), Box<dyn std::error::Error>> {
-/// for group in network.inspect(peer).await?.groups {
+/// for group in network.admin().inspect(peer).await?.groups {
 ///     println!("{}: {:?} in term {}", group.name, group.role, group.term);
 /// }
 /// # Ok(()) }
@@ -106,7 +106,7 @@ pub struct HistoryReport {
 ///
 /// # Examples
 /// ```
-/// use smalti::functions::FunctionReport;
+/// use smalti::admin::FunctionReport;
 ///
 /// fn mean_latency(report: &FunctionReport) -> std::time::Duration {
 ///     report.time.div_f64(report.calls.max(1) as f64)

@@ -100,7 +100,7 @@ pub(crate) struct AdminAccepted {
     pub(super) requires_tickets: bool,
 }
 
-/// A peer that has [proved](crate::Network::verify_member) that it is a writer of a group.
+/// A peer that has [proved](crate::admin::Admin::verify_member) that it is a writer of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct VerifiedMember {
@@ -113,8 +113,7 @@ pub struct VerifiedMember {
 
 /// The error returned by an admin command.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum OperationError {
+pub(crate) enum OperationError {
     /// The node refused the request.
     #[error(transparent)]
     Refused(#[from] OperationRefused),

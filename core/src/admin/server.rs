@@ -181,7 +181,7 @@ impl AdminResponder {
         };
         let restore = async {
             groups
-                .restore(request.group, Backup::open(reader).await?)
+                .restore(request.group, Backup::read_start(reader).await?)
                 .await
         };
         let end = crate::select! {

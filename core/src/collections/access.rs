@@ -147,7 +147,9 @@ impl CollectionAccess {
     fn failed(&self, error: CommandError<()>, mut operations: Operations) -> WriteError<()> {
         operations.reset();
         match self.replica.as_ref().and_then(|it| it.conflict.get()) {
-            Some(conflict) if error.is_rejected() => WriteError::IncompatibleKey(conflict.clone()),
+            Some(conflict) if !error.may_have_applied() => {
+                WriteError::IncompatibleKey(conflict.clone())
+            }
             _ => error.map(|()| Batch::of(operations)).into(),
         }
     }

@@ -4,13 +4,13 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
+use smalti_base::Error;
 use smalti_base::id::StoreId;
 use smalti_collections::Collection;
 
 use super::access::CollectionAccess;
 use super::client::CollectionClient;
 use super::config::CollectionConfig;
-use super::error::OpenError;
 use super::handle::{Reader, Writer};
 use super::opened::{OpenCollection, OpenMode, open};
 use crate::Network;
@@ -25,10 +25,10 @@ use crate::runtime::BoxFuture;
 /// # Examples
 /// ```
 /// use smalti::Network;
-/// use smalti::collections::{CollectionConfig, Map, MapWriter, OpenError};
+/// use smalti::collections::{CollectionConfig, Map, MapWriter};
 /// use smalti::groups::Storage;
 ///
-/// async fn open(network: &Network) -> Result<MapWriter<String, u64>, OpenError> {
+/// async fn open(network: &Network) -> Result<MapWriter<String, u64>, smalti::Error> {
 ///     Map::builder(network, "prices")
 ///         .with_config(CollectionConfig::default().with_storage(Storage::Durable))
 ///         .online_writer()
@@ -81,7 +81,7 @@ impl<'a, C: Collection> CollectionBuilder<'a, C> {
     /// prices.insert("bread".to_owned(), 310).await?;
     /// # Ok(()) }
     /// ```
-    pub async fn writer(self) -> Result<Writer<C>, OpenError> {
+    pub async fn writer(self) -> Result<Writer<C>, Error> {
         self.open(OpenMode::Writer).await.map(Writer::new)
     }
 
@@ -104,7 +104,7 @@ impl<'a, C: Collection> CollectionBuilder<'a, C> {
     /// println!("caught up with {} prices", prices.len());
     /// # Ok(()) }
     /// ```
-    pub async fn online_writer(self) -> Result<Writer<C>, OpenError> {
+    pub async fn online_writer(self) -> Result<Writer<C>, Error> {
         self.open(OpenMode::OnlineWriter).await.map(Writer::new)
     }
 
@@ -130,7 +130,7 @@ impl<'a, C: Collection> CollectionBuilder<'a, C> {
     /// let price = prices.get("bread").unwrap_or(300);
     /// # Ok(()) }
     /// ```
-    pub async fn reader(self) -> Result<Reader<C>, OpenError> {
+    pub async fn reader(self) -> Result<Reader<C>, Error> {
         self.open(OpenMode::Reader).await.map(Reader::new)
     }
 
@@ -153,7 +153,7 @@ impl<'a, C: Collection> CollectionBuilder<'a, C> {
     /// println!("bread costs {:?}", prices.get("bread"));
     /// # Ok(()) }
     /// ```
-    pub async fn online_reader(self) -> Result<Reader<C>, OpenError> {
+    pub async fn online_reader(self) -> Result<Reader<C>, Error> {
         self.open(OpenMode::OnlineReader).await.map(Reader::new)
     }
 
@@ -164,9 +164,9 @@ impl<'a, C: Collection> CollectionBuilder<'a, C> {
     /// timeout of the configuration, and ignores its storage. It never creates the collection.
     ///
     /// # Errors
-    /// [`JoinError::Unreachable`](crate::groups::JoinError::Unreachable) if no member with a leader
+    /// [`Unavailable`](crate::ErrorKind::Unavailable) if no member with a leader
     /// is found within the command timeout, and
-    /// [`JoinError::Unauthorized`](crate::groups::JoinError::Unauthorized) if all members refuse
+    /// [`PermissionDenied`](crate::ErrorKind::PermissionDenied) if all members refuse
     /// this node's credentials.
     ///
     /// # Cancel safety
@@ -181,7 +181,7 @@ impl<'a, C: Collection> CollectionBuilder<'a, C> {
     /// prices.insert("bread".into(), 310).await?;
     /// # Ok(()) }
     /// ```
-    pub async fn client(self) -> Result<CollectionClient<C>, OpenError> {
+    pub async fn client(self) -> Result<CollectionClient<C>, Error> {
         let gateway = self
             .config
             .group(self.network.groups(), C::KIND, self.id)?
@@ -192,7 +192,7 @@ impl<'a, C: Collection> CollectionBuilder<'a, C> {
         Ok(Writer::with(access, gateway))
     }
 
-    fn open(self, role: OpenMode) -> BoxFuture<'a, Result<Arc<OpenCollection>, OpenError>> {
+    fn open(self, role: OpenMode) -> BoxFuture<'a, Result<Arc<OpenCollection>, Error>> {
         open::<C>(self.network, self.id, self.config, role)
     }
 }

@@ -1,14 +1,13 @@
 //! The configuration of a collection.
 
+use smalti_base::Error;
 use smalti_base::id::{Digest, GroupId, StoreId};
 use smalti_base::time::Duration;
 use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteKey, WriteVerifier};
 use smalti_consensus::{Config, LeadershipPreference};
 
 use super::{Cell, Collection, Map, Once, PriorityQueue, Set};
-use crate::groups::{
-    COMMAND_TIMEOUT, GroupBuilder, GroupCredentials, Groups, JoinError, NoOp, Storage,
-};
+use crate::groups::{COMMAND_TIMEOUT, GroupBuilder, GroupCredentials, Groups, NoOp, Storage};
 use crate::tickets::{TicketValidator, Validators};
 
 /// The identifier of the kind of a [`Log`](super::Log).
@@ -241,12 +240,12 @@ impl CollectionConfig {
     /// # Examples
     /// ```
     /// use smalti::Network;
-    /// use smalti::collections::{CollectionConfig, Map, OpenError};
+    /// use smalti::collections::{CollectionConfig, Map};
     /// use smalti::groups::{WriteKey, WriteVerifier};
     ///
     /// type Prices = Map<String, u64>;
     ///
-    /// async fn shop(network: &Network, secret: WriteKey) -> Result<(), OpenError> {
+    /// async fn shop(network: &Network, secret: WriteKey) -> Result<(), smalti::Error> {
     ///     println!("verifier for customers: {}", secret.verifier());
     ///     let config = CollectionConfig::default().with_write_secret(secret);
     ///     let builder = Prices::builder(network, "prices").with_config(config);
@@ -254,13 +253,13 @@ impl CollectionConfig {
     ///     Ok(())
     /// }
     ///
-    /// async fn customer(network: &Network, verifier: WriteVerifier) -> Result<(), OpenError> {
+    /// async fn customer(network: &Network, verifier: WriteVerifier) -> Result<(), smalti::Error> {
     ///     let config = CollectionConfig::default().with_write_verifier(verifier);
     ///     let builder = Prices::builder(network, "prices").with_config(config.clone());
     ///     let prices = builder.online_reader().await?;
     ///     println!("bread costs {:?}", prices.get("bread"));
     ///     let writer = Prices::builder(network, "prices").with_config(config).writer().await;
-    ///     assert!(matches!(writer, Err(OpenError::ReadOnly)));
+    ///     assert!(writer.is_err());
     ///     Ok(())
     /// }
     /// ```
@@ -281,7 +280,7 @@ impl CollectionConfig {
     /// Sets the verifier of the collection's [write secret](Self::with_write_secret).
     ///
     /// Without the secret itself, this node can only read, and opening a writer fails with
-    /// [`OpenError::ReadOnly`](super::OpenError::ReadOnly). By default, every node that can open
+    /// [`PermissionDenied`](crate::ErrorKind::PermissionDenied). By default, every node that can open
     /// the collection can write to it.
     ///
     /// # Examples
@@ -322,7 +321,7 @@ impl CollectionConfig {
     /// Returns the credentials for admin commands on the collection `id`, whose group is `group`.
     ///
     /// The credentials contain the secrets and ticket validators of this configuration, and apply
-    /// to any kind of collection. An [inspection](crate::Network::inspect) reports the group id.
+    /// to any kind of collection. An [inspection](crate::admin::Admin::inspect) reports the group id.
     ///
     /// # Examples
     /// ```
@@ -332,7 +331,7 @@ impl CollectionConfig {
     /// async fn save(node: &Network, peer: PeerId, id: GroupId) -> Result<Vec<u8>, Error> {
     ///     let credentials = CollectionConfig::default().credentials("prices", id);
     ///     let mut bytes = Vec::new();
-    ///     node.backup(peer, credentials, &mut bytes, |_| {}).await?;
+    ///     node.admin().backup_from(peer, credentials, &mut bytes, |_| {}).await?;
     ///     Ok(bytes)
     /// }
     /// ```
@@ -389,10 +388,10 @@ impl CollectionConfig {
         groups: &Groups,
         kind: &str,
         id: StoreId,
-    ) -> Result<GroupBuilder<NoOp>, JoinError> {
+    ) -> Result<GroupBuilder<NoOp>, Error> {
         // The group receives only a digest of the secret, so it cannot detect an empty one.
         if self.secret.as_ref().is_some_and(GroupKey::is_empty) {
-            return Err(JoinError::EmptyKey);
+            return Err(crate::groups::empty_key());
         }
         let mut group = groups.with_key(self.key(kind, id)).with_name(id.label());
         if let Some(secret) = &self.write_secret {
@@ -422,11 +421,7 @@ impl CollectionConfig {
 mod tests {
     use std::sync::Arc;
 
-    use smalti_consensus::keys::WriteKeyMismatch;
-
     use super::*;
-    use crate::collections::OpenError;
-    use crate::groups::JoinError;
     use crate::network::isolated_runtime::IsolatedRuntime;
 
     #[test]
@@ -450,7 +445,10 @@ mod tests {
         let reading = CollectionConfig::default().with_write_verifier(secret.verifier());
         let writing = CollectionConfig::default().with_write_secret(secret.clone());
         let open = CollectionConfig::default();
-        assert_eq!(writer(&reading).err(), Some(OpenError::ReadOnly));
+        assert_eq!(
+            writer(&reading).unwrap_err().kind(),
+            crate::ErrorKind::PermissionDenied
+        );
         assert_eq!(network.groups().joined(), []);
         let cell = reader(&reading);
         let joined = network.groups().joined();
@@ -477,12 +475,8 @@ mod tests {
 
         let other = WriteKey::from_bytes([2; 32]).verifier();
         let mixed = writing.with_write_verifier(other);
-        let mismatch = WriteKeyMismatch {
-            expected: secret.verifier(),
-            actual: other,
-        };
-        let refused = OpenError::Join(JoinError::WriteKey(mismatch));
-        assert_eq!(writer(&mixed).err(), Some(refused));
+        let refused = writer(&mixed).unwrap_err().to_string();
+        assert!(refused.contains("does not match"), "{refused}");
         let shown = format!("{mixed:?}");
         assert!(shown.contains("WriteKey(..)"), "{shown}");
     }
@@ -514,9 +508,6 @@ mod tests {
         let opened = Cell::<u64>::builder(&network, "cell")
             .with_config(config)
             .writer();
-        assert_eq!(
-            runtime.run(opened).err(),
-            Some(OpenError::Join(JoinError::EmptyKey))
-        );
+        assert_eq!(runtime.run(opened).err(), Some(crate::groups::empty_key()));
     }
 }

@@ -2,6 +2,7 @@
 
 use std::future::Future;
 
+use smalti_base::Error;
 use smalti_base::id::{StoreId, StreamId};
 use smalti_collections::Collection;
 use smalti_messaging::datum::Datum;
@@ -9,7 +10,6 @@ use smalti_messaging::datum::Datum;
 use super::builder::CollectionBuilder;
 use super::client::CollectionClient;
 use super::config::CollectionConfig;
-use super::error::OpenError;
 use super::handle::{Reader, Writer};
 use crate::Network;
 use crate::streams::{Consumer, ConsumerBuilder, Producer, ProducerBuilder};
@@ -50,7 +50,7 @@ pub trait CollectionDef {
     /// ```
     fn client(
         network: &Network,
-    ) -> impl Future<Output = Result<CollectionClient<Self::Collection>, OpenError>> + Send {
+    ) -> impl Future<Output = Result<CollectionClient<Self::Collection>, Error>> + Send {
         builder::<Self>(network).client()
     }
 }
@@ -69,7 +69,7 @@ pub trait CollectionReader: CollectionDef {
     ///
     /// # Cancel safety
     /// If the future is dropped, the collection can be opened again immediately.
-    fn reader(network: &Network) -> impl Future<Output = Result<ReaderOf<Self>, OpenError>> + Send {
+    fn reader(network: &Network) -> impl Future<Output = Result<ReaderOf<Self>, Error>> + Send {
         builder::<Self>(network).reader()
     }
 
@@ -84,7 +84,7 @@ pub trait CollectionReader: CollectionDef {
     /// If the future is dropped, the collection can be opened again immediately.
     fn online_reader(
         network: &Network,
-    ) -> impl Future<Output = Result<ReaderOf<Self>, OpenError>> + Send {
+    ) -> impl Future<Output = Result<ReaderOf<Self>, Error>> + Send {
         builder::<Self>(network).online_reader()
     }
 }
@@ -99,7 +99,7 @@ pub trait CollectionWriter: CollectionDef {
     ///
     /// # Cancel safety
     /// If the future is dropped, the collection can be opened again immediately.
-    fn writer(network: &Network) -> impl Future<Output = Result<WriterOf<Self>, OpenError>> + Send {
+    fn writer(network: &Network) -> impl Future<Output = Result<WriterOf<Self>, Error>> + Send {
         builder::<Self>(network).writer()
     }
 
@@ -113,7 +113,7 @@ pub trait CollectionWriter: CollectionDef {
     /// If the future is dropped, the collection can be opened again immediately.
     fn online_writer(
         network: &Network,
-    ) -> impl Future<Output = Result<WriterOf<Self>, OpenError>> + Send {
+    ) -> impl Future<Output = Result<WriterOf<Self>, Error>> + Send {
         builder::<Self>(network).online_writer()
     }
 }
@@ -185,7 +185,7 @@ pub type ConsumerOf<D> = Consumer<<D as StreamDef>::Datum>;
 ///
 /// # Examples
 /// ```
-/// use smalti::collections::{self, OpenError};
+/// use smalti::collections::self;
 /// use smalti::declare::{CollectionReader, ReaderOf, CollectionWriter, WriterOf};
 /// use smalti::{GroupKey, Network, collection};
 ///
@@ -202,7 +202,7 @@ pub type ConsumerOf<D> = Consumer<<D as StreamDef>::Datum>;
 ///     GroupKey::from_secret(&std::env::var("PAYROLL_SECRET").unwrap_or_default())
 /// }
 ///
-/// async fn open(network: &Network) -> Result<(WriterOf<Prices>, ReaderOf<Visitors>), OpenError> {
+/// async fn open(network: &Network) -> Result<(WriterOf<Prices>, ReaderOf<Visitors>), smalti::Error> {
 ///     let prices = Prices::online_writer(network).await?;
 ///     let visitors = Visitors::reader(network).await?;
 ///     let _log = Log::writer(network).await?;
@@ -284,7 +284,6 @@ macro_rules! collection {
 /// ```
 /// use serde::{Deserialize, Serialize};
 /// use smalti::declare::{ConsumerOf, ProducerOf, StreamConsumer, StreamProducer};
-/// use smalti::streams::ConsumerError;
 /// use smalti::{Network, stream};
 ///
 /// #[derive(Serialize, Deserialize)]
@@ -303,7 +302,7 @@ macro_rules! collection {
 ///     max_consumers: 4,
 /// );
 ///
-/// fn consume(network: &Network) -> Result<ConsumerOf<Orders>, ConsumerError> {
+/// fn consume(network: &Network) -> Result<ConsumerOf<Orders>, smalti::Error> {
 ///     let _visits = Visits::consumer(network).build()?;
 ///     Orders::consumer(network).build()
 /// }

@@ -2,57 +2,25 @@
 
 use std::fmt;
 
+use smalti_base::error::{Error, ErrorKind};
 use smalti_base::value::DecodeError;
 use smalti_collections::{OutOfBounds, RESULTS_LEN_MAX, UndecodableValue};
 
 use crate::collections::kinds::Batch;
-use crate::groups::{CommandError, JoinError, Stopped};
+use crate::groups::CommandError;
 
-/// An error from opening a collection or waiting for it to come online.
-///
-/// # Examples
-/// ```no_run
-/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-/// use smalti::collections::{Map, OpenError};
-///
-/// if let Err(OpenError::Undecodable(value)) =
-///     Map::<String, u64>::builder(&network, "prices").online_reader().await
-/// {
-///     eprintln!("this binary has an incompatible value type: {value}");
-/// }
-/// # Ok(()) }
-/// ```
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum OpenError {
-    /// The local type cannot decode or reproduce a key, a priority or an item of a set. The node
-    /// stops participating in the collection.
-    #[error(
-        "the collection has a different key type than this node: {0}; use the original key type \
-         or a different id"
-    )]
-    IncompatibleKey(DecodeError),
-    /// The collection currently contains a value that the local type cannot decode. To replace the
-    /// value, open a [writer](super::CollectionBuilder::writer) without waiting until it is online.
-    #[error(transparent)]
-    Undecodable(UndecodableValue),
-    /// A writer was requested, but this node has only the verifier of the write secret.
-    #[error(
-        "the collection is read-only on this node; open a reader, or set the write secret with \
-         CollectionConfig::with_write_secret"
-    )]
-    ReadOnly,
-    /// The collection's group cannot be joined.
-    #[error(transparent)]
-    Join(#[from] JoinError),
-    /// The collection has stopped on this node.
-    #[error("the collection failed to come online: {0}")]
-    Stopped(Stopped),
+/// Returns the error of a node whose type cannot decode a key, a priority or an item of a set.
+pub(super) fn incompatible_key(cause: &DecodeError) -> Error {
+    let message = format!(
+        "the collection has a different key type than this node: {cause}; use the original key \
+         type or a different id"
+    );
+    Error::new(ErrorKind::Incompatible, message)
 }
 
 /// An error from a write that was rejected or whose outcome is unknown.
 ///
-/// [`is_rejected`](Self::is_rejected) distinguishes the two cases, and
+/// [`may_have_applied`](Self::may_have_applied) distinguishes the two cases, and
 /// [`into_batch`](Self::into_batch) returns a write that can safely be retried.
 ///
 /// # Examples
@@ -74,7 +42,7 @@ pub enum WriteError<C> {
     Command(Box<CommandError<Batch<C>>>),
     /// An index is out of bounds. Nothing was changed on any member.
     OutOfBounds(OutOfBounds),
-    /// This node has stopped because of its [key type](OpenError::IncompatibleKey). Nothing was
+    /// This node has stopped, because it has a different key type than the collection. Nothing was
     /// changed.
     IncompatibleKey(DecodeError),
     /// The write depends on the stored values, and the local type cannot decode one of them. This
@@ -117,10 +85,10 @@ impl<C> WriteError<C> {
         }
     }
 
-    /// Returns whether the write has certainly not been applied and never will be.
+    /// Returns whether the write may have been applied, or may still be applied.
     ///
-    /// The guarantee also covers generations that were later discarded. The only
-    /// [exception](CommandError::is_rejected) is a recovery that was forced while the missing
+    /// A result of `false` also covers generations that were later discarded. The only
+    /// [exception](CommandError::may_have_applied) is a recovery that was forced while the missing
     /// voters were still alive. The recovered generation may then apply a write that those voters
     /// have rejected.
     ///
@@ -131,17 +99,14 @@ impl<C> WriteError<C> {
     /// # -> Result<(), Box<dyn std::error::Error>> {
     /// match prices.insert("bread".to_owned(), 310).await {
     ///     Ok(_) => println!("applied"),
-    ///     Err(error) if error.is_rejected() => println!("not applied: {error}"),
-    ///     Err(error) => println!("outcome unknown: {error}"),
+    ///     Err(error) if error.may_have_applied() => println!("outcome unknown: {error}"),
+    ///     Err(error) => println!("not applied: {error}"),
     /// }
     /// # Ok(()) }
     /// ```
     #[must_use]
-    pub fn is_rejected(&self) -> bool {
-        match self {
-            Self::Command(error) => error.is_rejected(),
-            _ => true,
-        }
+    pub fn may_have_applied(&self) -> bool {
+        matches!(self, Self::Command(error) if error.may_have_applied())
     }
 }
 
@@ -177,7 +142,7 @@ impl<C> fmt::Display for WriteError<C> {
         match self {
             Self::Command(error) => error.fmt(f),
             Self::OutOfBounds(error) => error.fmt(f),
-            Self::IncompatibleKey(error) => OpenError::IncompatibleKey(error.clone()).fmt(f),
+            Self::IncompatibleKey(error) => incompatible_key(error).fmt(f),
             Self::Undecodable(error) => error.fmt(f),
             Self::Unordered => f.write_str(
                 "the keys or priorities cannot be ordered: their `Ord` implementation panics, or \
@@ -193,21 +158,6 @@ impl<C> fmt::Display for WriteError<C> {
                 "the condition at index {operation} of the batch does not hold; nothing was \
                  changed, so read the current values and retry"
             ),
-        }
-    }
-}
-
-// Implemented manually so that the element types are not required to implement `Debug`.
-impl<C> fmt::Debug for WriteError<C> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Command(error) => fmt::Debug::fmt(error, f),
-            Self::OutOfBounds(error) => fmt::Debug::fmt(error, f),
-            Self::IncompatibleKey(error) => fmt::Debug::fmt(error, f),
-            Self::Undecodable(error) => fmt::Debug::fmt(error, f),
-            Self::Unordered => f.write_str("Unordered"),
-            Self::ResultsTooLong => f.write_str("ResultsTooLong"),
-            Self::ConditionFailed { operation } => write!(f, "ConditionFailed({operation})"),
         }
     }
 }
@@ -234,7 +184,7 @@ mod tests {
         let text = "x".repeat(1 << 20);
         let extended = runtime.run(map.extend((0..9).map(|key| (key, text.clone()))));
         let error = extended.unwrap_err();
-        assert!(error.is_rejected());
+        assert!(!error.may_have_applied());
         assert!(matches!(
             &error,
             WriteError::Command(error) if matches!(**error, CommandError::TooLong { len, .. } if len > 9 << 20)
@@ -260,7 +210,7 @@ mod tests {
         }
         batch.clear();
         let error = runtime.run(cell.commit(batch)).unwrap_err();
-        assert!(matches!(error, WriteError::ResultsTooLong) && error.is_rejected());
+        assert!(matches!(error, WriteError::ResultsTooLong) && !error.may_have_applied());
         assert!(error.to_string().contains("split it"), "{error}");
         assert_eq!(error.into_batch(), None);
         assert_eq!(cell.read().map(|text| text.len()), Some(1 << 20));

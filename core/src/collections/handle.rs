@@ -5,6 +5,7 @@ use std::marker::PhantomData;
 use std::ops::Deref;
 use std::sync::Arc;
 
+use smalti_base::Error;
 use smalti_base::id::{PeerId, StoreId};
 use smalti_collections::{Collection, UndecodableValue, collection, reply};
 use smalti_consensus::{RestoreError, Version};
@@ -12,7 +13,7 @@ use tokio_util::sync::DropGuard;
 
 use super::access::{CollectionAccess, CommitResult};
 use super::changes::Changes;
-use super::error::{OpenError, WriteError};
+use super::error::WriteError;
 use super::generation_change::CollectionGenerationChange;
 use super::opened::OpenCollection;
 use super::view::CollectionView;
@@ -199,7 +200,7 @@ impl<C: Collection> Reader<C> {
     /// reader.online().await?;
     /// # Ok(()) }
     /// ```
-    pub async fn online(&self) -> Result<(), OpenError> {
+    pub async fn online(&self) -> Result<(), Error> {
         self.opened.online().await
     }
 
@@ -341,7 +342,7 @@ impl<C: Collection> Writer<C> {
     /// println!("caught up with {} prices", prices.len());
     /// # Ok(()) }
     /// ```
-    pub async fn online(&self) -> Result<(), OpenError> {
+    pub async fn online(&self) -> Result<(), Error> {
         self.opened().online().await
     }
 }
@@ -382,7 +383,7 @@ impl<C: Collection, A> Writer<C, A> {
     /// # Errors
     /// Fails without effect if a condition does not hold, an index is out of bounds, the batch or
     /// its results are too large, or an element cannot be encoded or ordered. After a timeout or a
-    /// stop, the batch may have been applied. [`WriteError::is_rejected`] distinguishes these
+    /// stop, the batch may have been applied. [`WriteError::may_have_applied`] distinguishes these
     /// cases.
     ///
     /// # Cancel safety

@@ -14,7 +14,7 @@ use smalti_consensus::{
     StateRefusal, Version,
 };
 
-use super::error::OpenError;
+use super::error::incompatible_key;
 use super::shared_snapshot::SharedSnapshot;
 use super::view::ErasedView;
 use crate::groups::{CommandCodec, push_output, push_refusal};
@@ -235,7 +235,7 @@ impl ReplicatedState for CollectionMember {
     }
 
     fn refusal(&self) -> Option<StateRefusal> {
-        let error = OpenError::IncompatibleKey(self.shared.conflict.get()?.clone());
+        let error = incompatible_key(self.shared.conflict.get()?);
         Some(StateRefusal::State(error.to_string()))
     }
 }

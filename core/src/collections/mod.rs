@@ -8,7 +8,7 @@
 //! # Examples
 //! ```
 //! use smalti::Network;
-//! use smalti::collections::{Map, OpenError};
+//! use smalti::collections::Map;
 //!
 //! type Prices = Map<String, u64>;
 //!
@@ -19,7 +19,7 @@
 //!     Ok(())
 //! }
 //!
-//! async fn on_another_node(network: &Network) -> Result<(), OpenError> {
+//! async fn on_another_node(network: &Network) -> Result<(), smalti::Error> {
 //!     let prices = Prices::builder(network, "prices").online_reader().await?;
 //!     if let Some(price) = prices.get("bread") {
 //!         println!("bread costs {price}");
@@ -94,7 +94,7 @@ pub use changes::{Changed, Changes, Lagged};
 pub use client::CollectionClient;
 pub use config::CollectionConfig;
 pub(crate) use config::LOG_KIND;
-pub use error::{OpenError, WriteError};
+pub use error::WriteError;
 pub use export::CollectionKind;
 pub use generation_change::{CollectionGenerationChange, GenerationChangeCause};
 pub use handle::{Exchanged, Reader, Writer, Written};
@@ -117,6 +117,6 @@ pub use when::CollectionConditions;
 
 pub use self::declare::{CollectionDef, CollectionReader, CollectionWriter};
 pub use self::kinds::{Batch, Cell, Map, Once, PriorityQueue, ResultIndex, Results, Set, Vec};
-pub use crate::groups::{Condition, Executed, LeaveError};
+pub use crate::groups::{Condition, Executed};
 pub use crate::logs::Log;
 pub use crate::task::stopped::Stopped;

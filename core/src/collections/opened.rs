@@ -6,6 +6,7 @@
 use std::any::TypeId;
 use std::sync::Arc;
 
+use smalti_base::error::{Error, ErrorKind, context};
 use smalti_base::id::StoreId;
 use smalti_collections::remote::ElementTypes;
 use smalti_collections::{Collection, CollectionMachine, Contents};
@@ -14,15 +15,14 @@ use smalti_consensus::{LeadershipPreference, Version};
 use super::access::CollectionAccess;
 use super::changes::ChangeFollower;
 use super::config::CollectionConfig;
-use super::error::OpenError;
+use super::error::incompatible_key;
 use super::export::{CollectionKind, CollectionService};
 use super::lease_expiry;
 use super::member::{CollectionMember, MemberShared};
 use super::view::ErasedView;
 use crate::Network;
 use crate::groups::{
-    Condition, Consistency, Group, GroupAccess, GroupBuilder, JoinError, LocalReplica, NoOp,
-    QueryError,
+    Condition, Consistency, Group, GroupAccess, GroupBuilder, LocalReplica, NoOp, QueryError,
 };
 use crate::runtime::BoxFuture;
 use crate::watch;
@@ -55,7 +55,7 @@ pub(super) fn open<C: Collection>(
     id: StoreId,
     config: CollectionConfig,
     mode: OpenMode,
-) -> BoxFuture<'_, Result<Arc<OpenCollection>, OpenError>> {
+) -> BoxFuture<'_, Result<Arc<OpenCollection>, Error>> {
     OpenCollection::open(network, CollectionType::of::<C>(), id, config, mode)
 }
 
@@ -83,7 +83,7 @@ impl CollectionType {
         self,
         (id, group): (StoreId, GroupBuilder<NoOp>),
         config: &CollectionConfig,
-    ) -> Result<(), JoinError> {
+    ) -> Result<(), Error> {
         self.join((id, group), &self.new_state(), config, false)
             .await
             .map(drop)
@@ -101,7 +101,7 @@ impl CollectionType {
         shared: &Arc<MemberShared>,
         config: &CollectionConfig,
         is_reader: bool,
-    ) -> Result<(Group, GroupAccess, Arc<MemberShared>), JoinError> {
+    ) -> Result<(Group, GroupAccess, Arc<MemberShared>), Error> {
         let preference = match is_reader {
             true => LeadershipPreference::Observer,
             false => config.preference(),
@@ -139,7 +139,7 @@ impl OpenCollection {
         id: StoreId,
         config: CollectionConfig,
         mode: OpenMode,
-    ) -> BoxFuture<'a, Result<Arc<Self>, OpenError>> {
+    ) -> BoxFuture<'a, Result<Arc<Self>, Error>> {
         Box::pin(async move {
             let opened = Self::join(network, collection, id, config, mode).await?;
             match mode {
@@ -156,14 +156,19 @@ impl OpenCollection {
         id: StoreId,
         config: CollectionConfig,
         mode: OpenMode,
-    ) -> Result<Self, OpenError> {
+    ) -> Result<Self, Error> {
         let writes = matches!(mode, OpenMode::Writer | OpenMode::OnlineWriter);
         if writes && config.write_secret.is_none() && config.write_verifier.is_some() {
-            return Err(OpenError::ReadOnly);
+            return Err(Error::new(
+                ErrorKind::PermissionDenied,
+                format!(
+                    "collection '{}' is read-only on this node; open a reader, or set the write secret \
+                 with CollectionConfig::with_write_secret",
+                    id.label()
+                ),
+            ));
         }
-        let group = config
-            .group(network.groups(), collection.kind, id)
-            .map_err(OpenError::Join)?;
+        let group = config.group(network.groups(), collection.kind, id)?;
         let shared = collection.new_state();
         match collection
             .join((id, group), &shared, &config, !writes)
@@ -176,8 +181,8 @@ impl OpenCollection {
                 shared,
             }),
             Err(error) => Err(match shared.conflict.get() {
-                Some(conflict) => OpenError::IncompatibleKey(conflict.clone()),
-                None => OpenError::Join(error),
+                Some(conflict) => incompatible_key(conflict),
+                None => error,
             }),
         }
     }
@@ -208,11 +213,11 @@ impl OpenCollection {
     }
 
     /// See [`Reader::online`](super::Reader::online).
-    pub(super) fn online(&self) -> BoxFuture<'_, Result<(), OpenError>> {
+    pub(super) fn online(&self) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(self.wait_online())
     }
 
-    async fn wait_online(&self) -> Result<(), OpenError> {
+    async fn wait_online(&self) -> Result<(), Error> {
         let reason = loop {
             let online = Condition::when(self.group.watched(), |status| status.is_ready);
             if let Err(reason) = online.await {
@@ -222,15 +227,20 @@ impl OpenCollection {
             // confirms with a quorum that this node is up to date.
             match self.linearizable_read().await {
                 Ok(_) => return Ok(()),
-                Err(QueryError::Undecodable(value)) => return Err(OpenError::Undecodable(value)),
+                Err(QueryError::Undecodable(value)) => {
+                    return Err(Error::new(ErrorKind::Incompatible, value));
+                }
                 Err(_) => {}
             }
         };
         // Wait for the group to end, so that the application can reopen it after the error.
         self.group.ended().await;
         Err(match self.shared.conflict.get() {
-            Some(conflict) => OpenError::IncompatibleKey(conflict.clone()),
-            None => OpenError::Stopped(reason),
+            Some(conflict) => incompatible_key(conflict),
+            None => context(
+                format_args!("collection '{}' failed to come online", self.id.label()),
+                reason,
+            ),
         })
     }
 

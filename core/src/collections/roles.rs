@@ -55,7 +55,7 @@ macro_rules! roles {
             pub async fn writer(
                 network: &crate::Network,
                 id: impl Into<smalti_base::id::StoreId>,
-            ) -> Result<crate::collections::Writer<Self>, crate::collections::OpenError> {
+            ) -> Result<crate::collections::Writer<Self>, crate::Error> {
                 Self::builder(network, id).writer().await
             }
 
@@ -86,7 +86,7 @@ macro_rules! roles {
             pub async fn reader(
                 network: &crate::Network,
                 id: impl Into<smalti_base::id::StoreId>,
-            ) -> Result<crate::collections::Reader<Self>, crate::collections::OpenError> {
+            ) -> Result<crate::collections::Reader<Self>, crate::Error> {
                 Self::builder(network, id).reader().await
             }
         }
@@ -127,7 +127,7 @@ macro_rules! operations {
                 /// # Errors
                 /// Fails under the same conditions as [`commit`](Self::commit). The write may have
                 /// been applied unless the error [is a
-                /// rejection](crate::collections::WriteError::is_rejected).
+                /// rejection](crate::collections::WriteError::may_have_applied).
                 ///
                 /// # Cancel safety
                 /// If the future is dropped, the write may still be applied, at most once.

@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use smalti_base::error::{Error, ErrorKind, shutting_down};
 use smalti_base::id::{PeerId, Tag};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
@@ -11,14 +12,14 @@ use smalti_discovery::tickets::{
     TICKET_BYTES_MAX, TICKETS_MAX, Ticket, TicketClass, TicketVersionTags,
 };
 use smalti_discovery::{
-    Catalog, Command, EntryError, EntryVersion, Event, LocalChange, OneOrMany, PeerEntry,
-    RequestError, SignedPeerEntry, VerifiedEntry,
+    Catalog, Command, EntryVersion, Event, LocalChange, OneOrMany, PeerEntry, SignedPeerEntry,
+    VerifiedEntry,
 };
 use tokio::sync::{broadcast, mpsc};
 
 use super::catalog_watch::CatalogWatch;
 use super::predicate::PeerPredicate;
-use super::renewal::{self, RenewalError};
+use super::renewal;
 use super::shared::LocalEntry;
 use super::ticket_store::{self, AddTicketError, Audience, TicketStore};
 use super::worker::Event as WorkerEvent;
@@ -66,44 +67,6 @@ pub(super) type ClockSkewReport = Arc<Mutex<Option<(Instant, Duration)>>>;
 /// How long a clock skew report remains valid. The report is repeated every minute while the skew
 /// persists.
 const CLOCK_SKEW_REPORT_TTL: Duration = Duration::from_secs(150);
-
-/// An error of a discovery operation.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum Error {
-    /// The request was rejected or failed.
-    #[error(transparent)]
-    Refused(RequestError),
-    /// The entry has an invalid signature, is malformed or exceeds a limit. The operation had no
-    /// effect.
-    #[error(transparent)]
-    Entry(#[from] EntryError),
-    /// A peer was specified by its id alone, and this node does not know its address.
-    #[error(
-        "no address of peer {} is known; specify it as ID@HOST:PORT, or wait until the peer is \
-         in the catalog",
-        .0.short()
-    )]
-    NoAddress(PeerId),
-    /// The ticket exceeds [`TICKETS_MAX`] or [`TICKET_BYTES_MAX`]. The operation had no effect.
-    #[error(
-        "the ticket exceeds the maximum of {TICKETS_MAX} classes, as many tickets per class, or \
-         {TICKET_BYTES_MAX} bytes per class; remove some tickets first"
-    )]
-    TooManyTickets,
-    /// The node is shutting down.
-    #[error("the node is shutting down")]
-    ShuttingDown,
-}
-
-impl From<RequestError> for Error {
-    fn from(error: RequestError) -> Self {
-        match error {
-            RequestError::Left => Self::ShuttingDown,
-            error => Self::Refused(error),
-        }
-    }
-}
 
 impl Discovery {
     pub(super) fn new(parts: DiscoveryParts) -> Self {
@@ -196,8 +159,8 @@ impl Discovery {
     /// method does not wait for the connections. A failed connection is attempted up to 8 times.
     ///
     /// # Errors
-    /// Returns [`Error::NoAddress`] for the first peer that has no known address. The other peers
-    /// are still dialled. Returns [`Error::ShuttingDown`] if the node is shutting down.
+    /// Returns [`ErrorKind::Unavailable`] for the first peer that has no known address. The other peers
+    /// are still dialled. Returns [`ErrorKind::Stopped`] if the node is shutting down.
     ///
     /// # Cancel safety
     /// If the future is dropped, the peers may still be dialled.
@@ -215,7 +178,7 @@ impl Discovery {
             list.into_iter().partition(|peer| self.has_address(peer));
         self.request(Command::Dial(known)).await?;
         match unknown.first() {
-            Some(peer) => Err(Error::NoAddress(peer.id)),
+            Some(peer) => Err(no_address(peer.id)),
             None => Ok(()),
         }
     }
@@ -225,9 +188,9 @@ impl Discovery {
     /// The peer is a [`PeerAddr`], or a [`PeerId`] whose address this node already knows.
     ///
     /// # Errors
-    /// Returns [`Error::NoAddress`] if the peer has no known address. Returns [`Error::Refused`] if
+    /// Returns [`ErrorKind::Unavailable`] if the peer has no known address. Fails if
     /// the peer is unreachable or the exchange is interrupted. Entries that were received before
-    /// the error remain in the catalog. Returns [`Error::ShuttingDown`] if the node is shutting
+    /// the error remain in the catalog. Returns [`ErrorKind::Stopped`] if the node is shutting
     /// down.
     ///
     /// # Cancel safety
@@ -243,7 +206,7 @@ impl Discovery {
     pub async fn sync_with(&self, peer: impl Into<PeerAddr>) -> Result<(), Error> {
         let peer = peer.into();
         if !self.has_address(&peer) {
-            return Err(Error::NoAddress(peer.id));
+            return Err(no_address(peer.id));
         }
         self.request(Command::SyncWith(peer)).await
     }
@@ -263,12 +226,12 @@ impl Discovery {
     /// The change applies immediately on this node, and reaches other nodes by gossip.
     ///
     /// # Errors
-    /// Fails without effect with [`Error::Refused`] if the node would have more than 128 tags, and
-    /// with [`Error::ShuttingDown`] if the node has left the network.
+    /// Fails without effect if the node would have more than 128 tags, and
+    /// with [`ErrorKind::Stopped`] if the node has left the network.
     ///
     /// # Examples
     /// ```no_run
-    /// # fn example(network: smalti::Network) -> Result<(), smalti::discovery::Error> {
+    /// # fn example(network: smalti::Network) -> Result<(), smalti::Error> {
     /// let primary = smalti::Tag::from("primary");
     /// network.discovery().add_tags(primary)?;
     /// assert!(network.discovery().me().has_tag(&primary));
@@ -303,14 +266,14 @@ impl Discovery {
     /// such a ticket with [`add_ticket_for`](Self::add_ticket_for), which restricts the recipients.
     ///
     /// # Errors
-    /// Fails without effect with [`Error::TooManyTickets`] if the ticket exceeds a limit, and with
-    /// [`Error::ShuttingDown`] if the node has left the network.
+    /// Fails without effect with [`ErrorKind::LimitExceeded`] if the ticket exceeds a limit, and with
+    /// [`ErrorKind::Stopped`] if the node has left the network.
     ///
     /// # Examples
     /// ```no_run
     /// use smalti::tickets::{Ticket, TicketClass};
     ///
-    /// # fn example(network: smalti::Network) -> Result<(), smalti::discovery::Error> {
+    /// # fn example(network: smalti::Network) -> Result<(), smalti::Error> {
     /// let ticket = Ticket::new(TicketClass::from("invitation"), "open sesame");
     /// network.discovery().add_ticket(ticket)?;
     /// # Ok(()) }
@@ -322,12 +285,12 @@ impl Discovery {
     /// Adds a ticket, which this node presents only to the peers that `is_shown_to` accepts.
     ///
     /// # Errors
-    /// Fails without effect with [`Error::TooManyTickets`] if the ticket exceeds a limit, and with
-    /// [`Error::ShuttingDown`] if the node has left the network.
+    /// Fails without effect with [`ErrorKind::LimitExceeded`] if the ticket exceeds a limit, and with
+    /// [`ErrorKind::Stopped`] if the node has left the network.
     ///
     /// # Examples
     /// ```no_run
-    /// # use smalti::{Network, PeerId, discovery::Error, tickets::Ticket};
+    /// # use smalti::{Network, Error, PeerId, tickets::Ticket};
     /// # fn example(network: Network, ticket: Ticket, gateway: PeerId) -> Result<(), Error> {
     /// network.discovery().add_ticket_for(ticket, move |peer| *peer == gateway)?;
     /// # Ok(()) }
@@ -358,7 +321,7 @@ impl Discovery {
     /// [removed](Self::remove_ticket).
     ///
     /// # Errors
-    /// Returns [`RenewalError`] if the first ticket cannot be fetched in time or cannot be added.
+    /// Fails if the first ticket cannot be fetched in time or cannot be added.
     /// No renewal is scheduled in that case.
     ///
     /// # Cancel safety
@@ -371,7 +334,7 @@ impl Discovery {
     /// network.discovery().renew_ticket(|| async { fetch_from_issuer().await }).await?;
     /// # Ok(()) }
     /// ```
-    pub async fn renew_ticket<F, T, E>(&self, fetch: F) -> Result<(), RenewalError>
+    pub async fn renew_ticket<F, T, E>(&self, fetch: F) -> Result<(), Error>
     where
         F: FnMut() -> T + Send + 'static,
         T: Future<Output = Result<Ticket, E>> + Send + 'static,
@@ -447,9 +410,9 @@ impl Discovery {
     /// Adds a signed entry that was obtained out of band to the catalog, and gossips it.
     ///
     /// # Errors
-    /// Returns [`Error::Entry`] if the entry or its signature is invalid, and [`Error::Refused`] if
+    /// Returns [`ErrorKind::InvalidInput`] if the entry or its signature is invalid, and also if
     /// the entry is outdated, belongs to another network or does not fit into the catalog. The
-    /// catalog is unchanged in these cases. Returns [`Error::ShuttingDown`] if the node is shutting
+    /// catalog is unchanged in these cases. Returns [`ErrorKind::Stopped`] if the node is shutting
     /// down.
     ///
     /// # Cancel safety
@@ -477,8 +440,8 @@ impl Discovery {
     /// no signed entry yet, this node also [dials](Self::dial) the peer.
     ///
     /// # Errors
-    /// Fails without effect with [`Error::Refused`] if the entry exceeds a limit or describes this
-    /// node, or if the catalog already has 1,024 unsigned entries. Returns [`Error::ShuttingDown`]
+    /// Fails without effect if the entry exceeds a limit or describes this
+    /// node, or if the catalog already has 1,024 unsigned entries. Returns [`ErrorKind::Stopped`]
     /// if the node is shutting down.
     ///
     /// # Cancel safety
@@ -501,7 +464,7 @@ impl Discovery {
     /// Removes a peer from the local catalog until the peer announces itself again.
     ///
     /// # Errors
-    /// Returns [`Error::Refused`] if `peer` is this node, and [`Error::ShuttingDown`] if the node
+    /// Fails if `peer` is this node, and [`ErrorKind::Stopped`] if the node
     /// is shutting down.
     ///
     /// # Cancel safety
@@ -522,7 +485,7 @@ impl Discovery {
     /// Removes all unsigned entries from the local catalog.
     ///
     /// # Errors
-    /// Returns [`Error::ShuttingDown`] if the node is shutting down.
+    /// Returns [`ErrorKind::Stopped`] if the node is shutting down.
     ///
     /// # Cancel safety
     /// If the future is dropped, the entries may still be removed.
@@ -596,7 +559,13 @@ impl Discovery {
             .put(ticket.clone(), audience, renews, now);
         match put {
             Ok(()) => {}
-            Err(AddTicketError::Full) => return Err(Error::TooManyTickets),
+            Err(AddTicketError::Full) => {
+                let message = format!(
+                    "the ticket exceeds the maximum of {TICKETS_MAX} classes, as many tickets per \
+                     class, or {TICKET_BYTES_MAX} bytes per class; remove some tickets first"
+                );
+                return Err(Error::new(ErrorKind::LimitExceeded, message));
+            }
             // The application has removed the predecessor in the meantime, which also cancels the
             // renewal.
             Err(AddTicketError::PredecessorRemoved) => return Ok(()),
@@ -615,7 +584,7 @@ impl Discovery {
             endpoint.addresses_changed().await;
             match self.change(LocalChange::SetAddresses(endpoint.addresses())) {
                 Ok(()) => {}
-                Err(Error::ShuttingDown) => return,
+                Err(error) if error.kind() == ErrorKind::Stopped => return,
                 Err(error) => tracing::warn!(%error, "failed to announce new addresses"),
             }
         }
@@ -662,9 +631,18 @@ impl Discovery {
             .requests
             .send(request)
             .await
-            .map_err(|_| Error::ShuttingDown)?;
-        Ok(result.await.map_err(|_| Error::ShuttingDown)??)
+            .map_err(|_| shutting_down())?;
+        Ok(result.await.map_err(|_| shutting_down())??)
     }
+}
+
+fn no_address(peer: PeerId) -> Error {
+    let message = format!(
+        "no address of peer {} is known; specify it as ID@HOST:PORT, or wait until the peer is in \
+         the catalog",
+        peer.short()
+    );
+    Error::new(ErrorKind::Unavailable, message)
 }
 
 impl std::fmt::Debug for Discovery {

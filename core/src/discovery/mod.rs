@@ -46,16 +46,15 @@ pub(crate) mod ticket_store;
 mod worker;
 
 pub use catalog_watch::CatalogWatch;
-pub use handle::{Discovery, DiscoveryEvents, Error};
+pub use handle::{Discovery, DiscoveryEvents};
 pub(crate) use isolation::warn_if_isolated;
 pub use peer_condition::PeerCondition;
 pub(crate) use predicate::{PeerPredicate, satisfies};
-pub use renewal::RenewalError;
-pub use smalti_base::wire::{HostAddr, ParseHostAddrError, ParsePeerAddrError, PeerAddr};
+pub use smalti_base::Error;
+pub use smalti_base::wire::{HostAddr, PeerAddr};
 pub use smalti_discovery::{
-    BootstrapPeer, Catalog, Config, ConfigBuilder, ConfigError, EntryError, EntryRefusal,
-    EntryVersion, Event, GroupInfo, PeerEntry, PeerInfo, RequestError, SignedPeerEntry, Status,
-    StreamInfo, SyncFailure, VerifiedEntry,
+    BootstrapPeer, Catalog, Config, ConfigBuilder, EntryVersion, Event, GroupInfo, PeerEntry,
+    PeerInfo, SignedPeerEntry, Status, StreamInfo, VerifiedEntry,
 };
 pub(crate) use worker::{DiscoveryListeners, start};
 

@@ -3,10 +3,11 @@
 use std::fmt;
 
 use smalti_base::backoff::Backoff;
+use smalti_base::error::{Error, ErrorKind};
 use smalti_base::time::{Duration, Instant, WallTime};
 use smalti_discovery::tickets::{Expiration, Ticket};
 
-use crate::discovery::{Discovery, Error};
+use crate::discovery::Discovery;
 use crate::task::Tasks;
 
 /// The initial backoff after a failed renewal, which doubles after each failure.
@@ -18,27 +19,12 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval at which a scheduled renewal checks whether the wall clock has jumped.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// An error that prevented the first ticket from being fetched or added.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum RenewalError {
-    /// The application's fetch function returned an error with this message.
-    #[error("failed to fetch a ticket: {0}")]
-    Fetch(String),
-    /// The application's function did not complete within 30 s.
-    #[error("fetching a ticket timed out after {FETCH_TIMEOUT:?}")]
-    TimedOut,
-    /// The ticket was fetched but could not be added.
-    #[error(transparent)]
-    Discovery(#[from] Error),
-}
-
 /// Fetches the first ticket and starts the renewal task. See [`Discovery::renew_ticket`].
 pub(crate) async fn begin<F, T, E>(
     discovery: Discovery,
     tasks: Tasks,
     mut fetch: F,
-) -> Result<(), RenewalError>
+) -> Result<(), Error>
 where
     F: FnMut() -> T + Send + 'static,
     T: Future<Output = Result<Ticket, E>> + Send + 'static,
@@ -81,10 +67,18 @@ where
 async fn with_timeout<E: fmt::Display>(
     tasks: &Tasks,
     fetch: impl Future<Output = Result<Ticket, E>>,
-) -> Result<Ticket, RenewalError> {
+) -> Result<Ticket, Error> {
     let fetched = tasks.timeout(FETCH_TIMEOUT, "ticket fetch", fetch).await;
-    let fetched = fetched.ok_or(RenewalError::TimedOut)?;
-    fetched.map_err(|error| RenewalError::Fetch(error.to_string()))
+    let fetched = fetched.ok_or_else(|| {
+        let message = format!("fetching a ticket timed out after {FETCH_TIMEOUT:?}");
+        Error::new(ErrorKind::TimedOut, message)
+    })?;
+    fetched.map_err(|error| {
+        Error::new(
+            ErrorKind::Unavailable,
+            format!("failed to fetch a ticket: {error}"),
+        )
+    })
 }
 
 /// Fetches the successor of `ticket`, adds it, and stores it in `ticket`.
@@ -95,7 +89,7 @@ async fn renew<E: fmt::Display>(
     tasks: &Tasks,
     ticket: &mut Ticket,
     fetch: impl Future<Output = Result<Ticket, E>>,
-) -> Result<(), RenewalError> {
+) -> Result<(), Error> {
     let renewed = with_timeout(tasks, fetch).await?;
     if renewed != *ticket {
         discovery.add_renewed_ticket(ticket, &renewed)?;

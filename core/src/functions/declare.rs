@@ -79,7 +79,7 @@ pub type ErrorOf<F> = CallError<<F as FunctionDef>::Error>;
 /// ```
 /// use serde::{Deserialize, Serialize};
 /// use smalti::declare::FunctionDef;
-/// use smalti::functions::{CallError, Handler, HandlerError};
+/// use smalti::functions::{CallError, Handler};
 /// use smalti::{Network, function};
 ///
 /// #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -91,7 +91,7 @@ pub type ErrorOf<F> = CallError<<F as FunctionDef>::Error>;
 /// }
 /// function!(pub Length = fn(String) -> u64, "shop.length");
 ///
-/// fn serve(network: &Network) -> Result<Handler, HandlerError> {
+/// fn serve(network: &Network) -> Result<Handler, smalti::Error> {
 ///     Price::handler(network).serve(|product, _call| async move {
 ///         if product == "bread" { Ok(310) } else { Err(NoPrice) }
 ///     })

@@ -3,11 +3,11 @@
 use std::fmt;
 
 use bytes::{Bytes, BytesMut};
-use smalti_base::id::{Digest, FunctionId};
+use smalti_base::id::Digest;
 use smalti_base::{text, wire};
 use smalti_messaging::datum::{Datum, DecodeError, EncodeError, serde_schema};
 use smalti_messaging::functions::call::Failure;
-use smalti_messaging::functions::{CallRefusal, FUNCTIONS_MAX, PAYLOAD_LEN_MAX};
+use smalti_messaging::functions::{CallRefusal, PAYLOAD_LEN_MAX};
 
 use crate::encoder::MessageEncoder;
 
@@ -93,7 +93,7 @@ impl<E> From<PayloadError> for CallError<E> {
 /// }
 /// # Ok(()) }
 /// ```
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError<E> {
     /// The function has run and returned this error.
@@ -198,13 +198,13 @@ impl<E> CallError<E> {
     /// #     -> Result<(), Box<dyn std::error::Error>> {
     /// match caller.call(21).await {
     ///     Ok(reply) => println!("{reply}"),
-    ///     Err(error) if error.may_have_run() => eprintln!("check before retrying: {error}"),
+    ///     Err(error) if error.may_have_applied() => eprintln!("check before retrying: {error}"),
     ///     Err(error) => eprintln!("safe to retry: {error}"),
     /// }
     /// # Ok(()) }
     /// ```
     #[must_use]
-    pub const fn may_have_run(&self) -> bool {
+    pub const fn may_have_applied(&self) -> bool {
         match self {
             Self::Application(_)
             | Self::TimedOut
@@ -223,34 +223,6 @@ impl<E> CallError<E> {
             | Self::Cancelled => false,
         }
     }
-}
-
-/// An error from starting to serve a function.
-///
-/// # Examples
-/// ```no_run
-/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-/// # let builder = network.functions().handler::<u64, u64, ()>("double");
-/// use smalti::functions::HandlerError;
-///
-/// let handler = builder.serve(|n, _call| async move { Ok(n * 2) });
-/// if let Err(HandlerError::AlreadyServed(function)) = &handler {
-///     eprintln!("this node already serves {function}");
-/// }
-/// # Ok(()) }
-/// ```
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum HandlerError {
-    /// This node already serves the function.
-    #[error("this node already serves function {}", .0.label())]
-    AlreadyServed(FunctionId),
-    /// This node already serves the maximum number of functions that a catalog entry can list.
-    #[error("this node already serves the maximum of {FUNCTIONS_MAX} functions")]
-    TooMany,
-    /// The node is shutting down.
-    #[error("the node is shutting down")]
-    ShuttingDown,
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
+use smalti_base::error::{Error, ErrorKind, shutting_down};
 use smalti_base::id::{FunctionId, Incarnation};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Instant;
@@ -16,10 +17,9 @@ use smalti_messaging::functions::{CallRefusal, FUNCTIONS_MAX, Message, ServedFun
 use tokio_util::sync::CancellationToken;
 
 use super::call::{FunctionProtocol, IncomingCall, PendingOutcome, Serve, refuse};
-use super::error::HandlerError;
 use crate::connections::link::Link;
 use crate::connections::{Connections, Listener, Permit};
-use crate::discovery::{Discovery, Error as DiscoveryError};
+use crate::discovery::Discovery;
 use crate::meters::{FunctionMeters, FunctionMetrics};
 use crate::task::Tasks;
 use crate::tickets::Gates;
@@ -170,24 +170,30 @@ impl Functions {
         &self,
         function: FunctionId,
         server: Arc<dyn Serve>,
-    ) -> Result<u64, HandlerError> {
+    ) -> Result<u64, Error> {
         if self.0.draining.is_cancelled() {
-            return Err(HandlerError::ShuttingDown);
+            return Err(shutting_down());
         }
         let mut registry = self.registry();
         if registry.served.contains_key(&function) {
-            return Err(HandlerError::AlreadyServed(function));
+            let message = format!("this node already serves function {}", function.label());
+            return Err(Error::new(ErrorKind::AlreadyExists, message));
         }
+        let too_many = || {
+            let message =
+                format!("this node already serves the maximum of {FUNCTIONS_MAX} functions");
+            Error::new(ErrorKind::LimitExceeded, message)
+        };
         if registry.served.len() >= FUNCTIONS_MAX {
-            return Err(HandlerError::TooMany);
+            return Err(too_many());
         }
         // Update the catalog entry under the registry's lock, so that the entry and the registry
         // change in the same order.
         let change = offer(registry.offered().chain([function]));
         match self.0.discovery.change(change) {
             Ok(()) => {}
-            Err(DiscoveryError::ShuttingDown) => return Err(HandlerError::ShuttingDown),
-            Err(_) => return Err(HandlerError::TooMany),
+            Err(error) if error.kind() == ErrorKind::Stopped => return Err(error),
+            Err(_) => return Err(too_many()),
         }
         registry.generations += 1;
         let generation = registry.generations;

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
+use smalti_base::Error;
 use smalti_base::id::FunctionId;
 use smalti_messaging::datum::Datum;
 
-use super::error::HandlerError;
 use super::handle::Functions;
 use super::serving::{CallContext, FunctionServer, HandlerSettings};
 use super::stats::{HandlerCounters, HandlerStats};
@@ -206,7 +206,7 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
     /// })?;
     /// # Ok(()) }
     /// ```
-    pub fn serve<F, T>(self, run: F) -> Result<Handler, HandlerError>
+    pub fn serve<F, T>(self, run: F) -> Result<Handler, Error>
     where
         F: Fn(Q, CallContext) -> T + Send + Sync + 'static,
         T: Future<Output = Result<R, E>> + Send + 'static,
@@ -232,7 +232,7 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
     /// let _handler = builder.serve_many(|n, _call| stream::iter((0..n).map(Ok)))?;
     /// # Ok(()) }
     /// ```
-    pub fn serve_many<F, S>(self, run: F) -> Result<Handler, HandlerError>
+    pub fn serve_many<F, S>(self, run: F) -> Result<Handler, Error>
     where
         F: Fn(Q, CallContext) -> S + Send + Sync + 'static,
         S: Stream<Item = Result<R, E>> + Send + 'static,
@@ -240,7 +240,7 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
         self.register(true, run)
     }
 
-    fn register<F, S>(self, is_streaming: bool, run: F) -> Result<Handler, HandlerError>
+    fn register<F, S>(self, is_streaming: bool, run: F) -> Result<Handler, Error>
     where
         F: Fn(Q, CallContext) -> S + Send + Sync + 'static,
         S: Stream<Item = Result<R, E>> + Send + 'static,

@@ -18,7 +18,7 @@
 //!
 //! # Guarantees
 //! - **At-most-once execution.** A function runs at most once per call, unless it is declared
-//!   [idempotent](CallerBuilder::idempotent). After an error, [`CallError::may_have_run`] reports
+//!   [idempotent](CallerBuilder::idempotent). After an error, [`CallError::may_have_applied`] reports
 //!   whether it may have run.
 //! - **Timeouts.** Every call has a timeout, which covers its retries and is 30 s by default.
 //! - **Backpressure.** A handler limits its running and queued calls. Requests and replies are
@@ -39,8 +39,8 @@ mod stats;
 
 pub(crate) use call::FunctionProtocol;
 pub use caller::{Caller, CallerBuilder, CallerCondition, CallerConditions, Replies};
-pub use dispatcher::{DispatchError, Dispatcher, DispatcherBuilder};
-pub use error::{CallError, HandlerError, Never};
+pub use dispatcher::{Dispatcher, DispatcherBuilder};
+pub use error::{CallError, Never};
 pub use handle::Functions;
 pub(crate) use handle::{FunctionDependencies, start};
 pub use handler::{Handler, HandlerBuilder};
@@ -48,5 +48,4 @@ pub use serving::CallContext;
 pub use smalti_messaging::functions::{CallRefusal, Key, PAYLOAD_LEN_MAX};
 pub use stats::HandlerStats;
 
-pub use crate::admin::inspection::FunctionReport;
 pub use crate::task::stopped::Stopped;

@@ -2,153 +2,18 @@
 
 use std::fmt;
 
-use smalti_base::id::{GroupId, PeerId};
+use smalti_base::error::{Error, invalid_input};
+use smalti_base::id::PeerId;
 use smalti_base::value::{DecodeError, EncodeError};
 use smalti_consensus::group::VersionLimit;
-use smalti_consensus::keys::WriteKeyMismatch;
 use smalti_consensus::{
-    COMMAND_LEN_MAX, ConfigError, Conflict, Generation, ReadError, StateRefusal, StopReason,
-    StorageError,
+    COMMAND_LEN_MAX, Conflict, Generation, ReadError, StateRefusal, StopReason,
 };
 
 pub use crate::task::stopped::Stopped;
 
-/// The error returned by [`GroupBuilder::join`](crate::groups::GroupBuilder::join), and by the
-/// functions that connect a client.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum JoinError {
-    /// The consensus configuration is invalid.
-    #[error("invalid consensus configuration: {0}")]
-    Config(#[from] ConfigError),
-    /// The write key does not match the write verifier.
-    #[error(transparent)]
-    WriteKey(#[from] WriteKeyMismatch),
-    /// The group key or the write key was created from an empty string, or is all zeros.
-    #[error("the group key or the write key is empty; generate one with `smalti secret`")]
-    EmptyKey,
-    /// This node still has a handle of the group, or another join of the group is in progress.
-    ///
-    /// The group id does not depend on the state machine, so this error also occurs if two state
-    /// machines use the same key.
-    #[error(
-        "this node is in group {} already; clone its handle instead of opening it again, or use \
-         a separate key for each state machine",
-        .0.short()
-    )]
-    AlreadyJoined(GroupId),
-    /// Durable storage was requested, but the node has no data directory.
-    #[error(
-        "durable storage requires a data directory; set one with NetworkBuilder::with_data_dir, \
-         or use Storage::InMemory"
-    )]
-    NoDataDir,
-    /// In-memory storage was requested for a group that is stored in the data directory. Nothing
-    /// was changed.
-    #[error(
-        "group {} is stored in the data directory, but in-memory storage was requested; join it \
-         with Storage::Durable", .0.short()
-    )]
-    StorageMismatch(GroupId),
-    /// The stored data of the group cannot be read, or is invalid.
-    #[error("failed to open the store of group {}: {error}", .group.short())]
-    Storage {
-        /// The id of the group.
-        group: GroupId,
-        /// The cause.
-        error: StorageError,
-    },
-    /// The stored state cannot be restored into this state machine.
-    #[error("failed to restore the stored state of group {}: {reason}", .group.short())]
-    Restore {
-        /// The id of the group.
-        group: GroupId,
-        /// The cause.
-        reason: String,
-    },
-    /// A client has found no member that can serve it within the command timeout.
-    #[error("failed to connect to '{name}': {reason}")]
-    Unreachable {
-        /// The name of the group.
-        name: String,
-        /// The last failure of each member, or the reason why there is none.
-        reason: String,
-    },
-    /// All members have refused the credentials of a client.
-    #[error("failed to connect to '{name}': {reason}")]
-    Unauthorized {
-        /// The name of the group.
-        name: String,
-        /// The refusal of each member.
-        reason: String,
-    },
-    /// A client has another state machine than the group.
-    #[error("{0}")]
-    Incompatible(smalti_consensus::Difference),
-    /// The node's catalog entry has no room for another group.
-    #[error("failed to announce the group: {0}")]
-    Announce(#[from] crate::discovery::Error),
-    /// The node is shutting down.
-    #[error("the node is shutting down")]
-    ShuttingDown,
-}
-
-/// The error returned by [`delete`](crate::groups::GroupAdmin::delete).
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum DeleteError {
-    /// The handle belongs to a reader, or this node lacks the write key. Nothing was deleted.
-    #[error("failed to delete the group: this node is a reader, or does not have the write key")]
-    ReadOnly,
-    /// The group requires a ticket that this node lacks or that has expired. Nothing was deleted.
-    #[error("failed to delete the group: this node does not have a valid ticket")]
-    MissingTicket,
-    /// The group has stopped on this node. It may have been deleted.
-    #[error("failed to delete the group: {0}")]
-    Stopped(Stopped),
-    /// The deletion was not committed within the command timeout, usually because the group has no
-    /// quorum. It may be in the log, so the group may still be deleted.
-    #[error(
-        "the deletion was not committed in time, and may still take effect; without a quorum of \
-         the voters, run `smalti group delete`"
-    )]
-    TimedOut,
-}
-
-/// The reason why a node has not left a group. No data has been deleted.
-///
-/// # Examples
-/// ```no_run
-/// # use smalti::collections::MapWriter;
-/// # async fn example(prices: MapWriter<String, u64>)
-/// # -> Result<(), Box<dyn std::error::Error>> {
-/// use smalti::collections::LeaveError;
-///
-/// if let Err(LeaveError::LastCopy) = prices.leave().await {
-///     eprintln!("add another writer first, or delete the collection");
-/// }
-/// # Ok(()) }
-/// ```
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum LeaveError {
-    /// The group is durable, and no other member has taken over the data from this node.
-    #[error(
-        "cannot leave the group: this node has the last durable copy; start another member \
-         first, or call `delete()` to discard the data"
-    )]
-    LastCopy,
-    /// The group has no leader, or the remaining voters would lack a reachable majority that has
-    /// all retained events.
-    #[error(
-        "cannot leave the group: the remaining voters would lack a majority; restart or replace \
-         the unreachable voters first, or run `smalti group remove`; if voters report missing \
-         events, start a member that has a copy, or run `smalti group declare-lost`"
-    )]
-    NoQuorum,
-    /// The durable group has stopped on this node for another reason.
-    #[error("cannot leave the group: {0}")]
-    Stopped(Stopped),
+pub(crate) fn empty_key() -> Error {
+    invalid_input("the group key or the write key is empty; generate one with `smalti secret`")
 }
 
 impl From<StopReason> for Stopped {
@@ -157,7 +22,7 @@ impl From<StopReason> for Stopped {
             StopReason::Deleted => Self::Deleted,
             StopReason::Left => Self::Left,
             StopReason::ShutDown => Self::ShutDown,
-            StopReason::Storage(error) => Self::Storage(error),
+            StopReason::Storage(error) => Self::Storage(error.to_string()),
             StopReason::Snapshot(reason) => Self::Snapshot(reason),
             StopReason::Differs(difference) => Self::Incompatible(difference),
             StopReason::Diverged(index) => Self::Diverged(index),
@@ -194,8 +59,8 @@ impl From<StateRefusal> for Stopped {
 /// # async fn example<M: StateMachine>(group: smalti::Group<M>, command: M::Command) {
 /// match group.execute(command).await {
 ///     Ok(executed) => println!("applied at index {}", executed.version.index),
-///     Err(error) if error.is_rejected() => println!("not applied: {error}"),
-///     Err(error) => println!("may have been applied: {error}"),
+///     Err(error) if error.may_have_applied() => println!("may have been applied: {error}"),
+///     Err(error) => println!("not applied: {error}"),
 /// }
 /// # }
 /// ```
@@ -344,8 +209,8 @@ impl<C> CommandError<C> {
         }
     }
 
-    /// Returns whether the command was certainly not applied and never will be, not even in a
-    /// [discarded](Self::Discarded) generation.
+    /// Returns whether the command may have been applied, or may still be applied. This includes a
+    /// [discarded](Self::Discarded) generation. If the result is `false`, a retry is safe.
     ///
     /// There is one exception. If an operator or a timeout forces a
     /// [recovery](crate::groups::GroupEvent::Recovered) while the unreachable voters are still
@@ -359,14 +224,14 @@ impl<C> CommandError<C> {
     /// # ) {
     /// match counter.execute(5).await {
     ///     Ok(_) => println!("applied"),
-    ///     Err(error) if error.is_rejected() => println!("not applied: {error}"),
-    ///     Err(error) => println!("may have been applied: {error}"),
+    ///     Err(error) if error.may_have_applied() => println!("may have been applied: {error}"),
+    ///     Err(error) => println!("not applied: {error}"),
     /// }
     /// # }
     /// ```
     #[must_use]
-    pub const fn is_rejected(&self) -> bool {
-        !matches!(
+    pub const fn may_have_applied(&self) -> bool {
+        matches!(
             self,
             Self::Unknown
                 | Self::Discarded { .. }
@@ -506,36 +371,10 @@ impl<C> fmt::Display for CommandError<C> {
     }
 }
 
-// Implemented manually, so that commands need not implement `Debug`.
-impl<C> fmt::Debug for CommandError<C> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let name = match self {
-            Self::Unencodable { .. } => "Unencodable",
-            Self::IncompatibleVersion { .. } => "IncompatibleVersion",
-            Self::TooLong { .. } => "TooLong",
-            Self::Busy(_) => "Busy",
-            Self::DiskFull(_) => "DiskFull",
-            Self::NotEnoughReplicas(_) => "NotEnoughReplicas",
-            Self::NotLeader(_) => "NotLeader",
-            Self::ReadOnly(_) => "ReadOnly",
-            Self::Discarded { .. } => "Discarded",
-            Self::Conflict { .. } => "Conflict",
-            Self::TimedOut(_) => "TimedOut",
-            Self::Stopped { .. } => "Stopped",
-            Self::Refused(_) => "Refused",
-            Self::Unknown => "Unknown",
-            Self::OutputLost => "OutputLost",
-            Self::Undecodable(_) => "Undecodable",
-            Self::UnencodableOutput(_) => "UnencodableOutput",
-        };
-        write!(f, "{name}({self})")
-    }
-}
-
 impl<C> std::error::Error for CommandError<C> {}
 
 /// The error returned by [`Group::query`](crate::groups::Group::query).
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum QueryError {
     /// Too many queries are pending.

@@ -56,7 +56,7 @@
 // `query` and `guarded` once per state machine type. Everything else, including consensus, is
 // compiled once in this crate.
 
-mod admin;
+pub(crate) mod admin;
 mod api;
 mod bonds;
 pub(crate) mod clients;
@@ -70,8 +70,8 @@ mod worker;
 
 pub use admin::authorization::GroupCredentials;
 pub(crate) use admin::authorization::Keyring;
-pub use admin::backup::{Backup, BackupError, BackupInfo};
-pub use admin::operation::{Operation, OperationRefused};
+pub(crate) use admin::backup::{Backup, BackupError, BackupInfo};
+pub(crate) use admin::operation::{Operation, OperationRefused};
 pub(crate) use admin::skipped::SkippedEntries;
 pub use api::admin::GroupAdmin;
 pub(crate) use api::builder::COMMAND_TIMEOUT;
@@ -89,18 +89,16 @@ pub(crate) use bonds::links::BondProtocol as BondLinks;
 pub use clients::{Gateway, GroupClient};
 pub(crate) use clients::{GroupAccess, decode_parts};
 pub(crate) use creation::{Registrations, Setup as CreationSetup, read_registrations};
-pub use error::{CommandError, DeleteError, JoinError, LeaveError, QueryError, Stopped};
-pub use smalti_consensus::bonds::{
-    BondInfo, BondRefusal, BondState, BondsConfigError, Config as BondsConfig,
-};
+pub(crate) use error::empty_key;
+pub use error::{CommandError, QueryError, Stopped};
+pub use smalti_consensus::bonds::{BondInfo, BondRefusal, BondState, Config as BondsConfig};
 pub(crate) use smalti_consensus::clients::{ReadAnswer, ReadMode};
 pub use smalti_consensus::creation::Waiting;
-pub use smalti_consensus::keys::{GroupKey, WriteKey, WriteKeyMismatch, WriteVerifier};
+pub use smalti_consensus::keys::{GroupKey, WriteKey, WriteVerifier};
 pub use smalti_consensus::{
-    ApplyContext, ChunkReader, Config as ConsensusConfig, ConfigError, Conflict, Difference,
-    Effects, EmitError, Generation, Index, LeadershipPreference, ParsePositionError,
-    Position as Cursor, RestoreError, Role, StorageClass, StorageError, Term, TooManyTimers,
-    TransferError, Version,
+    ApplyContext, ChunkReader, Config as ConsensusConfig, Conflict, Difference, Effects,
+    Generation, Index, LeadershipPreference, Position as Cursor, RestoreError, Role, StorageClass,
+    Term, Version,
 };
 pub(crate) use state::codec::{CommandCodec, push_output, push_refusal};
 pub use state::harness::StateMachineHarness;
@@ -113,8 +111,7 @@ pub(crate) use status::metrics;
 pub use status::{Bond, Bonds, GroupStatus, IndexRange};
 pub use worker::query::{Consistency, Queried};
 
-pub use crate::admin::inspection::{GroupReport, ListedGroup};
-pub use crate::admin::protocol::{OperationError, VerifiedMember};
+pub use crate::admin::inspection::ListedGroup;
 pub use crate::streams::Events;
 pub use crate::task::condition::Condition;
 pub use smalti_consensus::Retention;

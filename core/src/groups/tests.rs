@@ -7,16 +7,17 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 
 use futures_util::future::join_all;
+use smalti_base::Error;
 use smalti_base::id::UniqueId;
 use smalti_base::unique_id;
-use smalti_consensus::keys::{GroupKey, WriteKey, WriteKeyMismatch};
+use smalti_consensus::keys::{GroupKey, WriteKey};
 use smalti_consensus::{ApplyContext, COMMAND_LEN_MAX, Config};
 
 use super::api::commands::BUDGET;
 use super::api::pending::COST_UNIT;
 use super::{
-    CommandError, Consistency, Group, GroupEvent, JoinError, QueryError, Serialized, StateMachine,
-    Stopped, Storage,
+    CommandError, Consistency, Group, GroupEvent, QueryError, Serialized, StateMachine, Stopped,
+    Storage,
 };
 use crate::Network;
 use crate::network::isolated_runtime::{IsolatedRuntime, poll};
@@ -24,7 +25,7 @@ use crate::testing::Counter;
 
 const KEY: GroupKey = GroupKey::from_bytes([1; 32]);
 
-async fn join(network: &Network) -> Result<Group, JoinError> {
+async fn join(network: &Network) -> Result<Group, Error> {
     network.groups().with_key(KEY).join().await
 }
 
@@ -54,7 +55,7 @@ fn pending_operations_complete_if_the_worker_is_dropped() {
     );
     let is_rejected = |result: &Result<_, CommandError<()>>| {
         let error = result.as_ref().err();
-        error.is_some_and(CommandError::is_rejected)
+        error.is_some_and(|error| !error.may_have_applied())
     };
     assert!(matches!(poll(many), Poll::Ready(results) if results.iter().all(is_rejected)));
     assert_eq!(
@@ -121,7 +122,7 @@ fn maximum_size_commands_that_fill_the_queue_wait_for_budget() {
     }
 }
 
-async fn join_sum(network: &Network, config: Config) -> Result<Group<Counter>, JoinError> {
+async fn join_sum(network: &Network, config: Config) -> Result<Group<Counter>, Error> {
     let builder = network.groups().with_key(KEY);
     let builder = builder.with_state_machine(Counter::default());
     builder.with_consensus_config(config).join().await
@@ -185,14 +186,8 @@ fn read_only_member_rejects_commands_and_waits_for_a_writer() {
 
     let both = builder().with_write_key(key.clone());
     let both = both.with_write_verifier(other.verifier()).join();
-    let mismatch = WriteKeyMismatch {
-        expected: key.verifier(),
-        actual: other.verifier(),
-    };
-    assert_eq!(
-        runtime.run(both).unwrap_err(),
-        JoinError::WriteKey(mismatch)
-    );
+    let refused = runtime.run(both).unwrap_err().to_string();
+    assert!(refused.contains("does not match"), "{refused}");
 }
 
 #[test]
@@ -336,7 +331,8 @@ fn last_durable_copy_cannot_leave(config: Config) {
     };
     let group = join(config).unwrap();
     let before = runtime.run(group.execute(5)).unwrap().version;
-    assert_eq!(runtime.run(group.leave()), Err(super::LeaveError::LastCopy));
+    let refused = runtime.run(group.leave()).unwrap_err().to_string();
+    assert!(refused.contains("last durable copy"), "{refused}");
     assert_eq!(*runtime.run(group.execute(1)).unwrap(), 6);
     assert_eq!(group.status().generation, Some(before.generation));
 }

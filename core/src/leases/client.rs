@@ -6,14 +6,15 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use serde::Serialize;
+use smalti_base::Error;
 use smalti_base::id::StoreId;
 use smalti_collections::{Key, Value};
 
 use super::driver::LeaseTaskHandle;
-use super::{Lease, LeaseConfig, LeaseError, Leases};
+use super::{Lease, LeaseConfig, Leases};
 use crate::Network;
 use crate::collections::kinds::TypedLeases;
-use crate::collections::{CollectionBuilder, CollectionClient, OpenError};
+use crate::collections::{CollectionBuilder, CollectionClient};
 use crate::groups::{Gateway, QueryError, ReadMode};
 
 /// A client of a set of [`Leases`], which holds keys without a disk, a vote or a replica.
@@ -59,7 +60,7 @@ impl<K: Key, V: Value> Leases<K, V> {
         network: &Network,
         id: impl Into<StoreId>,
         config: LeaseConfig,
-    ) -> Result<LeaseClient<K, V>, OpenError> {
+    ) -> Result<LeaseClient<K, V>, Error> {
         let (id, settings) = (id.into(), config.settings(network));
         let table = CollectionBuilder::new(network, id)
             .with_config(config.collection)
@@ -88,7 +89,7 @@ impl<K: Key, V: Value> LeaseClient<K, V> {
     /// let lease = locks.acquire("leader".into(), ()).await?;
     /// # Ok(()) }
     /// ```
-    pub async fn acquire(&self, key: K, value: V) -> Result<Lease<K>, LeaseError> {
+    pub async fn acquire(&self, key: K, value: V) -> Result<Lease<K>, Error> {
         self.task.wait_for(key, value).await
     }
 
@@ -107,7 +108,7 @@ impl<K: Key, V: Value> LeaseClient<K, V> {
     /// let lease = locks.try_acquire("leader".into(), ()).await?;
     /// # Ok(()) }
     /// ```
-    pub async fn try_acquire(&self, key: K, value: V) -> Result<Option<Lease<K>>, LeaseError> {
+    pub async fn try_acquire(&self, key: K, value: V) -> Result<Option<Lease<K>>, Error> {
         self.task.request(key, value, false).await
     }
 
@@ -148,7 +149,7 @@ impl<K: Key> LeaseClient<K> {
     /// let lease = locks.lock("migration".into()).await?;
     /// # Ok(()) }
     /// ```
-    pub async fn lock(&self, key: K) -> Result<Lease<K>, LeaseError> {
+    pub async fn lock(&self, key: K) -> Result<Lease<K>, Error> {
         self.acquire(key, ()).await
     }
 
@@ -167,7 +168,7 @@ impl<K: Key> LeaseClient<K> {
     /// let lease = locks.try_lock("migration".into()).await?;
     /// # Ok(()) }
     /// ```
-    pub async fn try_lock(&self, key: K) -> Result<Option<Lease<K>>, LeaseError> {
+    pub async fn try_lock(&self, key: K) -> Result<Option<Lease<K>>, Error> {
         self.try_acquire(key, ()).await
     }
 }

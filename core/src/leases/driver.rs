@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use smalti_base::error::{Error, ErrorKind};
 use smalti_base::id::StoreId;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
@@ -16,7 +17,6 @@ use smalti_collections::{AnyKey, AnyValue, ElementEncodeError, Operations};
 use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::LeaseError;
 use crate::buggify::BuggifyPoint;
 use crate::collections::kinds::TypedLeases;
 use crate::collections::{Batch, CollectionAccess, QueryReplies};
@@ -77,7 +77,7 @@ pub(super) struct LeaseGrant {
     pub(super) state: watch::Receiver<LeaseState>,
 }
 
-type AcquireReply = oneshot::Sender<Result<Option<LeaseGrant>, LeaseError>>;
+type AcquireReply = oneshot::Sender<Result<Option<LeaseGrant>, Error>>;
 
 enum Input {
     /// A request with its encoded size.
@@ -112,7 +112,7 @@ impl LeaseTaskHandle {
         key: AnyKey,
         value: AnyValue,
         may_wait: bool,
-    ) -> Result<Option<(LeaseGrant, ClaimGuard)>, LeaseError> {
+    ) -> Result<Option<(LeaseGrant, ClaimGuard)>, Error> {
         let id = self.next_claim.fetch_add(1, Ordering::Relaxed);
         let request = LeaseRequest {
             id,
@@ -124,12 +124,15 @@ impl LeaseTaskHandle {
         let mut encoded = Operations::default();
         encoded.push(&request);
         if let Some(error) = encoded.error() {
-            return Err(LeaseError::Refused(match error {
-                ElementEncodeError::Unencodable(error) => error.to_string(),
-                ElementEncodeError::Unordered => {
-                    "the key does not compare equal to itself".to_owned()
-                }
-            }));
+            return Err(failure(
+                ErrorKind::InvalidInput,
+                match error {
+                    ElementEncodeError::Unencodable(error) => error.to_string(),
+                    ElementEncodeError::Unordered => {
+                        "the key does not compare equal to itself".to_owned()
+                    }
+                },
+            ));
         }
         let (reply, result) = oneshot::channel();
         let claim = ClaimGuard {
@@ -171,11 +174,16 @@ fn now(runtime: &dyn Runtime) -> Moment {
     }
 }
 
-fn stopped(reason: Stopped) -> LeaseError {
-    LeaseError::Command(Box::new(CommandError::Stopped {
-        command: (),
-        reason,
-    }))
+/// Returns the error of a request for a key.
+///
+/// The error never reports an effect. If the request was applied, it is withdrawn in the background
+/// or expires after the TTL, so a retry is always safe.
+pub(super) fn failure(kind: ErrorKind, cause: impl std::fmt::Display) -> Error {
+    Error::new(kind, format!("failed to acquire the key: {cause}"))
+}
+
+fn stopped(reason: Stopped) -> Error {
+    failure(ErrorKind::Stopped, reason)
 }
 
 /// Follows a replica of the table, which is that of the gateway if this node is a client.
@@ -235,7 +243,7 @@ struct LeaseDriver {
     leases: BTreeMap<ClaimId, (watch::Sender<LeaseState>, u64, Span)>,
     close_waiters: Vec<oneshot::Sender<()>>,
     /// The error for requests that fail.
-    error: LeaseError,
+    error: Error,
 }
 
 impl LeaseDriver {
@@ -275,7 +283,7 @@ impl LeaseDriver {
             let reason = crate::select! {
                 result = optional(command.as_mut()) => {
                     command = None;
-                    let reply = result.map_err(|error| self.failed(error)).ok();
+                    let reply = result.map_err(|error| self.failed(&error)).ok();
                     self.client.completed(now(&*runtime), reply);
                     None
                 },
@@ -337,22 +345,19 @@ impl LeaseDriver {
         }
     }
 
-    fn submit(
-        &self,
-        operation: &LeaseOperation,
-    ) -> BoxFuture<'static, Result<UpdateReply, LeaseError>> {
+    fn submit(&self, operation: &LeaseOperation) -> BoxFuture<'static, Result<UpdateReply, Error>> {
         let table = self.table.clone();
         let mut batch = Batch::<TypedLeases<(), ()>>::new();
         let reply = batch.push::<UpdateReply>(operation);
         Box::pin(async move {
             let decoded = table.commit(batch.operations).await?.output.get(&reply);
-            decoded.map_err(|error| LeaseError::Command(Box::new(CommandError::Undecodable(error))))
+            decoded.map_err(|error| CommandError::<()>::Undecodable(error).into())
         })
     }
 
-    fn failed(&mut self, error: LeaseError) {
+    fn failed(&mut self, error: &Error) {
         tracing::debug!(leases = %self.id.label(), %error, "lease command failed");
-        self.error = error;
+        self.error = failure(error.kind(), error);
     }
 
     fn deliver_events(&mut self, is_closing: bool) {

@@ -5,6 +5,7 @@ use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 
+use smalti_base::error::{Error, ErrorKind};
 use smalti_base::id::StoreId;
 use smalti_base::time::Duration;
 use smalti_collections::contents::{Probe, comparator};
@@ -15,8 +16,8 @@ use super::driver::LeaseTaskHandle;
 use super::lease::Lease;
 use crate::Network;
 use crate::collections::kinds::TypedLeases;
-use crate::collections::{CollectionBuilder, CollectionConfig, OpenError, WriteError, Writer};
-use crate::groups::{CommandError, Condition, GroupAdmin, LeaveError};
+use crate::collections::{CollectionBuilder, CollectionConfig, Writer};
+use crate::groups::{Condition, GroupAdmin};
 
 const TTL_MIN: Duration = Duration::from_millis(100);
 
@@ -115,40 +116,6 @@ impl LeaseConfig {
     }
 }
 
-/// An error from acquiring a key.
-///
-/// # Examples
-/// ```no_run
-/// # use smalti::leases::Leases;
-/// # async fn example(locks: Leases<String>) -> Result<(), Box<dyn std::error::Error>> {
-/// use smalti::leases::LeaseError;
-///
-/// if let Err(LeaseError::Command(error)) = locks.try_lock("report".to_owned()).await {
-///     println!("the group is unavailable: {error}");
-/// }
-/// # Ok(()) }
-/// ```
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum LeaseError {
-    /// The group has rejected the request, or its outcome is unknown. If the request was applied,
-    /// it is withdrawn in the background or expires after the TTL.
-    #[error("failed to acquire the key: {0}")]
-    Command(Box<CommandError<()>>),
-    /// The key or the value cannot be stored.
-    #[error("failed to acquire the key: {0}")]
-    Refused(String),
-}
-
-impl<C> From<WriteError<C>> for LeaseError {
-    fn from(error: WriteError<C>) -> Self {
-        match error {
-            WriteError::Command(error) => Self::Command(Box::new(error.map(|_| ()))),
-            other => Self::Refused(other.to_string()),
-        }
-    }
-}
-
 impl<K: Key, V: Value> Leases<K, V> {
     /// Opens the leases `id` with the default settings, and waits until this node has caught up.
     ///
@@ -167,7 +134,7 @@ impl<K: Key, V: Value> Leases<K, V> {
     /// let shards: Leases<u32, String> = Leases::open(&network, "shards").await?;
     /// # Ok(()) }
     /// ```
-    pub async fn open(network: &Network, id: impl Into<StoreId>) -> Result<Self, OpenError> {
+    pub async fn open(network: &Network, id: impl Into<StoreId>) -> Result<Self, Error> {
         Self::open_with_config(network, id, LeaseConfig::default()).await
     }
 
@@ -194,7 +161,7 @@ impl<K: Key, V: Value> Leases<K, V> {
         network: &Network,
         id: impl Into<StoreId>,
         config: LeaseConfig,
-    ) -> Result<Self, OpenError> {
+    ) -> Result<Self, Error> {
         let (id, settings) = (id.into(), config.settings(network));
         let builder = CollectionBuilder::new(network, id);
         let table = builder
@@ -231,7 +198,7 @@ impl<K: Key, V: Value> Leases<K, V> {
     /// lease.lost().await;
     /// # Ok(()) }
     /// ```
-    pub async fn acquire(&self, key: K, value: V) -> Result<Lease<K>, LeaseError> {
+    pub async fn acquire(&self, key: K, value: V) -> Result<Lease<K>, Error> {
         self.task.wait_for(key, value).await
     }
 
@@ -253,7 +220,7 @@ impl<K: Key, V: Value> Leases<K, V> {
     /// }
     /// # Ok(()) }
     /// ```
-    pub async fn try_acquire(&self, key: K, value: V) -> Result<Option<Lease<K>>, LeaseError> {
+    pub async fn try_acquire(&self, key: K, value: V) -> Result<Option<Lease<K>>, Error> {
         self.task.request(key, value, false).await
     }
 
@@ -320,7 +287,7 @@ impl<K: Key, V: Value> Leases<K, V> {
     /// locks.leave().await?;
     /// # Ok(()) }
     /// ```
-    pub async fn leave(&self) -> Result<(), LeaveError> {
+    pub async fn leave(&self) -> Result<(), Error> {
         self.task.close().await;
         self.table.leave().await
     }
@@ -344,7 +311,7 @@ impl<K: Key> Leases<K> {
     /// lease.release().await;
     /// # Ok(()) }
     /// ```
-    pub async fn lock(&self, key: K) -> Result<Lease<K>, LeaseError> {
+    pub async fn lock(&self, key: K) -> Result<Lease<K>, Error> {
         self.acquire(key, ()).await
     }
 
@@ -366,7 +333,7 @@ impl<K: Key> Leases<K> {
     /// }
     /// # Ok(()) }
     /// ```
-    pub async fn try_lock(&self, key: K) -> Result<Option<Lease<K>>, LeaseError> {
+    pub async fn try_lock(&self, key: K) -> Result<Option<Lease<K>>, Error> {
         self.try_acquire(key, ()).await
     }
 }
@@ -393,9 +360,14 @@ impl LeaseTaskHandle {
         self: &Arc<Self>,
         key: K,
         value: V,
-    ) -> Result<Lease<K>, LeaseError> {
+    ) -> Result<Lease<K>, Error> {
         let lease = self.request(key, value, true).await?;
-        lease.ok_or_else(|| LeaseError::Refused("the group has denied the request".to_owned()))
+        lease.ok_or_else(|| {
+            super::driver::failure(
+                ErrorKind::FailedPrecondition,
+                "the group has denied the request",
+            )
+        })
     }
 
     pub(super) async fn request<K: Key, V: Value>(
@@ -403,7 +375,7 @@ impl LeaseTaskHandle {
         key: K,
         value: V,
         may_wait: bool,
-    ) -> Result<Option<Lease<K>>, LeaseError> {
+    ) -> Result<Option<Lease<K>>, Error> {
         let granted = self.acquire(AnyKey::new(key.clone()), AnyValue::new(value), may_wait);
         Ok(granted
             .await?

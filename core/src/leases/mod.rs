@@ -47,7 +47,7 @@ mod lease;
 mod tests;
 
 pub use client::LeaseClient;
-pub use handle::{LeaseConfig, LeaseError, Leases};
+pub use handle::{LeaseConfig, Leases};
 pub use lease::Lease;
 
 pub use crate::task::stopped::Stopped;

@@ -1,8 +1,9 @@
 //! The error type of logs.
 
+use smalti_base::Error;
 use smalti_collections::log::LogRefusal;
 
-use crate::groups::{CommandError, JoinError, QueryError, Stopped};
+use crate::groups::{CommandError, QueryError, Stopped};
 use crate::streams::DecodeError;
 
 /// An error from an operation on a [`Log`](super::Log).
@@ -17,14 +18,14 @@ use crate::streams::DecodeError;
 /// }
 /// # }
 /// ```
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LogError {
-    /// The node could not join the log's group.
+    /// The node could not join the log's group, or connect to it as a client.
     #[error(transparent)]
-    Join(#[from] JoinError),
+    Open(#[from] Error),
     /// The write was not committed, or its outcome is unknown.
-    /// [`is_rejected`](CommandError::is_rejected) distinguishes the two cases.
+    /// [`may_have_applied`](Self::may_have_applied) distinguishes the two cases.
     #[error(transparent)]
     Command(CommandError<()>),
     /// The log has rejected the write, which had no effect.
@@ -82,6 +83,14 @@ pub enum LogError {
         /// The cause.
         error: DecodeError,
     },
+}
+
+impl LogError {
+    /// Returns whether the write may have been applied, or may still be applied.
+    #[must_use]
+    pub const fn may_have_applied(&self) -> bool {
+        matches!(self, Self::Command(error) if error.may_have_applied())
+    }
 }
 
 impl<C> From<CommandError<C>> for LogError {

@@ -359,7 +359,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, A> Log<T, A> {
     /// [`LogError::Command`] if the message cannot be encoded and decoded again, if it exceeds
     /// 8,191 KiB, if a voter lacks this node's [version](CollectionConfig::with_version), or if no
     /// quorum commits the message in time. Unless the error
-    /// [is a rejection](crate::groups::CommandError::is_rejected), the message may be in the log.
+    /// [is a rejection](crate::groups::CommandError::may_have_applied), the message may be in the log.
     /// Use [`append_once`](Self::append_once) to retry safely.
     ///
     /// # Cancel safety

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use serde::de::DeserializeOwned;
+use smalti_base::Error;
 use smalti_collections::log::{Appended, LogControl, MessageKey, ProducerSequence, StoredMessage};
 
 use super::admin::ExportedLog;
@@ -19,8 +20,8 @@ use crate::Network;
 use crate::collections::CollectionConfig;
 use crate::groups::{
     CommandError, CommandSender, ConsensusConfig, Executed, Gateway, Group, GroupAccess,
-    GroupBuilder, GroupCredentials, GroupStatus, Groups, JoinError, LocalReplica, NoOp, QueryError,
-    ReadMode, Retention, decode_parts,
+    GroupBuilder, GroupCredentials, GroupStatus, Groups, LocalReplica, NoOp, QueryError, ReadMode,
+    Retention, decode_parts,
 };
 use crate::runtime::BoxFuture;
 use crate::task::{SessionTasks, warn_limited};
@@ -45,7 +46,7 @@ pub(crate) async fn join(
     group: GroupBuilder<NoOp>,
     config: &CollectionConfig,
     retention: Retention,
-) -> Result<(Group, GroupAccess, ExportedLog), JoinError> {
+) -> Result<(Group, GroupAccess, ExportedLog), Error> {
     let machine = LogMachine::new(config.consensus(groups.default_config()));
     let replica = LocalReplica {
         preference: config.preference(),

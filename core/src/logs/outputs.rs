@@ -4,6 +4,7 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
+use smalti_base::error::{Error, shutting_down};
 use smalti_base::id::{PeerId, StreamId};
 use smalti_collections::log::split_key;
 use smalti_consensus::clients::GatewayRefusal;
@@ -16,9 +17,7 @@ use smalti_messaging::streams::{ProducerInstance, ProducerPosition};
 
 use super::error::LogError;
 use crate::groups::clients::{EventClient, Followed};
-use crate::groups::{
-    Group, GroupBuilder, GroupCredentials, Groups, JoinError, StateMachine, Stopped,
-};
+use crate::groups::{Group, GroupBuilder, GroupCredentials, Groups, StateMachine, Stopped};
 use crate::store::events::reader::EventStore;
 use crate::streams::{Consumer, ConsumerEvent, ConsumerFeed, Position, Start, SubscriptionRefusal};
 use crate::task::warn_limited;
@@ -51,7 +50,7 @@ use crate::task::warn_limited;
 /// ```
 #[must_use]
 pub struct OutputConsumerBuilder<E> {
-    target: Result<(Groups, Arc<str>, GroupCredentials), JoinError>,
+    target: Result<(Groups, Arc<str>, GroupCredentials), Error>,
     start: Result<EventStart, Position>,
     /// This node's events, if the builder was created by a member.
     pub(super) local: Option<Arc<EventStore>>,
@@ -119,9 +118,7 @@ impl Groups {
 }
 
 impl<E: Datum> OutputConsumerBuilder<E> {
-    pub(super) const fn new(
-        target: Result<(Groups, Arc<str>, GroupCredentials), JoinError>,
-    ) -> Self {
+    pub(super) const fn new(target: Result<(Groups, Arc<str>, GroupCredentials), Error>) -> Self {
         Self {
             target,
             start: Ok(EventStart::Last(0)),
@@ -207,7 +204,7 @@ impl<E: Datum> OutputConsumerBuilder<E> {
         let streams = groups.streams();
         let (consumer, feed) = streams.feed((stream, &name), position, self.skips_undecodable);
         if feed.close.is_cancelled() {
-            return Err(JoinError::ShuttingDown.into());
+            return Err(shutting_down().into());
         }
         let worker = OutputWorker {
             client: EventClient::new(groups, credentials, start),

@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use std::{fmt, io};
 
 use super::{Error, Network, NetworkBuilder};
-use crate::admin::metrics::Metrics;
+use crate::monitoring::Metrics;
 use crate::runtime::{BoxFuture, Runtime};
 
 /// A [`Runtime`] that can host a whole node, including its optional metrics server.

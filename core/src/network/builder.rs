@@ -9,13 +9,14 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use smalti_base::Error;
 use smalti_base::id::{NetworkId, PeerId, SecretKey};
 use smalti_base::time::Duration;
 use smalti_consensus::bonds;
 use smalti_discovery::{BootstrapPeer, ConfigBuilder, OneOrMany};
 
 use super::config::Config;
-use super::handle::{Error, Network};
+use super::handle::Network;
 use super::name::Naming;
 use super::{Backend, Build};
 use crate::relays::RelayMode;
@@ -119,7 +120,7 @@ impl NetworkBuilder {
     /// and the host name is known and is not `localhost`. Otherwise the node has no name.
     ///
     /// A name consists of 1 to 128 ASCII letters, digits and the characters `-_.:/`. With any other
-    /// name, [`build`](Self::build) returns [`Error::InvalidName`].
+    /// name, [`build`](Self::build) fails.
     pub fn with_name(mut self, name: impl Into<String>) -> Self {
         self.naming = Naming::Configured(name.into());
         self
@@ -141,7 +142,7 @@ impl NetworkBuilder {
     ///
     /// # Examples
     /// ```no_run
-    /// # async fn example() -> Result<(), smalti::network::Error> {
+    /// # async fn example() -> Result<(), smalti::Error> {
     /// let network = smalti::Network::builder("shop").with_zone("eu-west-1a").build().await?;
     /// # Ok(()) }
     /// ```
@@ -156,8 +157,7 @@ impl NetworkBuilder {
     /// [`with_network_secret`](Self::with_network_secret) for that. The default is the key in the
     /// [data directory](Self::with_data_dir), or a new key at each start if there is none.
     ///
-    /// If the key was derived from an empty string, [`build`](Self::build) returns
-    /// [`Error::EmptyKey`].
+    /// If the key was derived from an empty string, [`build`](Self::build) fails.
     pub fn with_secret_key(mut self, key: impl Into<SecretKey>) -> Self {
         self.secret_key = Some(key.into());
         self.is_key_new = false;
@@ -181,7 +181,7 @@ impl NetworkBuilder {
     /// dials can test guesses offline, so the node logs a warning if the secret is shorter than
     /// [16 bytes](Self::RECOMMENDED_SECRET_LEN). Key derivation adds some tens of milliseconds to
     /// the start of the node. If the secret is empty or only whitespace, [`build`](Self::build)
-    /// returns [`Error::EmptySecret`]. A trailing line ending is not part of the secret.
+    /// fails. A trailing line ending is not part of the secret.
     ///
     /// By default there is no secret, and the network is [open](Self::with_open_network).
     pub fn with_network_secret(mut self, secret: impl Into<String>) -> Self {
@@ -196,8 +196,7 @@ impl NetworkBuilder {
     /// the new secret.
     ///
     /// The rules for the [network secret](Self::with_network_secret) also apply to this secret.
-    /// Without a network secret, [`build`](Self::build) returns
-    /// [`Error::AcceptedSecretWithoutPrimary`].
+    /// Without a network secret, [`build`](Self::build) fails.
     ///
     /// # Examples
     /// ```no_run
@@ -217,7 +216,7 @@ impl NetworkBuilder {
     /// Any host that can reach a node and knows or guesses the network id can join an open network.
     /// A node that listens beyond loopback without a secret therefore logs one warning when it
     /// starts. This method only suppresses that warning. If a secret is also set,
-    /// [`build`](Self::build) returns [`Error::OpenNetworkWithSecret`].
+    /// [`build`](Self::build) fails.
     pub const fn with_open_network(mut self) -> Self {
         self.is_open = true;
         self
@@ -403,7 +402,7 @@ impl NetworkBuilder {
         self
     }
 
-    /// Sets the nodes from which this node accepts [admin commands](crate::Network::operate),
+    /// Sets the nodes from which this node accepts [admin commands](crate::admin::Admin::operate),
     /// including backup and restore.
     ///
     /// A named operator needs no key or ticket of a group. All other peers are refused, so an
@@ -439,7 +438,7 @@ impl NetworkBuilder {
     ///
     /// # Examples
     /// ```no_run
-    /// # async fn example() -> Result<(), smalti::network::Error> {
+    /// # async fn example() -> Result<(), smalti::Error> {
     /// let network = smalti::Network::builder("shop").with_open_network().build().await?;
     /// println!("listening at {}", network.local().addr());
     /// # Ok(()) }
@@ -494,8 +493,8 @@ impl NetworkBuilder {
             }
             Err(error) => {
                 network.shutdown().await;
-                let reason = error.to_string();
-                Err(Error::Metrics { address, reason })
+                let message = format!("failed to serve metrics at {address}: {error}");
+                Err(Error::new(crate::ErrorKind::Io, message))
             }
         }
     }

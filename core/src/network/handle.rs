@@ -7,22 +7,18 @@ use std::sync::Arc;
 use smalti_base::id::{NetworkId, PeerId, SecretKey};
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::{CloseCode, PeerAddr};
-use smalti_consensus::StorageError;
 use tokio_util::sync::CancellationToken;
 
 use super::builder::NetworkBuilder;
-use crate::admin::client::AdminClient;
-use crate::admin::inspection;
-use crate::admin::inspection::Inspection;
-use crate::admin::metrics::Metrics;
-use crate::admin::protocol::{OperationError, VerifiedMember};
-use crate::connections::{Connections, LinkError, PeerPath};
+use crate::admin::Admin;
+use crate::connections::{Connections, PeerPath};
 use crate::discovery::Discovery;
 use crate::discovery::known_peers::KnownPeers;
 use crate::functions::Functions;
-use crate::groups::{Backup, BackupInfo, GroupCredentials, Groups, Operation};
+use crate::groups::Groups;
+use crate::monitoring::Metrics;
 use crate::network::Build;
-use crate::runtime::{BindError, Endpoint};
+use crate::runtime::Endpoint;
 use crate::store::Store;
 use crate::streams::Streams;
 use crate::task::SessionTasks;
@@ -75,59 +71,6 @@ impl Drop for NetworkInner {
     }
 }
 
-/// An error that prevented a node from starting.
-#[derive(Clone, Debug, PartialEq, thiserror::Error)]
-#[non_exhaustive]
-pub enum Error {
-    /// No listen address could be bound.
-    #[error(transparent)]
-    Bind(#[from] BindError),
-    /// The [node name](NetworkBuilder::with_name) is not valid.
-    #[error("invalid node name {0:?}: use 1 to 128 ASCII letters, digits or characters of `-_.:/`")]
-    InvalidName(String),
-    /// The [network secret](NetworkBuilder::with_network_secret) or an accepted secret is empty.
-    #[error("a network secret is empty; generate one with `smalti secret`")]
-    EmptySecret,
-    /// The [node key](NetworkBuilder::with_secret_key) was derived from an empty string.
-    #[error("the node key is empty; generate one with `smalti secret`")]
-    EmptyKey,
-    /// An [accepted secret](NetworkBuilder::with_accepted_secret) is set without a network secret.
-    #[error("an accepted secret has no effect without a network secret; set the network secret")]
-    AcceptedSecretWithoutPrimary,
-    /// The network is [declared open](NetworkBuilder::with_open_network) but has a secret.
-    #[error("the network is declared open but has a secret; remove one of the two settings")]
-    OpenNetworkWithSecret,
-    /// The discovery settings are invalid.
-    #[error("invalid discovery settings: {0}")]
-    Discovery(#[from] smalti_discovery::ConfigError),
-    /// A bootstrap peer has no id, and the network has no secret with which to authenticate it.
-    #[error(
-        "bootstrap peer {0} has no id, and the network has no secret to authenticate it; specify \
-         the id (ID@{0}) or set a network secret"
-    )]
-    BootstrapWithoutId(smalti_discovery::BootstrapPeer),
-    /// The bond settings are invalid.
-    #[error("invalid bond settings: {0}")]
-    Bonds(#[from] smalti_consensus::bonds::BondsConfigError),
-    /// The [default consensus settings](super::Config::consensus) are invalid.
-    #[error("invalid consensus settings: {0}")]
-    Consensus(#[from] smalti_consensus::ConfigError),
-    /// The data directory cannot be used.
-    #[error("failed to open the data directory: {0}")]
-    Storage(#[from] StorageError),
-    /// DHT discovery failed to start.
-    #[error("failed to start DHT discovery: {0}")]
-    Dht(String),
-    /// The metrics server failed to start.
-    #[error("failed to serve metrics at {address}: {reason}")]
-    Metrics {
-        /// The configured address of the server.
-        address: SocketAddr,
-        /// The cause of the failure.
-        reason: String,
-    },
-}
-
 /// The components of a running node.
 pub(crate) struct NetworkParts {
     pub(crate) network: NetworkId,
@@ -159,7 +102,7 @@ impl Network {
     /// logs a warning. In production, use [`NetworkBuilder::with_network_secret`].
     ///
     /// # Errors
-    /// Returns [`Error::Bind`] if no socket can be bound.
+    /// Fails if no socket can be bound.
     ///
     /// # Panics
     /// Panics if the future is polled outside a tokio runtime with the time and I/O drivers
@@ -167,7 +110,7 @@ impl Network {
     ///
     /// # Examples
     /// ```no_run
-    /// # async fn example() -> Result<(), smalti::network::Error> {
+    /// # async fn example() -> Result<(), smalti::Error> {
     /// let network = smalti::Network::new("shop").await?;
     /// # Ok(()) }
     /// ```
@@ -180,7 +123,7 @@ impl Network {
     ///
     /// # Examples
     /// ```no_run
-    /// # async fn example() -> Result<(), smalti::network::Error> {
+    /// # async fn example() -> Result<(), smalti::Error> {
     /// let network = smalti::Network::builder("shop").with_data_dir("data").build().await?;
     /// # Ok(()) }
     /// ```
@@ -332,32 +275,6 @@ impl Network {
         &self.0.leases
     }
 
-    /// Requests a status report from `peer`, for operators and tools.
-    ///
-    /// The report includes the status of the peer's groups, the statistics of its streams, and the
-    /// consumers with incompatible schemas, up to 10,000 items in total. The contents are not
-    /// authenticated.
-    ///
-    /// The method has no timeout, so it waits for as long as the connection remains open.
-    ///
-    /// # Errors
-    /// Returns a [`LinkError`] if the peer is unreachable or closes the link without a response.
-    ///
-    /// # Cancel safety
-    /// This method is cancel safe.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::{Network, PeerId, network::LinkError};
-    /// # async fn example(network: Network, peer: PeerId) -> Result<(), LinkError> {
-    /// let report = network.inspect(peer).await?;
-    /// println!("{peer} is a member of {} groups", report.groups.len());
-    /// # Ok(()) }
-    /// ```
-    pub async fn inspect(&self, peer: PeerId) -> Result<Inspection, LinkError> {
-        inspection::inspect(&self.0.connections, peer, None).await
-    }
-
     /// Returns whether the connection to `peer` is direct or relayed, or `None` if there is
     /// currently no connection.
     #[must_use]
@@ -365,170 +282,10 @@ impl Network {
         self.0.connections.path_to(peer)
     }
 
-    /// Sends an admin command to `peer`, which must be a member of the group.
-    ///
-    /// This node must be a [named operator](NetworkBuilder::with_operators) of the peer. If the
-    /// peer names no operators, this node must have the [credentials](GroupCredentials) of a
-    /// writer. `group` is either a `GroupCredentials` or a group id. If it is an id and this node
-    /// has joined that group, the node uses the keys with which it joined.
-    ///
-    /// The method returns once the peer has started the operation. Use [`inspect`](Self::inspect)
-    /// to observe the result.
-    ///
-    /// # Errors
-    /// - [`OperationError::Refused`] if a credential is missing or the operation does not apply.
-    /// - [`OperationError::Unauthenticated`] if the peer does not prove that it is a writer of
-    ///   the group. [`Operation::Skip`] affects only the peer, and requires no such proof.
-    /// - [`OperationError::Link`] if the connection fails. The operation may have taken effect.
-    ///
-    /// # Cancel safety
-    /// If the future is dropped, the operation may still take effect.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(
-    /// #     network: smalti::Network,
-    /// #     peer: smalti::PeerId,
-    /// #     id: smalti::GroupId,
-    /// # ) -> Result<(), Box<dyn std::error::Error>> {
-    /// use smalti::groups::Operation;
-    ///
-    /// // Move the leadership away from `peer` before maintenance.
-    /// network.operate(peer, id, Operation::TransferLeadership).await?;
-    /// # Ok(()) }
-    /// ```
-    pub async fn operate(
-        &self,
-        peer: PeerId,
-        group: impl Into<GroupCredentials>,
-        operation: Operation,
-    ) -> Result<(), OperationError> {
-        let client = self.admin_client(peer, group.into());
-        client.operate(operation).await
-    }
-
-    /// Verifies that `peer` is a writer of the group and accepts admin commands from this node.
-    ///
-    /// The reports of [`inspect`](Self::inspect) are not authenticated. Call this method before you
-    /// base a decision on one. The method has no side effects.
-    ///
-    /// # Errors
-    /// Returns [`OperationError::Refused`] if a [credential](GroupCredentials) is missing or the
-    /// peer is a reader, [`OperationError::Unauthenticated`] if the peer's proof is invalid, and
-    /// [`OperationError::Link`] if the connection fails.
-    ///
-    /// # Cancel safety
-    /// This method is cancel safe.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(
-    /// #     network: smalti::Network,
-    /// #     peer: smalti::PeerId,
-    /// #     id: smalti::GroupId,
-    /// # ) -> Result<(), Box<dyn std::error::Error>> {
-    /// network.verify_member(peer, id).await?;
-    /// let report = network.inspect(peer).await?;
-    /// # Ok(()) }
-    /// ```
-    pub async fn verify_member(
-        &self,
-        peer: PeerId,
-        group: impl Into<GroupCredentials>,
-    ) -> Result<VerifiedMember, OperationError> {
-        self.admin_client(peer, group.into()).verify().await
-    }
-
-    /// Requests a [backup](crate::groups::Groups::backup) of a group from `peer`, and writes it to
-    /// `out`.
-    ///
-    /// The request is authorized as for [`operate`](Self::operate). No data is accepted until the
-    /// peer has proved that it is a writer of the group. `progress` is called with the number of
-    /// bytes received so far.
-    ///
-    /// # Errors
-    /// Returns the errors of [`verify_member`](Self::verify_member), and [`OperationError::Backup`]
-    /// if the peer cannot take the backup, if the data is invalid or if `out` fails.
-    ///
-    /// # Cancel safety
-    /// If the future is dropped or fails, `out` may have received an incomplete backup.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(
-    /// #     network: smalti::Network,
-    /// #     peer: smalti::PeerId,
-    /// #     id: smalti::GroupId,
-    /// # ) -> Result<(), Box<dyn std::error::Error>> {
-    /// let mut file = tokio::fs::File::create_new("prices.backup").await?;
-    /// network.backup(peer, id, &mut file, |bytes| println!("received {bytes} bytes")).await?;
-    /// file.sync_all().await?;
-    /// # Ok(()) }
-    /// ```
-    pub async fn backup(
-        &self,
-        peer: PeerId,
-        group: impl Into<GroupCredentials>,
-        out: &mut (dyn tokio::io::AsyncWrite + Send + Unpin),
-        mut progress: impl FnMut(u64) + Send,
-    ) -> Result<BackupInfo, OperationError> {
-        let client = self.admin_client(peer, group.into());
-        client.backup(out, &mut progress).await
-    }
-
-    /// Sends a backup to `peer`, which [restores](crate::groups::Groups::restore) the group from
-    /// it. **Writes since the backup are lost.**
-    ///
-    /// The request is authorized as for [`operate`](Self::operate). No data is sent until the peer
-    /// has proved that it is a writer of the group. `progress` is called with the number of bytes
-    /// sent so far.
-    ///
-    /// # Errors
-    /// Returns the errors of [`verify_member`](Self::verify_member), and [`OperationError::Backup`]
-    /// if the restore fails. After [`OperationError::Link`], the restore may have taken effect.
-    ///
-    /// # Cancel safety
-    /// If the future is dropped, the restore may still take effect.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(
-    /// #     network: smalti::Network,
-    /// #     peer: smalti::PeerId,
-    /// # ) -> Result<(), Box<dyn std::error::Error>> {
-    /// use smalti::groups::Backup;
-    ///
-    /// let backup = Backup::open(tokio::fs::File::open("prices.backup").await?).await?;
-    /// let progress = |bytes: u64| println!("sent {bytes} bytes");
-    /// network.restore(peer, backup.info().group(), backup, progress).await?;
-    /// # Ok(()) }
-    /// ```
-    pub async fn restore(
-        &self,
-        peer: PeerId,
-        group: impl Into<GroupCredentials>,
-        backup: Backup<'_>,
-        mut progress: impl FnMut(u64) + Send,
-    ) -> Result<(), OperationError> {
-        let client = self.admin_client(peer, group.into());
-        client.restore(backup, &mut progress).await
-    }
-
-    fn admin_client(&self, peer: PeerId, credentials: GroupCredentials) -> AdminClient<'_> {
-        AdminClient::new(&self.0.connections, &self.0.groups, peer, credentials)
-    }
-
-    /// Returns the number of protocol violations by peers since the node started. Each violation
-    /// closes the peer's connection.
+    /// Returns the handle for inspections, admin commands, backups and restores.
     #[must_use]
-    pub fn violations(&self) -> u64 {
-        self.0.metrics.violations()
-    }
-
-    /// Returns the protocols that this node accepts, and the peers that may use each.
-    #[must_use]
-    pub fn protocols(&self) -> std::collections::BTreeMap<super::Alpn, super::Access> {
-        self.0.metrics.connections.protocols()
+    pub fn admin(&self) -> Admin<'_> {
+        Admin::new(&self.0.connections, &self.0.groups)
     }
 
     /// Shuts the node down gracefully, and waits until its socket and tasks are released.

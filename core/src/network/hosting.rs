@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures_util::future::join_all;
+use smalti_base::error::{Error, ErrorKind};
 use smalti_base::id::{GroupId, PeerId, StoreId};
 use smalti_base::time::Duration;
 use smalti_collections::Collection;
@@ -16,7 +17,7 @@ use crate::admin::inspection::{ListedGroup, NAME_LEN_MAX, inspect};
 use crate::collections::{CollectionConfig, CollectionType, LOG_KIND};
 use crate::connections::Connections;
 use crate::discovery::Discovery;
-use crate::groups::{GroupBuilder, Groups, JoinError, LEADER_TIMEOUT, NoOp, Retention};
+use crate::groups::{GroupBuilder, Groups, LEADER_TIMEOUT, NoOp, Retention};
 use crate::task::future_set::FutureSet;
 use crate::task::timer::Timer;
 use crate::task::warn_limited;
@@ -69,7 +70,7 @@ impl Network {
         &self,
         prefix: impl Into<String>,
         config: CollectionConfig,
-    ) -> Result<(), JoinError> {
+    ) -> Result<(), Error> {
         let contents = HostedType::Collection(CollectionType::of::<C>());
         self.start_hosting(prefix.into(), contents, config)
     }
@@ -83,7 +84,7 @@ impl Network {
     ///
     /// # Examples
     /// ```no_run
-    /// # fn example(network: smalti::Network) -> Result<(), smalti::groups::JoinError> {
+    /// # fn example(network: smalti::Network) -> Result<(), smalti::Error> {
     /// use smalti::collections::CollectionConfig;
     /// use smalti::groups::{Retention, Storage};
     ///
@@ -96,7 +97,7 @@ impl Network {
         prefix: impl Into<String>,
         config: CollectionConfig,
         retention: Retention,
-    ) -> Result<(), JoinError> {
+    ) -> Result<(), Error> {
         self.start_hosting(prefix.into(), HostedType::Log(retention), config)
     }
 
@@ -148,7 +149,7 @@ impl Network {
         prefix: String,
         contents: HostedType,
         config: CollectionConfig,
-    ) -> Result<(), JoinError> {
+    ) -> Result<(), Error> {
         let host = GroupHost {
             groups: self.groups().clone(),
             connections: self.0.connections.clone(),
@@ -252,7 +253,7 @@ impl GroupHost {
         }
     }
 
-    fn builder(&self, id: StoreId) -> Result<GroupBuilder<NoOp>, JoinError> {
+    fn builder(&self, id: StoreId) -> Result<GroupBuilder<NoOp>, Error> {
         let kind = match self.contents {
             HostedType::Collection(collection) => collection.kind,
             HostedType::Log(_) => LOG_KIND,
@@ -337,7 +338,9 @@ impl GroupHost {
                 continue;
             }
             match self.join(*id).await {
-                Ok(()) | Err(JoinError::AlreadyJoined(_) | JoinError::ShuttingDown) => {}
+                Ok(()) => {}
+                Err(error)
+                    if matches!(error.kind(), ErrorKind::AlreadyExists | ErrorKind::Stopped) => {}
                 Err(error) => {
                     let (tasks, group) = (self.groups.tasks(), id.label());
                     warn_limited!(tasks, %group, %error, "failed to host a group; retrying");
@@ -348,7 +351,7 @@ impl GroupHost {
         has_succeeded
     }
 
-    async fn join(&self, id: StoreId) -> Result<(), JoinError> {
+    async fn join(&self, id: StoreId) -> Result<(), Error> {
         let (group, config) = (self.builder(id)?, &self.config);
         match self.contents {
             HostedType::Collection(collection) => collection.host((id, group), config).await,

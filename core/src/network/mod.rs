@@ -41,16 +41,14 @@ mod hosting;
 pub(crate) mod isolated_runtime;
 mod name;
 
-pub use smalti_base::wire::{
-    Alpn, CloseCode, FrameError, HelloError, Side, VersionRange, WireDecodeError, WireEncodeError,
-};
+pub use smalti_base::Error;
+pub use smalti_base::wire::{Alpn, CloseCode, Side, VersionRange};
 
 pub use self::backend::{Backend, Build, DefaultBackend, Provides};
 pub use self::builder::NetworkBuilder;
 pub use self::config::{Config, Secret};
-pub use self::handle::{Error, Local, Network};
-pub use crate::admin::inspection::Inspection;
+pub use self::handle::{Local, Network};
+pub use crate::connections::PeerPath;
 pub use crate::connections::link::{Access, Link, LinkReceiver, LinkSender, Protocol};
-pub use crate::connections::{LinkError, PeerPath};
 pub use crate::relays::RelayMode;
 pub use crate::task::clock::{Clock, Interval};

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use smalti_base::error::invalid_input;
 use smalti_base::id::is_valid_node_name;
 
 use super::Error;
@@ -19,9 +20,10 @@ pub(super) enum Naming {
 impl Naming {
     pub(super) fn validate(&self) -> Result<(), Error> {
         match self {
-            Self::Configured(name) if !is_valid_node_name(name) => {
-                Err(Error::InvalidName(name.clone()))
-            }
+            Self::Configured(name) if !is_valid_node_name(name) => Err(invalid_input(format!(
+                "invalid node name {name:?}: use 1 to 128 ASCII letters, digits or characters of \
+                 `-_.:/`"
+            ))),
             _ => Ok(()),
         }
     }
@@ -79,7 +81,7 @@ mod tests {
         let validate = |name: &str| Naming::Configured(name.to_owned()).validate();
         assert_eq!(validate("eu-1/flags_0.svc:4433"), Ok(()));
         for name in ["", "a b", "a\n", "\u{1b}[2J", "<b>", &"a".repeat(129)] {
-            assert_eq!(validate(name), Err(Error::InvalidName(name.to_owned())));
+            assert!(validate(name).is_err(), "{name}");
         }
     }
 }

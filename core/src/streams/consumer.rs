@@ -11,6 +11,7 @@ use std::task::{Context, Poll, Waker};
 use futures_core::Stream;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
+use smalti_base::error::{Error, ErrorKind, shutting_down};
 use smalti_base::id::{Digest, PeerId, StreamId, Tag};
 use smalti_base::time::WallTime;
 use smalti_base::value::DecodeError;
@@ -25,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 use super::capacity::Capacity;
 use super::condition::{StreamConditions, Subscribers};
 use super::consumer_worker;
-use super::error::{ConsumerError, TryRecvError};
+use super::error::TryRecvError;
 use super::handle::{Streams, name};
 use super::inbox::{ConsumerInbox, Delivery};
 use super::preference::Preference;
@@ -685,7 +686,7 @@ impl<D: Datum> ConsumerBuilder<D> {
     }
 
     /// Builds the consumer like [`build`](Self::build), and also returns its task set.
-    pub(super) fn build_with_tasks(self) -> Result<(Consumer<D>, Tasks), ConsumerError> {
+    pub(super) fn build_with_tasks(self) -> Result<(Consumer<D>, Tasks), Error> {
         let tasks = self.streams.tasks().clone();
         Ok((self.build()?, tasks))
     }
@@ -709,8 +710,7 @@ impl<D: Datum> ConsumerBuilder<D> {
     /// Creates the consumer, which discovers and subscribes to producers until it is dropped.
     ///
     /// # Errors
-    /// - [`ConsumerError::Criteria`] if the criteria exceed the limits.
-    /// - [`ConsumerError::ShuttingDown`] if the node is shutting down.
+    /// Fails if the criteria exceed the limits, or if the node is shutting down.
     ///
     /// # Examples
     /// ```no_run
@@ -721,7 +721,7 @@ impl<D: Datum> ConsumerBuilder<D> {
     /// }
     /// # Ok(()) }
     /// ```
-    pub fn build(self) -> Result<Consumer<D>, ConsumerError> {
+    pub fn build(self) -> Result<Consumer<D>, Error> {
         self.streams.build_consumer(self.settings)
     }
 }
@@ -751,7 +751,9 @@ impl Streams {
     pub fn consume<D: Datum>(&self) -> Consumer<D> {
         match self.consumer::<D>().build() {
             Ok(consumer) => consumer,
-            Err(ConsumerError::ShuttingDown) => self.ended_consumer(Stopped::ShutDown),
+            Err(error) if error.kind() == ErrorKind::Stopped => {
+                self.ended_consumer(Stopped::ShutDown)
+            }
             Err(error) => self.ended_consumer(Stopped::Failed(error.to_string())),
         }
     }
@@ -769,12 +771,9 @@ impl Streams {
         ConsumerBuilder::new(self.clone())
     }
 
-    fn build_consumer<D: Datum>(
-        &self,
-        settings: ConsumerSettings,
-    ) -> Result<Consumer<D>, ConsumerError> {
+    fn build_consumer<D: Datum>(&self, settings: ConsumerSettings) -> Result<Consumer<D>, Error> {
         if self.0.shutdown.is_cancelled() {
-            return Err(ConsumerError::ShuttingDown);
+            return Err(shutting_down());
         }
         if let Some(criteria) = &settings.criteria {
             criteria.check()?;

@@ -1,25 +1,11 @@
 //! The error types of streams.
 
-use std::fmt;
-
+use smalti_base::error::Error;
 use smalti_messaging::datum::EncodeError;
-use smalti_messaging::streams::CriteriaError;
 use smalti_messaging::streams::segment::DATUM_LEN_MAX;
 
 use super::fanout::PushError;
 use crate::task::stopped::Stopped;
-
-/// An error from building a consumer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum ConsumerError {
-    /// The criteria exceed the limits.
-    #[error(transparent)]
-    Criteria(#[from] CriteriaError),
-    /// The node is shutting down.
-    #[error("the node is shutting down")]
-    ShuttingDown,
-}
 
 /// An error from [`Producer::try_send`](super::Producer::try_send), which contains the unsent
 /// message.
@@ -68,43 +54,22 @@ impl<D> TrySendError<D> {
     }
 }
 
-impl<D> fmt::Debug for TrySendError<D> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "TrySendError({self})")
-    }
-}
-
-/// An error from sending a message. The message was not sent.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum SendError {
-    /// The producer was closed, has stopped or could not be created.
-    #[error("the producer is closed: {0}")]
-    Closed(Stopped),
-    /// The message cannot be encoded, or its own type cannot decode it.
-    #[error(transparent)]
-    Encode(EncodeError),
-    /// The encoded message exceeds [`DATUM_LEN_MAX`].
-    #[error("message of {len} bytes exceeds the maximum of {DATUM_LEN_MAX} bytes")]
-    TooLarge {
-        /// The encoded size in bytes.
-        len: usize,
-    },
-}
-
-impl SendError {
-    /// Converts an error of the queue. `stopped` returns the reason why the producer is closed.
-    pub(super) fn of(error: PushError, stopped: impl FnOnce() -> Stopped) -> Self {
-        match error {
-            PushError::Encode(error) => Self::Encode(error),
-            PushError::TooLarge(error) => Self::TooLarge { len: error.len },
-            PushError::Offline | PushError::Full | PushError::Closed => Self::Closed(stopped()),
+/// Converts an error of the queue. `stopped` returns the reason why the producer is closed.
+pub(super) fn send_error(error: PushError, stopped: impl FnOnce() -> Stopped) -> Error {
+    Error::from(match error {
+        PushError::Encode(error) => TrySendError::Encode { message: (), error },
+        PushError::TooLarge(error) => TrySendError::TooLarge {
+            message: (),
+            len: error.len,
+        },
+        PushError::Offline | PushError::Full | PushError::Closed => {
+            TrySendError::Closed((), stopped())
         }
-    }
+    })
 }
 
 /// An error from [`Consumer::try_recv`](super::Consumer::try_recv).
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TryRecvError {
     /// No message is buffered.

@@ -77,7 +77,7 @@ mod writer;
 
 pub use condition::{StreamConditions, Subscribed, Subscribers};
 pub use consumer::{Consumer, ConsumerBuilder, Meta};
-pub use error::{ConsumerError, SendError, TryRecvError, TrySendError};
+pub use error::{TryRecvError, TrySendError};
 pub(crate) use feed::ConsumerFeed;
 pub use folding::{Fold, Keyed, Latest};
 pub use handle::Streams;
@@ -90,13 +90,10 @@ pub use smalti_messaging::streams::criteria::{Field, Fields, Value};
 pub use smalti_messaging::streams::history::{History, Position, Start};
 pub use smalti_messaging::streams::producer::{Event as ProducerEvent, SubscriptionId};
 pub use smalti_messaging::streams::segment::DATUM_LEN_MAX;
-pub use smalti_messaging::streams::{
-    Backoff, BackoffError, Criteria, CriteriaError, SubscriptionRefusal,
-};
+pub use smalti_messaging::streams::{Backoff, Criteria, SubscriptionRefusal};
 pub use subscription_table::{Stats, SubscriptionState, SubscriptionStats};
 pub use view::{StreamView, ViewBuilder};
 
-pub use crate::admin::inspection::{HistoryReport, StreamReport};
 pub use crate::discovery::EventsLagged;
 pub use crate::task::condition::Condition;
 pub use crate::task::events::Events;

@@ -10,6 +10,7 @@ use std::task::{Context, Poll, ready};
 use std::{fmt, vec};
 
 use futures_sink::Sink;
+use smalti_base::error::{Error, ErrorKind};
 use smalti_base::id::{PeerId, StreamId};
 use smalti_discovery::{LocalChange, PeerInfo, STREAMS_MAX, StreamInfo};
 use smalti_messaging::datum::Datum;
@@ -20,7 +21,7 @@ use tokio::sync::broadcast;
 
 use super::capacity::Capacity;
 use super::condition::{StreamConditions, Subscribers};
-use super::error::{SendError, TrySendError};
+use super::error::{TrySendError, send_error};
 use super::fanout::PushError;
 use super::folding::{Fold, Folding};
 use super::handle::{Admission, RegisteredProducer, Streams, name};
@@ -28,7 +29,7 @@ use super::shared::{ProducerCore, ProducerCoreConfig, ProducerGuard, selects};
 use super::subscription_table::Stats;
 use super::undelivered::UndeliveredSink;
 use super::{producer_worker, undelivered};
-use crate::discovery::{Error as DiscoveryError, PeerPredicate};
+use crate::discovery::PeerPredicate;
 use crate::meters::Direction;
 use crate::observer;
 use crate::runtime::TimeSource;
@@ -135,7 +136,7 @@ impl<D: Datum> Producer<D> {
     /// [`Consumer::recv_many`](super::Consumer::recv_many).
     ///
     /// # Errors
-    /// Returns [`SendError`] if the producer is closed, or if a message cannot be encoded or
+    /// Fails if the producer is closed, or if a message cannot be encoded or
     /// exceeds 16 MiB. All messages before the failed one have been sent, and none after it.
     ///
     /// # Cancel safety
@@ -145,14 +146,11 @@ impl<D: Datum> Producer<D> {
     /// # Examples
     /// ```no_run
     /// # async fn example(mut producer: smalti::Producer<u64>)
-    /// #     -> Result<(), smalti::streams::SendError> {
+    /// #     -> Result<(), smalti::Error> {
     /// producer.send_many(0..1_000).await?;
     /// # Ok(()) }
     /// ```
-    pub async fn send_many(
-        &mut self,
-        messages: impl IntoIterator<Item = D>,
-    ) -> Result<(), SendError> {
+    pub async fn send_many(&mut self, messages: impl IntoIterator<Item = D>) -> Result<(), Error> {
         let mut messages = messages.into_iter();
         loop {
             let batch: Vec<D> = messages.by_ref().take(SEND_BATCH_LEN).collect();
@@ -168,7 +166,7 @@ impl<D: Datum> Producer<D> {
         &mut self,
         cx: &Context<'_>,
         messages: &mut vec::IntoIter<D>,
-    ) -> Poll<Result<(), SendError>> {
+    ) -> Poll<Result<(), Error>> {
         ready!(self.poll_turn(cx))?;
         let core = &self.core;
         let wall = || TimeSource::wall(&*core.runtime);
@@ -181,7 +179,7 @@ impl<D: Datum> Producer<D> {
         if matches!(sent, Poll::Ready(Ok(()))) {
             observer::report(observer::Event::Sent(self.core.stream));
         }
-        sent.map_err(|error| SendError::of(error, || self.close_reason()))
+        sent.map_err(|error| send_error(error, || self.close_reason()))
     }
 
     fn push(&self, message: &D, force: bool) -> Result<(), PushError> {
@@ -202,9 +200,9 @@ impl<D> Producer<D> {
     }
 
     /// Checks that this handle is open, and periodically yields to the executor.
-    fn poll_turn(&mut self, cx: &Context<'_>) -> Poll<Result<(), SendError>> {
+    fn poll_turn(&mut self, cx: &Context<'_>) -> Poll<Result<(), Error>> {
         if self.handle.is_none() {
-            return Poll::Ready(Err(SendError::Closed(Stopped::Closed)));
+            return Poll::Ready(Err(send_error(PushError::Closed, || Stopped::Closed)));
         }
         if self.ready >= READY_MAX {
             self.ready = 0;
@@ -265,26 +263,26 @@ impl<D> Producer<D> {
 }
 
 impl<D: Datum> Sink<D> for Producer<D> {
-    type Error = SendError;
+    type Error = Error;
 
-    fn poll_ready(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), SendError>> {
+    fn poll_ready(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
         ready!(self.poll_turn(cx))?;
         let room = self.core.fanout.poll_room(cx, self.sender);
         self.ready = if room.is_ready() { self.ready + 1 } else { 0 };
-        room.map_err(|error| SendError::of(error, || self.close_reason()))
+        room.map_err(|error| send_error(error, || self.close_reason()))
     }
 
-    fn start_send(self: Pin<&mut Self>, message: D) -> Result<(), SendError> {
+    fn start_send(self: Pin<&mut Self>, message: D) -> Result<(), Error> {
         if self.handle.is_none() {
-            return Err(SendError::Closed(Stopped::Closed));
+            return Err(send_error(PushError::Closed, || Stopped::Closed));
         }
         // Other handles may have filled the queue since `poll_ready`, so the queue can exceed its
         // capacity by one message per handle.
         self.push(&message, true)
-            .map_err(|error| SendError::of(error, || self.close_reason()))
+            .map_err(|error| send_error(error, || self.close_reason()))
     }
 
-    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Result<(), SendError>> {
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Result<(), Error>> {
         Poll::Ready(Ok(()))
     }
 
@@ -294,7 +292,7 @@ impl<D: Datum> Sink<D> for Producer<D> {
     /// Closing the last handle ends the producer. The wait is then bounded by the drain timeout,
     /// after which the remaining messages are dropped. If other handles exist, there is no such
     /// bound, and a lagging consumer delays this call unless it is disconnected.
-    fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), SendError>> {
+    fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
         self.handle = None;
         self.core.fanout.poll_empty(cx, self.sender).map(Ok)
     }
@@ -666,12 +664,6 @@ pub enum ProducerError<D> {
     ShuttingDown,
 }
 
-impl<D> fmt::Debug for ProducerError<D> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ProducerError({self})")
-    }
-}
-
 impl Streams {
     /// Returns a producer of `D` for the stream that is named after the type.
     ///
@@ -757,7 +749,9 @@ impl Streams {
         let change = LocalChange::SetStream(stream, StreamInfo { schema });
         match self.0.discovery.change(change) {
             Ok(()) => {}
-            Err(DiscoveryError::ShuttingDown) => return Err(ProducerError::ShuttingDown),
+            Err(error) if error.kind() == ErrorKind::Stopped => {
+                return Err(ProducerError::ShuttingDown);
+            }
             Err(_) => return Err(ProducerError::TooMany(registry.producers.len())),
         }
         // With a history, no consumer is required, because late consumers can replay it.

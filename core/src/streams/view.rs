@@ -6,6 +6,7 @@ use std::future::poll_fn;
 use std::marker::PhantomData;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use smalti_base::Error;
 use smalti_base::id::{PeerId, StreamId};
 use smalti_base::sync::IgnorePoison;
 use smalti_discovery::PeerInfo;
@@ -16,7 +17,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::condition::StreamConditions;
 use super::consumer::{Consumer, ConsumerBuilder};
-use super::error::ConsumerError;
 use super::folding::{Fold, state_digest};
 use super::handle::Streams;
 use super::inbox::Delivery;
@@ -305,7 +305,7 @@ impl<D: Datum, S: Fold<D>> ViewBuilder<D, S> {
     /// Creates the view, which discovers and subscribes to producers until it is dropped.
     ///
     /// # Errors
-    /// Returns [`ConsumerError::ShuttingDown`] if the node is shutting down.
+    /// Fails if the node is shutting down.
     ///
     /// # Examples
     /// ```no_run
@@ -318,7 +318,7 @@ impl<D: Datum, S: Fold<D>> ViewBuilder<D, S> {
     /// println!("received the state of {} producers", view.all().len());
     /// # Ok(()) }
     /// ```
-    pub fn build(self) -> Result<StreamView<S>, ConsumerError> {
+    pub fn build(self) -> Result<StreamView<S>, Error> {
         let (consumer, tasks) = self.consumer.build_with_tasks()?;
         let (changed, changes) = watch::channel(0);
         let states = Arc::new(ViewStates(Mutex::new(BTreeMap::new())));

@@ -15,7 +15,7 @@ pub(crate) const BACKLOG: usize = 100;
 
 /// The error returned if a receiver of [`Events`] fell behind. It contains the number of dropped
 /// events.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the receiver fell behind and missed {0} events")]
 pub struct EventsLagged(pub u64);
 

@@ -1,7 +1,7 @@
 //! The error that all waits return.
 
 use smalti_base::value::DecodeError;
-use smalti_consensus::{Difference, Index, Position, StorageError};
+use smalti_consensus::{Difference, Index, Position};
 
 /// The reason why a node, or one of its groups, collections or streams, has stopped.
 ///
@@ -20,7 +20,7 @@ use smalti_consensus::{Difference, Index, Position, StorageError};
 /// }
 /// # }
 /// ```
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Stopped {
     /// The node has left the group, or its last handle was dropped.
@@ -42,7 +42,7 @@ pub enum Stopped {
     Deleted,
     /// The store failed.
     #[error("{0}")]
-    Storage(StorageError),
+    Storage(String),
     /// The state machine failed to restore a snapshot from another member.
     #[error("the snapshot of another member cannot be restored: {0}")]
     Snapshot(String),

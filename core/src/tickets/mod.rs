@@ -43,5 +43,3 @@ pub use smalti_discovery::tickets::{
 };
 pub use validator::{Holder, InvalidTicket, TicketPredicate, TicketValidator};
 pub(crate) use worker::start;
-
-pub use crate::discovery::RenewalError;

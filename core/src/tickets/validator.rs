@@ -154,7 +154,7 @@ impl Deref for Holder<'_> {
 }
 
 /// The reason why a ticket does not admit its holder.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct InvalidTicket(String);
 

@@ -25,7 +25,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 use futures_util::{Stream, StreamExt};
 use serde::{Deserialize, Serialize};
-use smalti::collections::{CollectionView, Map, MapChange, MapWriter, OpenError};
+use smalti::collections::{CollectionView, Map, MapChange, MapWriter};
 use smalti::{CollectionWriter, Network, collection};
 
 collection! {
@@ -59,9 +59,9 @@ struct ReadParams {
 /// Waits until the local replica has caught up, and returns the routes of the service.
 ///
 /// # Errors
-/// Returns [`OpenError`] if the map cannot be opened, for example because the node has no data
+/// Fails if the map cannot be opened, for example because the node has no data
 /// directory.
-pub async fn service(network: &Network) -> Result<Router, OpenError> {
+pub async fn service(network: &Network) -> Result<Router, smalti::Error> {
     Ok(routes(network, Flags::online_writer(network).await?))
 }
 

@@ -84,10 +84,7 @@ async fn run(options: &Options) -> Result<(), BoxError> {
     Ok(())
 }
 
-async fn start(
-    directory: PathBuf,
-    first: Option<PeerAddr>,
-) -> Result<Network, smalti::network::Error> {
+async fn start(directory: PathBuf, first: Option<PeerAddr>) -> Result<Network, smalti::Error> {
     let builder = Network::builder("flags")
         .no_auto_bootstrap()
         .with_addresses([SocketAddr::from(([127, 0, 0, 1], 0))])

@@ -1,6 +1,6 @@
 //! The Raft group that matches orders.
 
-use smalti::groups::{Group, GroupKey, JoinError};
+use smalti::groups::{Group, GroupKey};
 use smalti::logs::LogError;
 use smalti::streams::Start;
 use smalti::{Consumer, Network};
@@ -20,8 +20,8 @@ fn key() -> GroupKey {
 /// checkpoint.
 ///
 /// # Errors
-/// Returns [`JoinError`] if the node cannot join the group.
-pub async fn join(network: &Network) -> Result<Group<Exchange>, JoinError> {
+/// Fails if the node cannot join the group.
+pub async fn join(network: &Network) -> Result<Group<Exchange>, smalti::Error> {
     let builder = network.groups().with_key(key());
     builder.with_state_machine(Exchange::default()).join().await
 }

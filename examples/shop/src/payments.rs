@@ -74,7 +74,7 @@ async fn pay(State((ledger, bug)): Payments, Path(order): Path<u64>) -> StatusCo
             Err(CommandError::Busy(_)) if bug == Some(Bug::BusyAsSuccess) => {
                 return StatusCode::ACCEPTED;
             }
-            Err(error) if error.is_rejected() || bug == Some(Bug::RetryAfterUnknown) => {
+            Err(error) if !error.may_have_applied() || bug == Some(Bug::RetryAfterUnknown) => {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
             Err(_) => break,

@@ -5,13 +5,13 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::routing::post;
 use smalti::Network;
-use smalti::collections::{CollectionConfig, Map, MapWriter, OpenError};
+use smalti::collections::{CollectionConfig, Map, MapWriter};
 use smalti::groups::Storage;
 
 type Counters = MapWriter<String, u64>;
 
 /// Returns the routes of one node.
-pub async fn router(network: &Network) -> Result<axum::Router, OpenError> {
+pub async fn router(network: &Network) -> Result<axum::Router, smalti::Error> {
     let config = CollectionConfig::default().with_storage(Storage::Durable);
     let counters = Map::builder(network, "counters").with_config(config);
     let counters = counters.online_writer().await?;

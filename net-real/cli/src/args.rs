@@ -796,7 +796,8 @@ mod tests {
             if !["SMALTI_VERBOSE", "SMALTI_QUIET", "SMALTI_DHT_NODE"].contains(&name) {
                 let result =
                     smalti::NetworkBuilder::from_vars([("SMALTI_NETWORK", "a"), (name, "")]);
-                assert_eq!(result.expect_err(name).variable(), name);
+                let error = result.expect_err(name).to_string();
+                assert!(error.contains(&format!("variable {name}:")), "{error}");
             }
         }
     }

@@ -17,7 +17,6 @@ use std::io::Write as _;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser};
-use smalti::network;
 use tracing_subscriber::EnvFilter;
 
 use crate::args::{Arguments, Command, Verbosity};
@@ -111,7 +110,7 @@ enum Failure {
     Executor(#[source] std::io::Error),
     /// The node cannot be started.
     #[error("failed to start the node: {0}")]
-    Start(#[from] network::Error),
+    Start(#[source] smalti::Error),
     /// The signal handlers cannot be installed.
     #[error("failed to install signal handlers: {0}")]
     Signals(#[source] std::io::Error),
@@ -148,12 +147,7 @@ impl Failure {
     /// Returns the exit code for a node that failed with this error.
     const fn code(&self) -> u8 {
         match self {
-            Self::Start(
-                network::Error::BootstrapWithoutId(_)
-                | network::Error::InvalidName(_)
-                | network::Error::AcceptedSecretWithoutPrimary
-                | network::Error::OpenNetworkWithSecret,
-            ) => 2,
+            Self::Start(error) if matches!(error.kind(), smalti::ErrorKind::InvalidInput) => 2,
             Self::Executor(_)
             | Self::Start(_)
             | Self::Signals(_)

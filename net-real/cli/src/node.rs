@@ -43,7 +43,8 @@ pub(crate) async fn run(arguments: NodeArguments) -> Result<(), Failure> {
     }
     let network = builder
         .build_on(Arc::new(runtime(&arguments.common)))
-        .await?;
+        .await
+        .map_err(Failure::Start)?;
     let running = standalone::run(&network);
     // Other nodes pass this line to `--bootstrap`.
     print(&format!("{}\n", network.local().addr()))?;

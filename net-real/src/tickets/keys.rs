@@ -13,6 +13,7 @@ use ring::signature::{
 };
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{PrivatePkcs8KeyDer, SubjectPublicKeyInfoDer};
+use smalti_base::error::{Error, invalid_input};
 use smalti_base::id::{PeerId, SecretKey, Signature};
 use smalti_base::sync::IgnorePoison;
 use smalti_core::watch;
@@ -97,27 +98,8 @@ impl Algorithm {
     }
 }
 
-/// An error returned if a key is invalid.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum KeyError {
-    /// An HMAC secret is shorter than the output of the hash function (RFC 7518, section 3.2).
-    #[error("the secret has {len} bytes, but the algorithm requires at least {min}")]
-    ShortSecret {
-        /// The length of the secret, in bytes.
-        len: usize,
-        /// The minimum length, in bytes.
-        min: usize,
-    },
-    /// The input is not a key of a supported type and size.
-    #[error("invalid key: {0}")]
-    Malformed(String),
-}
-
-impl From<KeyError> for crate::Error {
-    fn from(error: KeyError) -> Self {
-        Self::new(crate::ErrorKind::InvalidInput, error)
-    }
+pub(super) fn invalid_key(reason: impl fmt::Display) -> Error {
+    invalid_input(format!("invalid key: {reason}"))
 }
 
 fn pem(label: &str, der: &[u8]) -> String {
@@ -147,7 +129,7 @@ type VerifyFn = dyn Fn(&[u8], &[u8]) -> bool + Send + Sync;
 ///
 /// // Each node imports it.
 /// let jwt = Jwt::with_key(VerifyingKey::from_pem(&pem)?);
-/// # Ok::<(), smalti::tickets::KeyError>(())
+/// # Ok::<(), smalti::Error>(())
 /// ```
 #[derive(Clone)]
 pub struct VerifyingKey {
@@ -200,7 +182,7 @@ impl VerifyingKey {
     /// Creates an HS256 key from a shared secret. Any node that has the secret can issue tokens.
     ///
     /// # Errors
-    /// Returns [`KeyError::ShortSecret`] if the secret is shorter than 32 bytes.
+    /// Fails if the secret is shorter than 32 bytes.
     ///
     /// # Examples
     /// ```no_run
@@ -210,14 +192,14 @@ impl VerifyingKey {
     /// let jwt = Jwt::with_key(VerifyingKey::hs256(&secret)?);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn hs256(secret: &[u8]) -> Result<Self, KeyError> {
+    pub fn hs256(secret: &[u8]) -> Result<Self, Error> {
         Ok(SigningKey::hs256(secret)?.verifying_key())
     }
 
     /// Creates an HS384 key from a shared secret. Any node that has the secret can issue tokens.
     ///
     /// # Errors
-    /// Returns [`KeyError::ShortSecret`] if the secret is shorter than 48 bytes.
+    /// Fails if the secret is shorter than 48 bytes.
     ///
     /// # Examples
     /// ```no_run
@@ -227,14 +209,14 @@ impl VerifyingKey {
     /// let jwt = Jwt::with_key(VerifyingKey::hs384(&secret)?);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn hs384(secret: &[u8]) -> Result<Self, KeyError> {
+    pub fn hs384(secret: &[u8]) -> Result<Self, Error> {
         Ok(SigningKey::hs384(secret)?.verifying_key())
     }
 
     /// Creates an HS512 key from a shared secret. Any node that has the secret can issue tokens.
     ///
     /// # Errors
-    /// Returns [`KeyError::ShortSecret`] if the secret is shorter than 64 bytes.
+    /// Fails if the secret is shorter than 64 bytes.
     ///
     /// # Examples
     /// ```no_run
@@ -244,51 +226,51 @@ impl VerifyingKey {
     /// let jwt = Jwt::with_key(VerifyingKey::hs512(&secret)?);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn hs512(secret: &[u8]) -> Result<Self, KeyError> {
+    pub fn hs512(secret: &[u8]) -> Result<Self, Error> {
         Ok(SigningKey::hs512(secret)?.verifying_key())
     }
 
     /// Creates an ES256 key from an uncompressed P-256 point: the byte 4, then `x` and `y`.
     ///
     /// # Errors
-    /// Returns [`KeyError::Malformed`] if `point` does not have 65 bytes or does not start with 4.
+    /// Fails if `point` does not have 65 bytes or does not start with 4.
     ///
     /// # Examples
     /// ```
-    /// use smalti::tickets::{KeyError, VerifyingKey};
+    /// use smalti::tickets::VerifyingKey;
     ///
     /// // `x` and `y` are the decoded coordinates of a JSON Web Key.
-    /// fn import(x: [u8; 32], y: [u8; 32]) -> Result<VerifyingKey, KeyError> {
+    /// fn import(x: [u8; 32], y: [u8; 32]) -> Result<VerifyingKey, smalti::Error> {
     ///     VerifyingKey::es256(&[&[4][..], &x[..], &y[..]].concat())
     /// }
     /// ```
-    pub fn es256(point: &[u8]) -> Result<Self, KeyError> {
+    pub fn es256(point: &[u8]) -> Result<Self, Error> {
         Self::ecdsa(&P256, point)
     }
 
     /// Creates an ES384 key from an uncompressed P-384 point: the byte 4, then `x` and `y`.
     ///
     /// # Errors
-    /// Returns [`KeyError::Malformed`] if `point` does not have 97 bytes or does not start with 4.
+    /// Fails if `point` does not have 97 bytes or does not start with 4.
     ///
     /// # Examples
     /// ```
-    /// use smalti::tickets::{KeyError, VerifyingKey};
+    /// use smalti::tickets::VerifyingKey;
     ///
     /// // `x` and `y` are the decoded coordinates of a JSON Web Key.
-    /// fn import(x: [u8; 48], y: [u8; 48]) -> Result<VerifyingKey, KeyError> {
+    /// fn import(x: [u8; 48], y: [u8; 48]) -> Result<VerifyingKey, smalti::Error> {
     ///     VerifyingKey::es384(&[&[4][..], &x[..], &y[..]].concat())
     /// }
     /// ```
-    pub fn es384(point: &[u8]) -> Result<Self, KeyError> {
+    pub fn es384(point: &[u8]) -> Result<Self, Error> {
         Self::ecdsa(&P384, point)
     }
 
-    fn ecdsa(curve: &Curve, point: &[u8]) -> Result<Self, KeyError> {
+    fn ecdsa(curve: &Curve, point: &[u8]) -> Result<Self, Error> {
         let (name, len) = (curve.algorithm.name(), curve.point_len);
         if point.len() != len || point[0] != 4 {
             let reason = format!("an {name} key must have {len} bytes and start with 4");
-            return Err(KeyError::Malformed(reason));
+            return Err(invalid_key(reason));
         }
         let key = UnparsedPublicKey::new(curve.verification, point.to_vec());
         let checks = move |message: &[u8], signature: &[u8]| key.verify(message, signature).is_ok();
@@ -300,19 +282,19 @@ impl VerifyingKey {
     /// These are the base64url-decoded members `n` and `e` of a JSON Web Key.
     ///
     /// # Errors
-    /// Returns [`KeyError::Malformed`] unless the modulus is odd and has 2,048 to 8,192 bits, and
+    /// Fails unless the modulus is odd and has 2,048 to 8,192 bits, and
     /// the exponent is odd, at least 3 and below 2³³.
     ///
     /// # Examples
     /// ```
-    /// use smalti::tickets::{KeyError, VerifyingKey};
+    /// use smalti::tickets::VerifyingKey;
     ///
     /// // Most RSA keys have the public exponent 65,537.
-    /// fn import(modulus: &[u8]) -> Result<VerifyingKey, KeyError> {
+    /// fn import(modulus: &[u8]) -> Result<VerifyingKey, smalti::Error> {
     ///     VerifyingKey::rs256(modulus, &[1, 0, 1])
     /// }
     /// ```
-    pub fn rs256(modulus: &[u8], exponent: &[u8]) -> Result<Self, KeyError> {
+    pub fn rs256(modulus: &[u8], exponent: &[u8]) -> Result<Self, Error> {
         let key = rsa::PublicKey::new(modulus, exponent)?;
         let der = key.to_der();
         let checks = move |message: &[u8], signature: &[u8]| key.verify(message, signature);
@@ -346,7 +328,7 @@ impl VerifyingKey {
     /// Ed25519, and RS256 for RSA.
     ///
     /// # Errors
-    /// Returns [`KeyError::Malformed`] if `text` is not a valid public key of one of these types.
+    /// Fails if `text` is not a valid public key of one of these types.
     ///
     /// # Examples
     /// ```no_run
@@ -356,9 +338,9 @@ impl VerifyingKey {
     /// let jwt = Jwt::with_key(VerifyingKey::from_pem(&pem)?);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn from_pem(text: &str) -> Result<Self, KeyError> {
+    pub fn from_pem(text: &str) -> Result<Self, Error> {
         let der = SubjectPublicKeyInfoDer::from_pem_slice(text.as_bytes());
-        let der = der.map_err(|error| KeyError::Malformed(error.to_string()))?;
+        let der = der.map_err(invalid_key)?;
         for curve in [&P256, &P384] {
             if let Some(point) = der.strip_prefix(curve.prefix) {
                 return Self::ecdsa(curve, point);
@@ -370,7 +352,7 @@ impl VerifyingKey {
         let public = der.strip_prefix(ED25519_PREFIX);
         match public.and_then(|public| <[u8; 32]>::try_from(public).ok()) {
             Some(public) => Ok(Self::ed_dsa(PeerId::from_bytes(public))),
-            None => Err(KeyError::Malformed(
+            None => Err(invalid_key(
                 "expected a P-256, P-384, Ed25519 or RSA public key".to_owned(),
             )),
         }
@@ -461,7 +443,7 @@ impl SigningKey {
     /// Creates an HS256 key from a shared secret. Any node that has the secret can issue tokens.
     ///
     /// # Errors
-    /// Returns [`KeyError::ShortSecret`] if the secret is shorter than 32 bytes.
+    /// Fails if the secret is shorter than 32 bytes.
     ///
     /// # Examples
     /// ```no_run
@@ -471,14 +453,14 @@ impl SigningKey {
     /// let issuer = JwtTicketBuilder::new(SigningKey::hs256(&secret)?);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn hs256(secret: &[u8]) -> Result<Self, KeyError> {
+    pub fn hs256(secret: &[u8]) -> Result<Self, Error> {
         Self::hmac(Algorithm::Hs256, hmac::HMAC_SHA256, secret)
     }
 
     /// Creates an HS384 key from a shared secret. Any node that has the secret can issue tokens.
     ///
     /// # Errors
-    /// Returns [`KeyError::ShortSecret`] if the secret is shorter than 48 bytes.
+    /// Fails if the secret is shorter than 48 bytes.
     ///
     /// # Examples
     /// ```no_run
@@ -488,14 +470,14 @@ impl SigningKey {
     /// let issuer = JwtTicketBuilder::new(SigningKey::hs384(&secret)?);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn hs384(secret: &[u8]) -> Result<Self, KeyError> {
+    pub fn hs384(secret: &[u8]) -> Result<Self, Error> {
         Self::hmac(Algorithm::Hs384, hmac::HMAC_SHA384, secret)
     }
 
     /// Creates an HS512 key from a shared secret. Any node that has the secret can issue tokens.
     ///
     /// # Errors
-    /// Returns [`KeyError::ShortSecret`] if the secret is shorter than 64 bytes.
+    /// Fails if the secret is shorter than 64 bytes.
     ///
     /// # Examples
     /// ```no_run
@@ -505,14 +487,16 @@ impl SigningKey {
     /// let issuer = JwtTicketBuilder::new(SigningKey::hs512(&secret)?);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn hs512(secret: &[u8]) -> Result<Self, KeyError> {
+    pub fn hs512(secret: &[u8]) -> Result<Self, Error> {
         Self::hmac(Algorithm::Hs512, hmac::HMAC_SHA512, secret)
     }
 
-    fn hmac(algorithm: Algorithm, mac: hmac::Algorithm, secret: &[u8]) -> Result<Self, KeyError> {
+    fn hmac(algorithm: Algorithm, mac: hmac::Algorithm, secret: &[u8]) -> Result<Self, Error> {
         let (len, min) = (secret.len(), mac.digest_algorithm().output_len());
         if len < min {
-            return Err(KeyError::ShortSecret { len, min });
+            return Err(invalid_input(format!(
+                "the secret has {len} bytes, but the algorithm requires at least {min}"
+            )));
         }
         let key = Arc::new(hmac::Key::new(mac, secret));
         Ok(Self::new(Secret::Hmac(algorithm, key)))
@@ -537,7 +521,7 @@ impl SigningKey {
     /// Parses a PEM private key (`-----BEGIN PRIVATE KEY-----`), as written by `openssl genpkey`.
     ///
     /// # Errors
-    /// Returns [`KeyError::Malformed`] if `text` is not a P-256, P-384 or Ed25519 key in PKCS #8
+    /// Fails if `text` is not a P-256, P-384 or Ed25519 key in PKCS #8
     /// format. Signing with RSA keys is not supported.
     ///
     /// # Examples
@@ -549,9 +533,9 @@ impl SigningKey {
     /// let issuer = JwtTicketBuilder::new(SigningKey::from_pem(&pem)?);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn from_pem(text: &str) -> Result<Self, KeyError> {
+    pub fn from_pem(text: &str) -> Result<Self, Error> {
         let der = PrivatePkcs8KeyDer::from_pem_slice(text.as_bytes());
-        let der = der.map_err(|error| KeyError::Malformed(error.to_string()))?;
+        let der = der.map_err(invalid_key)?;
         let der = der.secret_pkcs8_der();
         let ed25519 = der.strip_prefix(ED25519_PRIVATE_PREFIX);
         if let Some(key) = ed25519.and_then(|key| <[u8; 32]>::try_from(key).ok()) {
@@ -559,7 +543,7 @@ impl SigningKey {
         }
         let key = Self::ecdsa(&P256, der).or_else(|| Self::ecdsa(&P384, der));
         let reason = "expected a P-256, P-384 or Ed25519 private key";
-        key.ok_or_else(|| KeyError::Malformed(reason.to_owned()))
+        key.ok_or_else(|| invalid_key(reason))
     }
 
     /// Parses a PKCS #8 private key. Returns `None` unless it is a valid key on `curve`.

@@ -54,9 +54,9 @@ mod token;
 
 pub use builder::JwtTicketBuilder;
 pub use jwt::Jwt;
-pub use keys::{Algorithm, KeyError, KeySet, SigningKey, VerifyingKey};
+pub use keys::{Algorithm, KeySet, SigningKey, VerifyingKey};
 pub use smalti_core::tickets::{
-    Expiration, Holder, InvalidTicket, RenewalError, TICKET_BYTES_MAX, TICKETS_MAX, Ticket,
-    TicketClass, TicketPredicate, TicketValidator,
+    Expiration, Holder, InvalidTicket, TICKET_BYTES_MAX, TICKETS_MAX, Ticket, TicketClass,
+    TicketPredicate, TicketValidator,
 };
 pub use token::{Claims, Confirmation, Token};

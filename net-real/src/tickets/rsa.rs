@@ -2,7 +2,9 @@
 
 use ring::signature::{RSA_PKCS1_2048_8192_SHA256, RsaPublicKeyComponents};
 
-use super::keys::KeyError;
+use smalti_base::Error;
+
+use super::keys::invalid_key;
 
 const INTEGER: u8 = 0x02;
 const BIT_STRING: u8 = 0x03;
@@ -20,7 +22,7 @@ impl PublicKey {
     ///
     /// `ring` validates a key only while it verifies a signature. The same limits are checked here,
     /// so that an unusable key is reported when it is loaded.
-    pub(super) fn new(modulus: &[u8], exponent: &[u8]) -> Result<Self, KeyError> {
+    pub(super) fn new(modulus: &[u8], exponent: &[u8]) -> Result<Self, Error> {
         let (n, e) = (
             without_leading_zeros(modulus),
             without_leading_zeros(exponent),
@@ -35,7 +37,7 @@ impl PublicKey {
         } else {
             return Ok(Self(RsaPublicKeyComponents { n, e }));
         };
-        Err(KeyError::Malformed(reason))
+        Err(invalid_key(reason))
     }
 
     pub(super) fn verify(&self, message: &[u8], signature: &[u8]) -> bool {

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use smalti::collections::{CollectionConfig, Map, OpenError, Set};
+use smalti::collections::{CollectionConfig, Map, Set};
 use smalti::declare::{CollectionDef, CollectionReader, CollectionWriter, ReaderOf, WriterOf};
 use smalti::discovery::Config;
 use smalti::groups::{ConsensusConfig, GroupKey, Storage};
@@ -113,7 +113,12 @@ async fn durable_map_survives_a_restart_and_rejects_other_types() {
         .with_config(durable())
         .online_writer();
     let error = bounded(opened).await.unwrap_err();
-    assert!(matches!(error, OpenError::Undecodable(_)), "{error}");
+    assert!(
+        error
+            .downcast_ref::<smalti::collections::UndecodableValue>()
+            .is_some(),
+        "{error}"
+    );
     let message = error.to_string();
     assert!(
         message.contains("at 0: failed to decode `u64`"),

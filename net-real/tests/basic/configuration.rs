@@ -108,7 +108,7 @@ fn an_error_names_the_variable_and_hides_the_secret() {
             .err()
             .unwrap()
     };
-    assert_eq!(error(&[]).variable(), "SMALTI_NETWORK");
+    assert!(error(&[]).to_string().contains("variable SMALTI_NETWORK:"));
     for (name, value) in [
         ("SMALTI_SECRET", "hunter2"),
         ("SMALTI_NETWORK_SECRET", " "),

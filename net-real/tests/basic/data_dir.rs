@@ -4,9 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use smalti::network::Error;
 use smalti::{Network, NetworkBuilder, SecretKey};
-use smalti_consensus::StorageError;
 
 /// A directory that is removed when the test ends.
 struct NodeScratchDir(PathBuf);
@@ -60,7 +58,7 @@ async fn key_that_differs_from_the_stored_key_is_rejected() {
     bounded(first.shutdown()).await;
     let other = scratch.node().with_secret_key(SecretKey::from("another"));
     let refused = bounded(other.build()).await.map(drop).unwrap_err();
-    let is_foreign = matches!(refused, Error::Storage(StorageError::Foreign { .. }));
+    let is_foreign = refused.to_string().contains("belongs to another owner");
     assert!(is_foreign, "{refused}");
     let ours_again = bounded(scratch.node().build()).await.unwrap();
     assert_eq!(ours_again.local().id(), ours.peer_id());
@@ -72,7 +70,7 @@ async fn data_directory_is_used_by_one_node_at_a_time() {
     let scratch = NodeScratchDir::new("in-use");
     let first = bounded(scratch.node().build()).await.unwrap();
     let refused = bounded(scratch.node().build()).await.map(drop).unwrap_err();
-    let is_in_use = matches!(refused, Error::Storage(StorageError::InUse { .. }));
+    let is_in_use = refused.to_string().contains("is in use by another process");
     assert!(is_in_use, "{refused}");
     bounded(first.shutdown()).await;
     let second = bounded(scratch.node().build()).await.unwrap();
@@ -90,7 +88,7 @@ async fn a_data_directory_belongs_to_one_network() {
         .with_addresses([SocketAddr::from((Ipv4Addr::LOCALHOST, 0))])
         .with_data_dir(&scratch.0);
     let refused = bounded(elsewhere.build()).await.map(drop).unwrap_err();
-    let is_foreign = matches!(refused, Error::Storage(StorageError::Foreign { .. }));
+    let is_foreign = refused.to_string().contains("belongs to another owner");
     assert!(is_foreign, "{refused}");
     let again = bounded(scratch.node().build()).await.unwrap();
     assert_eq!(again.local().id(), id, "the directory was modified");
@@ -114,7 +112,7 @@ async fn a_node_repairs_one_identity_file_and_refuses_to_start_without_both() {
         std::fs::remove_file(file).unwrap();
     }
     let refused = bounded(scratch.node().build()).await.map(drop).unwrap_err();
-    let is_missing = matches!(refused, Error::Storage(StorageError::Missing { .. }));
+    let is_missing = refused.to_string().contains("is missing although");
     assert!(is_missing, "{refused}");
     assert!(refused.to_string().contains("identity-1"), "{refused}");
     assert!(!files[0].exists(), "a new identity was created");
@@ -132,7 +130,7 @@ async fn failed_start_releases_the_data_directory() {
     let taken = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let fails = scratch.node().with_addresses([taken.local_addr().unwrap()]);
     let refused = bounded(fails.build()).await.map(drop).unwrap_err();
-    assert!(matches!(refused, Error::Bind(_)), "{refused}");
+    assert!(refused.to_string().contains("failed to bind"), "{refused}");
     let node = bounded(scratch.node().build()).await.unwrap();
     bounded(node.shutdown()).await;
 }

@@ -1,7 +1,6 @@
 //! Secret settings that the builder rejects.
 
 use smalti::Network;
-use smalti::network::Error;
 
 #[tokio::test]
 async fn settings_that_protect_nothing_are_rejected() {
@@ -11,16 +10,23 @@ async fn settings_that_protect_nothing_are_rejected() {
     };
     let closed = || open().with_network_secret("a sufficiently long secret");
     for (builder, expected) in [
-        (open().with_network_secret(""), Error::EmptySecret),
-        (open().with_network_secret(" \n"), Error::EmptySecret),
-        (closed().with_accepted_secret(""), Error::EmptySecret),
-        (closed().with_secret_key(""), Error::EmptyKey),
-        (closed().with_open_network(), Error::OpenNetworkWithSecret),
+        (open().with_network_secret(""), "a network secret is empty"),
+        (
+            open().with_network_secret(" \n"),
+            "a network secret is empty",
+        ),
+        (
+            closed().with_accepted_secret(""),
+            "a network secret is empty",
+        ),
+        (closed().with_secret_key(""), "the node key is empty"),
+        (closed().with_open_network(), "declared open"),
         (
             open().with_accepted_secret("a sufficiently long secret"),
-            Error::AcceptedSecretWithoutPrimary,
+            "has no effect",
         ),
     ] {
-        assert_eq!(builder.build().await.err(), Some(expected));
+        let error = builder.build().await.unwrap_err();
+        assert!(error.to_string().contains(expected), "{error}");
     }
 }

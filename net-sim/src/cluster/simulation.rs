@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use smalti_base::id::{NetworkId, PeerId, SecretKey};
 use smalti_core::discovery::PeerAddr;
-use smalti_core::network::{Backend, Error as NetworkError};
+use smalti_core::network::Backend;
 use smalti_core::runtime::Variation;
 use smalti_core::{Network, NetworkBuilder};
 
@@ -405,7 +405,7 @@ impl Simulation {
     /// let simulation = Simulation::new(7);
     /// let simulation = simulation.service_with_start_errors("a", on_disk, |started| async move {
     ///     // Only a disk fault may prevent the node from starting.
-    ///     assert!(matches!(started, Ok(_) | Err(smalti::network::Error::Storage(_))));
+    ///     assert!(started.err().is_none_or(|error| error.kind() == smalti::ErrorKind::Io));
     ///     Ok(())
     /// });
     /// ```
@@ -414,7 +414,7 @@ impl Simulation {
         self,
         name: &str,
         configure: impl Fn(NetworkBuilder) -> NetworkBuilder + 'static,
-        app: impl Fn(Result<Network, NetworkError>) -> F + 'static,
+        app: impl Fn(Result<Network, smalti_core::Error>) -> F + 'static,
     ) -> Self
     where
         F: Future<Output = AppResult> + 'static,
@@ -797,7 +797,7 @@ impl Simulation {
         name: &str,
         awaited: bool,
         configure: impl Fn(NetworkBuilder) -> NetworkBuilder + 'static,
-        app: impl Fn(Result<Network, NetworkError>) -> F + 'static,
+        app: impl Fn(Result<Network, smalti_core::Error>) -> F + 'static,
     ) -> Self
     where
         F: Future<Output = AppResult> + 'static,
@@ -888,7 +888,7 @@ impl Simulation {
 /// Wraps `app` so that a failure to start the node fails the application.
 fn require_node<F>(
     app: impl Fn(Network) -> F + 'static,
-) -> impl Fn(Result<Network, NetworkError>) -> LocalFuture<AppResult> + 'static
+) -> impl Fn(Result<Network, smalti_core::Error>) -> LocalFuture<AppResult> + 'static
 where
     F: Future<Output = AppResult> + 'static,
 {

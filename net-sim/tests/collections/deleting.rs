@@ -7,9 +7,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use smalti_core::Network;
+use smalti_core::admin::Backup;
 use smalti_core::collections::{CollectionConfig, Map, MapWriter};
-use smalti_core::groups::Backup;
-use smalti_core::groups::{OperationRefused, Stopped, Storage, Waiting};
+use smalti_core::groups::{Stopped, Storage, Waiting};
+use smalti_core::internal::OperationRefused;
 use smalti_sim::{AppResult, Control, Simulation, check, sleep};
 
 const OLD: [&str; 3] = ["a", "b", "c"];
@@ -158,10 +159,10 @@ async fn lose_all_disks(control: &Control, hosts: &Hosts) {
     OLD.into_iter().for_each(|name| hosts.crash(control, name));
     hosts.opening.replace(NEW.to_vec());
     control.sleep(seconds(10)).await;
-    let groups = hosts.network("d").groups().clone();
+    let node = hosts.network("d");
     assert_eq!(
-        groups.create(groups.joined()[0]),
-        Err(OperationRefused::Exists)
+        node.admin().create(node.groups().joined()[0]),
+        Err(OperationRefused::Exists.into())
     );
     control.sleep(seconds(60)).await;
     let expected = Waiting::Members {
@@ -176,8 +177,8 @@ fn an_operator_creates_a_collection_whose_disks_are_lost() {
     run(|control: Control, hosts: Hosts| async move {
         hosts.fill(&control).await;
         lose_all_disks(&control, &hosts).await;
-        let groups = hosts.network("d").groups().clone();
-        groups.create(groups.joined()[0]).unwrap();
+        let node = hosts.network("d");
+        node.admin().create(node.groups().joined()[0]).unwrap();
         hosts.open_with(&control, &NEW, 0).await;
     });
 }
@@ -186,14 +187,14 @@ fn an_operator_creates_a_collection_whose_disks_are_lost() {
 fn a_restore_creates_the_collection_and_no_member_sees_it_empty() {
     run(|control: Control, hosts: Hosts| async move {
         hosts.fill(&control).await;
-        let groups = hosts.network("a").groups().clone();
-        let group = groups.joined()[0];
+        let node = hosts.network("a");
+        let group = node.groups().joined()[0];
         let mut backup = Vec::new();
-        groups.backup(group, &mut backup).await.unwrap();
+        node.admin().backup(group, &mut backup).await.unwrap();
         lose_all_disks(&control, &hosts).await;
         hosts
             .network("e")
-            .groups()
+            .admin()
             .restore(group, Backup::open(&backup[..]).await.unwrap())
             .await
             .unwrap();

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use smalti_base::id::StoreId;
 use smalti_base::unique_id;
-use smalti_core::collections::{CollectionConfig, Map, MapChange, OpenError};
+use smalti_core::ErrorKind;
+use smalti_core::collections::{CollectionConfig, Map, MapChange};
 use smalti_core::groups::{ConsensusConfig, Index};
 use smalti_sim::Simulation;
 use tokio::time::sleep;
@@ -250,7 +251,7 @@ fn collection_opens_once_per_node_and_stops_on_leave() {
     let simulation = Simulation::new(104).host("a", |network| async move {
         let map = NumbersByName::builder(&network, ID).online_writer().await?;
         let again = NumbersByName::reader(&network, ID).await;
-        assert!(matches!(again, Err(OpenError::Join(_))), "{again:?}");
+        assert_eq!(again.unwrap_err().kind(), ErrorKind::AlreadyExists);
         // A different ID or collection type identifies a different collection.
         let other = NumbersByName::builder(&network, "another")
             .online_writer()
@@ -265,7 +266,7 @@ fn collection_opens_once_per_node_and_stops_on_leave() {
         let written = other.commit(batch).await?;
         assert!(other.keys().eq(["w", "x", "z"].map(str::to_owned)));
         assert_eq!(other.version(), Some(written.version));
-        assert!(matches!(map.online().await, Err(OpenError::Stopped(_))));
+        assert_eq!(map.online().await.unwrap_err().kind(), ErrorKind::Stopped);
         Ok(())
     });
     simulation.run().unwrap();

@@ -11,7 +11,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use smalti_core::Network;
 use smalti_core::collections::{
-    Cell, CollectionConfig, Map, Once, OpenError, PriorityQueue, Value, Vec as List, Writer,
+    Cell, CollectionConfig, Map, Once, PriorityQueue, Value, Vec as List, Writer,
 };
 use smalti_core::groups::{ConsensusConfig, Storage};
 use smalti_sim::{AppResult, Simulation, sleep};
@@ -67,11 +67,11 @@ const WRITES: u32 = 36;
 
 /// One collection of each kind that has values, or the error from opening it.
 struct AllCollections<V: Value> {
-    map: Result<Writer<Map<u32, V>>, OpenError>,
-    list: Result<Writer<List<V>>, OpenError>,
-    queue: Result<Writer<PriorityQueue<u32, u32, V>>, OpenError>,
-    cell: Result<Writer<Cell<V>>, OpenError>,
-    once: Result<Writer<Once<V>>, OpenError>,
+    map: Result<Writer<Map<u32, V>>, smalti_core::Error>,
+    list: Result<Writer<List<V>>, smalti_core::Error>,
+    queue: Result<Writer<PriorityQueue<u32, u32, V>>, smalti_core::Error>,
+    cell: Result<Writer<Cell<V>>, smalti_core::Error>,
+    once: Result<Writer<Once<V>>, smalti_core::Error>,
 }
 
 impl<V: Value> AllCollections<V> {
@@ -178,8 +178,11 @@ async fn release(network: &Network, number: u32, stored: Stored, is_complete: bo
 }
 
 #[track_caller]
-fn assert_lacks_the_currency(error: Option<OpenError>) {
-    let Some(OpenError::Undecodable(error)) = error else {
+fn assert_lacks_the_currency(error: Option<smalti_core::Error>) {
+    let Some(error) = error
+        .as_ref()
+        .and_then(|it| it.downcast_ref::<smalti_core::collections::UndecodableValue>())
+    else {
         panic!("{error:?}");
     };
     // The field is either missing or `None`.
@@ -246,7 +249,7 @@ struct MigrationState {
     /// The number of writes of each node since the last restart of any node.
     writes: [Flag<u32>; 3],
     /// The error of a node that failed to open the map.
-    error: RefCell<Option<OpenError>>,
+    error: RefCell<Option<smalti_core::Error>>,
 }
 
 /// Rewrites the value of this host for as long as the node runs.

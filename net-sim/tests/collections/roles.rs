@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use smalti_base::id::StoreId;
 use smalti_base::unique_id;
+use smalti_core::ErrorKind;
 use smalti_core::Network;
-use smalti_core::collections::{CollectionConfig, MapReader, OpenError};
+use smalti_core::collections::{CollectionConfig, MapReader};
 use smalti_core::groups::WriteKey;
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::{sleep, timeout};
@@ -68,7 +69,7 @@ fn readers_follow_through_loss_of_all_writers() {
                     .with_config(reading())
                     .writer()
                     .await;
-                assert_eq!(refused.err(), Some(OpenError::ReadOnly));
+                assert_eq!(refused.unwrap_err().kind(), ErrorKind::PermissionDenied);
                 let map = Numbers::builder(&network, ID)
                     .with_config(reading())
                     .online_reader()

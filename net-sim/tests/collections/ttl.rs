@@ -6,8 +6,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use smalti_core::Network;
+use smalti_core::admin::Backup;
 use smalti_core::collections::{CollectionConfig, MapChange, MapWriter};
-use smalti_core::groups::Backup;
 use smalti_core::groups::{ConsensusConfig, Storage};
 use smalti_sim::{AppResult, Control, Simulation, check, sleep};
 
@@ -222,14 +222,14 @@ fn restored_key_has_the_ttl_that_remained_in_the_backup() {
         control.sleep(10 * SECOND).await;
         // This write records the elapsed time in the log.
         replicas.map("a").insert(PERMANENT, 1).await.unwrap();
-        let groups = replicas.open.borrow()["a"].0.groups().clone();
-        let group = groups.joined()[0];
+        let node = replicas.open.borrow()["a"].0.clone();
+        let group = node.groups().joined()[0];
         let mut backup = Vec::new();
-        groups.backup(group, &mut backup).await.unwrap();
+        node.admin().backup(group, &mut backup).await.unwrap();
         let left = due - control.elapsed();
         replicas.assert_expiry(&control, 3, due, DELAY_MAX).await;
         let due = control.elapsed() + left;
-        groups
+        node.admin()
             .restore(group, Backup::open(&backup[..]).await.unwrap())
             .await
             .unwrap();

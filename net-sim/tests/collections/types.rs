@@ -7,8 +7,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::StoreId;
 use smalti_base::unique_id;
+use smalti_core::ErrorKind;
 use smalti_core::Network;
-use smalti_core::collections::{CollectionConfig, Key, Map, OpenError, Value, WriteError};
+use smalti_core::collections::{CollectionConfig, Key, Map, Value, WriteError};
 use smalti_core::groups::{CommandError, Stopped, Storage};
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::sleep;
@@ -52,10 +53,9 @@ type After = Map<after::Article, u32>;
 const ARTICLE: before::Article = before::Article { number: 1 };
 
 #[track_caller]
-fn assert_key_conflict(error: Option<OpenError>) {
-    let Some(OpenError::IncompatibleKey(error)) = error else {
-        panic!("{error:?}");
-    };
+fn assert_key_conflict(error: Option<smalti_core::Error>) {
+    let error = error.unwrap();
+    assert!(error.to_string().contains("different key type"), "{error}");
     assert!(error.to_string().contains("`Article`"), "{error}");
 }
 
@@ -157,7 +157,7 @@ fn reader_with_different_key_type_stops_at_first_write() {
             sleep(Duration::from_secs(20)).await;
             let error = After::writer(&network, ID).await.err();
             assert!(
-                matches!(error, Some(OpenError::Join(_))),
+                error.is_some_and(|it| it.kind() == ErrorKind::AlreadyExists),
                 "one id, one collection"
             );
             map.insert(ARTICLE, 310).await?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use smalti_core::Network;
-use smalti_core::collections::{Map, MapWriter, OpenError, Vec as List, WriteError};
+use smalti_core::collections::{Map, MapWriter, Vec as List, WriteError};
 use smalti_core::groups::{CommandError, QueryError, Unavailable};
 use smalti_core::leases::Leases;
 use smalti_sim::{AppResult, Simulation, sleep};
@@ -110,7 +110,7 @@ fn opening_fails_but_a_first_write_can_replace_the_value() {
             .online_writer()
             .await;
         assert!(
-            matches!(opened, Err(OpenError::Undecodable(_))),
+            matches!(&opened, Err(error) if error.downcast_ref::<smalti_core::collections::UndecodableValue>().is_some()),
             "{opened:?}"
         );
         let orders = Map::<u32, Old>::writer(&network, "orders").await?;

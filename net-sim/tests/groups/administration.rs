@@ -5,11 +5,10 @@ use std::future::pending;
 use std::rc::Rc;
 use std::time::Duration;
 
-use smalti_core::collections::{CollectionConfig, Map, OpenError};
-use smalti_core::groups::{
-    DeleteError, GroupAdmin, LeadershipPreference, OperationRefused, Stopped, Storage,
-    TransferError,
-};
+use smalti_core::ErrorKind;
+use smalti_core::collections::{CollectionConfig, Map};
+use smalti_core::groups::{GroupAdmin, LeadershipPreference, Stopped, Storage};
+use smalti_core::internal::{OperationRefused, TransferError};
 use smalti_core::leases::{LeaseConfig, Leases};
 use smalti_core::logs::Log;
 use smalti_core::{Network, NetworkBuilder};
@@ -27,7 +26,7 @@ fn with_disk(builder: NetworkBuilder) -> NetworkBuilder {
     builder.with_data_dir("data")
 }
 
-async fn open_locks(network: &Network) -> Result<Leases<u8>, OpenError> {
+async fn open_locks(network: &Network) -> Result<Leases<u8>, smalti_core::Error> {
     let durable = CollectionConfig::default().with_storage(Storage::Durable);
     let config = LeaseConfig::default().with_collection_config(durable);
     Leases::open_with_config(network, "locks", config).await
@@ -47,7 +46,7 @@ fn leases_are_recovered_after_losing_their_quorum() {
             let locks = open_locks(&network).await?;
             wait_for_three_voters(&locks).await;
             let token = locks.lock(0).await?.token();
-            assert_eq!(locks.recover(), Err(OperationRefused::HasQuorum));
+            assert_eq!(locks.recover(), Err(OperationRefused::HasQuorum.into()));
             formed.set(true);
             locks.when().quorum_lost().await?;
             locks.recover()?;
@@ -126,14 +125,20 @@ fn reader_of_a_collection_cannot_administer_it() {
             let writer = builder.online_writer().await?;
             let reader = writer.reader();
             let me = network.local().id();
-            assert_eq!(reader.delete().await, Err(DeleteError::ReadOnly));
-            assert_eq!(reader.recover(), Err(OperationRefused::ReadOnly));
+            assert_eq!(
+                reader.delete().await.unwrap_err().kind(),
+                ErrorKind::PermissionDenied
+            );
+            assert_eq!(reader.recover(), Err(OperationRefused::ReadOnly.into()));
             let generation = reader.status().generation.ok_or("no generation")?;
-            assert_eq!(reader.resolve(generation), Err(OperationRefused::ReadOnly));
+            assert_eq!(
+                reader.resolve(generation),
+                Err(OperationRefused::ReadOnly.into())
+            );
             let preferred = reader.set_leadership_preference(LeadershipPreference::Observer);
-            assert_eq!(preferred, Err(OperationRefused::ReadOnly));
+            assert_eq!(preferred, Err(OperationRefused::ReadOnly.into()));
             let transferred = reader.transfer_leadership(Some(me)).await;
-            assert_eq!(transferred, Err(TransferError::NotLeader));
+            assert_eq!(transferred, Err(TransferError::NotLeader.into()));
 
             let clone = writer.clone();
             assert_eq!(clone.transfer_leadership(Some(me)).await, Ok(me));

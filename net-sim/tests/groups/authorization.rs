@@ -8,12 +8,11 @@ use std::time::Duration;
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::unique_id;
 use smalti_consensus::keys::{AdminSession, MemberProof, OperatorKeys, OperatorProof, WriteAccess};
+use smalti_core::admin::Backup;
+use smalti_core::admin::Operation;
 use smalti_core::collections::{CollectionConfig, Map};
-use smalti_core::groups::Backup;
-use smalti_core::groups::{
-    Cursor, GroupCredentials, GroupKey, Index, Operation, OperationError, OperationRefused,
-    Storage, WriteKey,
-};
+use smalti_core::groups::{Cursor, GroupCredentials, GroupKey, Index, Storage, WriteKey};
+use smalti_core::internal::OperationRefused;
 use smalti_core::tickets::{
     Expiration, Holder, InvalidTicket, Ticket, TicketClass, TicketValidator,
 };
@@ -76,7 +75,7 @@ async fn member(network: Network) -> AppResult {
 async fn group_of(network: &Network, peer: PeerId) -> GroupId {
     loop {
         sleep(secs(1)).await;
-        let inspection = network.inspect(peer).await;
+        let inspection = network.admin().inspect(peer).await;
         if let Some(report) = inspection.iter().flat_map(|it| &it.groups).next() {
             return report.group;
         }
@@ -94,10 +93,12 @@ fn every_command_requires_all_proofs_of_a_writer() {
         add_ticket(&network)?;
         let mut bytes = Vec::new();
         network
-            .backup(a, credentials(protected()), &mut bytes, |_| {})
+            .admin()
+            .backup_from(a, credentials(protected()), &mut bytes, |_| {})
             .await?;
         network
-            .restore(
+            .admin()
+            .restore_to(
                 a,
                 credentials(protected()),
                 Backup::open(&bytes[..]).await?,
@@ -123,7 +124,7 @@ fn every_command_requires_all_proofs_of_a_writer() {
             ),
             (credentials(protected()), OperationRefused::MissingTicket),
         ] {
-            let refused = Some(OperationError::Refused(reason));
+            let refused = Some(smalti_core::Error::from(reason));
             for operation in [
                 Operation::TransferLeadership,
                 Operation::Remove(a),
@@ -132,19 +133,24 @@ fn every_command_requires_all_proofs_of_a_writer() {
                 Operation::Create,
                 Operation::Delete,
             ] {
-                let result = network.operate(a, &credentials, operation).await;
+                let result = network.admin().operate(a, &credentials, operation).await;
                 assert_eq!(result.err(), refused, "{operation:?}");
             }
-            assert_eq!(network.verify_member(a, &credentials).await.err(), refused);
+            assert_eq!(
+                network.admin().verify_member(a, &credentials).await.err(),
+                refused
+            );
             assert_eq!(
                 network
-                    .backup(a, &credentials, &mut Vec::new(), |_| {})
+                    .admin()
+                    .backup_from(a, &credentials, &mut Vec::new(), |_| {})
                     .await
                     .err(),
                 refused
             );
             let restored = network
-                .restore(a, &credentials, Backup::open(&bytes[..]).await?, |_| {})
+                .admin()
+                .restore_to(a, &credentials, Backup::open(&bytes[..]).await?, |_| {})
                 .await;
             assert_eq!(restored.err(), refused);
         }
@@ -157,8 +163,14 @@ fn every_command_requires_all_proofs_of_a_writer() {
             .online_writer()
             .await?;
         assert_eq!(map.get(&1), Some(2));
-        assert!(network.verify_member(a, group).await?.requires_tickets);
-        Ok(network.operate(a, group, Operation::Delete).await?)
+        assert!(
+            network
+                .admin()
+                .verify_member(a, group)
+                .await?
+                .requires_tickets
+        );
+        Ok(network.admin().operate(a, group, Operation::Delete).await?)
     };
     let simulation = simulation.host_with("operator", closed, operator);
     simulation
@@ -196,18 +208,23 @@ fn a_node_without_a_ticket_or_the_write_key_exchanges_no_backup() {
         let group = group_of(&network, no_ticket).await;
         let credentials = protected().credentials("prices", group);
         let mut bytes = Vec::new();
-        network.backup(a, &credentials, &mut bytes, |_| {}).await?;
+        network
+            .admin()
+            .backup_from(a, &credentials, &mut bytes, |_| {})
+            .await?;
         for (peer, error) in [
-            (no_ticket, OperationError::Unauthenticated),
+            (no_ticket, unauthenticated()),
             (reader, OperationRefused::ReadOnly.into()),
         ] {
             let no_data = |bytes: u64| panic!("{bytes} bytes were transferred");
             let taken = network
-                .backup(peer, &credentials, &mut Vec::new(), no_data)
+                .admin()
+                .backup_from(peer, &credentials, &mut Vec::new(), no_data)
                 .await;
             assert_eq!(taken.err().as_ref(), Some(&error));
             let restored = network
-                .restore(peer, &credentials, Backup::open(&bytes[..]).await?, no_data)
+                .admin()
+                .restore_to(peer, &credentials, Backup::open(&bytes[..]).await?, no_data)
                 .await;
             assert_eq!(restored, Err(error));
         }
@@ -236,14 +253,16 @@ fn a_member_refuses_to_skip_an_entry_that_it_has_not_reached() {
     let c = simulation.peer_id("c");
     let operator = move |network: Network| async move {
         sleep(secs(90)).await;
-        let report = network.inspect(c).await?.groups.remove(0);
+        let report = network.admin().inspect(c).await?.groups.remove(0);
         assert!(report.generation.is_some() && !report.is_online);
         let entry = Cursor {
             term: report.term,
             index: Index(report.committed.0 + 30),
         };
         let credentials = durable().credentials("prices", report.group);
-        let skipped = network.operate(c, credentials, Operation::Skip(entry));
+        let skipped = network
+            .admin()
+            .operate(c, credentials, Operation::Skip(entry));
         assert_eq!(skipped.await, Err(OperationRefused::NotPoisoned.into()));
         Ok(())
     };
@@ -304,7 +323,10 @@ fn delete_frees_a_group_that_a_departed_node_without_a_ticket_has_created() {
                     sleep(secs(300)).await;
                     let credentials = durable().credentials("prices", group_of(&network, b).await);
                     is_deleted.set(true);
-                    Ok(network.operate(b, credentials, Operation::Delete).await?)
+                    Ok(network
+                        .admin()
+                        .operate(b, credentials, Operation::Delete)
+                        .await?)
                 }
             })
             .duration(secs(500))
@@ -327,13 +349,13 @@ fn a_named_operator_with_keys_accepts_only_the_group_of_those_keys() {
     let operator = move |network: Network| async move {
         let group = group_of(&network, a).await;
         let keyless = GroupCredentials::new(group);
-        network.verify_member(a, &keyless).await?;
+        network.admin().verify_member(a, &keyless).await?;
         for credentials in [
             keyless.clone().with_key(OTHER_KEY),
             keyless.with_write_key(OTHER_WRITE_KEY),
         ] {
-            let verified = network.verify_member(a, credentials).await;
-            assert_eq!(verified, Err(OperationError::Unauthenticated));
+            let verified = network.admin().verify_member(a, credentials).await;
+            assert_eq!(verified, Err(unauthenticated()));
         }
         Ok(())
     };
@@ -383,4 +405,10 @@ fn proofs_are_valid_only_for_their_connection_and_group() {
     // A proof for this session is invalid if it is signed by a writer of another group.
     let forged = MemberProof::new(&session, &OTHER_KEY, &access).expect("the member is a writer");
     assert!(!forged.is_valid(&session, &OperatorKeys::default()));
+}
+
+fn unauthenticated() -> smalti_core::Error {
+    let message =
+        "the node has not proved that it is a writer of the group with the given credentials";
+    smalti_core::Error::new(smalti_core::ErrorKind::PermissionDenied, message)
 }

@@ -8,11 +8,10 @@ use std::time::Duration;
 use smalti_base::id::{SecretKey, StoreId};
 use smalti_base::unique_id;
 use smalti_core::Network;
+use smalti_core::admin::{Backup, Operation};
 use smalti_core::collections::{Map, MapWriter};
-use smalti_core::groups::{
-    Backup, Cursor, GroupKey, NoOp, Operation, OperationError, OperationRefused, Role, Stopped,
-    Storage,
-};
+use smalti_core::groups::{Cursor, GroupKey, NoOp, Role, Stopped, Storage};
+use smalti_core::internal::OperationRefused;
 use smalti_core::testing::Counter;
 use smalti_sim::{AppResult, Simulation, check};
 use tokio::time::sleep;
@@ -51,17 +50,24 @@ async fn corrupt_and_restore(network: Network, shared: RestoreState) -> AppResul
     }
     let network = &operator.network;
     let mut bytes = Vec::new();
-    network.backup(leader, group, &mut bytes, |_| {}).await?;
+    network
+        .admin()
+        .backup_from(leader, group, &mut bytes, |_| {})
+        .await?;
     prices.insert(7, "a mistake".to_owned()).await?;
     prices.insert(ENTRIES, "another".to_owned()).await?;
     *shared.is_restoring.borrow_mut() = true;
     loop {
         let (leader, _) = operator.wait_for_leader(|_, _| true).await;
         let backup = Backup::open(&bytes[..]).await?;
-        match network.restore(leader, group, backup, |_| {}).await {
+        match network
+            .admin()
+            .restore_to(leader, group, backup, |_| {})
+            .await
+        {
             Ok(()) => break,
             // The script has crashed the leader.
-            Err(OperationError::Backup(_) | OperationError::Link(_)) => {
+            Err(error) if error.downcast_ref::<OperationRefused>().is_none() => {
                 sleep(Duration::from_millis(200)).await;
             }
             Err(error) => return Err(error.into()),
@@ -203,7 +209,11 @@ async fn skip(network: Network, shared: PoisonedState) -> AppResult {
         let mut skipped = Vec::new();
         for (peer, report) in &reports {
             let network = &operator.network;
-            let skip = |entry| network.operate(*peer, report.group, Operation::Skip(entry));
+            let skip = |entry| {
+                network
+                    .admin()
+                    .operate(*peer, report.group, Operation::Skip(entry))
+            };
             let refused = Err(OperationRefused::NotPoisoned.into());
             assert_eq!(skip(Cursor::ZERO).await, refused);
             if report.role == Role::Stopped {
@@ -271,9 +281,9 @@ fn stateless_group_supports_backup_and_restore() {
         let group = group.with_state_machine(NoOp::default()).join().await?;
         group.when().online().await?;
         let mut backup = Vec::new();
-        network.groups().backup(group.id(), &mut backup).await?;
+        network.admin().backup(group.id(), &mut backup).await?;
         network
-            .groups()
+            .admin()
             .restore(group.id(), Backup::open(&backup[..]).await?)
             .await?;
         Ok(())

@@ -22,7 +22,7 @@ async fn join(network: Network, others: BTreeSet<PeerId>) -> AppResult {
     timeout(Duration::from_secs(10), all).await?;
     sleep(Duration::from_secs(10)).await;
     assert_eq!(group.bonds().bonded().collect::<BTreeSet<_>>(), others);
-    assert_eq!(network.violations(), 0);
+    assert_eq!(network.metrics().read().violations, 0);
     // Keep running until the other members have finished their checks.
     sleep(Duration::from_secs(5)).await;
     Ok(())

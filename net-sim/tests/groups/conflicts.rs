@@ -7,8 +7,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use smalti_core::admin::Backup;
 use smalti_core::collections::{CollectionConfig, Map};
-use smalti_core::groups::{Backup, ConsensusConfig, Generation, GroupStatus, Storage};
+use smalti_core::groups::{ConsensusConfig, Generation, GroupStatus, Storage};
 use smalti_core::network::Backend;
 use smalti_core::{Network, NetworkBuilder};
 use smalti_sim::faults::LinkFaults;
@@ -116,10 +117,7 @@ async fn read_backups(runtime: &dyn Backend) -> Result<Vec<Vec<u8>>, Box<dyn std
 
 async fn restore(network: &Network, backup: &[u8]) -> Result<(), String> {
     let backup = Backup::open(backup).await.expect("the file is a backup");
-    let restored = network
-        .groups()
-        .restore(backup.info().group(), backup)
-        .await;
+    let restored = network.admin().restore(backup.info().group(), backup).await;
     restored.map(drop).map_err(|error| error.to_string())
 }
 

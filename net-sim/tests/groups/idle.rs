@@ -174,7 +174,7 @@ async fn group_member(host: IdleHost) -> AppResult {
     let online = async {
         let group = join(&host.network).await?;
         assert_eq!(group.when().online().await, Ok(()));
-        Ok::<_, smalti_core::groups::JoinError>(group)
+        Ok::<_, smalti_core::Error>(group)
     };
     let is_late = host.name == "d";
     let group = if is_late {

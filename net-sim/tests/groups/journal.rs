@@ -10,7 +10,7 @@ use smalti_base::id::UniqueId;
 use smalti_base::unique_id;
 use smalti_core::Network;
 use smalti_core::groups::{
-    ApplyContext, ConsensusConfig, Group, GroupKey, JoinError, Serialized, StateMachine, Storage,
+    ApplyContext, ConsensusConfig, Group, GroupKey, Serialized, StateMachine, Storage,
 };
 
 /// A line that a host has written.
@@ -55,7 +55,7 @@ pub(crate) fn key() -> GroupKey {
 }
 
 /// Joins the test group with in-memory storage.
-pub(crate) async fn join(network: &Network) -> Result<Group<Journal>, JoinError> {
+pub(crate) async fn join(network: &Network) -> Result<Group<Journal>, smalti_core::Error> {
     join_with(network, Storage::InMemory, ConsensusConfig::default()).await
 }
 
@@ -63,7 +63,7 @@ pub(crate) async fn join_with(
     network: &Network,
     storage: Storage,
     config: ConsensusConfig,
-) -> Result<Group<Journal>, JoinError> {
+) -> Result<Group<Journal>, smalti_core::Error> {
     let builder = network.groups().with_key(key());
     let builder = builder.with_state_machine(Journal::default());
     let builder = builder.with_storage(storage).with_consensus_config(config);

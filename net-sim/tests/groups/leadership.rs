@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use futures_util::future;
 use smalti_core::Network;
-use smalti_core::groups::{
-    CommandError, Consistency, Group, LeadershipPreference, OperationRefused, TransferError,
-};
+use smalti_core::groups::{CommandError, Consistency, Group, LeadershipPreference};
+use smalti_core::internal::{OperationRefused, TransferError};
 use smalti_sim::{AppResult, Simulation, sleep};
 
 use crate::groups::journal::{Journal, Line, join};
@@ -55,7 +54,7 @@ fn unhealthy_nodes_do_not_trade_the_leadership() {
         }
         control.sleep(SECOND).await;
         let result = hosts[0].1.transfer_leadership(None).await;
-        assert_eq!(result, Err(TransferError::NoCandidate));
+        assert_eq!(result, Err(TransferError::NoCandidate.into()));
     });
 }
 
@@ -101,8 +100,8 @@ fn a_transfer_reports_its_result() {
     with_group(|_, [(_, leader), (_, follower), _]| async move {
         let first = leader.leader();
         let refused = follower.transfer_leadership(None).await;
-        assert_eq!(refused, Err(TransferError::NotLeader));
-        assert_eq!(follower.recover(), Err(OperationRefused::HasQuorum));
+        assert_eq!(refused, Err(TransferError::NotLeader.into()));
+        assert_eq!(follower.recover(), Err(OperationRefused::HasQuorum.into()));
 
         let voters = leader.status().voters;
         let mut others = voters.iter().copied().filter(|it| Some(*it) != first);
@@ -114,14 +113,17 @@ fn a_transfer_reports_its_result() {
         )
         .await;
         let elected = Ok(target.expect("there are three voters"));
-        assert_eq!(results, (elected, elected, Err(TransferError::Busy)));
+        assert_eq!(
+            results,
+            (elected.clone(), elected, Err(TransferError::Busy.into()))
+        );
         assert_eq!(leader.leader(), target);
 
         follower.leave().await.expect("two voters remain");
         let stopped = follower.transfer_leadership(None).await;
-        assert_eq!(stopped, Err(TransferError::Stopped));
+        assert_eq!(stopped, Err(TransferError::Stopped.into()));
         let stopped = follower.set_leadership_preference(RELUCTANT);
-        assert_eq!(stopped, Err(OperationRefused::NotAMember));
+        assert_eq!(stopped, Err(OperationRefused::NotAMember.into()));
     });
 }
 

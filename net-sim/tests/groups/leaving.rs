@@ -4,7 +4,8 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use smalti_core::groups::{CommandError, JoinError, Stopped};
+use smalti_core::ErrorKind;
+use smalti_core::groups::{CommandError, Stopped};
 use smalti_core::{Consistency::Strong, Consistency::Weak};
 use smalti_sim::{Control, Simulation};
 use tokio::time::sleep;
@@ -22,10 +23,10 @@ fn line(number: u32) -> Line {
 fn requests_fail_after_leave_and_node_can_rejoin() {
     let simulation = Simulation::new(21).host("a", |network| async move {
         let group = join(&network).await?;
-        assert!(matches!(
-            join(&network).await,
-            Err(JoinError::AlreadyJoined(_))
-        ));
+        assert_eq!(
+            join(&network).await.unwrap_err().kind(),
+            ErrorKind::AlreadyExists
+        );
         group.when().online().await?;
         group.leave().await?;
         assert_eq!(group.status().stopped, Some(Stopped::Left));

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use smalti_base::id::{GroupId, PeerId};
 use smalti_core::Network;
+use smalti_core::admin::Operation;
 use smalti_core::collections::{CollectionConfig, Map};
-use smalti_core::groups::{GroupCredentials, LeadershipPreference, Operation, Storage};
+use smalti_core::groups::{GroupCredentials, LeadershipPreference, Storage};
 use smalti_core::leases::Leases;
 use smalti_sim::{AppResult, Control, Simulation, sleep};
 
@@ -198,7 +199,10 @@ fn refused_admin_commands_cannot_flood_the_log() {
         for (pause, count) in [(5, 20), (60, 1)] {
             sleep(pause * SECOND).await;
             for _ in 0..count {
-                let result = network.operate(a, &credentials, Operation::Delete).await;
+                let result = network
+                    .admin()
+                    .operate(a, &credentials, Operation::Delete)
+                    .await;
                 assert!(result.is_err());
             }
         }

@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use smalti_base::id::{GroupId, PeerId};
 use smalti_core::Network;
-use smalti_core::groups::{
-    ConsensusConfig, GroupCredentials, GroupKey, GroupReport, Operation, OperationError,
-    OperationRefused, Storage, WriteKey,
-};
+use smalti_core::admin::{GroupReport, Operation};
+use smalti_core::groups::{ConsensusConfig, GroupCredentials, GroupKey, Storage, WriteKey};
+use smalti_core::internal::OperationRefused;
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::sleep;
 
@@ -42,7 +41,7 @@ impl Operator {
         let peers: Vec<PeerId> = self.names.borrow().keys().copied().collect();
         let mut reports = Vec::new();
         for peer in peers {
-            let inspection = self.network.inspect(peer);
+            let inspection = self.network.admin().inspect(peer);
             if let Ok(Ok(inspection)) =
                 tokio::time::timeout(Duration::from_secs(1), inspection).await
             {
@@ -80,11 +79,12 @@ impl Operator {
         operation: Operation,
     ) -> Result<(), OperationRefused> {
         let credentials = GroupCredentials::new(group).with_key(key());
-        match self.network.operate(peer, credentials, operation).await {
-            Ok(()) => Ok(()),
-            Err(OperationError::Refused(reason)) => Err(reason),
-            Err(error) => panic!("{error}"),
-        }
+        let done = self
+            .network
+            .admin()
+            .operate(peer, credentials, operation)
+            .await;
+        done.map_err(|error| *error.downcast_ref().unwrap_or_else(|| panic!("{error}")))
     }
 }
 

@@ -5,8 +5,9 @@ use std::future::pending;
 use std::time::Duration;
 
 use futures_util::SinkExt;
-use smalti_core::collections::{CollectionConfig, Map, OpenError, Writer};
-use smalti_core::groups::{Group, GroupKey, JoinError, LeaveError, Storage};
+use smalti_core::ErrorKind;
+use smalti_core::collections::{CollectionConfig, Map, Writer};
+use smalti_core::groups::{Group, GroupKey, Storage};
 use smalti_core::leases::{LeaseConfig, Leases};
 use smalti_core::{Network, NetworkBuilder};
 use smalti_sim::{AppResult, Simulation, check, sleep, timeout};
@@ -35,19 +36,29 @@ fn config(storage: Storage) -> CollectionConfig {
     CollectionConfig::default().with_storage(storage)
 }
 
-async fn open(network: &Network, storage: Storage) -> Result<Writer<Map<u32, u32>>, OpenError> {
+async fn open(
+    network: &Network,
+    storage: Storage,
+) -> Result<Writer<Map<u32, u32>>, smalti_core::Error> {
     Map::builder(network, "prices")
         .with_config(config(storage))
         .online_writer()
         .await
 }
 
-async fn open_leases(network: &Network, storage: Storage) -> Result<Leases<u32>, OpenError> {
+async fn open_leases(
+    network: &Network,
+    storage: Storage,
+) -> Result<Leases<u32>, smalti_core::Error> {
     let config = LeaseConfig::default().with_collection_config(config(storage));
     Leases::open_with_config(network, "locks", config).await
 }
 
-async fn join(network: &Network, storage: Storage) -> Result<Group, JoinError> {
+fn is_open_already<T>(result: &Result<T, smalti_core::Error>) -> bool {
+    matches!(result, Err(error) if error.kind() == ErrorKind::AlreadyExists)
+}
+
+async fn join(network: &Network, storage: Storage) -> Result<Group, smalti_core::Error> {
     let group = network.groups().with_key(GroupKey::from_bytes([7; 32]));
     group.with_storage(storage).join().await
 }
@@ -107,7 +118,7 @@ fn a_group_is_joined_after_a_dropped_join_or_handle() {
                 promptly(group.execute(())).await??;
                 assert!(network.discovery().me().groups().contains_key(&group.id()));
                 let second = join(network, storage).await;
-                assert!(matches!(second, Err(JoinError::AlreadyJoined(_))));
+                assert!(is_open_already(&second));
                 Ok(())
             })
             .await
@@ -142,7 +153,7 @@ fn a_collection_opens_after_a_dropped_leave_while_the_old_handle_exists() {
             };
             point.run(leave).await.transpose()?;
             match promptly(open(network, storage)).await? {
-                Err(OpenError::Join(JoinError::AlreadyJoined(_))) if !has_started => {}
+                Err(error) if error.kind() == ErrorKind::AlreadyExists && !has_started => {}
                 new => _ = promptly(new?.insert(1, 1)).await??,
             }
             Ok(())
@@ -159,9 +170,11 @@ fn a_join_fails_if_the_pending_leave_is_refused() {
             group.execute(()).await?;
             at_every_poll(async |point| {
                 let left = point.run(group.leave()).await;
-                assert!(matches!(left, None | Some(Err(LeaveError::LastCopy))));
+                assert!(
+                    left.is_none_or(|it| it.unwrap_err().kind() == ErrorKind::FailedPrecondition)
+                );
                 let second = promptly(join(&network, Storage::Durable)).await?;
-                assert!(matches!(second, Err(JoinError::AlreadyJoined(_))));
+                assert!(is_open_already(&second));
                 promptly(group.execute(())).await??;
                 Ok(())
             })
@@ -200,7 +213,7 @@ fn leases_open_after_a_dropped_open_or_handle() {
             let _lease = promptly(leases.try_lock(1)).await??.ok_or("still held")?;
             drop(leases);
             let second = open_leases(network, storage).await;
-            let is_refused = matches!(second, Err(OpenError::Join(JoinError::AlreadyJoined(_))));
+            let is_refused = is_open_already(&second);
             assert!(is_refused, "a held lease is a live handle");
             Ok(())
         })

@@ -4,7 +4,8 @@ use std::future::pending;
 use std::time::Duration;
 
 use futures_util::SinkExt;
-use smalti_core::collections::{self, Cell, Once, OpenError, PriorityQueue};
+use smalti_core::ErrorKind;
+use smalti_core::collections::{self, Cell, Once, PriorityQueue};
 use smalti_core::declare::{
     CollectionDef, CollectionWriter, FunctionDef, StreamConsumer, StreamDef, StreamProducer,
 };
@@ -125,10 +126,8 @@ fn on_one_host<F: Future<Output = AppResult> + 'static>(app: fn(Network) -> F) {
 #[test]
 fn secrets_in_a_declaration_select_another_collection() {
     on_one_host(|network| async move {
-        assert_eq!(
-            ReadOnly::writer(&network).await.err(),
-            Some(OpenError::ReadOnly)
-        );
+        let refused = ReadOnly::writer(&network).await;
+        assert_eq!(refused.unwrap_err().kind(), ErrorKind::PermissionDenied);
         let public = Public::online_writer(&network).await?;
         public.write(1).await?;
         assert!(public.is_some());

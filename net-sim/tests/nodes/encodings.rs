@@ -66,7 +66,7 @@ fn an_invalid_request_is_not_sent() {
         for (note, reason) in INVALID {
             let error = builder().build().call(note).await.unwrap_err();
             assert_explains(&error, reason);
-            assert!(!error.may_have_run());
+            assert!(!error.may_have_applied());
             assert_explains(&dispatcher.send(note).await.unwrap_err(), reason);
         }
         Ok(())
@@ -89,7 +89,7 @@ fn an_invalid_reply_or_error_is_explained_to_the_caller() {
                 let error = caller.call((index, is_ok)).await.unwrap_err();
                 assert!(matches!(error, CallError::UnencodableReply(_)), "{error}");
                 assert_explains(&error, reason);
-                assert!(error.may_have_run());
+                assert!(error.may_have_applied());
             }
         }
         Ok(())

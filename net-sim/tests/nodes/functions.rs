@@ -10,7 +10,7 @@ use futures_util::SinkExt;
 use futures_util::future::{Either, select};
 use serde::{Deserialize, Serialize};
 use smalti_core::declare::FunctionDef;
-use smalti_core::functions::{CallError, CallRefusal, Handler, HandlerError};
+use smalti_core::functions::{CallError, CallRefusal, Handler};
 use smalti_core::{Network, function};
 use smalti_sim::faults::FaultPlan;
 use smalti_sim::{AppResult, Simulation, check};
@@ -50,7 +50,7 @@ function!(AskWords = fn(Vec<String>) -> u64, "ask");
 const MS: fn(u64) -> Duration = Duration::from_millis;
 
 /// Keeps the handlers running until the node stops.
-async fn serve(handlers: Vec<Result<Handler, HandlerError>>) -> AppResult {
+async fn serve(handlers: Vec<Result<Handler, smalti_core::Error>>) -> AppResult {
     let handlers = handlers.into_iter().collect::<Result<Vec<_>, _>>()?;
     std::future::pending::<()>().await;
     drop(handlers);
@@ -267,7 +267,7 @@ fn non_idempotent_call_runs_at_most_once() {
                     assert!(count <= 1, "call {number} has run {count} times");
                     match result {
                         Ok(reply) => assert_eq!((reply, count), (number, 1)),
-                        Err(error) => assert!(error.may_have_run() || count == 0, "{error}"),
+                        Err(error) => assert!(error.may_have_applied() || count == 0, "{error}"),
                     }
                     clock.sleep(MS(20)).await;
                 }

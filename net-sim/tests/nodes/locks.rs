@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use smalti_core::Network;
+use smalti_core::admin::Backup;
 use smalti_core::collections::CollectionConfig;
-use smalti_core::groups::Backup;
 use smalti_core::groups::Storage;
 use smalti_core::leases::{Lease, LeaseConfig, Leases};
 use smalti_sim::{AppResult, Simulation, sleep, timeout};
@@ -173,7 +173,7 @@ fn released_keys_occupy_no_space() {
             sleep(SECOND).await;
             let mut backup = Vec::new();
             network
-                .groups()
+                .admin()
                 .backup(network.groups().joined()[0], &mut backup)
                 .await?;
             assert!(backup.len() < 1_000, "{}", backup.len());
@@ -188,10 +188,10 @@ fn a_restore_changes_no_holder_and_lowers_no_token() {
         if host == 0 {
             let group = network.groups().joined()[0];
             let mut backup = Vec::new();
-            network.groups().backup(group, &mut backup).await?;
+            network.admin().backup(group, &mut backup).await?;
             sleep(8 * SECOND).await;
             network
-                .groups()
+                .admin()
                 .restore(group, Backup::open(&backup[..]).await?)
                 .await?;
             assert!(locks.try_acquire(0, String::new()).await?.is_none());

@@ -4,9 +4,9 @@ use std::future::pending;
 use std::time::Duration;
 
 use smalti_base::id::Tag;
+use smalti_core::ErrorKind;
 use smalti_core::Network;
-use smalti_core::discovery::Error;
-use smalti_core::groups::{Group, GroupKey, JoinError};
+use smalti_core::groups::{Group, GroupKey};
 use smalti_messaging::functions::ServedFunctions;
 use smalti_sim::{Simulation, check, sleep, timeout};
 
@@ -23,7 +23,7 @@ fn changes_are_visible_without_yielding() {
         assert!(discovery.me().has_tag(&tag));
         let too_many: Vec<Tag> = (0..128).map(|n| Tag::from(n.to_string())).collect();
         let refused = discovery.add_tags(too_many);
-        assert!(matches!(refused, Err(Error::Refused(_))));
+        assert_eq!(refused.unwrap_err().kind(), ErrorKind::InvalidInput);
         discovery.remove_tags(tag);
         assert!(discovery.me().tags().is_empty());
 
@@ -46,8 +46,14 @@ fn changes_are_visible_without_yielding() {
         assert!(!ServedFunctions::of(&discovery.me()).contains(&function));
 
         network.shutdown().await;
-        assert_eq!(discovery.add_tags(tag), Err(Error::ShuttingDown));
-        assert_eq!(discovery.add_ticket(ticket), Err(Error::ShuttingDown));
+        assert_eq!(
+            discovery.add_tags(tag).unwrap_err().kind(),
+            ErrorKind::Stopped
+        );
+        assert_eq!(
+            discovery.add_ticket(ticket).unwrap_err().kind(),
+            ErrorKind::Stopped
+        );
         Ok(())
     });
     simulation.run().unwrap();
@@ -74,7 +80,7 @@ fn a_change_on_an_idle_node_is_gossiped_promptly() {
     });
 }
 
-async fn join(network: &Network, key: u8) -> Result<Group, JoinError> {
+async fn join(network: &Network, key: u8) -> Result<Group, smalti_core::Error> {
     let group = network.groups().with_key(GroupKey::from_bytes([key; 32]));
     group.require_ticket(Passes).join().await
 }

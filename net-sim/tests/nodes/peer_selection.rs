@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use smalti_base::id::PeerId;
 use smalti_core::declare::FunctionDef;
-use smalti_core::discovery::{Error, PeerEntry, PeerInfo};
+use smalti_core::discovery::{PeerEntry, PeerInfo};
 use smalti_core::functions::{CallError, CallRefusal};
 use smalti_core::tickets::{Ticket, TicketClass, TicketPredicate};
 use smalti_core::{Network, NetworkBuilder, function};
@@ -28,9 +28,10 @@ fn peer_id_alone_is_dialled_only_if_its_address_is_known() {
         catalog.wait_for(|it| it.get(&known).is_some()).await?;
         discovery.dial(known).await?;
         discovery.sync_with(known).await?;
-        let error = Err(Error::NoAddress(unknown));
-        assert_eq!(discovery.dial([known, unknown]).await, error);
-        assert_eq!(discovery.sync_with(unknown).await, error);
+        let error = discovery.dial([known, unknown]).await.unwrap_err();
+        let expected = format!("no address of peer {}", unknown.short());
+        assert!(error.to_string().contains(&expected), "{error}");
+        assert_eq!(discovery.sync_with(unknown).await, Err(error));
         Ok(())
     };
     let simulation = simulation.service("known", |_| pending());

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use futures_util::{FutureExt, SinkExt};
 use serde::{Deserialize, Serialize};
 use smalti_core::streams::{
-    Consumer, ConsumerError, ConsumerEvent, Criteria, History, ProducerBuilder,
-    SubscriptionRefusal, SubscriptionState, TryRecvError,
+    Consumer, ConsumerEvent, Criteria, History, ProducerBuilder, SubscriptionRefusal,
+    SubscriptionState, TryRecvError,
 };
 use smalti_core::{Network, select};
 use smalti_sim::faults::{FaultPlan, LinkFaults};
@@ -38,11 +38,11 @@ fn post(topic: &str, number: u64, len: usize) -> Post {
     }
 }
 
-fn consumer(network: &Network, criteria: Criteria) -> Result<Consumer<Post>, ConsumerError> {
+fn consumer(network: &Network, criteria: Criteria) -> Result<Consumer<Post>, smalti_core::Error> {
     network.streams().consumer().with_criteria(criteria).build()
 }
 
-fn topic(network: &Network, name: &str) -> Result<Consumer<Post>, ConsumerError> {
+fn topic(network: &Network, name: &str) -> Result<Consumer<Post>, smalti_core::Error> {
     consumer(network, Criteria::field("topic").is(name))
 }
 
@@ -139,7 +139,7 @@ async fn receive_all(network: &Network, consumer: &mut Consumer<Post>) -> Durati
     longest
 }
 
-fn slow_consumer(network: &Network) -> Result<Consumer<Post>, ConsumerError> {
+fn slow_consumer(network: &Network) -> Result<Consumer<Post>, smalti_core::Error> {
     let builder = network.streams().consumer().with_buffer_size(1);
     builder
         .with_criteria(Criteria::field("topic").is("slow"))
@@ -298,7 +298,7 @@ fn a_refusal_is_reported_until_the_subscription_succeeds() {
             let producer = network.streams().produce::<Post>();
             producer.when().subscribed().minimum_of(64).await?;
             for expected in [vec![(refusal(), 1)], vec![]] {
-                while network.inspect(gateway).await?.streams[0].refused != expected {
+                while network.admin().inspect(gateway).await?.streams[0].refused != expected {
                     sleep(SECOND).await;
                 }
             }

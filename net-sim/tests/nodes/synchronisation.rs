@@ -1,7 +1,8 @@
 //! Tests explicitly requested catalog synchronisation.
 
 use smalti_base::id::PeerId;
-use smalti_core::discovery::{Error, PeerAddr, RequestError, SyncFailure};
+use smalti_core::ErrorKind;
+use smalti_core::discovery::PeerAddr;
 use smalti_sim::Simulation;
 
 #[test]
@@ -10,15 +11,11 @@ fn sync_with_unreachable_peer_reports_address() {
     Simulation::new(1)
         .host("node", move |network| async move {
             let peer = PeerAddr::new(absent, [([192, 168, 200, 200], 1).into()]);
-            let error = network.discovery().sync_with(peer).await.err();
-            let Some(Error::Refused(RequestError::SyncFailed { peer, failure })) = error else {
-                return Err(format!("unexpected result: {error:?}").into());
-            };
-            assert_eq!(peer, absent);
-            assert!(
-                matches!(&failure, SyncFailure::Link(cause) if cause.contains("192.168.200.200")),
-                "{failure:?}"
-            );
+            let error = network.discovery().sync_with(peer).await.unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::Unavailable);
+            let message = error.to_string();
+            assert!(message.contains(&absent.to_string()), "{message}");
+            assert!(message.contains("192.168.200.200"), "{message}");
             Ok(())
         })
         .run()

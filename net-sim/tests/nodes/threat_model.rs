@@ -12,7 +12,7 @@ use smalti_base::time::WallTime;
 use smalti_base::unique_id;
 use smalti_core::collections::{CollectionConfig, Map};
 use smalti_core::declare::FunctionDef;
-use smalti_core::groups::{DeleteError, GroupCredentials, JoinError, WriteKey};
+use smalti_core::groups::{GroupCredentials, WriteKey};
 use smalti_core::leases::{LeaseConfig, Leases};
 use smalti_core::logs::Log;
 use smalti_core::network::Access;
@@ -153,7 +153,7 @@ async fn server(network: Network, shared: ObservationsHandle) -> AppResult {
         .online_writer()
         .await?;
     prices.insert(0, 0).await?;
-    let protocols = network.protocols().into_iter();
+    let protocols = smalti_core::internal::protocols(&network).into_iter();
     shared.borrow_mut().protocols = protocols
         .filter_map(|(alpn, access)| Some((alpn.as_str().split('/').nth(2)?.to_owned(), access)))
         .collect();
@@ -224,7 +224,8 @@ async fn perform(
     };
     let backup = async |node| -> AppResult {
         network
-            .backup(node, &credentials, &mut Vec::new(), |_| {})
+            .admin()
+            .backup_from(node, &credentials, &mut Vec::new(), |_| {})
             .await?;
         Ok(())
     };
@@ -237,7 +238,7 @@ async fn perform(
     match operation {
         "Join the network" => observed("gossip").await,
         "Read the catalog" => until(|| network.discovery().catalog().get(&replica).is_some()).await,
-        "Inspect a node" => Ok(network.inspect(server).await.map(drop)?),
+        "Inspect a node" => Ok(network.admin().inspect(server).await.map(drop)?),
         "Read a node's tickets" => {
             // The consumer accepts the message only after it has validated the producer's ticket.
             let mut news = News::consumer(network).require_ticket(Staff).build()?;
@@ -456,7 +457,14 @@ fn writer_cannot_delete_after_its_ticket_has_expired() {
                 .online_writer()
                 .await?;
             sleep(2 * DENIAL_TIMEOUT).await;
-            assert_eq!(prices.delete().await, Err(DeleteError::MissingTicket));
+            assert!(
+                prices
+                    .delete()
+                    .await
+                    .unwrap_err()
+                    .to_string()
+                    .contains("valid ticket")
+            );
             Ok(())
         })
         .run()
@@ -472,11 +480,14 @@ fn empty_keys_are_rejected_and_line_endings_are_ignored() {
         .host("writer", |network| async move {
             let group = |key| network.groups().with_key(key);
             let without_key = group(GroupKey::from_secret(" ")).join().await;
-            assert_eq!(without_key.err(), Some(JoinError::EmptyKey));
+            assert!(without_key.unwrap_err().to_string().contains("is empty"));
             let without_write_key = group(GROUP_KEY).with_write_key(WriteKey::from_secret(""));
-            assert_eq!(
-                without_write_key.join().await.err(),
-                Some(JoinError::EmptyKey)
+            let without_write_key = without_write_key.join().await;
+            assert!(
+                without_write_key
+                    .unwrap_err()
+                    .to_string()
+                    .contains("is empty")
             );
             Ok(())
         })

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use smalti_base::id::PeerId;
 use smalti_base::time::WallTime;
+use smalti_core::ErrorKind;
 use smalti_core::Network;
-use smalti_core::tickets::{RenewalError, TICKET_BYTES_MAX, Ticket};
+use smalti_core::tickets::{TICKET_BYTES_MAX, Ticket};
 use smalti_sim::{AppResult, Simulation, check};
 
 use crate::log::warnings;
@@ -60,7 +61,7 @@ fn a_fetch_that_hangs_times_out_is_logged_and_is_retried() {
         let simulation = with_producer(1).host("consumer", |network| async move {
             let never = pending::<Result<Ticket, String>>;
             let first = network.discovery().renew_ticket(never).await;
-            assert_eq!(first, Err(RenewalError::TimedOut));
+            assert_eq!(first.unwrap_err().kind(), ErrorKind::TimedOut);
             let (node, mut requests) = (network.clone(), 0);
             let fetch = move || {
                 requests += 1;

@@ -179,7 +179,7 @@ fn node_without_ticket_is_not_admitted_through_lax_member() {
 
 type GuardedMap = Writer<Map<String, u32>>;
 
-async fn open(network: &Network) -> Result<GuardedMap, smalti_core::collections::OpenError> {
+async fn open(network: &Network) -> Result<GuardedMap, smalti_core::Error> {
     let config = CollectionConfig::default().require_ticket(Passes);
     Map::builder(network, GUARDED_MAP)
         .with_config(config)

@@ -10,7 +10,7 @@ use smalti_core::declare::FunctionDef;
 use smalti_core::discovery::Event;
 use smalti_core::groups::{GroupEvent, Index, Stopped};
 use smalti_core::leases::Leases;
-use smalti_core::streams::{SendError, TryRecvError, TrySendError};
+use smalti_core::streams::{TryRecvError, TrySendError};
 use smalti_core::{Datum, GroupKey, Network, Tag, function};
 use smalti_sim::{AppResult, Simulation};
 
@@ -127,8 +127,14 @@ fn a_dead_producer_or_consumer_reports_the_reason_on_first_use() {
             dead.try_send(1),
             Err(TrySendError::Closed(1, failed.clone()))
         );
-        assert_eq!(dead.send(1).await, Err(SendError::Closed(failed.clone())));
-        assert_eq!(dead.send_many([1]).await, Err(SendError::Closed(failed)));
+        assert_eq!(
+            dead.send(1).await,
+            Err(TrySendError::Closed((), failed.clone()).into())
+        );
+        assert_eq!(
+            dead.send_many([1]).await,
+            Err(TrySendError::Closed((), failed).into())
+        );
 
         other_type.close().await?;
         assert_eq!(other_type.when().online().await, Err(Stopped::Closed));
@@ -140,7 +146,10 @@ fn a_dead_producer_or_consumer_reports_the_reason_on_first_use() {
 
         network.shutdown().await;
         let sent = streams.produce::<u8>().send(1).await;
-        assert_eq!(sent, Err(SendError::Closed(Stopped::ShutDown)));
+        assert_eq!(
+            sent,
+            Err(TrySendError::Closed((), Stopped::ShutDown).into())
+        );
         let mut dead = streams.consume::<u8>();
         assert_eq!(dead.recv().await, None);
         assert_eq!(dead.stopped(), Some(Stopped::ShutDown));

@@ -31,7 +31,7 @@ impl DeploymentChecker {
         let (host, began) = (&self.shop.replicas()[0], self.now());
         let backup = self.on(host, group, async move |network, _| {
             let (mut backup, id) = (Vec::new(), id(&network, group)?);
-            let taken = network.groups().backup(id, &mut backup).await;
+            let taken = network.admin().backup(id, &mut backup).await;
             taken.map(|_| backup).map_err(|error| error.to_string())
         });
         let backup = backup.await??;
@@ -95,12 +95,12 @@ impl DeploymentChecker {
             async move |network, map| -> smalti_sim::AppResult {
                 match remedy {
                     Remedy::Recover => map.recover()?,
-                    Remedy::Create => network.groups().create(id(&network, group)?)?,
+                    Remedy::Create => network.admin().create(id(&network, group)?)?,
                     Remedy::Restore => {
                         let (_, backup) = backup.ok_or("there is no backup")?;
-                        let backup = smalti_core::groups::Backup::open(&backup[..]).await?;
+                        let backup = smalti_core::admin::Backup::open(&backup[..]).await?;
                         network
-                            .groups()
+                            .admin()
                             .restore(id(&network, group)?, backup)
                             .await?;
                     }

@@ -6,8 +6,9 @@ use std::time::Duration;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::PeerId;
 use smalti_core::Network;
+use smalti_core::admin::Operation;
 use smalti_core::collections::CollectionConfig;
-use smalti_core::groups::{GroupCredentials, GroupKey, Operation, Unavailable};
+use smalti_core::groups::{GroupCredentials, GroupKey, Unavailable};
 use smalti_sim::rng::{Streams, below, between, chance};
 use smalti_sim::{
     AppResult, Control, NotReady, Orchestrator, Phase, Workload, operation_enabled, reached, sleep,
@@ -253,7 +254,7 @@ pub(super) async fn run_operator(run: &SystemRun, network: &Network) -> Infallib
             .collect();
         for OperatorCommand(peer, credentials, operation) in commands {
             // A refusal means that the situation has changed, or that it is too early.
-            match network.operate(peer, credentials, operation).await {
+            match network.admin().operate(peer, credentials, operation).await {
                 Ok(()) => reached("an operator repaired a group"),
                 Err(error) => tracing::info!(%error, ?operation, "operator command refused"),
             }

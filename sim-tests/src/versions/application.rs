@@ -217,6 +217,6 @@ async fn exchange_heartbeats<V: AppVersion>(
         }
         Ok(())
     };
-    let all: Result<((), ()), smalti_core::streams::SendError> = try_join(sending, receiving).await;
+    let all: Result<((), ()), smalti_core::Error> = try_join(sending, receiving).await;
     Ok(all.map(|_| ())?)
 }

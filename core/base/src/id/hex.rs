@@ -1,14 +1,6 @@
 //! Hexadecimal encoding of 32-byte values.
 
-/// The error returned if an id, digest or key is parsed from a string that is not 64 hexadecimal
-/// digits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid {type_name}: expected 64 hexadecimal digits, found {chars} characters{}",
-    if *chars == 64 { ", some of which are not hexadecimal" } else { "" })]
-pub struct ParseIdError {
-    pub(crate) type_name: &'static str,
-    pub(crate) chars: usize,
-}
+use crate::error::{Error, invalid_input};
 
 /// Decodes 64 hexadecimal digits. Returns `None` for any other input.
 pub const fn decode(text: &[u8]) -> Option<[u8; 32]> {
@@ -48,14 +40,20 @@ pub fn encode(bytes: &[u8]) -> String {
         })
 }
 
-impl ParseIdError {
-    /// Creates the error for `text`, which is not a valid value of the kind that `type_name` names.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn new(type_name: &'static str, text: &str) -> Self {
-        let chars = text.chars().count();
-        Self { type_name, chars }
-    }
+/// Parses 64 hexadecimal digits. `type_name` describes the value in the error.
+///
+/// # Errors
+/// Fails for any other input. The message does not contain the input, which may be a secret.
+pub fn parse(type_name: &str, text: &str) -> Result<[u8; 32], Error> {
+    decode(text.as_bytes()).ok_or_else(|| {
+        let found = match text.chars().count() {
+            64 => "64 characters, some of which are not hexadecimal".to_owned(),
+            chars => format!("{chars} characters"),
+        };
+        invalid_input(format!(
+            "invalid {type_name}: expected 64 hexadecimal digits, found {found}"
+        ))
+    })
 }
 
 /// Implements `Display`, `Debug`, `FromStr`, `short()` and serde for a type that has `as_bytes` and
@@ -95,12 +93,10 @@ macro_rules! text_and_serde {
         }
 
         impl $(<$generic>)? std::str::FromStr for $type {
-            type Err = $crate::id::ParseIdError;
+            type Err = $crate::Error;
 
             fn from_str(text: &str) -> Result<Self, Self::Err> {
-                $crate::id::hex::decode(text.as_bytes()).map(Self::from_bytes).ok_or(
-                    $crate::id::ParseIdError::new($type_name, text),
-                )
+                $crate::id::hex::parse($type_name, text).map(Self::from_bytes)
             }
         }
 

@@ -8,6 +8,8 @@ use rand::Rng;
 use serde::{Deserialize, Serialize};
 use zeroize::ZeroizeOnDrop;
 
+use crate::{Error, ErrorKind};
+
 use super::crypto_cache::{add_to_cache, is_cached};
 use super::{Digest, hex};
 
@@ -68,8 +70,7 @@ impl PeerId {
     /// Verifies that this peer has signed `message`.
     ///
     /// # Errors
-    /// Returns [`InvalidSignature`] if the signature does not match, or if the peer id is not a
-    /// valid public key.
+    /// Fails if the signature does not match, or if the peer id is not a valid public key.
     ///
     /// # Examples
     /// ```
@@ -79,16 +80,16 @@ impl PeerId {
     /// assert!(key.peer_id().verify(b"pay 10", &signature).is_ok());
     /// assert!(key.peer_id().verify(b"pay 99", &signature).is_err());
     /// ```
-    pub fn verify(&self, message: &[u8], signature: &Signature) -> Result<(), InvalidSignature> {
+    pub fn verify(&self, message: &[u8], signature: &Signature) -> Result<(), Error> {
         if is_cached(self, message, signature) {
             return Ok(());
         }
-        let key = VerifyingKey::from_bytes(&self.0).map_err(|_| InvalidSignature)?;
+        let key = VerifyingKey::from_bytes(&self.0).map_err(|_| invalid_signature())?;
         // Verify strictly. A signature that only some implementations accept would split the
         // network.
         let checked = ed25519_dalek::Signature::from_bytes(&signature.to_bytes());
         key.verify_strict(message, &checked)
-            .map_err(|_| InvalidSignature)?;
+            .map_err(|_| invalid_signature())?;
         add_to_cache(self, message, signature);
         Ok(())
     }
@@ -110,10 +111,10 @@ crate::text_and_serde!(
     label = super::node_names::label
 );
 
-/// The error returned if a signature does not match the peer and the message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the signature does not match the peer and the message")]
-pub struct InvalidSignature;
+fn invalid_signature() -> Error {
+    let message = "the signature does not match the peer and the message";
+    Error::new(ErrorKind::PermissionDenied, message)
+}
 
 /// An Ed25519 signature.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -246,14 +247,10 @@ impl From<&str> for SecretKey {
 ///
 /// Unlike `From<&str>`, which hashes any other string, parsing rejects a truncated or empty key.
 impl std::str::FromStr for SecretKey {
-    type Err = hex::ParseIdError;
+    type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let bytes = hex::decode(text.as_bytes()).ok_or_else(|| hex::ParseIdError {
-            type_name: "secret key",
-            chars: text.chars().count(),
-        })?;
-        Ok(Self::from_bytes(bytes))
+        hex::parse("secret key", text).map(Self::from_bytes)
     }
 }
 
@@ -282,11 +279,11 @@ mod tests {
         assert_eq!(a.peer_id().verify(b"hello", &signature), Ok(()));
         assert_eq!(
             a.peer_id().verify(b"hullo", &signature),
-            Err(InvalidSignature)
+            Err(invalid_signature())
         );
         assert_eq!(
             b.peer_id().verify(b"hello", &signature),
-            Err(InvalidSignature)
+            Err(invalid_signature())
         );
     }
 
@@ -295,7 +292,7 @@ mod tests {
         let signature = SecretKey::from("a").sign(b"hello");
         assert_eq!(
             PeerId::from_bytes([2; 32]).verify(b"hello", &signature),
-            Err(InvalidSignature)
+            Err(invalid_signature())
         );
     }
 

@@ -21,9 +21,8 @@ use std::marker::PhantomData;
 pub use crypto_cache::cache_signatures;
 #[doc(hidden)]
 pub(crate) use crypto_cache::derive_once;
-pub use hex::ParseIdError;
 pub use incarnation::Incarnation;
-pub use keys::{InvalidSignature, PeerId, SecretKey, Signature};
+pub use keys::{PeerId, SecretKey, Signature};
 #[doc(hidden)]
 pub use node_names::{is_valid_node_name, record_node_name};
 use rand::Rng;

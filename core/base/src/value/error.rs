@@ -15,7 +15,7 @@ const CUSTOM: &str = "the message";
 /// let error = smalti::streams::EncodeError::custom("the price is negative");
 /// assert_eq!(error.to_string(), "failed to encode the message: the price is negative");
 /// ```
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[error("failed to encode {}: {}", .0.subject, .0.reason)]
 pub struct EncodeError(Box<Failure>);
 
@@ -51,7 +51,7 @@ impl EncodeError {
 /// let error = smalti::streams::DecodeError::custom("expected two bytes");
 /// assert_eq!(error.to_string(), "failed to decode the message: expected two bytes");
 /// ```
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[error("failed to decode {}: {}", .0.subject, .0.reason)]
 pub struct DecodeError(Box<Failure>);
 

@@ -4,6 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use crate::error::{Error, invalid_input};
 use crate::text::escape;
 
 /// The maximum length of a host name (RFC 1035, section 2.3.4).
@@ -46,10 +47,15 @@ impl fmt::Display for HostAddr {
 }
 
 impl FromStr for HostAddr {
-    type Err = ParseHostAddrError;
+    type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let wrong = || ParseHostAddrError(escape(text));
+        let wrong = || {
+            invalid_input(format!(
+                "'{}' is neither IP:PORT nor HOST:PORT",
+                escape(text)
+            ))
+        };
         let (name, port) = text.split_once(':').ok_or_else(wrong)?;
         let port = port.parse().ok().filter(|port| *port > 0);
         if name.len() > NAME_LEN_MAX || !name.split('.').all(is_label) || is_numeric(name) {
@@ -72,8 +78,3 @@ fn is_numeric(name: &str) -> bool {
     let last = name.rsplit('.').next().unwrap_or(name);
     last.bytes().all(|byte| byte.is_ascii_digit())
 }
-
-/// The error returned if a string is not a valid [`HostAddr`].
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("'{0}' is neither IP:PORT nor HOST:PORT")]
-pub struct ParseHostAddrError(String);

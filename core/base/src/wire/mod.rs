@@ -25,8 +25,8 @@ pub use hello::{
     HELLO_EXPORTER_LABEL, HELLO_LEN_MAX, HELLO_TIMEOUT, Hello, HelloContext, HelloError,
     NetworkSecret, VersionRange, WIRE_VERSIONS,
 };
-pub use host_addr::{HostAddr, ParseHostAddrError};
-pub use peer_addr::{ADDRESSES_MAX, ParsePeerAddrError, PeerAddr, parse_addresses};
+pub use host_addr::HostAddr;
+pub use peer_addr::{ADDRESSES_MAX, PeerAddr, parse_addresses};
 
 /// The capacity in bytes with which a buffer for one message starts. A buffer that grows from zero
 /// needs five allocations to reach this size.

@@ -6,8 +6,9 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{HostAddr, ParseHostAddrError};
-use crate::id::{ParseIdError, PeerId};
+use super::HostAddr;
+use crate::error::{Error, context, invalid_input};
+use crate::id::PeerId;
 use crate::wire::bounded_list;
 
 /// The maximum number of socket addresses that a node announces.
@@ -82,12 +83,19 @@ impl fmt::Display for PeerAddr {
     }
 }
 
+const EXPECTED: &str = "expected a peer address of the form ID@IP:PORT or ID@HOST:PORT";
+
 impl FromStr for PeerAddr {
-    type Err = ParsePeerAddrError;
+    type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (id, addresses) = text.split_once('@').ok_or(ParsePeerAddrError::NoAddress)?;
-        let id = id.trim().parse()?;
+        let (id, addresses) = text
+            .split_once('@')
+            .ok_or_else(|| invalid_input(format!("{EXPECTED}, but the string has no '@'")))?;
+        let id = id
+            .trim()
+            .parse()
+            .map_err(|error| context(EXPECTED, error))?;
         let (addresses, hosts) = parse_addresses(addresses)?;
         Ok(Self {
             id,
@@ -98,43 +106,26 @@ impl FromStr for PeerAddr {
 }
 
 /// Parses a comma-separated list of socket addresses and host names.
-pub fn parse_addresses(text: &str) -> Result<(Vec<SocketAddr>, Vec<HostAddr>), ParsePeerAddrError> {
+pub fn parse_addresses(text: &str) -> Result<(Vec<SocketAddr>, Vec<HostAddr>), Error> {
     let (mut addresses, mut hosts) = (Vec::new(), Vec::new());
     for address in text.split(',').map(str::trim) {
         match address.parse() {
             Ok(address) => addresses.push(address),
-            Err(_) => hosts.push(address.parse()?),
+            Err(_) => hosts.push(address.parse().map_err(|error| {
+                context(
+                    format_args!("{EXPECTED}, with addresses separated by commas"),
+                    error,
+                )
+            })?),
         }
     }
     let count = addresses.len() + hosts.len();
     if count > ADDRESSES_MAX {
-        return Err(ParsePeerAddrError::TooMany(count));
+        return Err(invalid_input(format!(
+            "{count} addresses exceed the maximum of {ADDRESSES_MAX} per peer"
+        )));
     }
     Ok((addresses, hosts))
-}
-
-/// The error returned if a string is not a valid [`PeerAddr`].
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum ParsePeerAddrError {
-    /// The string contains no `@`.
-    #[error(
-        "expected a peer address of the form ID@IP:PORT or ID@HOST:PORT, but the string has no \
-         '@'"
-    )]
-    NoAddress,
-    /// The part before the `@` is not a valid peer id.
-    #[error("expected a peer address of the form ID@IP:PORT or ID@HOST:PORT: {0}")]
-    Id(#[from] ParseIdError),
-    /// One of the addresses is invalid.
-    #[error(
-        "expected a peer address of the form ID@IP:PORT or ID@HOST:PORT, with addresses \
-         separated by commas: {0}"
-    )]
-    Address(#[from] ParseHostAddrError),
-    /// The string has more than 16 addresses.
-    #[error("{0} addresses exceed the maximum of {ADDRESSES_MAX} per peer")]
-    TooMany(usize),
 }
 
 #[cfg(test)]

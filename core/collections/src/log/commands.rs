@@ -198,3 +198,11 @@ pub enum LogRefusal {
     #[error("the message exceeds the maximum of 8,191 KiB")]
     TooLarge,
 }
+
+smalti_base::classify! {
+    type LogRefusal {
+        Self::TooManyProducers | Self::TooManyConsumerGroups => LimitExceeded,
+        Self::ProducerExpired => FailedPrecondition,
+        _ => InvalidInput,
+    }
+}

@@ -2,6 +2,7 @@
 
 use serde::Deserialize;
 use smalti_base::backoff::Backoff;
+use smalti_base::error::{Error, invalid_input};
 use smalti_base::time::Duration;
 
 /// The heartbeat, timeout and retry settings of a node's connections to other group members.
@@ -85,31 +86,6 @@ impl Default for Config {
     }
 }
 
-/// The error returned for an invalid bonds configuration.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum BondsConfigError {
-    /// A duration that must be positive is zero.
-    #[error("{field} must be greater than zero")]
-    Zero {
-        /// The name of the setting.
-        field: &'static str,
-    },
-    /// The link timeout is shorter than two heartbeat intervals including jitter, so links to
-    /// healthy peers could time out.
-    #[error(
-        "the link timeout of {link_timeout:?} is too short for heartbeats that are up to {longest:?} \
-         apart; raise max_missed_heartbeats or lower heartbeat_jitter"
-    )]
-    LinkTimeoutTooShort {
-        /// The link timeout, which is `heartbeat_interval` times `max_missed_heartbeats`.
-        link_timeout: Duration,
-        /// The longest time between two heartbeats, which is `heartbeat_interval` plus
-        /// `heartbeat_jitter`.
-        longest: Duration,
-    },
-}
-
 impl Config {
     smalti_base::setters! {
         with_heartbeat_interval(heartbeat_interval: Duration);
@@ -126,10 +102,8 @@ impl Config {
     ///
     /// # Errors
     ///
-    /// - [`Zero`](BondsConfigError::Zero) if `heartbeat_interval` or `handshake_timeout` is zero.
-    /// - [`LinkTimeoutTooShort`](BondsConfigError::LinkTimeoutTooShort) if
-    ///   `max_missed_heartbeats` intervals are shorter than twice the sum of `heartbeat_interval`
-    ///   and `heartbeat_jitter`.
+    /// Fails if `heartbeat_interval` or `handshake_timeout` is zero, or if `max_missed_heartbeats`
+    /// intervals are shorter than twice the sum of `heartbeat_interval` and `heartbeat_jitter`.
     ///
     /// # Examples
     ///
@@ -140,23 +114,23 @@ impl Config {
     /// let config = BondsConfig::default().with_max_missed_heartbeats(1);
     /// assert!(config.validate().is_err());
     /// ```
-    pub fn validate(&self) -> Result<(), BondsConfigError> {
+    pub fn validate(&self) -> Result<(), Error> {
         let times = [
             ("heartbeat_interval", self.heartbeat_interval),
             ("handshake_timeout", self.handshake_timeout),
         ];
         if let Some((field, _)) = times.into_iter().find(|(_, time)| time.is_zero()) {
-            return Err(BondsConfigError::Zero { field });
+            return Err(invalid_input(format!("{field} must be greater than zero")));
         }
         let (link_timeout, longest) = (
             self.link_timeout(),
             self.heartbeat_interval + self.heartbeat_jitter,
         );
         if link_timeout < 2 * longest {
-            return Err(BondsConfigError::LinkTimeoutTooShort {
-                link_timeout,
-                longest,
-            });
+            return Err(invalid_input(format!(
+                "the link timeout of {link_timeout:?} is too short for heartbeats that are up to \
+                 {longest:?} apart; raise max_missed_heartbeats or lower heartbeat_jitter"
+            )));
         }
         Ok(())
     }
@@ -185,15 +159,13 @@ mod tests {
             heartbeat_interval: Duration::ZERO,
             ..config.clone()
         };
-        let field = "heartbeat_interval";
-        assert_eq!(zero.validate(), Err(BondsConfigError::Zero { field }));
+        let error = invalid_input("heartbeat_interval must be greater than zero");
+        assert_eq!(zero.validate(), Err(error));
         let impatient = Config {
             max_missed_heartbeats: 2,
             ..config
         };
-        assert!(matches!(
-            impatient.validate(),
-            Err(BondsConfigError::LinkTimeoutTooShort { .. })
-        ));
+        let error = impatient.validate().unwrap_err();
+        assert!(error.to_string().contains("too short"), "{error}");
     }
 }

@@ -2,12 +2,12 @@
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use smalti_base::Error;
 use smalti_base::time::{Duration, WallTime};
-use smalti_base::value::{self, EncodeError};
+use smalti_base::value;
 
 use super::effects::Effects;
 use super::types::{Index, Term};
-use crate::events::EVENT_LEN_MAX;
 
 /// The maximum number of timers of a group.
 pub(super) const TIMERS_MAX: usize = 1 << 20;
@@ -53,26 +53,6 @@ pub struct ApplyContext<'a> {
     pub release: u16,
     pub(crate) effects: Option<&'a Effects>,
 }
-
-/// The error returned if an event cannot be emitted. The event has not used an offset.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum EmitError {
-    /// The event cannot be encoded.
-    #[error(transparent)]
-    Unencodable(EncodeError),
-    /// The encoded event exceeds 8 MiB.
-    #[error("event of {len} bytes exceeds the maximum of {EVENT_LEN_MAX} bytes")]
-    TooLarge {
-        /// The encoded size in bytes.
-        len: usize,
-    },
-}
-
-/// The error returned if a group already has 1,048,576 timers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the number of timers exceeds the maximum of {TIMERS_MAX}")]
-pub struct TooManyTimers;
 
 impl ApplyContext<'_> {
     /// Creates the context of the entry at `index`, for unit tests of a state machine.
@@ -121,7 +101,7 @@ impl ApplyContext<'_> {
     /// assert_eq!(context.emit(&"opened".to_owned()), Ok(0));
     /// assert_eq!(context.emit(&"closed".to_owned()), Ok(1));
     /// ```
-    pub fn emit<E>(&self, event: &E) -> Result<u64, EmitError>
+    pub fn emit<E>(&self, event: &E) -> Result<u64, Error>
     where
         E: Serialize + DeserializeOwned + 'static,
     {
@@ -134,7 +114,7 @@ impl ApplyContext<'_> {
 
     /// Emits an event that is already encoded. All members must pass the same bytes.
     #[doc(hidden)]
-    pub fn emit_encoded(&self, event: &[u8]) -> Result<u64, EmitError> {
+    pub fn emit_encoded(&self, event: &[u8]) -> Result<u64, Error> {
         self.effects.map_or(Ok(0), |effects| {
             effects.push(true, &mut |out| {
                 out.extend_from_slice(event);
@@ -213,15 +193,15 @@ impl ApplyContext<'_> {
     /// # Examples
     ///
     /// ```
-    /// # mod smalti { pub mod groups { pub use smalti_consensus::*; } }
+    /// # mod smalti { pub use smalti_base::Error; pub mod groups { pub use smalti_consensus::*; } }
     /// use std::time::Duration;
-    /// use smalti::groups::{ApplyContext, TooManyTimers};
+    /// use smalti::groups::ApplyContext;
     ///
-    /// fn reserve(seat: u64, context: ApplyContext) -> Result<(), TooManyTimers> {
+    /// fn reserve(seat: u64, context: ApplyContext) -> Result<(), smalti::Error> {
     ///     context.set_timer(seat, Duration::from_secs(600))
     /// }
     /// ```
-    pub fn set_timer(&self, id: u64, delay: Duration) -> Result<(), TooManyTimers> {
+    pub fn set_timer(&self, id: u64, delay: Duration) -> Result<(), Error> {
         self.effects
             .map_or(Ok(()), |effects| effects.set_timer(id, delay))
     }

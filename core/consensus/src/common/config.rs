@@ -1,5 +1,7 @@
 //! The consensus settings of a group member.
 
+use smalti_base::error::{Error, invalid_input};
+
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -306,26 +308,20 @@ impl Config {
     ///
     /// # Errors
     ///
-    /// Returns the first violation that is found:
-    ///
-    /// - [`ConfigError::Zero`] if a timeout, an interval or a required count is zero.
-    /// - [`ConfigError::TooLong`] if a duration other than `recover_after` exceeds one year.
-    /// - [`ConfigError::ElectionTimeoutTooShort`] if the election timeout is less than twice the
-    ///   sum of the heartbeat interval and its jitter.
-    /// - [`ConfigError::Voters`] if `max_voters` is not between 1 and 7.
+    /// Fails if a timeout, an interval or a required count is zero, if a duration other than
+    /// `recover_after` exceeds one year, if the election timeout is less than twice the sum of the
+    /// heartbeat interval and its jitter, or if `max_voters` is not between 1 and 7.
     ///
     /// # Examples
     ///
     /// ```
-    /// # mod smalti { pub mod groups {
-    /// #     pub use smalti_consensus::{Config as ConsensusConfig, ConfigError};
-    /// # } }
-    /// use smalti::groups::{ConfigError, ConsensusConfig};
+    /// # mod smalti { pub mod groups { pub use smalti_consensus::Config as ConsensusConfig; } }
+    /// use smalti::groups::ConsensusConfig;
     ///
-    /// let config = ConsensusConfig::default().with_max_voters(0);
-    /// assert_eq!(config.validate(), Err(ConfigError::Voters(0)));
+    /// assert!(ConsensusConfig::default().with_max_voters(0).validate().is_err());
     /// ```
-    pub fn validate(&self) -> Result<(), ConfigError> {
+    pub fn validate(&self) -> Result<(), Error> {
+        let is_zero = |field| Err(invalid_input(format!("{field} must be greater than zero")));
         let zero = [
             ("heartbeat_interval", self.heartbeat_interval),
             ("election_timeout", self.election_timeout),
@@ -336,7 +332,7 @@ impl Config {
             ("snapshot_ttl", self.snapshot_ttl),
         ];
         if let Some((field, _)) = zero.into_iter().find(|(_, value)| value.is_zero()) {
-            return Err(ConfigError::Zero { field });
+            return is_zero(field);
         }
         let long = [
             ("heartbeat_jitter", self.heartbeat_jitter),
@@ -344,21 +340,29 @@ impl Config {
         ];
         let mut all = zero.into_iter().chain(long);
         if let Some((field, _)) = all.find(|(_, value)| *value > TIME_MAX) {
-            return Err(ConfigError::TooLong { field });
+            return Err(invalid_input(format!(
+                "{field} exceeds the maximum of one year"
+            )));
         }
         if self.recover_after.is_some_and(|after| after.is_zero()) {
-            return Err(ConfigError::Zero {
-                field: "recover_after",
-            });
+            return is_zero("recover_after");
         }
-        if self.election_timeout < 2 * (self.heartbeat_interval + self.heartbeat_jitter) {
-            return Err(ConfigError::ElectionTimeoutTooShort {
-                election_timeout: self.election_timeout,
-                heartbeat: self.heartbeat_interval + self.heartbeat_jitter,
-            });
+        let (timeout, heartbeat) = (
+            self.election_timeout,
+            self.heartbeat_interval + self.heartbeat_jitter,
+        );
+        if timeout < 2 * heartbeat {
+            return Err(invalid_input(format!(
+                "election_timeout ({timeout:?}) must be at least twice the longest heartbeat \
+                 interval ({heartbeat:?}); increase it, or reduce heartbeat_interval and \
+                 heartbeat_jitter"
+            )));
         }
         if self.max_voters == 0 || self.max_voters as usize > VOTERS_MAX {
-            return Err(ConfigError::Voters(self.max_voters));
+            return Err(invalid_input(format!(
+                "max_voters is {}; it must be from 1 to {VOTERS_MAX}",
+                self.max_voters
+            )));
         }
         let counts = [
             (
@@ -372,43 +376,10 @@ impl Config {
             ("sessions_max", u64::from(self.sessions_max)),
         ];
         if let Some((field, _)) = counts.into_iter().find(|(_, count)| *count == 0) {
-            return Err(ConfigError::Zero { field });
+            return is_zero(field);
         }
         Ok(())
     }
-}
-
-/// The error returned for invalid consensus settings.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum ConfigError {
-    /// A setting that must be positive is zero.
-    #[error("{field} must be greater than zero")]
-    Zero {
-        /// The name of the setting.
-        field: &'static str,
-    },
-    /// A configured duration is longer than one year.
-    #[error("{field} exceeds the maximum of one year")]
-    TooLong {
-        /// The name of the setting.
-        field: &'static str,
-    },
-    /// The election timeout is so short that elections could start between two heartbeats.
-    #[error(
-        "election_timeout ({election_timeout:?}) must be at least twice the longest heartbeat \
-         interval ({heartbeat:?}); increase it, or reduce heartbeat_interval and \
-         heartbeat_jitter"
-    )]
-    ElectionTimeoutTooShort {
-        /// The election timeout.
-        election_timeout: Duration,
-        /// The heartbeat interval plus its maximum jitter.
-        heartbeat: Duration,
-    },
-    /// `max_voters` has this value, which is not between 1 and 7.
-    #[error("max_voters is {0}; it must be from 1 to {VOTERS_MAX}")]
-    Voters(u32),
 }
 
 #[cfg(test)]
@@ -431,11 +402,8 @@ mod tests {
         for time in long {
             let mut config = Config::default();
             *time(&mut config) = Duration::MAX;
-            let refused = config.validate();
-            assert!(
-                matches!(refused, Err(ConfigError::TooLong { .. })),
-                "{refused:?}"
-            );
+            let error = config.validate().unwrap_err();
+            assert!(error.to_string().ends_with("one year"), "{error}");
         }
         let config = Config {
             recover_after: Some(Duration::MAX),
@@ -449,7 +417,7 @@ mod tests {
             fetch_batch_size,
             ..Config::default()
         };
-        assert!(matches!(batch(0).validate(), Err(ConfigError::Zero { .. })));
+        assert!(batch(0).validate().is_err());
         assert_eq!(batch(1).validate(), Ok(()));
         assert_eq!(batch(FETCH_BATCH_MAX).validate(), Ok(()));
         assert_eq!(batch(u32::MAX).validate(), Ok(()));

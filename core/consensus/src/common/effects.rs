@@ -7,11 +7,12 @@ use std::ops::Range;
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use smalti_base::error::{Error, ErrorKind, invalid_input};
 use smalti_base::id::Digest;
 use smalti_base::time::{Duration, WallTime};
 use smalti_base::{value, wire};
 
-use super::apply_context::{ApplyContext, EmitError, TIMERS_MAX, TooManyTimers};
+use super::apply_context::{ApplyContext, TIMERS_MAX};
 use super::entry::{EventLimits, LogTime};
 use super::retention::Retention;
 use super::types::{Index, Term};
@@ -455,7 +456,7 @@ impl Effects {
         &self,
         is_opaque: bool,
         encode: &mut dyn FnMut(&mut BytesMut) -> Result<(), value::EncodeError>,
-    ) -> Result<u64, EmitError> {
+    ) -> Result<u64, Error> {
         let inner = &mut *self.0.borrow_mut();
         if inner.buffer.len() >= BATCH_LEN || inner.is_opaque != is_opaque {
             inner.seal();
@@ -466,9 +467,13 @@ impl Effects {
         }
         let start = inner.buffer.len();
         inner.buffer.put_u32_le(0);
-        let encoded = encode(&mut inner.buffer).map_err(EmitError::Unencodable);
+        let encoded = encode(&mut inner.buffer).map_err(Error::from);
         let len = inner.buffer.len() - start - 4;
-        let too_large = (len > EVENT_LEN_MAX).then_some(EmitError::TooLarge { len });
+        let too_large = (len > EVENT_LEN_MAX).then(|| {
+            invalid_input(format!(
+                "event of {len} bytes exceeds the maximum of {EVENT_LEN_MAX} bytes"
+            ))
+        });
         if let Some(error) = encoded.err().or(too_large) {
             inner.buffer.truncate(start);
             return Err(error);
@@ -510,11 +515,12 @@ impl Effects {
         self.0.borrow_mut().state.lineage.erase(offsets);
     }
 
-    pub(super) fn set_timer(&self, id: u64, delay: Duration) -> Result<(), TooManyTimers> {
+    pub(super) fn set_timer(&self, id: u64, delay: Duration) -> Result<(), Error> {
         self.cancel_timer(id);
         let state = &mut self.0.borrow_mut().state;
         if state.timers.len() >= TIMERS_MAX {
-            return Err(TooManyTimers);
+            let message = format!("the number of timers exceeds the maximum of {TIMERS_MAX}");
+            return Err(Error::new(ErrorKind::LimitExceeded, message));
         }
         // A timer never fires at the entry that has set it, so that the entry ends.
         let deadline = state.elapsed.saturating_add(micros(delay).max(1));

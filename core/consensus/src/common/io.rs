@@ -374,6 +374,16 @@ pub enum TransferError {
     Stopped,
 }
 
+smalti_base::classify! {
+    type TransferError {
+        Self::Unavailable(_) | Self::NoCandidate => Unavailable,
+        Self::Busy => Busy,
+        Self::TimedOut => TimedOut,
+        Self::Stopped => Stopped,
+        Self::NotLeader | Self::NotAVoter(_) | Self::OtherElected(_) => FailedPrecondition,
+    } applied if |error| matches!(error, Self::TimedOut | Self::OtherElected(_) | Self::Stopped);
+}
+
 /// A state change that subscribers can observe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {

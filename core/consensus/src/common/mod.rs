@@ -25,10 +25,10 @@ mod store;
 mod surviving_state;
 mod types;
 
-pub use apply_context::{ApplyContext, EmitError, TooManyTimers};
+pub use apply_context::ApplyContext;
 pub use chunk::{Chunk, ChunkHandle, ChunkReader, InstallError};
 pub(crate) use config::TIME_MAX;
-pub use config::{Config, ConfigError, LeadershipPreference, StorageClass, VOTERS_MAX};
+pub use config::{Config, LeadershipPreference, StorageClass, VOTERS_MAX};
 pub(crate) use configuration::is_majority;
 pub use configuration::{Configuration, VoterChange};
 pub(crate) use conflict::ConflictDecision;
@@ -73,7 +73,4 @@ pub use store::{
 pub(crate) use surviving_state::NAMED_MAX;
 pub use surviving_state::{QuorumLoss, SurvivingLog, SurvivingState};
 pub(crate) use types::TERM_MAX;
-pub use types::{
-    Generation, Genesis, Index, Member, ParsePositionError, Position, Run, Runs, Sequence, Term,
-    Version,
-};
+pub use types::{Generation, Genesis, Index, Member, Position, Run, Runs, Sequence, Term, Version};

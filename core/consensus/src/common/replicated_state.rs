@@ -210,6 +210,9 @@ pub type ChunkStream = Box<dyn Iterator<Item = Option<Bytes>> + Send>;
 
 /// The error returned if a snapshot or backup is not a valid state of the state machine. The string
 /// describes the cause.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the snapshot is not a valid state of this state machine: {0}")]
 pub struct RestoreError(pub String);
+
+smalti_base::classify! { type RestoreError { _ => Incompatible, } }
+smalti_base::debug_as_display! { type RestoreError; }

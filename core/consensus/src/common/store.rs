@@ -487,3 +487,5 @@ pub enum StorageError {
     #[error("the store is closed after an earlier failure; restart the node")]
     Closed,
 }
+
+smalti_base::classify! { type StorageError { _ => Io, } }

@@ -4,6 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+use smalti_base::error::{Error, invalid_input};
 use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
 use smalti_base::time::WallTime;
 use smalti_base::wire;
@@ -101,23 +102,19 @@ impl fmt::Display for Position {
 
 /// Parses a position in the form `INDEX@TERM`.
 impl FromStr for Position {
-    type Err = ParsePositionError;
+    type Err = Error;
 
-    fn from_str(text: &str) -> Result<Self, ParsePositionError> {
+    fn from_str(text: &str) -> Result<Self, Error> {
         let parsed = text.split_once('@').and_then(|(index, term)| {
             Some(Self {
                 term: Term(term.parse().ok()?),
                 index: Index(index.parse().ok()?),
             })
         });
-        parsed.ok_or(ParsePositionError)
+        parsed
+            .ok_or_else(|| invalid_input("invalid log position; expected INDEX@TERM, such as 17@4"))
     }
 }
-
-/// The error returned if a string is not a log position in the form `INDEX@TERM`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid log position; expected INDEX@TERM, such as 17@4")]
-pub struct ParsePositionError;
 
 /// The id of one history of a group, which starts when the group is created or recovered.
 ///

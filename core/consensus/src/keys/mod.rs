@@ -7,4 +7,4 @@ mod write_key;
 pub use admin::{AdminSession, MemberProof, OperatorKeys, OperatorProof};
 pub use key::GroupKey;
 pub(crate) use key::PublicKey;
-pub use write_key::{WriteAccess, WriteKey, WriteKeyMismatch, WriteVerifier};
+pub use write_key::{WriteAccess, WriteKey, WriteVerifier};

@@ -3,7 +3,8 @@
 use std::fmt;
 
 use rand::Rng;
-use smalti_base::id::{InvalidSignature, PeerId, SecretKey, Signature, UniqueId};
+use smalti_base::error::{Error, invalid_input};
+use smalti_base::id::{PeerId, SecretKey, Signature, UniqueId};
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
 use super::key::{derive_from_name, derive_from_secret};
@@ -246,11 +247,7 @@ impl WriteVerifier {
     }
 
     /// Verifies that a holder of the write key has signed `message`.
-    pub(crate) fn verify(
-        &self,
-        message: &[u8],
-        signature: &Signature,
-    ) -> Result<(), InvalidSignature> {
+    pub(crate) fn verify(&self, message: &[u8], signature: &Signature) -> Result<(), Error> {
         PeerId::from_bytes(self.0).verify(message, signature)
     }
 }
@@ -278,19 +275,6 @@ pub enum WriteAccess {
     Writer(WriteKey),
 }
 
-/// The error returned if a node is configured with a write key and the verifier of another key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "the write key has the verifier {expected}, which does not match the configured verifier \
-     {actual}; set only one of them, or use the key's verifier"
-)]
-pub struct WriteKeyMismatch {
-    /// The verifier of the configured write key.
-    pub expected: WriteVerifier,
-    /// The configured verifier.
-    pub actual: WriteVerifier,
-}
-
 impl WriteAccess {
     /// Returns the access of a node with the given key and verifier. The verifier is optional if
     /// the key is set.
@@ -298,16 +282,16 @@ impl WriteAccess {
     /// # Errors
     ///
     /// Returns an error if both are set and the verifier belongs to another key.
-    pub fn new(
-        key: Option<WriteKey>,
-        verifier: Option<WriteVerifier>,
-    ) -> Result<Self, WriteKeyMismatch> {
+    pub fn new(key: Option<WriteKey>, verifier: Option<WriteVerifier>) -> Result<Self, Error> {
         let Some(key) = key else {
             return Ok(verifier.map_or(Self::Open, Self::Reader));
         };
         let expected = key.verifier();
         match verifier.filter(|actual| *actual != expected) {
-            Some(actual) => Err(WriteKeyMismatch { expected, actual }),
+            Some(actual) => Err(invalid_input(format!(
+                "the write key has the verifier {expected}, which does not match the configured \
+                 verifier {actual}; set only one of them, or use the key's verifier"
+            ))),
             None => Ok(Self::Writer(key)),
         }
     }
@@ -355,11 +339,11 @@ mod tests {
         let signature = key.signer().sign(b"message");
         assert_eq!(key.verifier().verify(b"message", &signature), Ok(()));
         let other = WriteKey::from_bytes([2; 32]).verifier();
-        assert_eq!(other.verify(b"message", &signature), Err(InvalidSignature));
+        assert!(other.verify(b"message", &signature).is_err());
         // A node key with the same bytes cannot sign for the verifier either.
         let posing = SecretKey::from_bytes([1; 32]).sign(b"message");
         let verified = key.verifier().verify(b"message", &posing);
-        assert_eq!(verified, Err(InvalidSignature));
+        assert!(verified.is_err());
     }
 
     #[test]
@@ -385,11 +369,12 @@ mod tests {
             assert!(writer.may_write() && writer.verifier() == Some(key.verifier()));
         }
         let refused = new(Some(&key), Some(other.verifier())).unwrap_err();
-        let mismatch = WriteKeyMismatch {
-            expected: key.verifier(),
-            actual: other.verifier(),
-        };
-        assert_eq!(refused, mismatch);
+        for verifier in [key.verifier(), other.verifier()] {
+            assert!(
+                refused.to_string().contains(&verifier.to_string()),
+                "{refused}"
+            );
+        }
     }
 
     #[test]

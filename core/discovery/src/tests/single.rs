@@ -418,7 +418,7 @@ fn local_changes_are_applied_idempotently() {
     let refused = single.request(Command::Local(LocalChange::AddTags(tags)));
     assert!(matches!(
         refused,
-        Err(RequestError::Entry(EntryError::TooMany { .. }))
+        Err(RequestError::Entry(error)) if error.to_string().contains("tags")
     ));
     assert_eq!(*single.machine.local(), before);
 }

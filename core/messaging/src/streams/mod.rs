@@ -28,9 +28,9 @@ pub mod producer;
 pub mod segment;
 pub mod sharing;
 
-pub use criteria::{Criteria, CriteriaError};
+pub use criteria::Criteria;
 pub use message::{
     ConsumerNumber, HANDSHAKE_LEN_MAX, Marker, ProducerInstance, ProducerPosition, Reply,
     STREAMS_ALPN, StartAt, Subscribe, SubscribeFrom, SubscriptionRefusal,
 };
-pub use smalti_base::backoff::{Backoff, BackoffError};
+pub use smalti_base::backoff::Backoff;

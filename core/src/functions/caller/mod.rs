@@ -203,7 +203,7 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
     /// # Errors
     /// Fails if the function returns an error, if no handler accepts the call or replies before the
     /// timeout, if the handler fails during the call, or if the request or reply cannot be encoded
-    /// or decoded. [`CallError::may_have_run`] reports whether the function may have run.
+    /// or decoded. [`CallError::may_have_applied`] reports whether the function may have run.
     ///
     /// # Cancel safety
     /// Dropping the future cancels the call at the handler. The function may have run, and
@@ -216,7 +216,7 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
     /// # -> Result<(), Box<dyn std::error::Error>> {
     /// match caller.call("bread".to_owned()).await {
     ///     Ok(price) => println!("bread costs {price}"),
-    ///     Err(error) if error.may_have_run() => println!("the function may have run: {error}"),
+    ///     Err(error) if error.may_have_applied() => println!("the function may have run: {error}"),
     ///     Err(error) => println!("safe to retry: {error}"),
     /// }
     /// # Ok(()) }

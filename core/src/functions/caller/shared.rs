@@ -156,7 +156,7 @@ impl CallerCore {
         if span.is_open() {
             // The application's error type may not be printable.
             let error = CallError::<()>::from(failure.clone());
-            span.end(match error.may_have_run() {
+            span.end(match error.may_have_applied() {
                 true => Outcome::Unknown(&error),
                 false => Outcome::Failed(&error),
             });

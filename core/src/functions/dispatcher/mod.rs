@@ -8,16 +8,16 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use futures_sink::Sink;
+use smalti_base::error::{Error, ErrorKind, invalid_input};
 use smalti_base::time::Duration;
-use smalti_messaging::datum::{Datum, EncodeError};
-use smalti_messaging::functions::PAYLOAD_LEN_MAX;
+use smalti_messaging::datum::Datum;
 use smalti_messaging::functions::scheduler::SchedulerSettings;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::PollSemaphore;
 
 use self::driver::{Callbacks, DispatchedJob, Event};
 use super::caller::CallerBuilder;
-use super::error::{CallError, PayloadError, payload};
+use super::error::{CallError, payload};
 use crate::encoder::MessageEncoder;
 use crate::runtime::BoxFuture;
 use crate::task::{Tasks, warn_limited};
@@ -66,76 +66,37 @@ pub struct Dispatcher<Q, R, E> {
     types: std::marker::PhantomData<fn() -> (R, E)>,
 }
 
-/// An error from submitting a job.
-///
-/// # Examples
-/// ```no_run
-/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-/// # let builder = network.functions().caller::<Vec<u8>, (), ()>("resize");
-/// # let (mut jobs, image) = (builder.dispatcher().build(), vec![0; 1_024]);
-/// use futures_util::SinkExt;
-/// use smalti::functions::DispatchError;
-///
-/// match jobs.send(image).await {
-///     Err(DispatchError::TooLarge(len)) => eprintln!("skipping an image of {len} bytes"),
-///     result => result?,
-/// }
-/// # Ok(()) }
-/// ```
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum DispatchError {
-    /// The dispatcher has been closed, or its node is shutting down.
-    #[error("the dispatcher is closed")]
-    Closed,
-    /// The job cannot be encoded.
-    #[error("the job cannot be encoded: {0}")]
-    Encode(#[source] EncodeError),
-    /// The encoded job has this many bytes, which is too large.
-    #[error("a job of {0} bytes exceeds the maximum of {PAYLOAD_LEN_MAX}")]
-    TooLarge(usize),
-}
-
-impl From<PayloadError> for DispatchError {
-    fn from(error: PayloadError) -> Self {
-        match error {
-            PayloadError::Encode(error) => Self::Encode(error),
-            PayloadError::TooLarge(len) => Self::TooLarge(len),
-        }
-    }
+fn closed() -> Error {
+    Error::new(ErrorKind::Stopped, "the dispatcher is closed")
 }
 
 impl<Q: Datum, R: Datum, E: Datum> Sink<Q> for Dispatcher<Q, R, E> {
-    type Error = DispatchError;
+    type Error = Error;
 
-    fn poll_ready(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Result<(), DispatchError>> {
+    fn poll_ready(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
         if self.permit.is_none() {
             let permit = ready!(self.capacity.poll_acquire(cx));
-            self.permit = Some(permit.ok_or(DispatchError::Closed)?);
+            self.permit = Some(permit.ok_or_else(closed)?);
         }
         Poll::Ready(Ok(()))
     }
 
-    fn start_send(mut self: Pin<&mut Self>, value: Q) -> Result<(), DispatchError> {
-        let permit = self.permit.take().ok_or(DispatchError::Closed)?;
-        let job = DispatchedJob::new(payload(&self.encoder, &value)?, value, permit);
+    fn start_send(mut self: Pin<&mut Self>, value: Q) -> Result<(), Error> {
+        let permit = self.permit.take().ok_or_else(closed)?;
+        let payload = payload(&self.encoder, &value)
+            .map_err(|error| invalid_input(format!("the job was not submitted: {error}")))?;
+        let job = DispatchedJob::new(payload, value, permit);
         self.events
             .send(Event::Submitted(job))
-            .map_err(|_| DispatchError::Closed)
+            .map_err(|_| closed())
     }
 
     /// Completes immediately, because the sink has no buffer in front of the queue of jobs.
-    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Result<(), DispatchError>> {
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Result<(), Error>> {
         Poll::Ready(Ok(()))
     }
 
-    fn poll_close(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Result<(), DispatchError>> {
+    fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
         self.capacity.close();
         self.permit = None;
         let (tasks, events) = (self.tasks.clone(), self.events.clone());
@@ -243,7 +204,7 @@ impl<Q: Datum, R: Datum, E: Datum + fmt::Debug> DispatcherBuilder<Q, R, E> {
 
     /// Sets the callback for each job that has failed, timed out or been cancelled.
     ///
-    /// By default, the error is logged. [`CallError::may_have_run`] reports whether the job may
+    /// By default, the error is logged. [`CallError::may_have_applied`] reports whether the job may
     /// have run, and thus whether it is safe to submit again.
     ///
     /// # Examples

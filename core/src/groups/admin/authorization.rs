@@ -5,7 +5,7 @@ use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteAccess, WriteKey};
 
 use crate::tickets::{Gate, TicketValidator, Validators};
 
-/// A group id with the keys that authorize [admin commands](crate::Network::operate) on the group.
+/// A group id with the keys that authorize [admin commands](crate::admin::Admin::operate) on the group.
 ///
 /// A node that [names no operators](crate::NetworkBuilder::with_operators) requires the same proofs
 /// from an operator as from a writer: the group key, the write key if the group has one, and the
@@ -20,12 +20,13 @@ use crate::tickets::{Gate, TicketValidator, Validators};
 ///
 /// # Examples
 /// ```
-/// use smalti::groups::{GroupCredentials, GroupKey, Operation, OperationError};
+/// use smalti::admin::Operation;
+/// use smalti::groups::{GroupCredentials, GroupKey};
 /// use smalti::{Network, PeerId};
 ///
 /// async fn transfer(node: &Network, leader: PeerId, key: GroupKey) -> Result<(), OperationError> {
 ///     let credentials = GroupCredentials::new(key.group_id(None)).with_key(key);
-///     node.operate(leader, credentials, Operation::TransferLeadership).await
+///     node.admin().operate(leader, credentials, Operation::TransferLeadership).await
 /// }
 /// ```
 #[derive(Clone, Debug)]
@@ -49,7 +50,7 @@ impl GroupCredentials {
     /// use smalti::groups::GroupCredentials;
     ///
     /// // This node is a named operator of `peer`, so no key is required.
-    /// network.verify_member(peer, GroupCredentials::new(id)).await?;
+    /// network.admin().verify_member(peer, GroupCredentials::new(id)).await?;
     /// # Ok(()) }
     /// ```
     #[must_use]
@@ -113,7 +114,7 @@ impl GroupCredentials {
     /// use smalti::groups::GroupCredentials;
     ///
     /// let credentials = GroupCredentials::new(id).with_key(key).require_ticket(jwt);
-    /// network.verify_member(peer, credentials).await?;
+    /// network.admin().verify_member(peer, credentials).await?;
     /// # Ok(()) }
     /// ```
     #[must_use]

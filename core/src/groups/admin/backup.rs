@@ -9,6 +9,7 @@ use std::{fmt, io};
 
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
+use smalti_base::Error;
 use smalti_base::id::{Digest, GroupId, UniqueId};
 use smalti_base::time::WallTime;
 use smalti_base::{text, wire};
@@ -179,7 +180,7 @@ impl BackupEncoder {
     }
 }
 
-/// A backup that is being read, for [`Groups::restore`](crate::groups::Groups::restore).
+/// A backup that is being read, for [`Admin::restore`](crate::admin::Admin::restore).
 ///
 /// A backup holds a group's state at one log index, and the messages or events that the group has
 /// retained up to that index. Reading it consumes no byte after its end, so one file or stream can
@@ -191,10 +192,10 @@ impl BackupEncoder {
 /// #     network: smalti::Network,
 /// #     group: smalti::Group,
 /// # ) -> Result<(), Box<dyn std::error::Error>> {
-/// use smalti::groups::Backup;
+/// use smalti::admin::Backup;
 ///
 /// let mut bytes = Vec::new();
-/// let info = network.groups().backup(group.id(), &mut bytes).await?;
+/// let info = network.admin().backup(group.id(), &mut bytes).await?;
 /// let backup = Backup::open(&bytes[..]).await?;
 /// assert_eq!(backup.info(), &info);
 /// backup.verify().await?;
@@ -231,21 +232,26 @@ impl<'a> Backup<'a> {
     /// Reads the start of a backup from `reader`, such as a `tokio::fs::File` or a byte slice.
     ///
     /// # Errors
-    /// - [`BackupError::NotABackup`] if the data is not a backup, or has the format of another
-    ///   version.
-    /// - [`BackupError::Corrupt`] or [`BackupError::Io`] if the start cannot be read.
+    /// Fails if the data is not a backup, has the format of a later version, is corrupt or cannot
+    /// be read.
     ///
     /// # Cancel safety
     /// If the future is dropped, some bytes may have been read.
     ///
     /// # Examples
     /// ```no_run
-    /// # async fn example(bytes: &[u8]) -> Result<(), smalti::groups::BackupError> {
-    /// let backup = smalti::groups::Backup::open(bytes).await?;
+    /// # async fn example(bytes: &[u8]) -> Result<(), smalti::Error> {
+    /// let backup = smalti::admin::Backup::open(bytes).await?;
     /// println!("a backup of {}", backup.info().name());
     /// # Ok(()) }
     /// ```
-    pub async fn open(mut reader: impl AsyncRead + Send + Unpin + 'a) -> Result<Self, BackupError> {
+    pub async fn open(reader: impl AsyncRead + Send + Unpin + 'a) -> Result<Self, Error> {
+        Ok(Self::read_start(reader).await?)
+    }
+
+    pub(crate) async fn read_start(
+        mut reader: impl AsyncRead + Send + Unpin + 'a,
+    ) -> Result<Self, BackupError> {
         let mut header = [0; HEADER_LEN as usize];
         let file = match reader
             .read_exact(&mut header)
@@ -278,18 +284,18 @@ impl<'a> Backup<'a> {
     /// Reads the rest of the backup, and checks that it is complete and intact.
     ///
     /// # Errors
-    /// Fails with [`BackupError::Corrupt`] or [`BackupError::Io`].
+    /// Fails if the backup is corrupt or cannot be read.
     ///
     /// # Cancel safety
     /// If the future is dropped, some bytes may have been read.
     ///
     /// # Examples
     /// ```no_run
-    /// # async fn example(bytes: &[u8]) -> Result<(), smalti::groups::BackupError> {
-    /// smalti::groups::Backup::open(bytes).await?.verify().await?;
+    /// # async fn example(bytes: &[u8]) -> Result<(), smalti::Error> {
+    /// smalti::admin::Backup::open(bytes).await?.verify().await?;
     /// # Ok(()) }
     /// ```
-    pub async fn verify(mut self) -> Result<(), BackupError> {
+    pub async fn verify(mut self) -> Result<(), Error> {
         while !matches!(self.next().await?, BackupRecord::End) {}
         Ok(())
     }
@@ -419,7 +425,7 @@ mod tests {
 
     fn read(reader: &mut &[u8]) -> Result<(BackupInfo, Vec<u8>), BackupError> {
         let mut copy = Vec::new();
-        let info = async { Backup::open(reader).await?.copy_to(&mut copy).await };
+        let info = async { Backup::read_start(reader).await?.copy_to(&mut copy).await };
         Ok((info.now_or_never().unwrap()?, copy))
     }
 

@@ -1,6 +1,6 @@
 //! The credentials, commands and files of administrators.
 
 pub(super) mod authorization;
-pub(super) mod backup;
-pub(super) mod operation;
+pub(crate) mod backup;
+pub(crate) mod operation;
 pub(super) mod skipped;

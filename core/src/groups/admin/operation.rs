@@ -5,7 +5,7 @@ use smalti_base::id::{PeerId, UniqueId};
 use smalti_consensus::{Generation, Position, Retention};
 
 /// An admin command for a group, which an operator sends with
-/// [`Network::operate`](crate::Network::operate).
+/// [`Admin::operate`](crate::admin::Admin::operate).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Operation {
@@ -37,7 +37,7 @@ pub enum Operation {
         end: u64,
     },
     /// Creates an empty group without a bootstrap quorum. See
-    /// [`Groups::create`](crate::groups::Groups::create).
+    /// [`Admin::create`](crate::admin::Admin::create).
     Create,
     /// Deletes the group on all nodes. Unlike [`delete`](crate::groups::GroupAdmin::delete), the
     /// command needs no quorum of the voters. It waits until a quorum of the bootstrap peers has

@@ -4,6 +4,7 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
+use smalti_base::error::Error;
 use smalti_base::id::{GroupId, PeerId};
 use smalti_consensus::{Generation, LeadershipPreference, Retention, TransferError};
 
@@ -11,7 +12,7 @@ use super::commands::SendMode;
 use super::conditions::GroupConditions;
 use super::membership::Membership;
 use crate::groups::admin::operation::OperationRefused;
-use crate::groups::error::{CommandError, DeleteError, LeaveError};
+use crate::groups::error::CommandError;
 use crate::groups::status::GroupStatus;
 use crate::groups::status::event::GroupEvent;
 use crate::groups::worker::inbox::Event;
@@ -32,10 +33,10 @@ use crate::task::events::Events;
 /// # Examples
 /// ```
 /// use smalti::collections::MapWriter;
-/// use smalti::groups::{GroupAdmin, TransferError};
+/// use smalti::groups::GroupAdmin;
 /// use smalti::logs::Log;
 ///
-/// async fn drain(prices: &MapWriter<u64, u64>, audit: &Log<String>) -> Result<(), TransferError> {
+/// async fn drain(prices: &MapWriter<u64, u64>, audit: &Log<String>) -> Result<(), smalti::Error> {
 ///     let groups: [&GroupAdmin; 2] = [prices, audit];
 ///     for group in groups {
 ///         if group.status().is_leader() {
@@ -63,6 +64,13 @@ impl GroupAdmin {
         Self {
             membership: self.membership.clone(),
             may_write: self.may_write && may_write,
+        }
+    }
+
+    fn send(&self, event: Event) -> Result<(), Error> {
+        match self.membership.send_event(event) {
+            true => Ok(()),
+            false => Err(OperationRefused::NotAMember.into()),
         }
     }
 
@@ -126,24 +134,20 @@ impl GroupAdmin {
     ///
     /// # Examples
     /// ```
-    /// use smalti::groups::{Group, LeadershipPreference, OperationRefused};
+    /// use smalti::groups::{Group, LeadershipPreference};
     ///
-    /// fn report_health(group: &Group, is_healthy: bool) -> Result<(), OperationRefused> {
+    /// fn report_health(group: &Group, is_healthy: bool) -> Result<(), smalti::Error> {
     ///     group.set_leadership_preference(match is_healthy {
     ///         true => LeadershipPreference::Normal,
     ///         false => LeadershipPreference::Reluctant { factor: 3 },
     ///     })
     /// }
     /// ```
-    pub fn set_leadership_preference(
-        &self,
-        preference: LeadershipPreference,
-    ) -> Result<(), OperationRefused> {
+    pub fn set_leadership_preference(&self, preference: LeadershipPreference) -> Result<(), Error> {
         if !self.may_write {
-            return Err(OperationRefused::ReadOnly);
+            return Err(OperationRefused::ReadOnly.into());
         }
-        let is_sent = self.membership.send_event(Event::SetPreference(preference));
-        is_sent.then_some(()).ok_or(OperationRefused::NotAMember)
+        self.send(Event::SetPreference(preference))
     }
 
     /// Transfers leadership from this node to another voter, and returns the new leader.
@@ -151,7 +155,7 @@ impl GroupAdmin {
     /// If `target` is `None`, the leader selects the reachable voter with the best
     /// [preference](Self::set_leadership_preference). If the leader's own preference is normal, the
     /// selected voter may be reluctant. If the leader is reluctant, the voter must have a strictly
-    /// better preference than the leader, or the call fails with [`TransferError::NoCandidate`]. An
+    /// better preference than the leader, or the call fails. An
     /// explicit `target` may be reluctant. Commands wait during the transfer, which usually takes
     /// two round trips and at most two [election
     /// timeouts](crate::groups::ConsensusConfig::election_timeout).
@@ -162,9 +166,8 @@ impl GroupAdmin {
     ///
     /// # Errors
     /// Fails without effect if this node is not the leader, if the handle is read-only, if the
-    /// target cannot lead, or if a transfer to another target is in progress. After
-    /// [`TransferError::TimedOut`], [`TransferError::OtherElected`] or [`TransferError::Stopped`],
-    /// the leader may have changed.
+    /// target cannot lead, or if a transfer to another target is in progress. If the
+    /// transfer times out, another node is elected or the group stops, the leader may have changed.
     ///
     /// # Cancel safety
     /// The transfer continues if the future is dropped. Another call with the same target waits for
@@ -179,18 +182,15 @@ impl GroupAdmin {
     ///     }
     /// }
     /// ```
-    pub async fn transfer_leadership(
-        &self,
-        target: Option<PeerId>,
-    ) -> Result<PeerId, TransferError> {
+    pub async fn transfer_leadership(&self, target: Option<PeerId>) -> Result<PeerId, Error> {
         if !self.may_write {
-            return Err(TransferError::NotLeader);
+            return Err(TransferError::NotLeader.into());
         }
         let (reply, result) = oneshot::channel();
         // The sender is dropped if the group has stopped.
         self.membership
             .send_event(Event::TransferLeadership(target, reply));
-        result.await.unwrap_or(Err(TransferError::Stopped))
+        Ok(result.await.unwrap_or(Err(TransferError::Stopped))?)
     }
 
     /// Forces the recovery of a group that [has lost its quorum](GroupEvent::QuorumLost), without
@@ -217,10 +217,9 @@ impl GroupAdmin {
     /// }
     /// # Ok(()) }
     /// ```
-    pub fn recover(&self) -> Result<(), OperationRefused> {
+    pub fn recover(&self) -> Result<(), Error> {
         self.status().check_recover(self.may_write)?;
-        let is_sent = self.membership.send_event(Event::Recover);
-        is_sent.then_some(()).ok_or(OperationRefused::NotAMember)
+        self.send(Event::Recover)
     }
 
     /// Resolves a [conflict](GroupStatus::conflict) by keeping one of its two generations.
@@ -228,7 +227,7 @@ impl GroupAdmin {
     /// The kept generation accepts commands, even if it was sealed. The members of the discarded
     /// generation switch to the kept one as soon as they can reach it. **Their writes are removed
     /// from the group.** Before a member switches, it writes its state to a `.backup` file in its
-    /// data directory. [`Groups::restore`](crate::groups::Groups::restore) can restore that backup.
+    /// data directory. [`Admin::restore`](crate::admin::Admin::restore) can restore that backup.
     ///
     /// Any writer of either generation can call this method. It returns immediately, and has no
     /// effect if the kept generation has no reachable leader. Call it again if
@@ -240,19 +239,18 @@ impl GroupAdmin {
     ///
     /// # Examples
     /// ```
-    /// use smalti::groups::{Group, OperationRefused};
+    /// use smalti::groups::Group;
     ///
-    /// fn keep_active(group: &Group) -> Result<(), OperationRefused> {
+    /// fn keep_active(group: &Group) -> Result<(), smalti::Error> {
     ///     match group.status().conflict {
     ///         Some(conflict) => group.resolve(conflict.active),
     ///         None => Ok(()),
     ///     }
     /// }
     /// ```
-    pub fn resolve(&self, keep: Generation) -> Result<(), OperationRefused> {
+    pub fn resolve(&self, keep: Generation) -> Result<(), Error> {
         self.status().check_resolve(keep, self.may_write)?;
-        let is_sent = self.membership.send_event(Event::Resolve(keep));
-        is_sent.then_some(()).ok_or(OperationRefused::NotAMember)
+        self.send(Event::Resolve(keep))
     }
 
     /// Declares that the events or log messages at `offsets` are lost.
@@ -272,21 +270,18 @@ impl GroupAdmin {
     ///
     /// # Examples
     /// ```
-    /// use smalti::groups::{Group, OperationRefused};
+    /// use smalti::groups::Group;
     ///
-    /// fn accept_loss(group: &Group) -> Result<(), OperationRefused> {
+    /// fn accept_loss(group: &Group) -> Result<(), smalti::Error> {
     ///     for offsets in group.status().missing_events.iter() {
     ///         group.declare_events_lost(offsets.clone())?;
     ///     }
     ///     Ok(())
     /// }
     /// ```
-    pub fn declare_events_lost(&self, offsets: Range<u64>) -> Result<(), OperationRefused> {
+    pub fn declare_events_lost(&self, offsets: Range<u64>) -> Result<(), Error> {
         self.status().check_lost(&offsets, self.may_write)?;
-        let is_sent = self
-            .membership
-            .send_event(Event::DeclareEventsLost(offsets));
-        is_sent.then_some(()).ok_or(OperationRefused::NotAMember)
+        self.send(Event::DeclareEventsLost(offsets))
     }
 
     /// Returns the limits on the messages of a log, or on the events of a state machine, according
@@ -363,7 +358,7 @@ impl GroupAdmin {
     ///     network.shutdown().await;
     /// }
     /// ```
-    pub async fn leave(&self) -> Result<(), LeaveError> {
+    pub async fn leave(&self) -> Result<(), Error> {
         self.membership.leave().await
     }
 
@@ -373,12 +368,11 @@ impl GroupAdmin {
     /// stops with [`Stopped::Deleted`](crate::groups::Stopped::Deleted) and erases its data, and a
     /// member that is down does so when it returns. Joining the group again creates an empty group.
     /// Without a quorum, an operator can use
-    /// [`Operation::Delete`](crate::groups::Operation::Delete).
+    /// [`Operation::Delete`](crate::admin::Operation::Delete).
     ///
     /// # Errors
-    /// [`DeleteError::ReadOnly`] if the handle is read-only, and
-    /// [`DeleteError::MissingTicket`] if this node lacks a required ticket. After any other error,
-    /// the group may or may not be deleted.
+    /// Fails without effect if the handle is read-only, or if this node lacks a required ticket.
+    /// After a timeout, or if the group has stopped on this node, it may or may not be deleted.
     ///
     /// # Cancel safety
     /// If the future is dropped, the node continues to request the deletion until the command
@@ -386,15 +380,12 @@ impl GroupAdmin {
     ///
     /// # Examples
     /// ```
-    /// async fn remove_tenant(tenant: smalti::Group) -> Result<(), smalti::groups::DeleteError> {
+    /// async fn remove_tenant(tenant: smalti::Group) -> Result<(), smalti::Error> {
     ///     tenant.delete().await
     /// }
     /// ```
-    pub async fn delete(&self) -> Result<(), DeleteError> {
-        if !self.may_write {
-            return Err(DeleteError::ReadOnly);
-        }
-        self.membership.delete().await
+    pub async fn delete(&self) -> Result<(), Error> {
+        self.membership.delete(self.may_write).await
     }
 }
 

@@ -37,36 +37,8 @@ const PART_LEN: usize = 256 << 10;
 const PARTS_IN_FLIGHT_MAX: usize = 16;
 
 impl Groups {
-    /// Writes a backup of a group that this node has joined to `out`, and returns its description.
-    ///
-    /// The backup includes all writes that were acknowledged before the call, and the retained
-    /// messages of a log or events of a state machine. It is streamed with a few mebibytes of
-    /// memory, and the group remains available. Retention does not remove the messages from this
-    /// node until they are written. `out` is flushed, but not synced or closed.
-    ///
-    /// # Errors
-    /// After an error, `out` may have received an incomplete backup, which cannot be restored.
-    /// - [`BackupError::NotAMember`] if this node is not a member, or the group has stopped on it.
-    /// - [`BackupError::Unavailable`] if a linearizable read fails, for example without a quorum,
-    ///   or if this node cannot read some of the messages.
-    /// - [`BackupError::Undecodable`] if the snapshot of the state cannot be decoded again.
-    /// - [`BackupError::Io`] if `out` fails.
-    ///
-    /// # Cancel safety
-    /// If the future is dropped, `out` may have received an incomplete backup.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(
-    /// #     network: smalti::Network,
-    /// #     group: smalti::Group,
-    /// # ) -> Result<(), Box<dyn std::error::Error>> {
-    /// let mut file = tokio::fs::File::create_new("prices.backup").await?;
-    /// network.groups().backup(group.id(), &mut file).await?;
-    /// file.sync_all().await?;
-    /// # Ok(()) }
-    /// ```
-    pub fn backup<'a>(
+    /// See [`Admin::backup`](crate::admin::Admin::backup).
+    pub(crate) fn backup<'a>(
         &'a self,
         group: GroupId,
         out: &'a mut (dyn AsyncWrite + Send + Unpin),
@@ -149,52 +121,8 @@ impl Groups {
         read.await.is_ok()
     }
 
-    /// Replaces the state of a group that this node has joined with a backup, and returns the
-    /// version at which the backup was restored.
-    ///
-    /// All members restore the backup at the same log index, and later commands see its state.
-    /// **Writes since the backup was taken are lost**, unless another backup contains them. The
-    /// backup may come from another group with the same state machine.
-    ///
-    /// **A log must never have had a message.** It receives the messages, the offsets, the
-    /// producers and the consumer groups of the backup, and the age of the messages starts again at
-    /// zero. A state machine that has already emitted events retains them, and receives only the
-    /// state. Once the first message is restored, the group rejects commands until the restore is
-    /// complete. A restore that was interrupted continues if it is repeated with the same backup.
-    ///
-    /// If the node is waiting for a group that no longer exists, the restore
-    /// [creates](Self::create) the group. No member becomes ready before the backup is in place.
-    ///
-    /// The members of a durable group first write their current state to a `.backup` file in their
-    /// data directories.
-    ///
-    /// # Errors
-    /// After [`BackupError::Unknown`], the backup may have been restored. The other errors leave
-    /// the state unchanged:
-    /// - [`BackupError::NotAMember`] or [`BackupError::ReadOnly`] if this node is not a writer.
-    /// - [`BackupError::StateMachineMismatch`] or [`BackupError::Undecodable`] if the backup does
-    ///   not match the group's state machine.
-    /// - [`BackupError::HasMessages`] if the group is a log that has had other messages.
-    /// - [`BackupError::Corrupt`] or [`BackupError::Io`] if the backup cannot be read.
-    /// - [`BackupError::Unavailable`] or [`BackupError::Interrupted`] if the group did not commit
-    ///   all parts of the backup, or if a voter lacks the version that the backup requires.
-    ///
-    /// # Cancel safety
-    /// If the future is dropped, the backup may still be restored.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(
-    /// #     network: smalti::Network,
-    /// #     group: smalti::Group,
-    /// # ) -> Result<(), Box<dyn std::error::Error>> {
-    /// use smalti::groups::Backup;
-    ///
-    /// let file = tokio::fs::File::open("prices.backup").await?;
-    /// network.groups().restore(group.id(), Backup::open(file).await?).await?;
-    /// # Ok(()) }
-    /// ```
-    pub fn restore<'a>(
+    /// See [`Admin::restore`](crate::admin::Admin::restore).
+    pub(crate) fn restore<'a>(
         &'a self,
         group: GroupId,
         backup: Backup<'a>,

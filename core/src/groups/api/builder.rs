@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use smalti_base::Error;
 use smalti_base::id::GroupId;
 use smalti_base::time::Duration;
 use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteAccess, WriteKey, WriteVerifier};
@@ -16,7 +17,7 @@ use super::registry::Groups;
 use super::service::{self, MachineService, QueryHandler};
 use crate::groups::GroupCredentials;
 use crate::groups::Retention;
-use crate::groups::error::JoinError;
+use crate::groups::error::empty_key;
 use crate::groups::state::adapter::Adapter;
 use crate::groups::state::machine::{NoOp, StateMachine};
 use crate::tickets::{TicketValidator, Validators};
@@ -189,8 +190,8 @@ impl<M: StateMachine> GroupBuilder<M> {
     ///
     /// # Examples
     /// ```no_run
-    /// # use smalti::{Network, groups::JoinError};
-    /// # async fn example(network: Network, secret: &str) -> Result<(), JoinError> {
+    /// # use smalti::Network;
+    /// # async fn example(network: Network, secret: &str) -> Result<(), smalti::Error> {
     /// use smalti::groups::{GroupKey, WriteKey};
     ///
     /// let (key, write_key) = (GroupKey::named("prices"), WriteKey::from_secret(secret));
@@ -214,10 +215,10 @@ impl<M: StateMachine> GroupBuilder<M> {
     ///
     /// # Examples
     /// ```
-    /// use smalti::groups::{GroupKey, JoinError, Storage, WriteKey};
+    /// use smalti::groups::{GroupKey, Storage, WriteKey};
     /// use smalti::{Group, Network};
     ///
-    /// async fn join(network: &Network, key: WriteKey) -> Result<Group, JoinError> {
+    /// async fn join(network: &Network, key: WriteKey) -> Result<Group, smalti::Error> {
     ///     let group = network.groups().with_key(GroupKey::named("ledger"));
     ///     let group = group.with_storage(Storage::Durable).with_write_key(key);
     ///     group.persist_write_key().join().await
@@ -297,10 +298,10 @@ impl<M: StateMachine> GroupBuilder<M> {
     }
 
     /// Returns the node's groups, the group's name and the credentials of a client.
-    pub(crate) fn into_reader(self) -> Result<(Groups, Arc<str>, GroupCredentials), JoinError> {
+    pub(crate) fn into_reader(self) -> Result<(Groups, Arc<str>, GroupCredentials), Error> {
         let options = self.options;
         if options.key.is_empty() || options.write_key.as_ref().is_some_and(WriteKey::is_empty) {
-            return Err(JoinError::EmptyKey);
+            return Err(empty_key());
         }
         let access = WriteAccess::new(options.write_key, options.write_verifier)?;
         let group = options.key.group_id(access.verifier().as_ref());
@@ -320,8 +321,8 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// Prevents this node from creating the group. By default, a node creates the group if a quorum
     /// of its bootstrap peers confirms that the group does not exist.
     ///
-    /// The node waits until the group is created by another node, or by [`Groups::create`] or
-    /// [`Groups::restore`]. Set this option on all nodes before you restore a backup into a new
+    /// The node waits until the group is created by another node, or by [`Admin::create`](crate::admin::Admin::create) or
+    /// [`Admin::restore`](crate::admin::Admin::restore). Set this option on all nodes before you restore a backup into a new
     /// cluster, so that the application never sees an empty group.
     pub const fn join_only(mut self) -> Self {
         self.options.join_only = true;
@@ -369,9 +370,15 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// by the [graceful departure window](crate::discovery::Config::graceful_departure_window).
     ///
     /// # Errors
-    /// [`JoinError::AlreadyJoined`] if the group is running on this node and a handle of it exists,
-    /// or if another join is in progress. The other variants of [`JoinError`] report invalid
-    /// settings, a storage failure or a shutdown. The node has not joined after an error.
+    /// The node has not joined after an error, which has one of these kinds:
+    /// - [`AlreadyExists`](crate::ErrorKind::AlreadyExists) if the group is running on this node and a
+    ///   handle of it exists, or if another join is in progress.
+    /// - [`InvalidInput`](crate::ErrorKind::InvalidInput) if a setting or a key is invalid, or if
+    ///   the storage does not match the data directory.
+    /// - [`Incompatible`](crate::ErrorKind::Incompatible) if the state machine cannot restore the
+    ///   stored state.
+    /// - [`Io`](crate::ErrorKind::Io) if the stored data cannot be read.
+    /// - [`Stopped`](crate::ErrorKind::Stopped) if the node is shutting down.
     ///
     /// # Cancel safety
     /// If the future is dropped, the node has not joined, and the call can be repeated immediately.
@@ -384,7 +391,7 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// group.when().online().await?;
     /// # Ok(()) }
     /// ```
-    pub async fn join(self) -> Result<Group<M>, JoinError> {
+    pub async fn join(self) -> Result<Group<M>, Error> {
         let replica = LocalReplica {
             preference: self.machine.leadership_preference(),
             is_reader: false,
@@ -401,7 +408,7 @@ impl<M: StateMachine> GroupBuilder<M> {
 
 impl GroupBuilder<NoOp> {
     /// Joins the group with a state that handles its own encoding, such as a collection.
-    pub(crate) async fn join_with(self, replica: LocalReplica) -> Result<Group, JoinError> {
+    pub(crate) async fn join_with(self, replica: LocalReplica) -> Result<Group, Error> {
         self.options.join(replica).await.map(Group::new)
     }
 
@@ -418,7 +425,7 @@ impl GroupBuilder<NoOp> {
     }
 
     /// Validates the options as a join would, and returns the id of the group.
-    pub(crate) fn group_id(mut self) -> Result<GroupId, JoinError> {
+    pub(crate) fn group_id(mut self) -> Result<GroupId, Error> {
         let access = self.options.validate()?;
         Ok(self.options.key.group_id(access.verifier().as_ref()))
     }

@@ -186,7 +186,7 @@ impl<M: StateMachine> Group<M> {
     ///
     /// # Errors
     /// - If the command is invalid, is rejected or times out, it is never applied.
-    ///   [`CommandError::is_rejected`] is `true`, and the error contains the command.
+    ///   [`CommandError::may_have_applied`] is `false`, and the error contains the command.
     /// - After [`CommandError::Unknown`], the command may have been applied.
     /// - After [`CommandError::Discarded`], the command has no effect in the surviving generation.
     /// - After [`CommandError::OutputLost`], [`CommandError::UnencodableOutput`] or
@@ -268,7 +268,7 @@ impl<M: StateMachine> Group<M> {
     /// # Errors
     /// Each command fails independently, under the same conditions as in
     /// [`execute`](Self::execute). A failed command may have been applied unless its error
-    /// [is a rejection](CommandError::is_rejected).
+    /// [is a rejection](CommandError::may_have_applied).
     ///
     /// # Cancel safety
     /// If the future is dropped, any of the commands may still be applied, each at most once.

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 
+use smalti_base::error::{Error, ErrorKind, context, invalid_input, shutting_down};
 use smalti_base::id::{GroupId, Incarnation};
 use smalti_base::time::Duration;
 use smalti_consensus::creation::{GroupInput, GroupSettings, Prover};
@@ -12,7 +13,7 @@ use smalti_consensus::group::GroupMachine;
 use smalti_consensus::keys::{GroupKey, WriteAccess, WriteKey, WriteVerifier};
 use smalti_consensus::{
     Config, Damage, Identity, InstallError, LeadershipPreference, LocalName, MemberOptions,
-    NodeName, Position, Recovered, ReplicatedState, RestoreError, StorageClass,
+    NodeName, Position, Recovered, ReplicatedState, RestoreError, StorageClass, StorageError,
 };
 use tokio::sync::{Semaphore, broadcast, mpsc};
 
@@ -24,7 +25,7 @@ use super::reopening::{MemberSettings, OpenReservation, RunningMember, Vacancy};
 use super::stored::GroupDescriptor;
 use crate::groups::Retention;
 use crate::groups::admin::authorization::Keyring;
-use crate::groups::error::JoinError;
+use crate::groups::error::empty_key;
 use crate::groups::state::guarded::GuardedState;
 use crate::groups::status::GroupStatus;
 use crate::groups::worker::announcement::Announcement;
@@ -113,11 +114,11 @@ impl JoinOptions {
     pub(in crate::groups) fn join(
         self,
         replica: LocalReplica,
-    ) -> BoxFuture<'static, Result<Arc<Membership>, JoinError>> {
+    ) -> BoxFuture<'static, Result<Arc<Membership>, Error>> {
         Box::pin(self.run(replica))
     }
 
-    async fn run(mut self, replica: LocalReplica) -> Result<Arc<Membership>, JoinError> {
+    async fn run(mut self, replica: LocalReplica) -> Result<Arc<Membership>, Error> {
         let access = self.validate()?;
         let group = self.key.group_id(access.verifier().as_ref());
         let settings = MemberSettings::new(&self, &access, &replica);
@@ -127,9 +128,16 @@ impl JoinOptions {
         let registration = loop {
             match self.groups.vacate(group, &self, settings.as_ref()).await {
                 Vacancy::Reused(membership) => return Ok(membership),
-                Vacancy::InUse => return Err(JoinError::AlreadyJoined(group)),
+                Vacancy::InUse => {
+                    let message = format!(
+                        "this node is in group '{}' already; clone its handle instead of opening \
+                         it again, or use a separate key for each state machine",
+                        self.name_of(group)
+                    );
+                    return Err(Error::new(ErrorKind::AlreadyExists, message));
+                }
                 Vacancy::Changing => {}
-                _ if self.groups.shutdown().is_cancelled() => return Err(JoinError::ShuttingDown),
+                _ if self.groups.shutdown().is_cancelled() => return Err(shutting_down()),
                 // Another task may have joined the group in the meantime.
                 Vacancy::Vacant => match self.register(group, &access, events.clone()) {
                     Some(registration) => break registration,
@@ -165,7 +173,8 @@ impl JoinOptions {
         // multiplexer, so a join that is cancelled before the worker starts would leave the group
         // registered there.
         let (name, is_leaf) = (registration.name.clone(), machine.is_leaf());
-        let announcement = Announcement::new(node.discovery.clone(), group, name, is_leaf)?;
+        let announcement = Announcement::new(node.discovery.clone(), group, name, is_leaf)
+            .map_err(|error| context("failed to announce the group", error))?;
         let (key, multiplexer) = (self.key.clone(), node.multiplexer.clone());
         multiplexer.join(group, key, access.clone(), gate.clone(), is_leaf, mailbox);
 
@@ -227,19 +236,24 @@ impl JoinOptions {
     }
 
     /// Completes and validates the options, and returns this node's access to the group.
-    pub(super) fn validate(&mut self) -> Result<WriteAccess, JoinError> {
+    pub(super) fn validate(&mut self) -> Result<WriteAccess, Error> {
         let variation = self.groups.0.tasks.runtime().variation();
         variation.apply_to(&mut self.config);
         self.config.storage = match self.storage {
             Storage::InMemory => StorageClass::Volatile,
             Storage::Durable => StorageClass::Durable,
         };
-        self.config.validate()?;
+        self.config
+            .validate()
+            .map_err(|error| context("invalid consensus configuration", error))?;
         if self.key.is_empty() || self.write_key.as_ref().is_some_and(WriteKey::is_empty) {
-            return Err(JoinError::EmptyKey);
+            return Err(empty_key());
         }
         if self.storage == Storage::Durable && self.groups.0.resources.store.is_none() {
-            return Err(JoinError::NoDataDir);
+            return Err(invalid_input(
+                "durable storage requires a data directory; set one with \
+                 NetworkBuilder::with_data_dir, or use Storage::InMemory",
+            ));
         }
         let access = WriteAccess::new(self.write_key.take(), self.write_verifier)?;
         Ok(access)
@@ -252,7 +266,7 @@ impl JoinOptions {
         access: &WriteAccess,
         events: mpsc::UnboundedSender<Event>,
     ) -> Option<Registration> {
-        let name = self.name.clone().unwrap_or_else(|| group.short().into());
+        let name = self.name_of(group);
         let status = watch::Sender::new(GroupStatus::new());
         let meter = Arc::new(GroupMeter::default());
         let (ended_sender, ended) = watch::channel(false);
@@ -337,7 +351,7 @@ impl JoinOptions {
         access: &WriteAccess,
         replica: LocalReplica,
         recovered: Option<Recovered>,
-    ) -> Result<GroupMachine, JoinError> {
+    ) -> Result<GroupMachine, Error> {
         let node = &self.groups.0;
         let identity = Identity {
             group,
@@ -376,13 +390,18 @@ impl JoinOptions {
             move || GroupMachine::new(now, identity, config, options, recovered, state, rng);
         let machine = if is_costly {
             let built = run_blocking(&**node.tasks.runtime(), "group: load the state", build);
-            built.await.ok_or(JoinError::ShuttingDown)?
+            built.await.ok_or_else(shutting_down)?
         } else {
             build()
         };
         machine.map_err(|error| match error {
-            InstallError::Invalid(RestoreError(reason)) => JoinError::Restore { group, reason },
-            InstallError::Storage(error) => JoinError::Storage { group, error },
+            InstallError::Invalid(RestoreError(reason)) => {
+                let name = self.name_of(group);
+                let message =
+                    format!("failed to restore the stored state of group '{name}': {reason}");
+                Error::new(ErrorKind::Incompatible, message)
+            }
+            InstallError::Storage(error) => self.store_failed(group, error),
         })
     }
 
@@ -474,11 +493,23 @@ impl JoinOptions {
         });
     }
 
+    fn name_of(&self, group: GroupId) -> Arc<str> {
+        self.name.clone().unwrap_or_else(|| group.short().into())
+    }
+
+    fn store_failed(&self, group: GroupId, error: StorageError) -> Error {
+        let name = self.name_of(group);
+        context(
+            format_args!("failed to open the store of group '{name}'"),
+            error,
+        )
+    }
+
     async fn open_store(
         &self,
         group: GroupId,
         mailbox: Arc<Mailbox>,
-    ) -> Result<(Option<GroupStore>, Option<Recovered>), JoinError> {
+    ) -> Result<(Option<GroupStore>, Option<Recovered>), Error> {
         let is_durable = self.storage == Storage::Durable;
         let Some(store) = &self.groups.0.resources.store else {
             return Ok((None, None));
@@ -495,10 +526,14 @@ impl JoinOptions {
             Ok((_, Some(stored)))
                 if stored.hard_state.generation.is_some() || stored.is_suspended() =>
             {
-                Err(JoinError::StorageMismatch(group))
+                Err(invalid_input(format!(
+                    "group '{}' is stored in the data directory, but in-memory storage was \
+                     requested; join it with Storage::Durable",
+                    self.name_of(group)
+                )))
             }
             Ok(_) => Ok((None, None)),
-            Err(error) => Err(JoinError::Storage { group, error }),
+            Err(error) => Err(self.store_failed(group, error)),
         }
     }
 }

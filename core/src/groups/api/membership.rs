@@ -5,6 +5,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use smalti_base::error::{Error, ErrorKind, context, uncertain};
 use smalti_base::id::{GroupId, PeerId};
 use smalti_consensus::{Config, LeaveRefusal, StorageClass};
 use tokio::sync::broadcast;
@@ -13,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::commands::CommandQueue;
 use super::registry::Groups;
 use crate::groups::bonds::multiplexer::BondMultiplexer;
-use crate::groups::error::{DeleteError, LeaveError, Stopped};
+use crate::groups::error::Stopped;
 use crate::groups::status::event::GroupEvent;
 use crate::groups::status::generation_changes::GenerationChanges;
 use crate::groups::worker::inbox::{Event, LeaveRequest};
@@ -118,7 +119,7 @@ pub(super) struct MemberControls {
 
 impl LocalMember {
     /// See [`leave`](crate::groups::GroupAdmin::leave).
-    pub(in crate::groups) async fn leave(&self) -> Result<(), LeaveError> {
+    pub(in crate::groups) async fn leave(&self) -> Result<(), Error> {
         let (sender, refusal) = oneshot::channel();
         if self.controls.is_hosted.load(Ordering::Relaxed)
             && let Some(generation) = self.status.get().generation
@@ -131,14 +132,13 @@ impl LocalMember {
             _pending: self.controls.requests.running(),
         }));
         match refusal.await {
-            Ok(LeaveRefusal::LastCopy) => return Err(LeaveError::LastCopy),
-            Ok(LeaveRefusal::NoQuorum) => return Err(LeaveError::NoQuorum),
+            Ok(refusal) => return Err(context(CANNOT_LEAVE, explain(refusal))),
             Err(_) => self.ended().await,
         }
         match self.stop_reason() {
             Stopped::Left | Stopped::Deleted => Ok(()),
             _ if self.config.storage == StorageClass::Volatile => Ok(()),
-            reason => Err(LeaveError::Stopped(reason)),
+            reason => Err(context(CANNOT_LEAVE, reason)),
         }
     }
 
@@ -150,26 +150,57 @@ impl LocalMember {
     }
 
     /// See [`delete`](crate::groups::GroupAdmin::delete).
-    pub(in crate::groups) async fn delete(&self) -> Result<(), DeleteError> {
-        if !self.has_write_access {
-            return Err(DeleteError::ReadOnly);
+    pub(in crate::groups) async fn delete(&self, may_write: bool) -> Result<(), Error> {
+        let denied = |cause| {
+            let message = format!("failed to delete the group: {cause}");
+            Err(Error::new(ErrorKind::PermissionDenied, message))
+        };
+        if !(may_write && self.has_write_access) {
+            return denied("this node is a reader, or does not have the write key");
         }
         // Without a ticket, the request could only time out, because no member accepts this node.
         if self.status.get().stopped.is_none()
             && let Some(gate) = &self.gate
             && !gate.authorize(&self.local, None).await
         {
-            return Err(DeleteError::MissingTicket);
+            return denied("this node does not have a valid ticket");
         }
         // The worker of a stopped group ignores the request, so an old handle cannot delete a group
         // that the node has joined again.
         self.send_event(Event::Delete);
         let (limit, ended) = (self.command_timeout, self.ended());
         let in_time = self.tasks.timeout(limit, "delete group", ended).await;
-        in_time.ok_or(DeleteError::TimedOut)?;
+        in_time.ok_or_else(|| {
+            uncertain(
+                ErrorKind::TimedOut,
+                "the deletion was not committed in time, and may still take effect; without a \
+                 quorum of the voters, run `smalti group delete`",
+            )
+        })?;
         match self.stop_reason() {
             Stopped::Deleted => Ok(()),
-            other => Err(DeleteError::Stopped(other)),
+            other => Err(uncertain(
+                ErrorKind::Stopped,
+                format!("failed to delete the group: {other}"),
+            )),
         }
+    }
+}
+
+pub(super) const CANNOT_LEAVE: &str = "cannot leave the group";
+
+fn explain(refusal: LeaveRefusal) -> Error {
+    match refusal {
+        LeaveRefusal::LastCopy => Error::new(
+            ErrorKind::FailedPrecondition,
+            "this node has the last durable copy; start another member first, or call `delete()` \
+             to discard the data",
+        ),
+        LeaveRefusal::NoQuorum => Error::new(
+            ErrorKind::Unavailable,
+            "the remaining voters would lack a majority; restart or replace the unreachable voters \
+             first, or run `smalti group remove`; if voters report missing events, start a member \
+             that has a copy, or run `smalti group declare-lost`",
+        ),
     }
 }

@@ -143,7 +143,7 @@ pub(super) fn error(group: &CommandQueue, outcome: Outcome) -> CommandError<()> 
 fn observed<O, C>(result: &Result<Executed<O>, CommandError<C>>) -> observer::Outcome<'_> {
     match result {
         Ok(executed) => observer::Outcome::Committed(executed.version.index),
-        Err(error) if error.is_rejected() => observer::Outcome::Failed(error),
+        Err(error) if !error.may_have_applied() => observer::Outcome::Failed(error),
         Err(error) => observer::Outcome::Unknown(error),
     }
 }

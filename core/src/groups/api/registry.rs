@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
+use smalti_base::error::{Error, context};
 use smalti_base::id::{GroupId, PeerId, SecretKey};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
@@ -27,6 +28,7 @@ use super::service::ClientService;
 use super::stored::StoredGroups;
 use crate::connections::{Connections, Listener};
 use crate::discovery::Discovery;
+use crate::groups::Stopped;
 use crate::groups::admin::authorization::Keyring;
 use crate::groups::admin::operation::{Operation, OperationRefused};
 use crate::groups::admin::skipped::SkippedEntries;
@@ -36,7 +38,6 @@ use crate::groups::creation::{self, AfterDelete, Creation};
 use crate::groups::status::GroupStatus;
 use crate::groups::worker::inbox::Event;
 use crate::groups::worker::resources::{CACHE_BYTES, NodeResources};
-use crate::groups::{LeaveError, Stopped};
 use crate::meters::GroupMeter;
 use crate::runtime::oneshot;
 use crate::store::Store;
@@ -225,33 +226,8 @@ impl Groups {
             .collect()
     }
 
-    /// Creates an empty group that this node has joined, without a quorum of the bootstrap peers.
-    ///
-    /// Use this method if all disks of a durable group are lost, if a bootstrap peer is missing at
-    /// the first start, or with [`join_only`](crate::groups::GroupBuilder::join_only). Call it on
-    /// one node only. If the group still exists elsewhere, the two generations conflict when they
-    /// meet. The method returns once the creation has begun; wait for
-    /// [`online`](crate::groups::GroupConditions::online).
-    ///
-    /// # Errors
-    /// [`OperationRefused::Exists`] if the node belongs to a generation, or if a member was alive
-    /// in the last 60 s. [`OperationRefused::NotAMember`] if the node has not joined the group.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// # let key = smalti::GroupKey::named("ledger");
-    /// let group = network.groups().with_key(key).join_only().join().await?;
-    /// // Later, once an operator has confirmed that the group does not exist:
-    /// network.groups().create(group.id())?;
-    /// group.when().online().await?;
-    /// # Ok(()) }
-    /// ```
-    pub fn create(&self, group: GroupId) -> Result<(), OperationRefused> {
-        self.force_creation(group, false)
-    }
-
-    pub(in crate::groups) fn force_creation(
+    /// See [`Admin::create`](crate::admin::Admin::create).
+    pub(crate) fn force_creation(
         &self,
         group: GroupId,
         is_restore: bool,
@@ -295,7 +271,7 @@ impl Groups {
     ///
     /// # Examples
     /// ```
-    /// async fn retire(network: smalti::Network) -> Result<(), smalti::groups::LeaveError> {
+    /// async fn retire(network: smalti::Network) -> Result<(), smalti::Error> {
     ///     for group in network.groups().joined() {
     ///         network.groups().leave(group).await?;
     ///     }
@@ -303,7 +279,7 @@ impl Groups {
     ///     Ok(())
     /// }
     /// ```
-    pub async fn leave(&self, group: GroupId) -> Result<(), LeaveError> {
+    pub async fn leave(&self, group: GroupId) -> Result<(), Error> {
         loop {
             let state = self.members().get(&group).map(|joined| {
                 let running = joined.running.as_ref().map(|it| it.member.clone());
@@ -311,10 +287,12 @@ impl Groups {
             });
             match state {
                 Some((Some(member), _)) => return member.leave().await,
-                Some((None, Some(reason))) => return Err(LeaveError::Stopped(reason)),
+                Some((None, Some(reason))) => {
+                    return Err(context(super::membership::CANNOT_LEAVE, reason));
+                }
                 None if self.groups_to_resume().iter().all(|it| it.0 != group) => return Ok(()),
                 _ if self.0.shutdown.is_cancelled() => {
-                    return Err(LeaveError::Stopped(Stopped::ShutDown));
+                    return Err(context(super::membership::CANNOT_LEAVE, Stopped::ShutDown));
                 }
                 // The member is starting.
                 _ => self.sleep(START_POLL_INTERVAL, "leave a group").await,
@@ -493,7 +471,7 @@ impl Groups {
         let event = match operation {
             Operation::Create => {
                 drop(members);
-                return self.create(group).map(|()| None);
+                return self.force_creation(group, false).map(|()| None);
             }
             Operation::Delete if joined.has_failed => return Err(OperationRefused::NotAMember),
             Operation::Delete => return Ok(None),

@@ -8,6 +8,7 @@ use std::sync::Mutex;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use smalti_base::error::{Error, ErrorKind};
 use smalti_base::id::{GroupId, UniqueId};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
@@ -18,9 +19,9 @@ use smalti_consensus::{LeadershipPreference, StorageError};
 use super::builder::COMMAND_TIMEOUT;
 use super::join::{JoinOptions, Joiner, LocalReplica, Storage};
 use super::registry::Groups;
+use crate::groups::Retention;
 use crate::groups::state::passive::PassiveState;
 use crate::groups::worker::inbox::Event;
-use crate::groups::{JoinError, Retention};
 use crate::store::{GroupStore, retry_briefly};
 use crate::tickets::Validators;
 
@@ -73,7 +74,7 @@ impl GroupDescriptor {
         })
     }
 
-    async fn join(self, groups: &Groups) -> Result<(), JoinError> {
+    async fn join(self, groups: &Groups) -> Result<(), Error> {
         let config = groups.default_config().clone();
         let options = JoinOptions {
             groups: groups.clone(),
@@ -179,14 +180,12 @@ impl Groups {
             for (group, encoded) in self.groups_to_resume() {
                 let joined = match wire::decode::<GroupDescriptor>(&encoded) {
                     Ok(descriptor) => descriptor.join(&self).await,
-                    Err(error) => Err(JoinError::Restore {
-                        group,
-                        reason: error.to_string(),
-                    }),
+                    Err(error) => Err(Error::new(ErrorKind::Incompatible, error)),
                 };
                 match joined {
-                    Ok(()) | Err(JoinError::AlreadyJoined(_)) => {}
-                    Err(JoinError::ShuttingDown) => return,
+                    Ok(()) => {}
+                    Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+                    Err(error) if error.kind() == ErrorKind::Stopped => return,
                     Err(error) => {
                         tracing::error!(group = %group.short(), %error, "failed to start a stored group");
                         self.0

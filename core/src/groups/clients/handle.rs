@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use bytes::{Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use smalti_base::error::{Error, ErrorKind, shutting_down};
 use smalti_base::id::{GroupId, PeerId, UniqueId};
 use smalti_base::time::Duration;
 use smalti_base::value;
@@ -27,8 +28,7 @@ use crate::groups::api::commands::BUDGET;
 use crate::groups::state::adapter::Adapter;
 use crate::groups::{
     CommandError, CommandQueue, CommandSender, Consistency, Executed, GroupBuilder,
-    GroupCredentials, GroupStatus, Groups, JoinError, Queried, QueryError, ReadAnswer, ReadMode,
-    StateMachine,
+    GroupCredentials, GroupStatus, Groups, Queried, QueryError, ReadAnswer, ReadMode, StateMachine,
 };
 use crate::runtime::{BoxFuture, oneshot};
 use crate::watch;
@@ -85,7 +85,7 @@ struct ClientOptions {
 impl ClientOptions {
     /// Starts the worker, and waits for its first gateway. The future is boxed so that it is
     /// compiled in this crate.
-    fn connect(self) -> BoxFuture<'static, Result<Gateway, JoinError>> {
+    fn connect(self) -> BoxFuture<'static, Result<Gateway, Error>> {
         Box::pin(async move {
             let Self {
                 groups,
@@ -132,13 +132,17 @@ impl ClientOptions {
             let decided = async { state.wait_for(is_decided).await.map(|it| it.clone()) };
             let decided = tasks.timeout(self.timeout, "first gateway", decided).await;
             let decided = decided.unwrap_or_else(|| Ok(state.borrow().clone()));
-            let decided = decided.map_err(|_| JoinError::ShuttingDown)?;
+            let decided = decided.map_err(|_| shutting_down())?;
             let Some((_, status)) = decided.gateway else {
-                let (name, reason) = (queue.name.to_string(), decided.explain());
-                return Err(match is_refused(&decided) {
-                    true => JoinError::Unauthorized { name, reason },
-                    false => JoinError::Unreachable { name, reason },
-                });
+                let kind = match is_refused(&decided) {
+                    true => ErrorKind::PermissionDenied,
+                    false => ErrorKind::Unavailable,
+                };
+                let (name, reason) = (&queue.name, decided.explain());
+                return Err(Error::new(
+                    kind,
+                    format!("failed to connect to '{name}': {reason}"),
+                ));
             };
             Ok(Gateway(Arc::new(ClientShared {
                 groups,
@@ -163,8 +167,8 @@ impl Groups {
     /// client also accepts a member without a leader, and its reads may be stale.
     ///
     /// # Errors
-    /// - [`JoinError::Unreachable`] if no member with a leader is found within the timeout.
-    /// - [`JoinError::Unauthorized`] if all members refuse the credentials, or have other keys.
+    /// - [`ErrorKind::Unavailable`] if no member with a leader is found within the timeout.
+    /// - [`ErrorKind::PermissionDenied`] if all members refuse the credentials, or have other keys.
     ///
     /// # Cancel safety
     /// This method is cancel safe.
@@ -185,7 +189,7 @@ impl Groups {
         credentials: GroupCredentials,
         consistency: Consistency,
         timeout: Duration,
-    ) -> Result<Gateway, JoinError> {
+    ) -> Result<Gateway, Error> {
         let options = ClientOptions {
             groups: self.clone(),
             name: name.into(),
@@ -204,9 +208,9 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// needs no data directory, and never creates the group.
     ///
     /// # Errors
-    /// - [`JoinError::Unreachable`] if no member with a leader is found within the command timeout.
-    /// - [`JoinError::Unauthorized`] if all members refuse this node's credentials.
-    /// - [`JoinError::Incompatible`] if the group has another state machine.
+    /// - [`ErrorKind::Unavailable`] if no member with a leader is found within the command timeout.
+    /// - [`ErrorKind::PermissionDenied`] if all members refuse this node's credentials.
+    /// - [`ErrorKind::Incompatible`] if the group has another state machine.
     ///
     /// # Cancel safety
     /// This method is cancel safe.
@@ -219,7 +223,7 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// client.execute(()).await?;
     /// # Ok(()) }
     /// ```
-    pub async fn client(self) -> Result<GroupClient<M>, JoinError> {
+    pub async fn client(self) -> Result<GroupClient<M>, Error> {
         let ours = self.machine.signature();
         let gateway = self.connect().await?;
         match gateway.signature() {
@@ -227,15 +231,15 @@ impl<M: StateMachine> GroupBuilder<M> {
                 gateway,
                 machine: PhantomData,
             }),
-            theirs => Err(JoinError::Incompatible(Difference::Machine {
-                ours,
-                theirs,
-            })),
+            theirs => {
+                let difference = Difference::Machine { ours, theirs };
+                Err(Error::new(ErrorKind::Incompatible, difference.to_string()))
+            }
         }
     }
 
     /// Connects to the group, whatever its state machine is.
-    pub(crate) async fn connect(self) -> Result<Gateway, JoinError> {
+    pub(crate) async fn connect(self) -> Result<Gateway, Error> {
         let timeout = self.options.command_timeout;
         let (groups, name, credentials) = self.into_reader()?;
         let options = ClientOptions {

@@ -123,7 +123,7 @@ pub trait StateMachine: Send + 'static {
     /// whose signature differs from the group's does not form a second group. It stays offline,
     /// reports [`Waiting::Incompatible`](crate::groups::Waiting::Incompatible), and does not
     /// restore the group's stored state. Joining twice with one key on the same node fails with
-    /// [`JoinError::AlreadyJoined`](crate::groups::JoinError::AlreadyJoined). Use a separate
+    /// [`AlreadyExists`](crate::ErrorKind::AlreadyExists). Use a separate
     /// [`GroupKey`](crate::GroupKey) for each state machine.
     fn signature(&self) -> UniqueId;
 

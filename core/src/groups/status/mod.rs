@@ -80,7 +80,7 @@ pub struct GroupStatus {
     /// Whether the node is replacing a damaged log or snapshot on its disk with the copy in memory.
     pub is_repairing: bool,
     /// Whether the group has some of the messages of a backup. It rejects commands until the
-    /// [restore](crate::groups::Groups::restore) is complete.
+    /// [restore](crate::admin::Admin::restore) is complete.
     pub is_restoring: bool,
     /// Whether the node's disk is so full that it has stopped to replicate new data, while the
     /// other voters continue.

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use smalti_base::error::{Error, ErrorKind};
 use smalti_base::id::GroupId;
 use smalti_consensus::Generation;
 use smalti_discovery::{GroupInfo, LocalChange};
 
-use crate::discovery::{Discovery, Error};
+use crate::discovery::Discovery;
 
 /// Lists a group in the node's entry until it is dropped.
 pub(in crate::groups) struct Announcement {
@@ -55,7 +56,8 @@ impl Announcement {
     fn publish(&self) {
         let change = LocalChange::SetGroup(self.group, self.info);
         match self.discovery.change(change) {
-            Ok(()) | Err(Error::ShuttingDown) => {}
+            Ok(()) => {}
+            Err(error) if error.kind() == ErrorKind::Stopped => {}
             Err(error) => {
                 tracing::warn!(group = %self.name, %error, "failed to announce group");
             }

@@ -63,7 +63,6 @@ mod tests {
 
     use super::*;
     use crate::GroupKey;
-    use crate::network::Error;
     use crate::network::isolated_runtime::IsolatedRuntime;
 
     fn parse(config: Value) -> Config {
@@ -180,7 +179,7 @@ mod tests {
                     .build_on(runtime.clone()),
             )
         };
-        assert!(matches!(build(0), Err(Error::Consensus(_))));
+        assert!(build(0).unwrap_err().to_string().contains("max_voters"));
         let network = build(3).unwrap();
         let group = runtime.run(network.groups().with_key(GroupKey::named("a")).join());
         assert_eq!(group.unwrap().config().max_voters, 3);
@@ -188,12 +187,10 @@ mod tests {
 
     #[test]
     fn empty_secrets_are_rejected() {
-        for (field, error) in [
-            ("network_secret", Error::EmptySecret),
-            ("node_key", Error::EmptyKey),
-        ] {
+        for field in ["network_secret", "node_key"] {
             let builder = NetworkBuilder::new("test").with_config(parse(json!({ field: " \n" })));
-            assert_eq!(builder.apply_config().validate_secrets(), Err(error));
+            let error = builder.apply_config().validate_secrets().unwrap_err();
+            assert!(error.to_string().contains("is empty"), "{error}");
         }
     }
 }

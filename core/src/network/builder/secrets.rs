@@ -1,9 +1,10 @@
 //! Checks of the network secret and the node key.
 
+use smalti_base::Error;
+use smalti_base::error::invalid_input;
 use smalti_base::id::SecretKey;
 
 use super::NetworkBuilder;
-use crate::network::handle::Error;
 
 /// Removes the line ending of a secret that was read from a file, as the CLI does.
 pub(super) fn without_line_ending(secret: &str) -> String {
@@ -19,17 +20,25 @@ impl NetworkBuilder {
     pub(super) fn validate_secrets(&self) -> Result<(), Error> {
         // An unset variable in a script or a manifest expands to an empty string.
         if self.secrets().any(|secret| secret.trim().is_empty()) {
-            return Err(Error::EmptySecret);
+            return Err(invalid_input(
+                "a network secret is empty; generate one with `smalti secret`",
+            ));
         }
         let is_empty = |key: &SecretKey| key.peer_id() == SecretKey::from("").peer_id();
         if self.secret_key.as_ref().is_some_and(is_empty) {
-            return Err(Error::EmptyKey);
+            return Err(invalid_input(
+                "the node key is empty; generate one with `smalti secret`",
+            ));
         }
         match self.network_secret {
             // Without a network secret, the node would ignore the accepted secrets and admit every
             // peer that knows the network id.
-            None if !self.accepted_secrets.is_empty() => Err(Error::AcceptedSecretWithoutPrimary),
-            Some(_) if self.is_open => Err(Error::OpenNetworkWithSecret),
+            None if !self.accepted_secrets.is_empty() => Err(invalid_input(
+                "an accepted secret has no effect without a network secret; set the network secret",
+            )),
+            Some(_) if self.is_open => Err(invalid_input(
+                "the network is declared open but has a secret; remove one of the two settings",
+            )),
             _ => Ok(()),
         }
     }

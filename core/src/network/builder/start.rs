@@ -4,6 +4,8 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use smalti_base::Error;
+use smalti_base::error::{ErrorKind, context, invalid_input};
 use smalti_base::id::{Digest, GroupId, Incarnation, NetworkId, SecretKey};
 use smalti_base::wire::NetworkSecret;
 use smalti_consensus::Zone;
@@ -17,7 +19,7 @@ use crate::connections::{Connections, Listener, LocalIdentity, Protocols};
 use crate::discovery::known_peers::{self, KnownPeers};
 use crate::discovery::ticket_store::TicketProtocol;
 use crate::groups::{BondLinks, Registrations, SkippedEntries};
-use crate::network::handle::{Error, NetworkParts};
+use crate::network::handle::NetworkParts;
 use crate::relays::RelayProtocol;
 use crate::runtime::{
     DhtKeys, Disk, Endpoint, EndpointConfig, LocalDiscovery, MergedDiscovery, Presence, Runtime,
@@ -221,18 +223,27 @@ impl NetworkBuilder {
 
     /// Validates the settings and returns the discovery configuration.
     fn validate(&self) -> Result<Config, Error> {
-        let config = self.discovery.clone().build()?;
+        let config = self
+            .discovery
+            .clone()
+            .build()
+            .map_err(|error| context("invalid discovery settings", error))?;
         self.bonds
             .as_ref()
             .unwrap_or(&self.config.bonds)
-            .validate()?;
-        self.config.consensus.validate()?;
+            .validate()
+            .map_err(|error| context("invalid bond settings", error))?;
+        self.config
+            .consensus
+            .validate()
+            .map_err(|error| context("invalid consensus settings", error))?;
         self.naming.validate()?;
         self.validate_secrets()?;
         match config.bootstrap.iter().find(|peer| peer.id.is_none()) {
-            Some(peer) if self.network_secret.is_none() => {
-                Err(Error::BootstrapWithoutId(peer.clone()))
-            }
+            Some(peer) if self.network_secret.is_none() => Err(invalid_input(format!(
+                "bootstrap peer {peer} has no id, and the network has no secret to \
+                     authenticate it; specify the id (ID@{peer}) or set a network secret"
+            ))),
             _ => Ok(config),
         }
     }
@@ -253,7 +264,9 @@ impl NetworkBuilder {
             });
         };
         let open = || runtime.open_store(directory.clone(), self.network, configured_key.clone());
-        let opened = crate::store::retry_briefly(tasks, open).await?;
+        let opened = crate::store::retry_briefly(tasks, open)
+            .await
+            .map_err(|error| context("failed to open the data directory", error))?;
         let descriptors = opened.storage.descriptors();
         let store = Store::new(tasks, opened.storage);
         config.remembered = known_peers::read(&**runtime, opened.disk.clone()).await;
@@ -329,7 +342,12 @@ fn search(
     }
     for keys in keys {
         let directory = runtime.search_dht(presence.clone(), keys);
-        let directory = directory.map_err(|error| Error::Dht(error.to_string()))?;
+        let directory = directory.map_err(|error| {
+            Error::new(
+                ErrorKind::Io,
+                format!("failed to start DHT discovery: {error}"),
+            )
+        })?;
         all = Some(match all {
             Some(others) => Box::new(MergedDiscovery(others, directory)),
             None => directory,

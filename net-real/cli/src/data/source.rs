@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use smalti::Consistency;
-use smalti::groups::{Gateway, JoinError};
+use smalti::ErrorKind;
+use smalti::groups::Gateway;
 
 use crate::Failure;
 use crate::group::{Credentials, ambiguous, select};
@@ -35,12 +36,12 @@ pub(crate) async fn connect(
     };
     let connected = futures_util::future::select_ok(candidates.into_iter().map(connect)).await;
     connected.map(|(gateway, _)| gateway).map_err(|error| {
-        let remedy = match &error {
-            JoinError::Unauthorized { .. } if credentials.has_write_key() => {
+        let remedy = match error.kind() {
+            ErrorKind::PermissionDenied if credentials.has_write_key() => {
                 "; check the write key (--write-key-file), the secret (--group-secret-file) and \
                  the ticket (--ticket-file)"
             }
-            JoinError::Unauthorized { .. } => {
+            ErrorKind::PermissionDenied => {
                 "; pass the secret with --group-secret-file, or a ticket with --ticket-file and \
                  the key of its holder with --operator-key-file"
             }

@@ -7,7 +7,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use smalti::PeerId;
-use smalti::groups::BackupInfo;
+use smalti::admin::BackupInfo;
 use tokio::io::AsyncWrite;
 
 use super::credentials::{Credentials, explain};
@@ -183,7 +183,8 @@ async fn write_all(
         };
         let taken = observer
             .network()
-            .backup(*peer, &target.credentials, out, update);
+            .admin()
+            .backup_from(*peer, &target.credentials, out, update);
         let failed = |error| format!("group {name}: {}", explain(*peer, &error));
         let info = taken.await.map_err(failed).map_err(Failure::Impossible)?;
         let (index, messages) = (info.version().index, messages_of(&info));

@@ -4,9 +4,10 @@ use std::path::PathBuf;
 
 use clap::Args;
 use smalti::collections::CollectionConfig;
-use smalti::groups::{GroupCredentials, GroupKey, OperationError, OperationRefused, WriteKey};
+use smalti::groups::{GroupCredentials, GroupKey, WriteKey};
 use smalti::tickets::{Jwt, Ticket, Token, VerifyingKey};
 use smalti::{GroupId, PeerId, SecretKey, UniqueId};
+use smalti_core::internal::OperationRefused;
 
 use crate::observer::Observer;
 use crate::{Failure, secret};
@@ -266,18 +267,16 @@ impl Credentials {
 }
 
 /// Describes the failure of a request to `peer`, and names the option that can fix it.
-pub(crate) fn explain(peer: PeerId, error: &OperationError) -> String {
-    let remedy = match error {
-        OperationError::Refused(OperationRefused::NotAnOperator) => {
+pub(crate) fn explain(peer: PeerId, error: &smalti::Error) -> String {
+    let remedy = match error.downcast_ref() {
+        Some(OperationRefused::NotAnOperator) => {
             "; pass an operator's key with --operator-key-file"
         }
-        OperationError::Refused(OperationRefused::MissingGroupKey) => {
+        Some(OperationRefused::MissingGroupKey) => {
             "; pass the secret of the group or collection with --group-secret-file"
         }
-        OperationError::Refused(OperationRefused::MissingWriteKey) => {
-            "; pass it with --write-key-file"
-        }
-        OperationError::Refused(OperationRefused::MissingTicket) => {
+        Some(OperationRefused::MissingWriteKey) => "; pass it with --write-key-file",
+        Some(OperationRefused::MissingTicket) => {
             "; pass it with --ticket-file, and the key of its holder with --operator-key-file"
         }
         _ => "",

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use smalti::PeerId;
-use smalti::groups::Operation;
+use smalti::admin::Operation;
 use smalti::logs::{ConsumerStatus, LogStats, Retention};
 use smalti_base::text;
 

@@ -15,7 +15,8 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use smalti::groups::{Operation, OperationError, OperationRefused};
+use smalti::admin::Operation;
+use smalti_core::internal::OperationRefused;
 use tokio::sync::oneshot;
 
 pub(crate) use self::credentials::{
@@ -111,7 +112,7 @@ async fn skip(observer: &Observer, target: &Target, plan: &Plan) -> Result<bool,
     let (network, mut is_done) = (observer.network(), true);
     let skips = plan.peers.iter().map(|peer| async move {
         smalti::select! {
-            result = network.operate(*peer, &target.credentials, plan.operation) => {
+            result = network.admin().operate(*peer, &target.credentials, plan.operation) => {
                 result.map_err(|error| explain(*peer, &error))
             },
             () = observer.sleep(OPERATION_TIMEOUT) => Err(format!("peer {}: timed out", peer.short())),
@@ -137,7 +138,9 @@ async fn commit(
     outcome: &str,
 ) -> Result<bool, Failure> {
     let (network, peer) = (observer.network(), plan.peers[0]);
-    let committed = network.operate(peer, &target.credentials, plan.operation);
+    let committed = network
+        .admin()
+        .operate(peer, &target.credentials, plan.operation);
     (committed.await).map_err(|error| Failure::Impossible(explain(peer, &error)))?;
     print_line(outcome)?;
     Ok(true)
@@ -158,17 +161,19 @@ async fn execute(observer: &mut Observer, target: &Target, plan: &Plan) -> Resul
         if !has_started || is_repeated {
             let (network, peer) = (observer.network(), plan.peers[0]);
             match network
+                .admin()
                 .operate(peer, &target.credentials, plan.operation)
                 .await
             {
                 Ok(()) => has_started = true,
-                // Keep trying. The members detect a lost quorum a few seconds later than this
-                // command does.
-                Err(OperationError::Refused(OperationRefused::HasQuorum)) => {}
-                Err(OperationError::Refused(
-                    OperationRefused::NoConflict | OperationRefused::NotMissing,
-                )) if has_started => {}
-                Err(error) => return Err(Failure::Impossible(explain(peer, &error))),
+                Err(error) => match error.downcast_ref() {
+                    // Keep trying. The members detect a lost quorum a few seconds later than this
+                    // command does.
+                    Some(OperationRefused::HasQuorum) => {}
+                    Some(OperationRefused::NoConflict | OperationRefused::NotMissing)
+                        if has_started => {}
+                    _ => return Err(Failure::Impossible(explain(peer, &error))),
+                },
             }
         }
         observer.sleep(POLL_INTERVAL).await;

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::PathBuf;
 
-use smalti::groups::{Cursor, Generation, Operation};
+use smalti::admin::Operation;
+use smalti::groups::{Cursor, Generation};
 use smalti::{GroupId, PeerId};
 
 use super::log::{self, RetentionChange};

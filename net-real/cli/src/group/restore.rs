@@ -3,9 +3,10 @@
 use std::io::SeekFrom;
 use std::time::Duration;
 
-use smalti::groups::{Backup, BackupError, BackupInfo};
+use smalti::admin::{Backup, BackupInfo};
 use smalti::primitives::WallTime;
 use smalti::{GroupId, PeerId};
+use smalti_core::internal::BackupError;
 use tokio::fs::File;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncSeekExt, BufReader};
 
@@ -39,7 +40,7 @@ pub(super) async fn restore(
     observer: &mut Observer,
     options: BackupOptions<'_>,
 ) -> Result<bool, Failure> {
-    let failed = |error: std::io::Error| unreadable(options, &error.into());
+    let failed = |error: std::io::Error| unreadable(options, &error);
     if options.is_piped() {
         return restore_stream(observer, options, BufReader::new(tokio::io::stdin())).await;
     }
@@ -52,7 +53,7 @@ pub(super) async fn restore(
     }
 }
 
-fn unreadable(options: BackupOptions<'_>, error: &BackupError) -> Failure {
+fn unreadable(options: BackupOptions<'_>, error: &dyn std::fmt::Display) -> Failure {
     let file = options.file.display();
     Failure::Impossible(format!("failed to read the backup {file}: {error}"))
 }
@@ -103,8 +104,10 @@ async fn restore_file(
     loop {
         for (position, destination) in planned.drain(..) {
             let start = file.seek(SeekFrom::Start(position)).await;
-            start.map_err(|error| failed(error.into()))?;
-            let backup = Backup::open(&mut file).await.map_err(failed)?;
+            start.map_err(|error| unreadable(options, &error))?;
+            let backup = Backup::open(&mut file)
+                .await
+                .map_err(|error| unreadable(options, &error))?;
             send(observer, &destination, backup).await?;
         }
         let groups: Vec<_> = unopened.iter().map(|(_, info)| info.group()).collect();
@@ -147,7 +150,9 @@ fn report_unopened(info: &BackupInfo) {
 }
 
 /// Verifies the backups in a file, and returns the position and the description of each.
-async fn list_backups(file: &mut BufReader<File>) -> Result<Vec<(u64, BackupInfo)>, BackupError> {
+async fn list_backups(
+    file: &mut BufReader<File>,
+) -> Result<Vec<(u64, BackupInfo)>, Box<dyn std::error::Error + Send + Sync>> {
     let mut backups = Vec::new();
     while backups.is_empty() || !file.fill_buf().await?.is_empty() {
         let position = file.stream_position().await?;
@@ -193,7 +198,9 @@ async fn restore_stream(
             None => backup.verify().await.map_err(failed)?,
         }
         let rest = input.fill_buf().await;
-        let is_empty = rest.map_err(|error| failed(error.into()))?.is_empty();
+        let is_empty = rest
+            .map_err(|error| unreadable(options, &error))?
+            .is_empty();
         is_last = is_empty || (has_restored && named.is_some());
     }
     if !has_restored {
@@ -283,9 +290,11 @@ async fn send(
 ) -> Result<(), Failure> {
     let mut progress = Progress::new("sent");
     let update = move |bytes| progress.update(bytes);
-    let restored = observer
-        .network()
-        .restore(*peer, &target.credentials, backup, update);
+    let restored =
+        observer
+            .network()
+            .admin()
+            .restore_to(*peer, &target.credentials, backup, update);
     let failed = |error| format!("group {name}: {}", explain(*peer, &error));
     restored
         .await

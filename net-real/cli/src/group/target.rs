@@ -7,8 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use smalti::groups::{GroupCredentials, OperationError, OperationRefused};
+use smalti::groups::GroupCredentials;
 use smalti::{ErrorKind, GroupId, PeerId};
+use smalti_core::internal::OperationRefused;
 
 use super::credentials::{Credentials, explain};
 use crate::Failure;
@@ -72,7 +73,7 @@ impl Target {
             let name = if is_by_id { &claim.name } else { wanted };
             let of_group = credentials.of(claim.group, name);
             let result = smalti::select! {
-                result = observer.network().verify_member(claim.peer, &of_group) => Some(result),
+                result = observer.network().admin().verify_member(claim.peer, &of_group) => Some(result),
                 () = observer.sleep(VERIFY_TIMEOUT) => None,
             };
             (claim.peer, of_group, result)
@@ -95,10 +96,10 @@ impl Target {
                     target.has_unchecked_tickets |=
                         member.requires_tickets && !credentials.covers_tickets();
                 }
-                Some(Err(OperationError::Refused(OperationRefused::ReadOnly))) => {}
+                Some(Err(error)) if error.downcast_ref() == Some(&OperationRefused::ReadOnly) => {}
                 Some(Err(error)) => {
                     failures.push(explain(peer, &error));
-                    is_denied |= smalti::Error::from(error).kind() == ErrorKind::PermissionDenied;
+                    is_denied |= error.kind() == ErrorKind::PermissionDenied;
                 }
                 None => failures.push(format!("peer {}: timed out", peer.short())),
             }

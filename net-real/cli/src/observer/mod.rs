@@ -7,14 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures_util::future::join_all;
+use smalti::admin::Inspection;
 use smalti::backend::Tuning;
 use smalti::backend::runtime::{DialError, EndpointConfig, TimeSource, Transport};
 use smalti::discovery::{BootstrapPeer, Catalog, CatalogWatch, Config, PeerAddr, PeerEntry};
-use smalti::network::{Inspection, LinkError};
 use smalti::primitives::{Duration, Instant, WallTime};
 use smalti::{GroupId, Network, PeerId, Random, SecretKey, backend::QuicRuntime};
 use smalti_base::id::record_node_name;
 use smalti_base::wire::Alpn;
+use smalti_core::internal::LinkError;
 use tokio::signal::unix::{SignalKind, signal};
 
 #[cfg(test)]
@@ -138,7 +139,10 @@ async fn run<R>(
     if let Some(key) = key {
         builder = builder.with_secret_key(key);
     }
-    let network = builder.build_on(runtime.clone()).await?;
+    let network = builder
+        .build_on(runtime.clone())
+        .await
+        .map_err(Failure::Start)?;
     let running = async {
         let mut observer = Observer::join(network.clone(), runtime, &arguments, group).await?;
         task(&mut observer).await
@@ -269,7 +273,7 @@ async fn inspect_peers(
         });
         let timeout = if was_unresponsive { RETRY_TIMEOUT } else { INSPECT_TIMEOUT };
         let answer = smalti::select! {
-            answer = network.inspect(peer) => answer,
+            answer = network.admin().inspect(peer) => answer,
             () = runtime.sleep_until(now + timeout, "inspect") => {
                 tracing::info!(peer = %peer.short(), "peer inspection timed out");
                 return None;
@@ -279,7 +283,7 @@ async fn inspect_peers(
             Ok(inspection) => Some((peer, inspection)),
             // The peer runs an incompatible version, as happens during a rolling upgrade. It has
             // responded, so do not report it as unhealthy.
-            Err(LinkError::Dial(DialError::WrongAlpn { .. })) => {
+            Err(error) if matches!(error.downcast_ref(), Some(LinkError::Dial(DialError::WrongAlpn { .. }))) => {
                 tracing::warn!(peer = %peer.short(), "peer runs an incompatible version of Smalti and cannot be inspected");
                 Some((peer, Inspection::default()))
             }

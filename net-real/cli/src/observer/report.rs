@@ -5,14 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use serde::Serialize;
+use smalti::admin::FunctionReport;
+use smalti::admin::GroupReport;
+use smalti::admin::Inspection;
+use smalti::admin::{HistoryReport, StreamReport};
 use smalti::collections::CollectionKind;
 use smalti::discovery::Catalog;
-use smalti::functions::FunctionReport;
-use smalti::groups::{Conflict, GroupReport, Role, Unavailable};
+use smalti::groups::{Conflict, Role, Unavailable};
 use smalti::logs::{LogStats, Retention};
-use smalti::network::{Inspection, PeerPath};
+use smalti::network::PeerPath;
 use smalti::primitives::{Duration, WallTime};
-use smalti::streams::{HistoryReport, StreamReport};
 use smalti::{FunctionId, GroupId, Network, PeerId, StreamId, Tag};
 use smalti_base::text;
 

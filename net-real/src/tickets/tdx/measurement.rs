@@ -1,5 +1,7 @@
 //! Measurements of the software loaded into a trust domain.
 
+use smalti_base::error::{Error, invalid_input};
+
 use std::fmt;
 use std::str::FromStr;
 
@@ -13,27 +15,23 @@ use dcap_qvl::quote::TDReport10;
 ///
 /// let measurement: Measurement = "ab".repeat(48).parse()?;
 /// assert_eq!(measurement, Measurement([0xab; 48]));
-/// # Ok::<(), smalti::tickets::tdx::ParseMeasurementError>(())
+/// # Ok::<(), smalti::Error>(())
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Measurement(pub [u8; 48]);
 
-/// An error returned if a string is not a valid [`Measurement`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a measurement must have 96 hexadecimal digits")]
-pub struct ParseMeasurementError;
-
 impl FromStr for Measurement {
-    type Err = ParseMeasurementError;
+    type Err = Error;
 
-    fn from_str(text: &str) -> Result<Self, ParseMeasurementError> {
+    fn from_str(text: &str) -> Result<Self, Error> {
+        let invalid = || invalid_input("a measurement must have 96 hexadecimal digits");
         let mut bytes = [0; 48];
         if text.len() != 96 || !text.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-            return Err(ParseMeasurementError);
+            return Err(invalid());
         }
         for (byte, digits) in bytes.iter_mut().zip(text.as_bytes().chunks_exact(2)) {
-            let digits = std::str::from_utf8(digits).map_err(|_| ParseMeasurementError)?;
-            *byte = u8::from_str_radix(digits, 16).map_err(|_| ParseMeasurementError)?;
+            let digits = std::str::from_utf8(digits).map_err(|_| invalid())?;
+            *byte = u8::from_str_radix(digits, 16).map_err(|_| invalid())?;
         }
         Ok(Self(bytes))
     }

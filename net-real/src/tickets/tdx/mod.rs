@@ -45,8 +45,8 @@ mod rules;
 mod software;
 
 pub use dcap_qvl::QuoteCollateralV3 as Collateral;
-pub use measurement::{Measurement, Measurements, ParseMeasurementError, Register};
-pub use node::{TdxError, TdxHandle, TdxNode};
+pub use measurement::{Measurement, Measurements, Register};
+pub use node::{TdxHandle, TdxNode};
 pub use platform::{Platform, Quoter, TrustedServices, use_platform};
 pub use rules::{Tcb, Tdx, Variant};
 #[cfg(feature = "tdx-software")]

@@ -3,11 +3,12 @@
 use std::io;
 
 use dcap_qvl::quote::Quote;
+use smalti_base::error::{Error, ErrorKind};
 use smalti_base::time::{Duration, WallTime};
 use smalti_base::wire;
 use smalti_core::Network;
 use smalti_core::network::Clock;
-use smalti_core::tickets::{RenewalError, Ticket};
+use smalti_core::tickets::Ticket;
 
 use super::evidence::{Evidence, report_data};
 use super::measurement::Measurements;
@@ -77,23 +78,6 @@ impl std::fmt::Debug for TdxHandle {
     }
 }
 
-/// An error returned by [`TdxHandle::install_own_ticket`].
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum TdxError {
-    /// The node's key was not generated at this startup, so it may be known outside the trust
-    /// domain.
-    #[error(
-        "the node's key was not generated in this trust domain, so another holder of the key \
-         could impersonate the node; let the node generate a new key, or call allow_stored_key \
-         if only the trust domain can read the key"
-    )]
-    StoredKey,
-    /// The quote or its collateral could not be obtained.
-    #[error(transparent)]
-    Renewal(#[from] RenewalError),
-}
-
 impl TdxHandle {
     /// Uses `platform` instead of the process-wide platform.
     pub fn on(mut self, platform: Platform) -> Self {
@@ -139,9 +123,9 @@ impl TdxHandle {
     /// it expires.
     ///
     /// # Errors
-    /// Returns [`TdxError::StoredKey`] if the node's key was not generated at this startup and
-    /// [`allow_stored_key`](Self::allow_stored_key) was not called. Returns [`TdxError::Renewal`]
-    /// if the first ticket cannot be obtained or added.
+    /// Fails if the node's key was not generated at this startup and
+    /// [`allow_stored_key`](Self::allow_stored_key) was not called. Also fails if the
+    /// first ticket cannot be obtained or added.
     ///
     /// # Cancel safety
     /// If the future is dropped, no ticket is added and no renewal is scheduled.
@@ -157,9 +141,14 @@ impl TdxHandle {
     /// tdx.install_own_ticket().await?;
     /// # Ok(()) }
     /// ```
-    pub async fn install_own_ticket(self) -> Result<(), TdxError> {
+    pub async fn install_own_ticket(self) -> Result<(), Error> {
         if !self.network.local().has_fresh_key() && !self.allows_stored_key {
-            return Err(TdxError::StoredKey);
+            return Err(Error::new(
+                ErrorKind::FailedPrecondition,
+                "the node's key was not generated in this trust domain, so another holder of the \
+                 key could impersonate the node; let the node generate a new key, or call \
+                 allow_stored_key if only the trust domain can read the key",
+            ));
         }
         let (clock, platform, lifetime) = (self.network.clock(), self.platform, self.lifetime);
         let (peer, network) = (self.network.local().id(), self.network.network_id());
@@ -169,7 +158,7 @@ impl TdxHandle {
             });
             std::future::ready(ticket)
         };
-        Ok(self.network.discovery().renew_ticket(fetch).await?)
+        self.network.discovery().renew_ticket(fetch).await
     }
 }
 

@@ -8,10 +8,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use smalti::ErrorKind;
 use smalti::discovery::Config;
 use smalti::groups::{
-    ApplyContext, CommandError, ConsensusConfig, Group, GroupBuilder, GroupKey, JoinError,
-    QueryError, Serialized, StateMachine, Stopped, Storage,
+    ApplyContext, CommandError, ConsensusConfig, Group, GroupBuilder, GroupKey, QueryError,
+    Serialized, StateMachine, Stopped, Storage,
 };
 use smalti::{
     Consistency::Strong, Consistency::Weak, Network, NetworkBuilder, UniqueId, unique_id,
@@ -196,22 +197,31 @@ async fn large_commands_are_applied_and_oversized_ones_are_returned() {
 async fn join_rejects_invalid_configurations() {
     let network = builder(None).build().await.unwrap();
     let durable = group_of(&network).with_storage(Storage::Durable);
-    assert!(matches!(durable.join().await, Err(JoinError::NoDataDir)));
+    assert!(
+        durable
+            .join()
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("requires a data directory")
+    );
     let config = quick().with_max_voters(0);
     let impossible = group_of(&network).with_consensus_config(config).join();
-    assert!(matches!(impossible.await, Err(JoinError::Config(_))));
+    assert!(
+        impossible
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("max_voters")
+    );
     // The failed attempts have left no state behind.
     let group = group_of(&network).join().await.unwrap();
-    assert!(matches!(
-        group_of(&network).join().await,
-        Err(JoinError::AlreadyJoined(id)) if id == group.id()
-    ));
+    let again = group_of(&network).join().await;
+    assert_eq!(again.unwrap_err().kind(), ErrorKind::AlreadyExists);
     assert_eq!(network.groups().joined(), [group.id()]);
     bounded(network.shutdown()).await;
-    assert!(matches!(
-        group_of(&network).join().await,
-        Err(JoinError::ShuttingDown)
-    ));
+    let late = group_of(&network).join().await;
+    assert_eq!(late.unwrap_err().kind(), ErrorKind::Stopped);
 }
 
 /// A directory that is removed when the test ends.
@@ -272,8 +282,8 @@ async fn the_last_durable_member_cannot_leave_and_keeps_its_data() {
         bounded(group.when().online()).await.expect("still running");
         assert_eq!(*bounded(group.execute(Command::Add(1))).await.unwrap(), sum);
         generations.extend(group.status().generation);
-        let refused = Err(smalti::groups::LeaveError::LastCopy);
-        assert_eq!(bounded(group.leave()).await, refused);
+        let refused = bounded(group.leave()).await;
+        assert_eq!(refused.unwrap_err().kind(), ErrorKind::FailedPrecondition);
         bounded(network.shutdown()).await;
     }
     assert_eq!(generations[0], generations[1]);

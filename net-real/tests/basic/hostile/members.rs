@@ -71,15 +71,18 @@ impl Pair {
         violations: u64,
         attack: impl FnOnce(Attacker) -> F,
     ) {
-        let (before, counted) = (self.bond(), self.node.network.violations());
+        let (before, counted) = (self.bond(), self.node.network.metrics().read().violations);
         attack(Attacker::new(&self.node).await).await;
         assert_eq!(
             self.bond(),
             before,
             "the bond between the members was disrupted"
         );
-        assert_eq!(self.node.network.violations(), counted + violations);
-        assert_eq!(self.other.network.violations(), 0);
+        assert_eq!(
+            self.node.network.metrics().read().violations,
+            counted + violations
+        );
+        assert_eq!(self.other.network.metrics().read().violations, 0);
     }
 
     /// Returns the time at which each end established the bond.

@@ -65,7 +65,7 @@ async fn an_unknown_protocol_is_refused_in_the_handshake() {
 async fn a_refusal_contains_only_a_code_on_every_protocol() {
     let node = node().await;
     let dialer = Dialer::new(&node).await;
-    for protocol in node.protocols().into_keys() {
+    for protocol in smalti_core::internal::protocols(&node).into_keys() {
         let (connection, _stream) = dialer
             .dial_and_send_hello(protocol, "another network")
             .await;
@@ -188,7 +188,7 @@ async fn garbage_after_the_hello_is_closed_with_its_code_and_counted() {
             (&[0xff; 7], false, CloseCode::FRAME_TOO_LARGE),
             (&garbage[..100], true, CloseCode::PROTOCOL_VIOLATION),
         ] {
-            let violations = node.violations();
+            let violations = node.metrics().read().violations;
             let connection = dialer.dial_admitted(protocol).await;
             let mut stream = connection.open().await.expect("a stream can be opened");
             write(&mut stream.0, bytes).await;
@@ -200,7 +200,7 @@ async fn garbage_after_the_hello_is_closed_with_its_code_and_counted() {
                 code,
                 "{protocol}: {bytes:x?}"
             );
-            assert_eq!(node.violations(), violations + 1);
+            assert_eq!(node.metrics().read().violations, violations + 1);
         }
     }
 }

@@ -80,10 +80,7 @@ async fn send_many_and_recv_many_transfer_batches() {
     );
     SinkExt::<Trade>::close(&mut producer).await.unwrap();
     let late = producer.send_many([trade(0)]).await;
-    assert!(matches!(
-        late,
-        Err(streams::SendError::Closed(Stopped::Closed))
-    ));
+    assert_eq!(late, Err(TrySendError::Closed((), Stopped::Closed).into()));
 }
 
 #[tokio::test]

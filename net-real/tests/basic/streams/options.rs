@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use futures_util::SinkExt;
 use smalti::discovery::{PeerEntry, StreamInfo};
 use smalti::streams::{
-    Backoff, ConsumerError, ConsumerEvent, Criteria, Events, ProducerError, ProducerEvent, Raw,
+    Backoff, ConsumerEvent, Criteria, Events, ProducerError, ProducerEvent, Raw,
     SubscriptionRefusal, SubscriptionState, TryRecvError, TrySendError,
 };
 use smalti::*;
@@ -187,7 +187,7 @@ async fn criteria_filter_at_the_producer_and_skipped_messages_are_not_missed() {
         .consumer::<Trade>()
         .with_criteria(too_long)
         .build();
-    assert!(matches!(refused, Err(ConsumerError::Criteria(_))));
+    assert!(refused.unwrap_err().to_string().contains("criteria"));
 }
 
 #[tokio::test]

@@ -282,16 +282,20 @@ fn node_uses_the_key_in_its_data_directory() {
             let first = node(&runtime, None).await?;
             let id = first.local().id();
             let twice = node(&runtime, None).await.map(drop);
-            assert!(matches!(
-                twice,
-                Err(Error::Storage(StorageError::InUse { .. }))
-            ));
+            assert!(
+                twice
+                    .unwrap_err()
+                    .to_string()
+                    .contains("is in use by another process")
+            );
             first.shutdown().await;
             let foreign = node(&runtime, Some("another")).await.map(drop);
-            assert!(matches!(
-                foreign,
-                Err(Error::Storage(StorageError::Foreign { .. }))
-            ));
+            assert!(
+                foreign
+                    .unwrap_err()
+                    .to_string()
+                    .contains("belongs to another owner")
+            );
             let again = node(&runtime, None).await?;
             assert_eq!(again.local().id(), id);
             again.shutdown().await;

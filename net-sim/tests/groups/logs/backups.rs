@@ -1,6 +1,8 @@
 //! Backups of logs, with their messages.
 
-use smalti_core::groups::{Backup, BackupError, CommandError, ConsensusConfig, Unavailable};
+use smalti_core::admin::Backup;
+use smalti_core::groups::{CommandError, ConsensusConfig, Unavailable};
+use smalti_core::internal::BackupError;
 use smalti_core::logs::{Appended, Log, LogError, Retention};
 use smalti_sim::{AppResult, sleep};
 use tokio::io::AsyncReadExt;
@@ -8,18 +10,19 @@ use tokio::io::AsyncReadExt;
 use super::cluster::{LogCluster, MEMBERS, append_texts, run, run_with, text};
 use super::{SECOND, compacting, soon, until};
 
-async fn back_up(cluster: &LogCluster, log: &Log<String>) -> Result<Vec<u8>, BackupError> {
+async fn back_up(cluster: &LogCluster, log: &Log<String>) -> Result<Vec<u8>, smalti_core::Error> {
     let (node, mut bytes) = (cluster.node("a"), Vec::new());
-    node.groups().backup(log.group_id(), &mut bytes).await?;
+    node.admin().backup(log.group_id(), &mut bytes).await?;
     Ok(bytes)
 }
 
-async fn restore(cluster: &LogCluster, log: &Log<String>, bytes: &[u8]) -> Result<(), BackupError> {
+async fn restore(
+    cluster: &LogCluster,
+    log: &Log<String>,
+    bytes: &[u8],
+) -> Result<(), smalti_core::Error> {
     let (node, backup) = (cluster.node("a"), Backup::open(bytes).await?);
-    node.groups()
-        .restore(log.group_id(), backup)
-        .await
-        .map(drop)
+    node.admin().restore(log.group_id(), backup).await.map(drop)
 }
 
 /// Deletes the log, and opens an empty one that retains the last `messages` messages.
@@ -85,7 +88,7 @@ pub(super) fn assert_other_messages_prevent_a_restore(config: ConsensusConfig) {
         let [log, ..] = &recreate(cluster, logs, 100).await;
         log.append("new".to_owned()).await?;
         let refused = restore(cluster, log, &backup).await;
-        assert_eq!(refused, Err(BackupError::HasMessages));
+        assert_eq!(refused, Err(BackupError::HasMessages.into()));
         assert_eq!(log.offsets().await?, 0..1);
         append_texts(log, 1..2).await;
         Ok(())
@@ -104,7 +107,7 @@ pub(super) fn assert_interrupted_restore_continues(config: ConsensusConfig) {
         let backup = back_up(cluster, &logs[0]).await?;
         let logs = recreate(cluster, logs, 1_000).await;
         let truncated = restore(cluster, &logs[0], &backup[..backup.len() / 2]).await;
-        assert_eq!(truncated, Err(BackupError::Corrupt));
+        assert_eq!(truncated, Err(BackupError::Corrupt.into()));
         until(|| logs.iter().all(|log| log.status().is_restoring)).await;
 
         drop(logs);
@@ -135,7 +138,7 @@ fn retention_waits_for_a_slow_backup() {
         append_texts(&log, 0..600).await;
         let (node, (mut writer, mut reader)) = (cluster.node("a"), tokio::io::duplex(1_024));
         let group = log.group_id();
-        let take = async move { node.groups().backup(group, &mut writer).await };
+        let take = async move { node.admin().backup(group, &mut writer).await };
         let read = async {
             sleep(SECOND).await;
             append_texts(&log, 600..1_800).await;

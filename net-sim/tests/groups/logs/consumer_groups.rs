@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
-use smalti_core::groups::{Backup, ConsensusConfig};
+use smalti_core::admin::Backup;
+use smalti_core::groups::ConsensusConfig;
 use smalti_core::logs::{GroupConsumer, Log, LogDelivery, LogRefusal, Retention};
 use smalti_sim::{sleep, timeout};
 
@@ -326,7 +327,7 @@ fn a_dead_letter_survives_retention_a_transfer_and_a_backup() {
         let mut backup = Vec::new();
         cluster
             .node("b")
-            .groups()
+            .admin()
             .backup(b.group_id(), &mut backup)
             .await?;
         b.delete().await?;
@@ -336,7 +337,7 @@ fn a_dead_letter_survives_retention_a_transfer_and_a_backup() {
         let backup = Backup::open(&backup[..]).await?;
         cluster
             .node("c")
-            .groups()
+            .admin()
             .restore(c.group_id(), backup)
             .await?;
         assert_eq!(

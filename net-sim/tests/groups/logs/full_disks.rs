@@ -70,7 +70,7 @@ fn full_disks_reject_only_new_data_until_a_deletion_frees_space() {
         soon(worker.recv()).await?.ack().await?;
         assert!(logs[2].read(5).await? == text(5));
         let node = cluster.node("c");
-        node.groups()
+        node.admin()
             .backup(logs[2].group_id(), &mut Vec::new())
             .await?;
         let metrics = node.metrics().read();

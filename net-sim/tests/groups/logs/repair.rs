@@ -135,7 +135,7 @@ fn a_damaged_snapshot_suspends_only_its_group_which_waits_for_an_operator() {
         assert!(files.keys().any(|name| name.starts_with("data/snapshot-")));
 
         sleep(SECOND).await;
-        node.groups().create(map.group_id())?;
+        node.admin().create(map.group_id())?;
         soon(map.when().online()).await?;
         assert!(map.is_empty() && !map.status().is_suspended);
         Ok(())

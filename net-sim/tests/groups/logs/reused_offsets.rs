@@ -1,7 +1,7 @@
 //! Recoveries and restores that assign offsets a second time.
 
 use smalti_core::Consumer;
-use smalti_core::groups::Backup;
+use smalti_core::admin::Backup;
 use smalti_core::groups::{ConsensusConfig, GroupStatus, Stopped};
 use smalti_core::streams::Start;
 
@@ -55,7 +55,7 @@ fn a_restore_stops_only_the_consumers_that_have_received_lost_messages() {
         receive(&mut consumer, 0..3).await;
         let behind = Start::After(consumer.position());
         let mut backup = Vec::new();
-        node.groups().backup(log.group_id(), &mut backup).await?;
+        node.admin().backup(log.group_id(), &mut backup).await?;
 
         append(&log, 5..10).await;
         receive(&mut consumer, 3..10).await;
@@ -64,7 +64,7 @@ fn a_restore_stops_only_the_consumers_that_have_received_lost_messages() {
         log.delete().await?;
         until(|| log.status().stopped.is_some()).await;
         let [log] = cluster.open(["a"], &durable()).await;
-        node.groups()
+        node.admin()
             .restore(log.group_id(), Backup::open(&backup[..]).await?)
             .await?;
         append(&log, 5..12).await;

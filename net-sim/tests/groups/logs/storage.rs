@@ -4,9 +4,10 @@ use std::cell::Cell;
 use std::ops::Range;
 
 use smalti_core::groups::{
-    ApplyContext, CommandError, ConsensusConfig, OperationRefused, QueryError, Serialized,
-    StateMachine, Storage, Version,
+    ApplyContext, CommandError, ConsensusConfig, QueryError, Serialized, StateMachine, Storage,
+    Version,
 };
+use smalti_core::internal::OperationRefused;
 use smalti_core::logs::{Log, LogError};
 use smalti_sim::faults::LinkFaults;
 use smalti_sim::{sleep, timeout};
@@ -202,7 +203,7 @@ fn messages_without_an_intact_copy_are_skipped_only_after_an_operator_declares_t
         assert_eq!(log.read(offset).await, Err(LogError::Damaged { offset }));
         assert_eq!(log.read(missing.end).await, Ok(missing.end));
         let refusal = log.declare_events_lost(offset..missing.end + 1);
-        assert_eq!(refusal, Err(OperationRefused::NotMissing));
+        assert_eq!(refusal, Err(OperationRefused::NotMissing.into()));
 
         log.declare_events_lost(missing.clone())?;
         receive(&mut consumer, missing.end..40).await;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use smalti_core::admin::Backup;
 use smalti_core::collections::Map;
-use smalti_core::groups::Backup;
 use smalti_core::groups::{ConsensusConfig, Group, Storage};
 use smalti_core::streams::Start;
 use smalti_core::{Consistency, Consumer};
@@ -222,11 +222,11 @@ fn a_restored_timer_fires_after_the_time_that_remained_at_the_backup() {
         group.execute(Block).await?;
         let remaining = due - cluster.now();
         let mut backup = Vec::new();
-        node.groups().backup(group.id(), &mut backup).await?;
+        node.admin().backup(group.id(), &mut backup).await?;
         assert_fires_at(cluster, &group, due).await;
 
         sleep(20 * SECOND).await;
-        node.groups()
+        node.admin()
             .restore(group.id(), Backup::open(&backup[..]).await?)
             .await?;
         assert_fires_at(cluster, &group, cluster.now() + remaining).await;

@@ -1,7 +1,9 @@
 //! Only the voters or an operator can delete a group.
 
 use futures_util::future::join_all;
-use smalti_core::groups::{DeleteError, Operation, Stopped};
+use smalti_core::ErrorKind;
+use smalti_core::admin::Operation;
+use smalti_core::groups::Stopped;
 
 use super::{AnyTicket, HOSTS, Numbers, SHOP, Shop, ShopSetup, durable, run};
 
@@ -11,6 +13,7 @@ async fn force_delete(shop: &Shop, member: &str, name: &str) {
     let (operator, member) = (shop.node("shop-2"), shop.node(member).local().id());
     let delete = async move {
         operator
+            .admin()
             .operate(member, &credentials, Operation::Delete)
             .await
     };
@@ -31,10 +34,9 @@ fn only_an_operator_can_delete_a_collection_without_a_quorum() {
             shop.sleep(5).await;
             shop.pods.kill(["shop-3", "shop-4"]);
             shop.sleep(10).await;
-            assert_eq!(
-                shop.delete("shop-0", &maps[0]).await,
-                Err(DeleteError::TimedOut)
-            );
+            let error = shop.delete("shop-0", &maps[0]).await.unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::TimedOut);
+            assert!(error.may_have_applied());
             assert_eq!(maps[0].len(), 1);
 
             force_delete(shop, "shop-0", "tenant").await;

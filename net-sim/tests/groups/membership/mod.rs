@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures_util::future::LocalBoxFuture;
 use smalti_core::Network;
 use smalti_core::collections::{CollectionConfig, Map, MapWriter};
-use smalti_core::groups::{DeleteError, Storage};
+use smalti_core::groups::Storage;
 use smalti_core::monitoring::GroupMetrics;
 use smalti_core::tickets::{
     Expiration, Holder, InvalidTicket, Ticket, TicketClass, TicketValidator,
@@ -99,7 +99,7 @@ impl Shop {
         result.await.unwrap()
     }
 
-    async fn delete(&self, host: &str, map: &NumbersWriter) -> Result<(), DeleteError> {
+    async fn delete(&self, host: &str, map: &NumbersWriter) -> Result<(), smalti_core::Error> {
         let map = map.clone();
         self.on(host, async move { map.delete().await }).await
     }

@@ -184,7 +184,7 @@ async fn write(map: MapWriter<u64, u64>, permits: Arc<Semaphore>, first: u64) {
             emit(&match map.insert(value, value).await {
                 Ok(written) if written.output.is_some() => Event::Repeated(value),
                 Ok(_) => Event::Acknowledged(value),
-                Err(error) if error.is_rejected() => Event::Refused(value, error.to_string()),
+                Err(error) if !error.may_have_applied() => Event::Refused(value, error.to_string()),
                 Err(error) => Event::Unknown(value, error.to_string()),
             });
             drop(permit);

@@ -55,12 +55,12 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let other = *other.ok_or("the relay has an unexpected id")?.id();
 
     let discovered = Instant::now();
-    network.inspect(other).await?;
+    network.admin().inspect(other).await?;
     println!("connected after {} ms", discovered.elapsed().as_millis());
     let direct = async {
         while !matches!(network.path_to(other), Some(PeerPath::Direct(_))) {
             // Send a request, because an idle connection does not look for a direct path.
-            let _ = timeout(Duration::from_millis(100), network.inspect(other)).await;
+            let _ = timeout(Duration::from_millis(100), network.admin().inspect(other)).await;
             sleep(Duration::from_millis(2)).await;
         }
     };

@@ -97,7 +97,7 @@ impl Requests {
             None | Some(CallError::Application(_)) => {
                 assert!(request.runs > 0, "request {id} never ran");
             }
-            Some(error) if error.may_have_run() => reached("a request had an unknown outcome"),
+            Some(error) if error.may_have_applied() => reached("a request had an unknown outcome"),
             Some(error) => {
                 assert!(request.runs == 0, "request {id} ran despite: {error}");
                 request.is_rejected = true;

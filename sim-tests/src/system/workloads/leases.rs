@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use smalti_core::leases::{Lease, LeaseConfig, LeaseError, Leases};
+use smalti_core::leases::{Lease, LeaseConfig, Leases};
 use smalti_core::{Network, select};
 use smalti_sim::{
     AppResult, Control, Phase, Replica, Workload, phase, reached, sleep, timeout, wait_for_phase,
@@ -43,7 +43,7 @@ impl LeaseWorkload {
     async fn take_turns(
         &self,
         replica: &Replica,
-        lock: impl AsyncFn() -> Result<Lease<u64>, LeaseError>,
+        lock: impl AsyncFn() -> Result<Lease<u64>, smalti_core::Error>,
     ) -> Failure {
         let run = &self.run;
         wait_for_phase(Phase::Faults).await;

@@ -10,6 +10,7 @@ mod tests;
 
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
+use smalti_base::error::{Error, invalid_input};
 use smalti_base::value::{self, EncodeError};
 
 pub use self::evaluate::Fields;
@@ -75,21 +76,6 @@ pub struct Criteria {
     steps: Vec<Step>,
 }
 
-/// The reason why criteria are invalid.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum CriteriaError {
-    /// The criteria contain more than 64 comparisons and operators.
-    #[error("criteria with {0} comparisons and operators exceed the maximum of {STEPS_MAX}")]
-    TooManySteps(usize),
-    /// The encoded criteria are longer than 2,048 bytes.
-    #[error("criteria of {0} bytes exceed the maximum of {CRITERIA_LEN_MAX} bytes")]
-    TooLong(usize),
-    /// The encoded criteria do not form a single boolean expression.
-    #[error("the criteria do not form a single boolean expression")]
-    Malformed,
-}
-
 /// An instruction of the stack machine.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 enum Step {
@@ -152,8 +138,8 @@ impl Criteria {
     /// Checks that the criteria are within the limits.
     ///
     /// # Errors
-    /// Returns [`CriteriaError::TooManySteps`] if there are more than 64 comparisons and operators,
-    /// and [`CriteriaError::TooLong`] if the encoding exceeds 2,048 bytes.
+    /// Fails if there are more than 64 comparisons and operators, or if the encoding exceeds 2,048
+    /// bytes.
     ///
     /// # Examples
     /// ```
@@ -163,12 +149,15 @@ impl Criteria {
     /// assert!(Criteria::field("symbol").is("EUR/USD").check().is_ok());
     /// assert!(Criteria::field("symbol").is("x".repeat(4_096)).check().is_err());
     /// ```
-    pub fn check(&self) -> Result<(), CriteriaError> {
+    pub fn check(&self) -> Result<(), Error> {
         check(&self.steps)?;
         match smalti_base::wire::encode(self) {
             Ok(encoded) if encoded.len() <= CRITERIA_LEN_MAX => Ok(()),
-            Ok(encoded) => Err(CriteriaError::TooLong(encoded.len())),
-            Err(_) => Err(CriteriaError::Malformed),
+            Ok(encoded) => Err(invalid_input(format!(
+                "criteria of {} bytes exceed the maximum of {CRITERIA_LEN_MAX} bytes",
+                encoded.len()
+            ))),
+            Err(_) => Err(malformed()),
         }
     }
 
@@ -275,9 +264,16 @@ impl std::ops::Not for Criteria {
     }
 }
 
-fn check(steps: &[Step]) -> Result<(), CriteriaError> {
+fn malformed() -> Error {
+    invalid_input("the criteria do not form a single boolean expression")
+}
+
+fn check(steps: &[Step]) -> Result<(), Error> {
     if steps.len() > STEPS_MAX {
-        return Err(CriteriaError::TooManySteps(steps.len()));
+        return Err(invalid_input(format!(
+            "criteria with {} comparisons and operators exceed the maximum of {STEPS_MAX}",
+            steps.len()
+        )));
     }
     let mut depth = 0usize;
     for step in steps {
@@ -289,19 +285,15 @@ fn check(steps: &[Step]) -> Result<(), CriteriaError> {
         depth = depth
             .checked_sub(pops)
             .map(|left| left + pushes)
-            .ok_or(CriteriaError::Malformed)?;
+            .ok_or_else(malformed)?;
     }
-    if depth == 1 {
-        Ok(())
-    } else {
-        Err(CriteriaError::Malformed)
-    }
+    if depth == 1 { Ok(()) } else { Err(malformed()) }
 }
 
 impl TryFrom<Vec<Step>> for Criteria {
-    type Error = CriteriaError;
+    type Error = Error;
 
-    fn try_from(steps: Vec<Step>) -> Result<Self, CriteriaError> {
+    fn try_from(steps: Vec<Step>) -> Result<Self, Error> {
         check(&steps)?;
         Ok(Self { steps })
     }

@@ -147,13 +147,11 @@ fn oversized_criteria_are_rejected_by_both_sides() {
     let sent = wire::encode(&longest).unwrap();
     assert_eq!(wire::decode::<Criteria>(&sent), Ok(longest));
     let too_many = many(STEPS_MAX);
-    assert_eq!(
-        too_many.check(),
-        Err(CriteriaError::TooManySteps(2 * STEPS_MAX - 1))
-    );
+    let error = too_many.check().unwrap_err().to_string();
+    assert!(error.contains("127 comparisons"), "{error}");
     assert!(wire::decode::<Criteria>(&wire::encode(&too_many).unwrap()).is_err());
     let long = Criteria::field(&"x".repeat(CRITERIA_LEN_MAX)).exists();
-    assert!(matches!(long.check(), Err(CriteriaError::TooLong(_))));
+    assert!(long.check().unwrap_err().to_string().contains("bytes"));
     for steps in [vec![], vec![Step::Not], vec![Step::And], {
         let mut steps = one().steps;
         steps.extend(one().steps);

@@ -168,13 +168,8 @@ fn operations_fail_after_the_timeout_if_no_member_is_reachable() {
         cluster.control().partition(OUTSIDER, MEMBERS);
         until(|| client.peer().is_none()).await;
         let began = cluster.now();
-        assert!(
-            client
-                .insert("tea".into(), 1)
-                .await
-                .unwrap_err()
-                .is_rejected()
-        );
+        let error = client.insert("tea".into(), 1).await.unwrap_err();
+        assert!(!error.may_have_applied(), "{error}");
         assert!(matches!(
             client.get("tea").await,
             Err(QueryError::Unreachable(_))
@@ -269,7 +264,7 @@ pub(in super::super) fn assert_wrong_keys_are_rejected(config: ConsensusConfig) 
             .insert((1, true), 1)
             .await
             .expect_err("the key is invalid");
-        assert!(error.is_rejected(), "{error}");
+        assert!(!error.may_have_applied(), "{error}");
         assert!(matches!(
             wrong.get(&(1, true)).await,
             Err(QueryError::Invalid(_))

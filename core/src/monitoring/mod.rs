@@ -19,6 +19,9 @@
 //! - Hot paths record metrics with atomic additions only. All other values are computed when the
 //!   metrics are read.
 
+#[cfg(feature = "prometheus")]
+mod openmetrics;
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};

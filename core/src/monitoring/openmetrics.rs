@@ -9,7 +9,7 @@ use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::{Registry, Unit};
 
-use super::metrics::{
+use super::{
     Direction, DiskMetrics, FunctionMetrics, FunctionRole, GroupMetrics, HistogramSnapshot,
     Metrics, MetricsSnapshot, StreamMetrics,
 };
