@@ -3,14 +3,47 @@
 
 use std::collections::BTreeMap;
 
+use smalti_base::id::{PeerId, SecretKey};
 use smalti_base::wire::Alpn;
-pub use smalti_consensus::TransferError;
+pub use smalti_consensus::bonds::InternalBondSettings;
+pub use smalti_consensus::{InternalSettings, TransferError};
 
-use crate::Network;
-pub use crate::connections::LinkError;
 pub use crate::connections::link::Access;
+pub use crate::connections::{LinkError, PeerPath};
+pub use crate::discovery::cli::{CLI_TAG, lasting_peers};
 pub use crate::groups::admin::backup::BackupError;
 pub use crate::groups::admin::operation::OperationRefused;
+use crate::streams::ProducerBuilder;
+use crate::{Datum, Network, NetworkBuilder};
+
+/// The length in bytes below which a network secret causes a warning.
+pub const RECOMMENDED_SECRET_LEN: usize = NetworkBuilder::RECOMMENDED_SECRET_LEN;
+
+/// Sets a private key that no node has used before. The node starts as if it had generated the key,
+/// so it may skip the bootstrap wait.
+pub fn with_unused_key(builder: NetworkBuilder, key: impl Into<SecretKey>) -> NetworkBuilder {
+    builder.with_unused_key(key.into())
+}
+
+/// Returns whether the node's key was generated at startup and exists only in memory.
+#[must_use]
+pub fn has_fresh_key(network: &Network) -> bool {
+    network.local().has_fresh_key()
+}
+
+/// Returns whether the connection to `peer` is direct or relayed, or `None` if there is none.
+#[must_use]
+pub fn path_to(network: &Network, peer: PeerId) -> Option<PeerPath> {
+    network.path_to(peer)
+}
+
+/// Lowers the maximum number of consumers that wait for a slot of a producer.
+pub const fn with_max_waiting<D: Datum>(
+    builder: ProducerBuilder<D>,
+    max: usize,
+) -> ProducerBuilder<D> {
+    builder.with_max_waiting(max)
+}
 
 /// Returns the protocols that the node accepts, and the peers that may use each.
 #[must_use]

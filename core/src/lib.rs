@@ -65,6 +65,7 @@ pub use self::collections::declare::{
     StreamConsumer, StreamDef, StreamProducer, WriterOf,
 };
 pub use self::groups::{Consistency, Group};
+pub use self::network::backend::{Backend, DefaultBackend, Provides};
 pub use self::network::{Network, NetworkBuilder};
 #[doc(hidden)]
 pub use self::store::{files::disk_error, wal::Wal, wal::WalOptions};
@@ -101,8 +102,7 @@ pub mod declare {
 /// Identifiers, time and other types that all modules share.
 ///
 /// An [`Id`](primitives::Id) identifies a network, stream, group, collection or function, and a
-/// [`PeerId`] identifies a node. [`Network::clock`] provides the time types, and
-/// [`watch`] is a channel that behaves deterministically in a simulation.
+/// [`PeerId`] identifies a node. [`Network::clock`] provides the time types.
 ///
 /// # Examples
 /// ```
@@ -124,12 +124,10 @@ pub mod primitives {
     #[doc(no_inline)]
     pub use bytes::{Bytes, BytesMut};
     pub use smalti_base::id::{
-        Digest, FunctionId, GroupId, Id, Incarnation, Kind, NetworkId, PeerId, SecretKey,
-        Signature, StoreId, StreamId, Tag, UniqueId, kind,
+        Digest, FunctionId, GroupId, Id, Incarnation, NetworkId, PeerId, SecretKey, Signature,
+        StoreId, StreamId, Tag, UniqueId,
     };
     pub use smalti_base::time::{Instant, WallTime};
     pub use smalti_base::value::{DecodeError, EncodeError};
     pub use smalti_discovery::OneOrMany;
-
-    pub use crate::task::watch;
 }

@@ -114,7 +114,7 @@ fn protocol_crates_contain_no_async_code() {
 #[test]
 fn modules_of_core_import_only_from_lower_layers() {
     const LAYERS: [&[&str]; 13] = [
-        &["error"],
+        &["error", "internal"],
         &["network"],
         &["admin", "monitoring"],
         &["leases", "logs"],

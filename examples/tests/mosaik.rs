@@ -10,7 +10,7 @@
     reason = "handling these values would change the code whose compatibility is tested"
 )]
 
-use futures_util::{SinkExt, StreamExt};
+use futures_util::StreamExt;
 use serde::{Deserialize, Serialize};
 use smalti::discovery::PeerAddr;
 use smalti::*;
@@ -27,7 +27,7 @@ async fn streams() -> Done {
     let n1 = Network::new(network_id).await?;
     let n2 = Network::new(network_id).await?;
 
-    let mut p0 = n0.streams().produce::<Data1>();
+    let p0 = n0.streams().produce::<Data1>();
     let mut c1 = n1.streams().consume::<Data1>();
     let mut c2 = n2.streams().consume::<Data1>();
 

@@ -20,6 +20,7 @@ use smalti_consensus::{
     CallId, Config, Creation, Generation, Input, LeadershipPreference, ReadId, Relay, Run,
     StorageClass,
 };
+use smalti_core::internal::InternalSettings;
 
 use crate::Seed;
 use crate::script::Script;

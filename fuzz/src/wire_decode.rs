@@ -190,7 +190,10 @@ fn subscribe(input: &[u8]) {
         index.select(&message, &mut matching);
         assert_eq!(matching.len(), usize::from(criteria.selects(&message)));
         index.select(&Raw::from(input.to_vec()), &mut matching);
-        assert_eq!(matching.len(), usize::from(criteria.selects_bytes(input)));
+        assert_eq!(
+            matching.len(),
+            usize::from(criteria.matches(&Raw::from(input.to_vec())))
+        );
     }
 }
 

@@ -18,6 +18,7 @@ use smalti::groups::{
     StateMachine, Storage,
 };
 use smalti::{Consistency, Digest, Network, UniqueId, unique_id};
+use smalti_core::internal::InternalSettings;
 
 const CHUNK_LEN: usize = 64 << 10;
 const CHUNKS_PER_MIB: u64 = (1 << 20) / CHUNK_LEN as u64;

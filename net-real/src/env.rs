@@ -258,7 +258,7 @@ pub fn read_secret_file(path: &str) -> Result<String, String> {
 /// Derives the key of a node or an operator, and logs a warning if `text` is short.
 #[doc(hidden)]
 pub fn derive_key(text: &str) -> SecretKey {
-    let minimum = NetworkBuilder::RECOMMENDED_SECRET_LEN;
+    let minimum = smalti_core::internal::RECOMMENDED_SECRET_LEN;
     if text.len() < minimum {
         tracing::warn!(
             recommended_bytes = minimum,

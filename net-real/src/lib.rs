@@ -16,7 +16,6 @@
 //! map.
 //!
 //! ```no_run
-//! use futures_util::SinkExt;
 //! use serde::{Deserialize, Serialize};
 //! use smalti::collections::Map;
 //! use smalti::prelude::*;
@@ -39,7 +38,7 @@
 //!
 //!     // Pub/sub: the message type identifies the stream.
 //!     let mut incoming = shop.streams().consume::<Order>();
-//!     let mut orders = customer.streams().produce::<Order>();
+//!     let orders = customer.streams().produce::<Order>();
 //!     orders.when().subscribed().await?;
 //!     orders.send(Order { item: "sencha".into(), count: 2 }).await?;
 //!     println!("{:?}", incoming.recv().await);
@@ -74,7 +73,8 @@
 //! | Export metrics and health checks | [`Network::metrics`], [`monitoring`] |
 //! | Inspect nodes, and back up or recover groups | [`Network::admin`], [`admin`] |
 //! | Use timers that a simulation controls | [`Network::clock`] |
-//! | Tune the QUIC transport | [`backend`] |
+//! | Tune the QUIC transport | [`NetworkBuilder::with_tuning`] |
+//! | Write a unit test | [`Network::for_test`] |
 //! | Run a node without an application | [`standalone`], or the command `smalti node` |
 //!
 //! The [`prelude`] imports the common traits and macros. The `smalti` command is in the package
@@ -127,9 +127,8 @@ pub mod backend;
 #[cfg(feature = "dht")]
 mod dht;
 pub mod env;
-#[cfg(feature = "prometheus")]
 #[doc(hidden)]
-pub mod http;
+pub mod internal;
 #[cfg(feature = "mdns")]
 mod mdns;
 #[cfg(feature = "prometheus")]
@@ -188,7 +187,7 @@ pub mod prelude {
     #[doc(no_inline)]
     pub use crate::{
         CollectionReader, CollectionWriter, Consistency, Consumer, Datum, Group, GroupKey, Network,
-        NetworkId, PeerId, Producer, Random, StreamConsumer, StreamProducer, collection, function,
-        stream, unique_id,
+        NetworkBuilder, NetworkId, PeerId, Producer, Random, StreamConsumer, StreamProducer,
+        collection, function, stream, unique_id,
     };
 }

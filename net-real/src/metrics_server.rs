@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use smalti_core::monitoring::Metrics;
 use tokio::net::TcpListener;
 
-use crate::http::{self, Answer, StatusCode};
+use crate::internal::http::{self, Answer, StatusCode};
 
 pub(crate) async fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::bind(address).await

@@ -23,12 +23,11 @@ use smalti_base::time::{Instant, WallTime};
 use smalti_consensus::StorageError;
 use smalti_core::discovery::HostAddr;
 use smalti_core::monitoring::Metrics;
-use smalti_core::network::{Backend, DefaultBackend, Provides};
 use smalti_core::runtime::{
     BindError, BlockingWork, BoxFuture, DhtKeys, Disk, Endpoint, EndpointConfig, Entropy,
     LocalDiscovery, OpenStore, Presence, Spawner, Stores, TimeSource, Transport, run_blocking,
 };
-use smalti_core::{Wal, WalOptions};
+use smalti_core::{Backend, DefaultBackend, Provides, Wal, WalOptions};
 use smalti_discovery::PeerEntry;
 use tokio::runtime::Handle;
 
@@ -40,7 +39,7 @@ use crate::mdns::Mdns;
 use crate::metrics_server;
 use crate::os_disk::OsDisk;
 use crate::transport::interfaces::interface_addresses;
-use crate::transport::{EndpointParts, QuicEndpoint, Tuning, batching, socket};
+use crate::transport::{EndpointParts, QuicEndpoint, Settings, batching, socket};
 
 /// The production backend, which uses QUIC for networking and the file system for storage.
 ///
@@ -64,7 +63,6 @@ use crate::transport::{EndpointParts, QuicEndpoint, Tuning, batching, socket};
 pub struct QuicRuntime {
     tokio: Handle,
     started: tokio::time::Instant,
-    tuning: Tuning,
     between: SocketWrapper,
     /// The DHT bootstrap nodes, or `None` for the default ones.
     #[cfg(feature = "dht")]
@@ -75,7 +73,7 @@ pub struct QuicRuntime {
 #[derive(Clone)]
 struct SocketWrapper(Arc<dyn Fn(AnySocket) -> AnySocket + Send + Sync>);
 
-type AnySocket = Arc<dyn AsyncUdpSocket>;
+pub(crate) type AnySocket = Arc<dyn AsyncUdpSocket>;
 
 impl fmt::Debug for SocketWrapper {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -124,7 +122,6 @@ impl QuicRuntime {
         Self {
             tokio,
             started: tokio::time::Instant::now(),
-            tuning: Tuning::default(),
             between: SocketWrapper(Arc::new(|socket| socket)),
             #[cfg(feature = "dht")]
             dht_nodes: None,
@@ -132,33 +129,12 @@ impl QuicRuntime {
     }
 
     /// Sets a function that wraps the UDP socket of each endpoint that is bound afterwards.
-    ///
-    /// Tests can use this to simulate a NAT, for example.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-    /// use smalti::backend::QuicRuntime;
-    ///
-    /// let runtime = QuicRuntime::new().with_socket(|socket| {
-    ///     println!("bound to {:?}", socket.local_addr());
-    ///     socket
-    /// });
-    /// # Ok(()) }
-    /// ```
-    #[must_use]
-    pub fn with_socket(
+    pub(crate) fn with_socket(
         self,
         between: impl Fn(AnySocket) -> AnySocket + Send + Sync + 'static,
     ) -> Self {
         let between = SocketWrapper(Arc::new(between));
         Self { between, ..self }
-    }
-
-    /// Sets the limits and timeouts of the endpoints that are bound afterwards.
-    #[must_use]
-    pub fn with_tuning(self, tuning: Tuning) -> Self {
-        Self { tuning, ..self }
     }
 
     /// Sets the DHT bootstrap nodes (`IP:PORT`) for
@@ -173,27 +149,18 @@ impl QuicRuntime {
     }
 
     /// Binds an endpoint like [`Transport::bind`], but returns the concrete type.
-    ///
-    /// # Errors
-    /// Returns [`BindError::Address`] if none of the addresses can be bound, or
-    /// [`BindError::Configuration`] if the endpoint cannot be configured.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(secret_key: smalti::SecretKey)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// use smalti::backend::QuicRuntime;
-    /// use smalti::backend::runtime::{Endpoint, EndpointConfig};
-    /// use smalti::network::Alpn;
-    ///
-    /// let (addresses, protocols) = (vec!["0.0.0.0:4433".parse()?], vec![Alpn::new("/echo/1")]);
-    /// let config = EndpointConfig { secret_key, addresses, protocols };
-    /// let endpoint = QuicRuntime::new().bind_quic(config)?;
-    /// println!("listening on {:?}", endpoint.addresses());
-    /// # Ok(()) }
-    /// ```
-    pub fn bind_quic(&self, config: EndpointConfig) -> Result<Arc<QuicEndpoint>, BindError> {
-        let socket = self.bind_socket(config.addresses)?;
+    pub(crate) fn bind_quic(&self, config: EndpointConfig) -> Result<Arc<QuicEndpoint>, BindError> {
+        let settings = config.tuning.into();
+        self.bind_with(config, settings)
+    }
+
+    /// Binds an endpoint with `settings` instead of the tuning in `config`.
+    pub(crate) fn bind_with(
+        &self,
+        config: EndpointConfig,
+        settings: Settings,
+    ) -> Result<Arc<QuicEndpoint>, BindError> {
+        let socket = Self::bind_socket(config.addresses, settings.socket_buffer_len)?;
         let runtime = Arc::new(QuinnRuntime {
             tokio: self.tokio.clone(),
             has_endpoint: AtomicBool::new(false),
@@ -206,13 +173,13 @@ impl QuicRuntime {
             socket: (self.between.0)(socket),
             runtime,
             interfaces: Arc::new(interface_addresses),
-            tuning: self.tuning.clone(),
+            settings,
         };
         QuicEndpoint::new(parts, &config.secret_key, config.protocols)
     }
 
     /// Binds the first available address in `addresses`, or all interfaces if the list is empty.
-    fn bind_socket(&self, addresses: Vec<SocketAddr>) -> Result<UdpSocket, BindError> {
+    fn bind_socket(addresses: Vec<SocketAddr>, buffer_len: usize) -> Result<UdpSocket, BindError> {
         let addresses = if addresses.is_empty() {
             vec![
                 SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)),
@@ -224,7 +191,7 @@ impl QuicRuntime {
         };
         let mut failure = BindError::Configuration("no address to listen on".into());
         for address in addresses {
-            match socket::bind(address, self.tuning.socket_buffer_len) {
+            match socket::bind(address, buffer_len) {
                 Ok(socket) => return Ok(socket),
                 Err(error) => {
                     failure = BindError::Address {

@@ -19,6 +19,7 @@ use smalti_consensus::{
     Job, LeadershipPreference, MemberOptions, Output, OutputsBuilder, ReplicatedState,
     RestoreError, Role,
 };
+use smalti_core::internal::InternalSettings;
 
 const COMMAND: [u8; 64] = [7; 64];
 const MEMBERS: usize = 3;

@@ -8,7 +8,8 @@ use std::time::Duration;
 use smalti_base::id::{PeerId, StoreId};
 use smalti_base::unique_id;
 use smalti_core::collections::Set;
-use smalti_core::network::{PeerPath, RelayMode};
+use smalti_core::internal::{PeerPath, path_to};
+use smalti_core::network::RelayMode;
 use smalti_core::{Network, NetworkBuilder};
 use smalti_sim::rng::{Streams, between};
 use smalti_sim::{AppResult, Control, Nat, Simulation, check};
@@ -165,8 +166,8 @@ fn host_is_dialled_at_the_address_that_relays_observe() {
                 while network.admin().inspect(other).await.is_err() {
                     network.clock().sleep(Duration::from_millis(100)).await;
                 }
-                assert_ne!(network.path_to(other), Some(PeerPath::Relayed));
-                assert!(network.path_to(relay).is_some());
+                assert_ne!(path_to(&network, other), Some(PeerPath::Relayed));
+                assert!(path_to(&network, relay).is_some());
                 *reached.borrow_mut() = true;
                 std::future::pending().await
             }

@@ -2,7 +2,6 @@
 
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
-use serde::Deserialize;
 
 use crate::error::{Error, invalid_input};
 use crate::time::Duration;
@@ -25,31 +24,11 @@ use crate::time::Duration;
 /// let backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2), 0.5).unwrap();
 /// assert_eq!(backoff.max(), Duration::from_secs(2));
 /// ```
-#[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
-#[serde(try_from = "UncheckedBackoff")]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Backoff {
     first: Duration,
     max: Duration,
     jitter: f64,
-}
-
-/// The fields of a [`Backoff`] before validation.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct UncheckedBackoff {
-    #[serde(with = "humantime_serde")]
-    first: Duration,
-    #[serde(with = "humantime_serde")]
-    max: Duration,
-    jitter: f64,
-}
-
-impl TryFrom<UncheckedBackoff> for Backoff {
-    type Error = Error;
-
-    fn try_from(fields: UncheckedBackoff) -> Result<Self, Error> {
-        Self::new(fields.first, fields.max, fields.jitter)
-    }
 }
 
 impl Backoff {

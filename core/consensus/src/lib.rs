@@ -17,6 +17,32 @@
 //!
 //! This is an internal crate. Applications depend on `smalti`.
 
+/// Defines a trait through which other packages of Smalti change private fields of a configuration.
+/// The `smalti` crate does not re-export the trait, so applications cannot use it.
+macro_rules! internal_settings {
+    ($(#[$doc:meta])* $name:ident for $config:ty {
+        $($field:ident: $type:ty, $field_mut:ident, $setter:ident;)*
+    }) => {
+        $(#[$doc])*
+        #[doc(hidden)]
+        pub trait $name: Sized {$(
+            fn $field_mut(&mut self) -> &mut $type;
+
+            #[must_use]
+            fn $setter(mut self, value: $type) -> Self {
+                *self.$field_mut() = value;
+                self
+            }
+        )*}
+
+        impl $name for $config {$(
+            fn $field_mut(&mut self) -> &mut $type {
+                &mut self.$field
+            }
+        )*}
+    };
+}
+
 pub mod bonds;
 pub mod clients;
 mod common;

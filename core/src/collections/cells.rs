@@ -280,6 +280,7 @@ mod tests {
     use std::sync::Arc;
 
     use smalti_base::id::StoreId;
+    use smalti_consensus::InternalSettings;
 
     use super::*;
     use crate::collections::CollectionConfig;

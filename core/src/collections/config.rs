@@ -421,6 +421,8 @@ impl CollectionConfig {
 mod tests {
     use std::sync::Arc;
 
+    use smalti_consensus::InternalSettings;
+
     use super::*;
     use crate::network::isolated_runtime::IsolatedRuntime;
 

@@ -48,8 +48,7 @@ pub enum Access {
 }
 
 /// The compile-time definition of the protocol on a [`Link`].
-#[doc(hidden)]
-pub trait Protocol: Send + Sync + 'static {
+pub(crate) trait Protocol: Send + Sync + 'static {
     /// The name and version of the protocol in the TLS handshake.
     const ALPN: Alpn;
     /// The peers that may use the protocol. A test of the threat model covers this constant for
@@ -65,8 +64,7 @@ pub trait Protocol: Send + Sync + 'static {
 ///
 /// Dropping the link resets the stream in both directions. [`LinkSender::finish`] closes it
 /// gracefully.
-#[doc(hidden)]
-pub struct Link<P: Protocol> {
+pub(crate) struct Link<P: Protocol> {
     sender: LinkSender<P>,
     receiver: LinkReceiver<P>,
 }
@@ -92,7 +90,7 @@ impl<P: Protocol> Link<P> {
 
     /// Returns the id of the remote peer.
     #[must_use]
-    pub fn peer(&self) -> PeerId {
+    pub(crate) fn peer(&self) -> PeerId {
         self.sender.peer()
     }
 
@@ -100,7 +98,7 @@ impl<P: Protocol> Link<P> {
     ///
     /// # Errors
     /// Fails if the message is too large or the link is lost.
-    pub async fn send(&mut self, message: &P::Message) -> Result<(), LinkError> {
+    pub(crate) async fn send(&mut self, message: &P::Message) -> Result<(), LinkError> {
         self.sender.send(message).await
     }
 
@@ -108,7 +106,7 @@ impl<P: Protocol> Link<P> {
     ///
     /// # Errors
     /// Fails if the link is lost or the peer violates the protocol.
-    pub async fn recv(&mut self) -> Result<Option<P::Message>, LinkError> {
+    pub(crate) async fn recv(&mut self) -> Result<Option<P::Message>, LinkError> {
         self.receiver.recv().await
     }
 
@@ -147,14 +145,13 @@ impl<P: Protocol> Link<P> {
 
     /// Splits the link into halves that can be used by different tasks.
     #[must_use]
-    pub fn split(self) -> (LinkSender<P>, LinkReceiver<P>) {
+    pub(crate) fn split(self) -> (LinkSender<P>, LinkReceiver<P>) {
         (self.sender, self.receiver)
     }
 }
 
 /// The sending half of a [`Link`].
-#[doc(hidden)]
-pub struct LinkSender<P: Protocol> {
+pub(crate) struct LinkSender<P: Protocol> {
     guard: Arc<ConnectionGuard>,
     stream: Box<dyn SendStream>,
     /// The frames that have not been written to the stream yet.
@@ -172,13 +169,13 @@ impl<P: Protocol> LinkSender<P> {
 
     /// Returns the id of the remote peer.
     #[must_use]
-    pub fn peer(&self) -> PeerId {
+    pub(crate) fn peer(&self) -> PeerId {
         self.guard.connection().peer()
     }
 
     /// Returns the connection that carries the link.
     #[must_use]
-    pub fn connection(&self) -> &Arc<dyn Connection> {
+    pub(crate) fn connection(&self) -> &Arc<dyn Connection> {
         self.guard.connection()
     }
 
@@ -192,7 +189,7 @@ impl<P: Protocol> LinkSender<P> {
     /// # Errors
     /// Returns [`LinkError::Frame`] if the message does not fit into a frame. The link remains
     /// usable.
-    pub fn queue(&mut self, message: &P::Message) -> Result<(), LinkError> {
+    pub(crate) fn queue(&mut self, message: &P::Message) -> Result<(), LinkError> {
         Ok(encode_frame(message, P::MESSAGE_LEN_MAX, &mut self.queued)?)
     }
 
@@ -240,7 +237,7 @@ impl<P: Protocol> LinkSender<P> {
     ///
     /// # Cancel safety
     /// This method is cancel safe. Unwritten data remains queued.
-    pub async fn flush(&mut self) -> Result<(), LinkError> {
+    pub(crate) async fn flush(&mut self) -> Result<(), LinkError> {
         loop {
             write_all(&mut self.stream, &mut self.writing).await?;
             if self.queued.is_empty() {
@@ -258,13 +255,13 @@ impl<P: Protocol> LinkSender<P> {
     /// # Cancel safety
     /// The peer never receives a partial frame. If the future is dropped, the message is sent
     /// together with the next one.
-    pub async fn send(&mut self, message: &P::Message) -> Result<(), LinkError> {
+    pub(crate) async fn send(&mut self, message: &P::Message) -> Result<(), LinkError> {
         self.queue(message)?;
         self.flush().await
     }
 
     /// Finishes the stream, which tells the peer that no more messages follow.
-    pub fn finish(&mut self) {
+    pub(crate) fn finish(&mut self) {
         self.stream.finish();
     }
 
@@ -273,19 +270,18 @@ impl<P: Protocol> LinkSender<P> {
     ///
     /// # Errors
     /// Fails if the connection is lost first.
-    pub async fn stopped(&mut self) -> Result<Option<CloseCode>, LinkError> {
+    pub(crate) async fn stopped(&mut self) -> Result<Option<CloseCode>, LinkError> {
         Ok(poll_fn(|cx| self.stream.poll_stopped(cx)).await?)
     }
 
     /// Resets the stream with `code`.
-    pub fn reset(&mut self, code: CloseCode) {
+    pub(crate) fn reset(&mut self, code: CloseCode) {
         self.stream.reset(code);
     }
 }
 
 /// The receiving half of a [`Link`].
-#[doc(hidden)]
-pub struct LinkReceiver<P: Protocol> {
+pub(crate) struct LinkReceiver<P: Protocol> {
     guard: Arc<ConnectionGuard>,
     frames: FrameReader,
     protocol: PhantomData<fn() -> P>,
@@ -294,7 +290,7 @@ pub struct LinkReceiver<P: Protocol> {
 impl<P: Protocol> LinkReceiver<P> {
     /// Returns the id of the remote peer.
     #[must_use]
-    pub fn peer(&self) -> PeerId {
+    pub(crate) fn peer(&self) -> PeerId {
         self.guard.connection().peer()
     }
 
@@ -306,7 +302,7 @@ impl<P: Protocol> LinkReceiver<P> {
     ///
     /// # Cancel safety
     /// This method is cancel safe.
-    pub async fn recv(&mut self) -> Result<Option<P::Message>, LinkError> {
+    pub(crate) async fn recv(&mut self) -> Result<Option<P::Message>, LinkError> {
         let frame = self.recv_frame().await?;
         frame.map(|frame| self.decode(&frame)).transpose()
     }
@@ -346,7 +342,7 @@ impl<P: Protocol> LinkReceiver<P> {
     }
 
     /// Asks the peer to stop sending.
-    pub fn stop(&mut self, code: CloseCode) {
+    pub(crate) fn stop(&mut self, code: CloseCode) {
         self.frames.stop(code);
     }
 

@@ -26,6 +26,7 @@ use super::worker::Event as WorkerEvent;
 use crate::connections::{Connections, LinkError};
 use crate::runtime::{Endpoint, oneshot};
 use crate::task::Tasks;
+use crate::task::events::Events;
 use crate::watch;
 
 /// A handle to a node's gossip discovery, returned by
@@ -136,8 +137,8 @@ impl Discovery {
     /// # Ok(()) }
     /// ```
     #[must_use]
-    pub fn events(&self) -> DiscoveryEvents {
-        DiscoveryEvents::new(&self.0.subscribers)
+    pub fn events(&self) -> Events<Event> {
+        Events::new(&self.0.subscribers)
     }
 
     /// Returns this node's own catalog entry.
@@ -652,6 +653,3 @@ impl std::fmt::Debug for Discovery {
             .finish_non_exhaustive()
     }
 }
-
-/// An ordered stream of discovery events.
-pub type DiscoveryEvents = crate::task::events::Events<Event>;

@@ -4,6 +4,7 @@ use smalti_base::time::Duration;
 use smalti_discovery::BootstrapPeer;
 
 use super::Discovery;
+use super::cli::lasting_peers;
 use crate::task::Tasks;
 
 const WARN_AFTER: Duration = Duration::from_secs(10);
@@ -27,7 +28,7 @@ pub(crate) fn warn_if_isolated(
     }
     let (timers, mut catalog) = (tasks.clone(), discovery.catalog_watch());
     tasks.spawn("wait for the first peer", async move {
-        let found = catalog.wait_for(|catalog| catalog.peers_count() > 0);
+        let found = catalog.wait_for(|catalog| lasting_peers(catalog).next().is_some());
         let found = timers.timeout(WARN_AFTER, "first peer", found).await;
         if found.is_some() {
             return;

@@ -13,6 +13,7 @@ use smalti_discovery::Catalog;
 use tokio_util::sync::CancellationToken;
 
 use super::Discovery;
+use super::cli::CLI_TAG;
 use crate::runtime::{Disk, Runtime};
 use crate::store::files;
 use crate::task::Tasks;
@@ -126,7 +127,10 @@ impl KnownPeersWriter {
 fn peers_to_store(known: &[PeerAddr], catalog: &Catalog, local: PeerId) -> Vec<PeerAddr> {
     let following = catalog.signed_peers().filter(|peer| *peer.id() > local);
     let others = catalog.signed_peers().filter(|peer| *peer.id() < local);
-    let present = following.chain(others).map(|peer| peer.address());
+    let present = following
+        .chain(others)
+        .filter(|peer| !peer.has_tag(&CLI_TAG));
+    let present = present.map(|peer| peer.address());
     let present = present.filter(|peer| !peer.addresses.is_empty());
     let mut peers: Vec<_> = present.take(PEERS_MAX).collect();
     for previous in known {

@@ -29,10 +29,13 @@
 //! - A node that shuts down gracefully announces its departure. A crashed node remains in the
 //!   catalog until its entry expires, after 300 s by default.
 //! - Discovery does not require synchronized clocks.
+//! - While a `smalti` command such as `inspect` runs, the catalog contains its node, with the tag
+//!   `smalti.cli`. Logs, metrics and `inspect` omit such nodes.
 
 // This module contains the worker that drives the discovery state machine, and the public handle.
 
 mod catalog_watch;
+pub(crate) mod cli;
 mod handle;
 mod isolation;
 pub(crate) mod known_peers;
@@ -46,7 +49,7 @@ pub(crate) mod ticket_store;
 mod worker;
 
 pub use catalog_watch::CatalogWatch;
-pub use handle::{Discovery, DiscoveryEvents};
+pub use handle::Discovery;
 pub(crate) use isolation::warn_if_isolated;
 pub use peer_condition::PeerCondition;
 pub(crate) use predicate::{PeerPredicate, satisfies};

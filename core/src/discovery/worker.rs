@@ -1,6 +1,6 @@
 //! The worker that drives the discovery state machine.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -17,6 +17,7 @@ use smalti_discovery::{
 };
 use tokio::sync::{broadcast, mpsc};
 
+use super::cli::CLI_TAG;
 use super::handle::{ClockSkewReport, Discovery, DiscoveryParts};
 use super::links::{Gossip, GossipLinkId, Links};
 use super::sessions::{CatalogSync, Sessions};
@@ -128,6 +129,7 @@ pub(crate) fn start(
         events: events.clone(),
         receiving,
         replies: BTreeMap::new(),
+        cli_peers: BTreeSet::new(),
         completed: Vec::new(),
         requests: 0,
         catalog,
@@ -193,6 +195,8 @@ struct DiscoveryWorker {
     sessions: Sessions,
     /// The reply channels of pending requests.
     replies: BTreeMap<RequestId, oneshot::Sender<Result<(), RequestError>>>,
+    /// The peers in the catalog that belong to the `smalti` command, and are not logged.
+    cli_peers: BTreeSet<PeerId>,
     /// The results of the requests that have completed in this turn.
     completed: Vec<(RequestId, Result<(), RequestError>)>,
     requests: u64,
@@ -369,14 +373,18 @@ impl DiscoveryWorker {
         });
     }
 
-    fn publish_event(&self, event: machine::Event) {
+    fn publish_event(&mut self, event: machine::Event) {
         let addresses = self.connections.addresses();
         match &event {
             machine::Event::PeerDiscovered(entry) | machine::Event::PeerUpdated(entry) => {
                 self.receiving.runtime().record_name(entry);
                 if matches!(event, machine::Event::PeerDiscovered(_)) {
                     let (peer, addresses) = (entry.id().short(), entry.addresses());
-                    tracing::info!(%peer, ?addresses, "peer joined");
+                    if entry.has_tag(&CLI_TAG) {
+                        self.cli_peers.insert(*entry.id());
+                    } else {
+                        tracing::info!(%peer, ?addresses, "peer joined");
+                    }
                     // The handshake may have preceded the peer's entry.
                     if self.connections.rtt(*entry.id()).is_some() {
                         self.probe(*entry.id());
@@ -386,7 +394,9 @@ impl DiscoveryWorker {
                 addresses.set_public(*entry.id(), Reachability::of(entry).public_address);
             }
             machine::Event::PeerDeparted(peer) => {
-                tracing::info!(peer = %peer.short(), "peer left");
+                if !self.cli_peers.remove(peer) {
+                    tracing::info!(peer = %peer.short(), "peer left");
+                }
                 addresses.forget(*peer);
             }
             machine::Event::ClockBehind { peers, at_least } => {

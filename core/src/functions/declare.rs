@@ -4,7 +4,6 @@ use smalti_base::id::FunctionId;
 use smalti_messaging::datum::Datum;
 
 use super::caller::CallerBuilder;
-use super::error::CallError;
 use super::handler::HandlerBuilder;
 use crate::Network;
 
@@ -50,9 +49,6 @@ pub trait FunctionDef {
         }
     }
 }
-
-/// The error type of calls to a declared function.
-pub type ErrorOf<F> = CallError<<F as FunctionDef>::Error>;
 
 /// Declares a type that names a function, so that callers and handlers use the same types, id and
 /// options.

@@ -22,7 +22,7 @@
 //!   whether it may have run.
 //! - **Timeouts.** Every call has a timeout, which covers its retries and is 30 s by default.
 //! - **Backpressure.** A handler limits its running and queued calls. Requests and replies are
-//!   limited to [`PAYLOAD_LEN_MAX`] bytes each.
+//!   limited to 16 MiB each.
 
 mod attempt;
 mod call;
@@ -45,7 +45,7 @@ pub use handle::Functions;
 pub(crate) use handle::{FunctionDependencies, start};
 pub use handler::{Handler, HandlerBuilder};
 pub use serving::CallContext;
-pub use smalti_messaging::functions::{CallRefusal, Key, PAYLOAD_LEN_MAX};
+pub use smalti_messaging::functions::CallRefusal;
 pub use stats::HandlerStats;
 
 pub use crate::task::stopped::Stopped;

@@ -1,6 +1,7 @@
 //! Tests of groups on a single node.
 
 use std::future::{Future, pending, poll_fn};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
@@ -249,6 +250,54 @@ fn torn_state_is_not_reported(config: Config) {
 #[test]
 fn results_of_a_panicked_state_machine_are_not_reported() {
     torn_state_is_not_reported(Config::default());
+}
+
+#[test]
+fn a_state_machine_does_not_silently_disable_queries() {
+    let runtime = Arc::new(IsolatedRuntime::default());
+    let network = runtime.node();
+    let builder = || {
+        let builder = network.groups().with_key(KEY).serve_queries();
+        builder.with_state_machine(Counter::default())
+    };
+    let error = runtime.run(builder().join()).unwrap_err();
+    assert!(error.to_string().contains("`serve_queries`"), "{error}");
+    runtime.run(builder().serve_queries().join()).unwrap();
+}
+
+#[test]
+fn a_panic_of_the_application_is_not_attributed_to_the_node() {
+    let runtime = Arc::new(IsolatedRuntime::default());
+    let network = runtime.node();
+    let group = runtime.run(join_sum(&network, Config::default())).unwrap();
+    let producer = network.streams().produce::<u64>();
+    runtime.run(group.when().online()).unwrap();
+    // Like tokio's test runtime, this drops all tasks while the thread unwinds.
+    let unwound = catch_unwind(AssertUnwindSafe(|| {
+        let _tasks = runtime.tasks(|_| true);
+        panic!("the application's assertion has failed");
+    }));
+    assert!(unwound.is_err());
+    assert_eq!(group.status().stopped, Some(Stopped::ShutDown));
+    assert_eq!(runtime.run(producer.when().online()), Err(Stopped::Closed));
+}
+
+#[test]
+fn a_panic_in_a_task_of_the_node_is_reported() {
+    let runtime = Arc::new(IsolatedRuntime::default());
+    let network = runtime.node();
+    let producer = network.streams().producer::<u64>();
+    let producer = producer
+        .require(|_| panic!("faulty predicate"))
+        .build()
+        .unwrap();
+    let _consumer = network.streams().consume::<u64>();
+    assert!(catch_unwind(AssertUnwindSafe(|| runtime.run(producer.when().online()))).is_err());
+    let stopped = runtime.run(producer.when().online());
+    assert!(
+        matches!(&stopped, Err(Stopped::Failed(it)) if it.contains("panicked")),
+        "{stopped:?}"
+    );
 }
 
 /// A waker that records the published sum whenever it is woken.

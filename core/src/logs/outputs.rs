@@ -329,7 +329,7 @@ impl OutputWorker {
         if std::mem::take(&mut self.is_subscribed) {
             self.feed.set_source(None);
             self.feed
-                .emit(ConsumerEvent::Unsubscribed { peer, code: None });
+                .emit(ConsumerEvent::Unsubscribed { peer, reason: None });
         }
         let (tasks, group, member) = (self.feed.tasks(), &self.name, peer.short());
         tracing::debug!(%group, %member, ?end, "subscription to outputs ended");

@@ -7,6 +7,7 @@ use smalti_base::id::StreamId;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
 use smalti_messaging::streams::SubscriptionRefusal;
+use smalti_messaging::streams::is_closing;
 
 use super::table::{Meter, Meters};
 use super::{Histogram, HistogramSnapshot};
@@ -93,7 +94,7 @@ impl StreamCounters {
         new: Option<&SubscriptionRefusal>,
     ) {
         let mut refused = self.refused.lock().ignore_poison();
-        if let Some(new) = new.filter(|new| !new.is_closing()) {
+        if let Some(new) = new.filter(|new| !is_closing(new)) {
             match refused.iter_mut().find(|it| it.0 == *new) {
                 Some((_, count)) => *count += 1,
                 None => refused.push((new.clone(), 1)),

@@ -32,6 +32,7 @@ use smalti_base::time::Duration;
 use crate::connections::Connections;
 pub use crate::connections::RefusalReason;
 use crate::discovery::Discovery;
+use crate::discovery::cli::lasting_peers;
 use crate::functions::Functions;
 use crate::groups::Groups;
 pub use crate::groups::metrics::{DiskMetrics, GroupMetrics};
@@ -147,7 +148,7 @@ impl Metrics {
             network: self.network,
             peer: self.discovery.local_id(),
             name: self.discovery.me().name().map(Arc::from),
-            peers: self.discovery.catalog().peers().count(),
+            peers: lasting_peers(&self.discovery.catalog()).count(),
             unreachable_bootstrap_peers: self
                 .groups
                 .unreachable_bootstrap_peers()

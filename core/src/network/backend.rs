@@ -11,7 +11,10 @@ use super::{Error, Network, NetworkBuilder};
 use crate::monitoring::Metrics;
 use crate::runtime::{BoxFuture, Runtime};
 
-/// A [`Runtime`] that can host a whole node, including its optional metrics server.
+/// The environment on which a node runs: its transport, clocks, tasks and storage.
+///
+/// `QuicRuntime` and the hosts of `smalti-sim` implement this trait. To write another backend,
+/// implement the traits in the `runtime` module of `smalti-core`.
 pub trait Backend: Runtime {
     /// Binds an HTTP server for `metrics` to `address`.
     ///

@@ -5,7 +5,7 @@ mod secrets;
 mod start;
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -15,11 +15,12 @@ use smalti_base::time::Duration;
 use smalti_consensus::bonds;
 use smalti_discovery::{BootstrapPeer, ConfigBuilder, OneOrMany};
 
+use super::backend::{Backend, Build};
 use super::config::Config;
 use super::handle::Network;
 use super::name::Naming;
-use super::{Backend, Build};
 use crate::relays::RelayMode;
+use crate::runtime::Tuning;
 
 /// A builder that configures and starts a node.
 ///
@@ -64,6 +65,9 @@ pub struct NetworkBuilder {
     uses_dht: bool,
     relay_mode: Option<RelayMode>,
     is_relay: bool,
+    tuning: Tuning,
+    /// Whether this is the builder of [`Network::for_test`].
+    is_for_test: bool,
     config: Box<Config>,
 }
 
@@ -106,8 +110,22 @@ impl NetworkBuilder {
             uses_dht: false,
             relay_mode: None,
             is_relay: false,
+            tuning: Tuning::default(),
+            is_for_test: false,
             config: Box::default(),
         }
+    }
+
+    /// Creates the builder of [`Network::for_test`]. The network id is generated when the node
+    /// starts, because only the runtime provides randomness.
+    pub(super) fn for_test() -> Self {
+        let builder = Self {
+            is_for_test: true,
+            ..Self::new("test")
+        };
+        builder
+            .with_addresses([(Ipv4Addr::LOCALHOST, 0).into()])
+            .no_auto_bootstrap()
     }
 
     /// Sets the name of the node, which logs and tools show instead of its id.
@@ -164,13 +182,10 @@ impl NetworkBuilder {
         self
     }
 
-    /// Sets the node's private key like [`with_secret_key`](Self::with_secret_key), and declares
-    /// that no node has used the key before.
-    ///
-    /// A new key cannot be in the bootstrap list of any other node, so this node may skip the
-    /// [bootstrap wait](Self::with_bootstrap_wait).
-    pub fn with_new_secret_key(mut self, key: impl Into<SecretKey>) -> Self {
-        self = self.with_secret_key(key);
+    /// Sets a private key that no node has used before. Such a key cannot be in the bootstrap list
+    /// of any other node, so this node may skip the [bootstrap wait](Self::with_bootstrap_wait).
+    pub(crate) fn with_unused_key(mut self, key: SecretKey) -> Self {
+        self.secret_key = Some(key);
         self.is_key_new = true;
         self
     }
@@ -179,9 +194,9 @@ impl NetworkBuilder {
     ///
     /// Generate the secret with `smalti secret`, and set it on every node. Any peer that this node
     /// dials can test guesses offline, so the node logs a warning if the secret is shorter than
-    /// [16 bytes](Self::RECOMMENDED_SECRET_LEN). Key derivation adds some tens of milliseconds to
-    /// the start of the node. If the secret is empty or only whitespace, [`build`](Self::build)
-    /// fails. A trailing line ending is not part of the secret.
+    /// 16 bytes. Key derivation adds some tens of milliseconds to the start of the node. If the
+    /// secret is empty or only whitespace, [`build`](Self::build) fails. A trailing line ending is
+    /// not part of the secret.
     ///
     /// By default there is no secret, and the network is [open](Self::with_open_network).
     pub fn with_network_secret(mut self, secret: impl Into<String>) -> Self {
@@ -369,6 +384,14 @@ impl NetworkBuilder {
         self
     }
 
+    /// Sets the congestion control algorithm and the memory limit of the QUIC transport.
+    ///
+    /// See [`Tuning`] for the defaults and an example.
+    pub const fn with_tuning(mut self, tuning: Tuning) -> Self {
+        self.tuning = tuning;
+        self
+    }
+
     /// Sets the directory in which the node persists its state across restarts.
     ///
     /// The directory stores the node's secret key, the data of its groups, and the addresses of its
@@ -473,9 +496,20 @@ impl NetworkBuilder {
     /// ```
     pub async fn build_on(mut self, runtime: Arc<dyn Backend>) -> Result<Network, Error> {
         self = self.apply_config();
-        let prometheus_addr = self.prometheus_addr;
+        let (prometheus_addr, is_for_test) = (self.prometheus_addr, self.is_for_test);
+        if is_for_test {
+            self.network = NetworkId::from_bytes(runtime.seed("test network"));
+        }
         let warning = self.secret_warning().filter(|_| !runtime.is_simulated());
         let network = Network::assemble(self.start(runtime.clone()).await?);
+        if is_for_test {
+            // A shutdown cancels this task, which releases the handle.
+            let handle = network.clone();
+            network.tasks().spawn("retain the test node", async move {
+                let _handle = handle;
+                std::future::pending::<()>().await;
+            });
+        }
         if let Some(warning) = warning {
             tracing::warn!("{warning}");
         }

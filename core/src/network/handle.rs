@@ -119,6 +119,39 @@ impl Network {
         NetworkBuilder::new(id).build()
     }
 
+    /// Starts an isolated node for a unit test.
+    ///
+    /// The node listens only on loopback, does not use mDNS, and has a random network id, so tests
+    /// that run concurrently never share data. It creates groups immediately. Durable groups,
+    /// collections and logs are stored in memory, so the node writes no files.
+    ///
+    /// Dropping the last `Network` does not stop this node, so a test needs to hold only the
+    /// handles that it uses. The node runs until [`shutdown`](Self::shutdown) is called or the
+    /// tokio runtime ends.
+    ///
+    /// # Errors
+    /// Fails if no loopback socket can be bound.
+    ///
+    /// # Panics
+    /// Panics if the future is polled outside a tokio runtime with the time and I/O drivers
+    /// enabled.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::prelude::*;
+    ///
+    /// collection!(Prices = smalti::collections::Map<String, u64>, "prices");
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let prices = Prices::online_writer(&Network::for_test().await?).await?;
+    /// prices.insert("sencha".to_owned(), 310).await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn for_test<B>() -> Build<B> {
+        NetworkBuilder::for_test().build()
+    }
+
     /// Returns a builder that configures and starts a node of the network `id`.
     ///
     /// # Examples
@@ -277,8 +310,7 @@ impl Network {
 
     /// Returns whether the connection to `peer` is direct or relayed, or `None` if there is
     /// currently no connection.
-    #[must_use]
-    pub fn path_to(&self, peer: PeerId) -> Option<PeerPath> {
+    pub(crate) fn path_to(&self, peer: PeerId) -> Option<PeerPath> {
         self.0.connections.path_to(peer)
     }
 
@@ -461,8 +493,7 @@ impl Local {
     }
 
     /// Returns `true` if the key was generated at startup and exists only in memory.
-    #[must_use]
-    pub const fn has_fresh_key(&self) -> bool {
+    pub(crate) const fn has_fresh_key(&self) -> bool {
         self.is_key_fresh
     }
 }

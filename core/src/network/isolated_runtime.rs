@@ -16,7 +16,8 @@ use smalti_base::wire::{Alpn, CloseCode};
 use smalti_consensus::StorageError;
 use smalti_consensus::raft::InMemoryStorage;
 
-use super::{Backend, NetworkBuilder};
+use super::NetworkBuilder;
+use super::backend::Backend;
 use crate::Network;
 use crate::runtime::{
     BindError, BlockingWork, BoxFuture, Connection, DialError, Disk, DiskFile, Endpoint,

@@ -32,7 +32,7 @@
 //! - A node shuts down gracefully when [`Network::shutdown`] is called or the last handle is
 //!   dropped.
 
-mod backend;
+pub(crate) mod backend;
 mod builder;
 mod config;
 mod handle;
@@ -42,13 +42,11 @@ pub(crate) mod isolated_runtime;
 mod name;
 
 pub use smalti_base::Error;
-pub use smalti_base::wire::{Alpn, CloseCode, Side, VersionRange};
 
-pub use self::backend::{Backend, Build, DefaultBackend, Provides};
+pub use self::backend::Build;
 pub use self::builder::NetworkBuilder;
 pub use self::config::{Config, Secret};
 pub use self::handle::{Local, Network};
-pub use crate::connections::PeerPath;
-pub use crate::connections::link::{Access, Link, LinkReceiver, LinkSender, Protocol};
 pub use crate::relays::RelayMode;
+pub use crate::runtime::{CongestionControl, Tuning};
 pub use crate::task::clock::{Clock, Interval};

@@ -7,10 +7,10 @@
 //!
 //! # Examples
 //! ```
-//! use smalti::backend::runtime::flow_control::{
+//! use smalti_core::runtime::flow_control::{
 //!     ReceiveWindow, RoundTrip, SendWindow, WindowBudget,
 //! };
-//! use smalti::backend::runtime::limits::STREAM_WINDOW;
+//! use smalti_core::runtime::limits::STREAM_WINDOW;
 //! use smalti::primitives::{Duration, Instant};
 //!
 //! let mut sender = SendWindow::new(WindowBudget::default());

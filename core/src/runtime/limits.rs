@@ -1,10 +1,8 @@
-//! The default limits and timeouts of a transport.
-//!
-//! The `Tuning` of the QUIC transport overrides these values for one node.
+//! The limits and timeouts of a transport.
 //!
 //! # Examples
 //! ```
-//! use smalti::backend::runtime::limits::{STREAM_WINDOW, connection_window_for};
+//! use smalti_core::runtime::limits::{STREAM_WINDOW, connection_window_for};
 //!
 //! // The connection window covers 16 unread streams of 1 MiB twice.
 //! assert_eq!(connection_window_for(16, STREAM_WINDOW), 32 << 20);

@@ -2,12 +2,12 @@
 //!
 //! A node accesses its environment only through these traits. In production, they are implemented
 //! with QUIC, the system clock and the async executor. The simulator implements them with a
-//! simulated network, clock and scheduler, and runs the same code on top. Applications need this
-//! module only to implement a custom backend.
+//! simulated network, clock and scheduler, and runs the same code on top. This module is for
+//! authors of backends, and the `smalti` crate does not re-export it.
 //!
 //! # Examples
 //! ```
-//! use smalti::backend::runtime::TimeSource;
+//! use smalti_core::runtime::TimeSource;
 //! use smalti::primitives::Duration;
 //!
 //! async fn pause(clock: &dyn TimeSource) {
@@ -38,6 +38,7 @@ pub(crate) mod oneshot;
 mod relay_paths;
 mod stores;
 mod transport;
+mod tuning;
 mod variation;
 
 use std::future::Future;
@@ -60,6 +61,7 @@ pub use transport::{
     BiStream, BindError, Connection, ConnectionError, DialError, Endpoint, EndpointConfig,
     RecvStream, SendDatagramError, SendStream, StreamError,
 };
+pub use tuning::{CongestionControl, Tuning};
 pub use variation::Variation;
 
 /// A boxed future. Only control operations use one, so the data path does not allocate futures.

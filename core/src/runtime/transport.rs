@@ -10,7 +10,7 @@ use smalti_base::id::{PeerId, SecretKey};
 use smalti_base::time::Duration;
 use smalti_base::wire::{Alpn, CloseCode, HostAddr, Side};
 
-use super::{BoxFuture, RelayPaths};
+use super::{BoxFuture, RelayPaths, Tuning};
 
 /// The configuration for binding an [`Endpoint`].
 #[derive(Clone, Debug)]
@@ -23,6 +23,8 @@ pub struct EndpointConfig {
     /// The protocols that the endpoint accepts. The handshake fails if a dialer offers none of
     /// them.
     pub protocols: Vec<Alpn>,
+    /// The settings that the application has selected.
+    pub tuning: Tuning,
 }
 
 /// The socket of a node, which accepts and dials connections for all protocols.

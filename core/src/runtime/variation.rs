@@ -1,6 +1,7 @@
 //! Smaller defaults with which a simulation reaches rarely executed code.
 
 use smalti_consensus::Config;
+use smalti_consensus::InternalSettings;
 
 /// Replacements for default settings. With the production defaults, a short test would never reach
 /// some code paths.
@@ -14,7 +15,7 @@ use smalti_consensus::Config;
 pub struct Variation {
     /// Replaces [`snapshot_interval`](Config::snapshot_interval).
     pub snapshot_interval: Option<u64>,
-    /// Replaces [`log_window`](Config::log_window).
+    /// The number of entries that are retained below a snapshot.
     pub log_window: Option<u64>,
     /// Replaces [`fetch_batch_size`](Config::fetch_batch_size).
     pub fetch_batch_size: Option<u32>,
@@ -33,7 +34,7 @@ impl Variation {
         fn replace<T: Copy + PartialEq>(value: &mut T, default: T, varied: Option<T>) {
             *value = varied.filter(|_| *value == default).unwrap_or(*value);
         }
-        let default = Config::default();
+        let mut default = Config::default();
         replace(
             &mut config.snapshot_interval,
             default.snapshot_interval,
@@ -41,7 +42,11 @@ impl Variation {
         );
         let inline_bytes_max = self.small_state_len.map(|len| len as u64);
         config.inline_bytes_max = inline_bytes_max.unwrap_or(config.inline_bytes_max);
-        replace(&mut config.log_window, default.log_window, self.log_window);
+        replace(
+            config.log_window_mut(),
+            *default.log_window_mut(),
+            self.log_window,
+        );
         replace(
             &mut config.fetch_batch_size,
             default.fetch_batch_size,

@@ -15,10 +15,7 @@ use crate::task::condition::Condition;
 use crate::task::stopped::Stopped;
 use crate::watch::{self, Waiter, outcome};
 
-/// A requirement on the peers that are subscribed at the other end of a stream.
-pub type Subscribers = PeerCondition;
-
-impl Subscribers {
+impl PeerCondition {
     pub(super) fn is_met(&self, subscriptions: &SubscriptionTable) -> bool {
         if self.counts_all() {
             self.is_met_by(subscriptions.subscribed())
@@ -50,7 +47,7 @@ pub(super) struct MatchCache {
 }
 
 impl MatchCache {
-    fn update(&mut self, subscribers: &Subscribers, subscriptions: &SubscriptionTable) -> usize {
+    fn update(&mut self, subscribers: &PeerCondition, subscriptions: &SubscriptionTable) -> usize {
         for (key, entry) in subscriptions.changes_since(&self.subscriptions) {
             if entry.is_some_and(|entry| subscribers.counts(entry)) {
                 self.matching.insert(key);
@@ -129,7 +126,7 @@ impl StreamConditions {
             table: self.0.clone(),
             waiter: self.0.waiter(),
             was_met: false,
-            subscribers: Subscribers::default(),
+            subscribers: PeerCondition::default(),
             counted: MatchCache::default(),
         }
     }
@@ -164,12 +161,12 @@ pub struct Subscribed {
     table: watch::Sender<SubscriptionTable>,
     waiter: Waiter,
     was_met: bool,
-    subscribers: Subscribers,
+    subscribers: PeerCondition,
     counted: MatchCache,
 }
 
 impl Subscribed {
-    fn map(mut self, change: impl FnOnce(Subscribers) -> Subscribers) -> Self {
+    fn map(mut self, change: impl FnOnce(PeerCondition) -> PeerCondition) -> Self {
         self.subscribers = change(self.subscribers);
         // The cached matches are no longer valid.
         self.counted = MatchCache::default();
@@ -221,7 +218,7 @@ impl Subscribed {
     /// The condition resolves to [`Stopped`] if it is not met and the producer or consumer has
     /// stopped.
     pub fn unmet(self) -> Self {
-        self.map(Subscribers::unmet)
+        self.map(PeerCondition::unmet)
     }
 
     /// Returns whether the condition is currently met.
@@ -323,7 +320,7 @@ mod tests {
 
     #[test]
     fn conditions_count_peers_that_match_tags_and_predicates() {
-        type Change = fn(Subscribers) -> Subscribers;
+        type Change = fn(PeerCondition) -> PeerCondition;
         let table: [(&str, Change, bool); 9] = [
             ("one", |c| c, true),
             ("three", |c| c.minimum_of(3), true),
@@ -360,7 +357,7 @@ mod tests {
         ];
         let subscriptions = subscriptions(&[&["red"], &["red", "blue"], &["blue"]]);
         for (name, change, expected) in table {
-            let subscribers = change(Subscribers::default());
+            let subscribers = change(PeerCondition::default());
             assert_eq!(subscribers.is_met(&subscriptions), expected, "{name}");
             let counted = &mut MatchCache::default();
             assert_eq!(

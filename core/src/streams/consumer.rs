@@ -15,7 +15,7 @@ use smalti_base::error::{Error, ErrorKind, shutting_down};
 use smalti_base::id::{Digest, PeerId, StreamId, Tag};
 use smalti_base::time::WallTime;
 use smalti_base::value::DecodeError;
-use smalti_discovery::{OneOrMany, PeerEntry, PeerInfo};
+use smalti_discovery::{OneOrMany, PeerInfo};
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::consumer::{Config, ConsumerMachine, Event};
 use smalti_messaging::streams::history::{Position, Start};
@@ -24,13 +24,14 @@ use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
 use super::capacity::Capacity;
-use super::condition::{StreamConditions, Subscribers};
+use super::condition::StreamConditions;
 use super::consumer_worker;
 use super::error::TryRecvError;
 use super::handle::{Streams, name};
 use super::inbox::{ConsumerInbox, Delivery};
 use super::preference::Preference;
 use super::subscription_table::{Stats, SubscriptionTable};
+use crate::discovery::PeerCondition;
 use crate::discovery::PeerPredicate;
 use crate::meters::Direction;
 use crate::runtime::Runtime;
@@ -473,7 +474,7 @@ struct ConsumerSettings {
     validators: Validators,
     preferences: Vec<Preference>,
     criteria: Option<Criteria>,
-    online_when: Subscribers,
+    online_when: PeerCondition,
     config: Config,
 }
 
@@ -487,7 +488,7 @@ impl<D: Datum> ConsumerBuilder<D> {
             validators: Validators::default(),
             preferences: Vec::new(),
             criteria: None,
-            online_when: Subscribers::default(),
+            online_when: PeerCondition::default(),
             config: Config::default(),
         };
         Self {
@@ -645,24 +646,6 @@ impl<D: Datum> ConsumerBuilder<D> {
         self.prefer(Preference::Tags(list.into_iter().collect()))
     }
 
-    /// Prefers producers for which `cost` returns a lower value.
-    ///
-    /// The function is called when a catalog entry changes, and every 5 s while there are standby
-    /// producers. See [`prefer_near`](Self::prefer_near) for how preferences are combined.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// # let builder = network.streams().consumer::<String>();
-    /// // Prefers the node that produces the fewest streams.
-    /// let builder = builder.prefer_by(|peer| peer.streams().len() as u64);
-    /// let consumer = builder.with_max_producers(1).build()?;
-    /// # Ok(()) }
-    /// ```
-    pub fn prefer_by(self, cost: impl Fn(&PeerEntry) -> u64 + Send + Sync + 'static) -> Self {
-        self.prefer(Preference::By(Arc::new(cost)))
-    }
-
     fn prefer(mut self, preference: Preference) -> Self {
         self.settings.preferences.push(preference);
         self
@@ -702,8 +685,8 @@ impl<D: Datum> ConsumerBuilder<D> {
     /// consumer.when().online().await?;
     /// # Ok(()) }
     /// ```
-    pub fn online_when(mut self, condition: impl FnOnce(Subscribers) -> Subscribers) -> Self {
-        self.settings.online_when = condition(Subscribers::default());
+    pub fn online_when(mut self, condition: impl FnOnce(PeerCondition) -> PeerCondition) -> Self {
+        self.settings.online_when = condition(PeerCondition::default());
         self
     }
 

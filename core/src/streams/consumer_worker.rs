@@ -12,11 +12,11 @@ use smalti_discovery::Catalog;
 use smalti_messaging::streams::consumer::{
     AttemptId, Candidate, ConsumerMachine, Input, Output, State,
 };
+use smalti_messaging::streams::is_closing;
 use smalti_messaging::streams::{StartAt, Subscribe, consumer as machine};
 use tokio::sync::{broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 
-use super::condition::Subscribers;
 use super::inbox::ConsumerInbox;
 use super::preference;
 use super::preference::Preference;
@@ -28,6 +28,7 @@ use super::subscription_table::{
     SubscriptionCounters, SubscriptionRow, SubscriptionState, SubscriptionTable, entry,
 };
 use crate::connections::{Connections, PeerWatch};
+use crate::discovery::PeerCondition;
 use crate::discovery::{CatalogWatch, Discovery, PeerPredicate, satisfies};
 use crate::meters::StreamMeter;
 use crate::observer;
@@ -49,7 +50,7 @@ pub(super) struct ConsumerWorkerParams {
     pub(super) has_producer_limit: bool,
     pub(super) gate: Option<Gate>,
     pub(super) preferences: Vec<Preference>,
-    pub(super) online_when: Subscribers,
+    pub(super) online_when: PeerCondition,
     pub(super) receivers: SharedReceivers,
     pub(super) inbox: Arc<ConsumerInbox>,
     pub(super) table: watch::Sender<SubscriptionTable>,
@@ -168,7 +169,7 @@ struct ConsumerWorker {
     /// The ticket validation results that were last reported to the state machine.
     decisions: Decisions,
     preferences: Vec<Preference>,
-    online_when: Subscribers,
+    online_when: PeerCondition,
     receivers: SharedReceivers,
     inbox: Arc<ConsumerInbox>,
     published: watch::Sender<SubscriptionTable>,
@@ -286,7 +287,7 @@ impl MachineHost for ConsumerWorker {
                         observer::report(observer::Event::MessagesMissed(stream));
                         self.counters(*peer).miss(*messages);
                     }
-                    machine::Event::Refused { peer, refusal } if !refusal.is_closing() => {
+                    machine::Event::Refused { peer, refusal } if !is_closing(refusal) => {
                         let (stream, peer, reason) = (stream.label(), peer.short(), refusal);
                         warn_limited!(self.tasks, %stream, %peer, %reason, "subscription refused");
                     }

@@ -31,7 +31,7 @@ pub enum TrySendError<D> {
         /// The encoding error.
         error: EncodeError,
     },
-    /// The encoded message exceeds [`DATUM_LEN_MAX`].
+    /// The encoded message exceeds 16 MiB.
     #[error("message of {len} bytes exceeds the maximum of {DATUM_LEN_MAX} bytes")]
     TooLarge {
         /// The message.

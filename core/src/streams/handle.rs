@@ -54,11 +54,9 @@ impl Protocol for Subscriptions {
 /// # Examples
 /// ```no_run
 /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-/// use futures_util::SinkExt;
-///
 /// let streams = network.streams();
 /// let mut consumer = streams.consume::<String>();
-/// let mut producer = streams.produce::<String>();
+/// let producer = streams.produce::<String>();
 ///
 /// producer.send("hello".to_owned()).await?;
 /// println!("{:?}", consumer.recv().await);
@@ -276,18 +274,12 @@ impl Streams {
     pub(super) fn tasks(&self) -> &Tasks {
         &self.0.tasks
     }
-
-    /// Returns the id of this node.
-    #[must_use]
-    pub fn local_id(&self) -> PeerId {
-        self.0.discovery.local_id()
-    }
 }
 
 impl fmt::Debug for Streams {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Streams")
-            .field("local", &self.local_id())
+            .field("local", &self.0.discovery.local_id())
             .finish_non_exhaustive()
     }
 }

@@ -14,7 +14,6 @@
 //! ```no_run
 //! # async fn example(a: smalti::Network, b: smalti::Network)
 //! #     -> Result<(), Box<dyn std::error::Error>> {
-//! use futures_util::SinkExt;
 //! use serde::{Deserialize, Serialize};
 //!
 //! #[derive(Debug, Serialize, Deserialize)]
@@ -22,7 +21,7 @@
 //!     cents: u64,
 //! }
 //!
-//! let mut producer = a.streams().produce::<Price>();
+//! let producer = a.streams().produce::<Price>();
 //! let mut consumer = b.streams().consume::<Price>();
 //!
 //! // Sending waits until a consumer has subscribed.
@@ -75,7 +74,7 @@ mod view;
 mod wakes;
 mod writer;
 
-pub use condition::{StreamConditions, Subscribed, Subscribers};
+pub use condition::{StreamConditions, Subscribed};
 pub use consumer::{Consumer, ConsumerBuilder, Meta};
 pub use error::{TryRecvError, TrySendError};
 pub(crate) use feed::ConsumerFeed;
@@ -89,8 +88,7 @@ pub use smalti_messaging::streams::consumer::Event as ConsumerEvent;
 pub use smalti_messaging::streams::criteria::{Field, Fields, Value};
 pub use smalti_messaging::streams::history::{History, Position, Start};
 pub use smalti_messaging::streams::producer::{Event as ProducerEvent, SubscriptionId};
-pub use smalti_messaging::streams::segment::DATUM_LEN_MAX;
-pub use smalti_messaging::streams::{Backoff, Criteria, SubscriptionRefusal};
+pub use smalti_messaging::streams::{Backoff, Criteria, SubscriptionRefusal, UnsubscribeReason};
 pub use subscription_table::{Stats, SubscriptionState, SubscriptionStats};
 pub use view::{StreamView, ViewBuilder};
 

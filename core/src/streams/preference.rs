@@ -1,7 +1,6 @@
 //! The preferences by which a consumer with a producer limit ranks producers.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use smalti_base::id::Tag;
 use smalti_base::time::Duration;
@@ -14,8 +13,6 @@ pub(super) enum Preference {
     Near,
     /// Prefers producers that have more of these tags.
     Tags(BTreeSet<Tag>),
-    /// Prefers a lower result of the application's cost function.
-    By(Arc<dyn Fn(&PeerEntry) -> u64 + Send + Sync>),
 }
 
 /// Returns the cost of the producer with the given entry and round-trip time.
@@ -26,7 +23,6 @@ pub(super) fn cost(preferences: &[Preference], entry: &PeerEntry, rtt: Option<Du
             let lacking = tags.iter().filter(|tag| !entry.has_tag(tag)).count();
             CostComponent::Exact(lacking as u64)
         }
-        Preference::By(cost) => CostComponent::Exact(cost(entry)),
     };
     Cost(preferences.iter().map(part).collect())
 }

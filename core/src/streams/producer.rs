@@ -5,7 +5,7 @@ use std::future::poll_fn;
 use std::marker::PhantomData;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Context, Poll, ready};
 use std::{fmt, vec};
 
@@ -20,7 +20,7 @@ use smalti_messaging::streams::producer::{Config, Event, ProducerMachine};
 use tokio::sync::broadcast;
 
 use super::capacity::Capacity;
-use super::condition::{StreamConditions, Subscribers};
+use super::condition::StreamConditions;
 use super::error::{TrySendError, send_error};
 use super::fanout::PushError;
 use super::folding::{Fold, Folding};
@@ -29,7 +29,7 @@ use super::shared::{ProducerCore, ProducerCoreConfig, ProducerGuard, selects};
 use super::subscription_table::Stats;
 use super::undelivered::UndeliveredSink;
 use super::{producer_worker, undelivered};
-use crate::discovery::PeerPredicate;
+use crate::discovery::{PeerCondition, PeerPredicate};
 use crate::meters::Direction;
 use crate::observer;
 use crate::runtime::TimeSource;
@@ -37,7 +37,7 @@ use crate::task::events::{BACKLOG, Events};
 use crate::task::stopped::Stopped;
 use crate::tickets::{TicketValidator, Validators};
 
-/// The number of consecutive sends after which a `Sink` yields to the executor. Without consumers,
+/// The number of consecutive sends after which a handle yields to the executor. Without consumers,
 /// or with very fast ones, it would otherwise never yield.
 const READY_MAX: u32 = 1_024;
 
@@ -46,9 +46,9 @@ const SEND_BATCH_LEN: usize = 256;
 
 /// The sending end of a stream.
 ///
-/// A producer implements [`Sink`]. While the producer is [offline](ProducerBuilder::online_when) or
-/// its queue is full, sending through the sink waits, whereas [`try_send`](Self::try_send) returns
-/// an error.
+/// While the producer is [offline](ProducerBuilder::online_when) or its queue is full,
+/// [`send`](Self::send) waits, whereas [`try_send`](Self::try_send) returns an error. A producer
+/// also implements [`Sink`].
 ///
 /// Clones are handles to the same producer. Messages sent through one handle arrive in order. They
 /// are transmitted automatically, so flushing has no effect.
@@ -57,9 +57,8 @@ const SEND_BATCH_LEN: usize = 256;
 /// 5 s to receive the queued messages. A new producer of the stream can be built immediately.
 ///
 /// # Cancel safety
-/// If the future of `SinkExt::send` is dropped before it completes, the message is dropped and has
-/// not been sent. If the future of `SinkExt::close` is dropped after its first poll, the handle is
-/// closed and the queued messages are still delivered.
+/// If the future of `SinkExt::close` is dropped after its first poll, the handle is closed and the
+/// queued messages are still delivered.
 ///
 /// # Examples
 /// ```no_run
@@ -79,7 +78,7 @@ pub struct Producer<D> {
     /// The id of this handle among the blocked senders.
     sender: u64,
     /// The number of sends since this handle last yielded.
-    ready: u32,
+    ready: AtomicU32,
     message: PhantomData<fn(D)>,
 }
 
@@ -90,9 +89,41 @@ impl<D: Datum> Producer<D> {
             sender: core.senders.fetch_add(1, Ordering::Relaxed),
             core,
             handle: Some(handle),
-            ready: 0,
+            ready: AtomicU32::new(0),
             message: PhantomData,
         }
+    }
+
+    /// Sends `message`, and waits while the producer is offline or its queue is full.
+    ///
+    /// The method returns once the message is queued, which does not mean that a consumer has
+    /// received it. Several tasks can send through one handle concurrently.
+    ///
+    /// # Errors
+    /// Fails if the producer is closed, or if the message cannot be encoded or
+    /// exceeds 16 MiB. The message has not been sent.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped before it completes, the message is dropped and has not been sent.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(producer: smalti::Producer<u64>)
+    /// #     -> Result<(), smalti::Error> {
+    /// producer.send(42).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn send(&self, message: D) -> Result<(), Error> {
+        poll_fn(|cx| self.poll_turn(cx)).await?;
+        let mut pushed = self.push(&message, false);
+        if matches!(pushed, Err(PushError::Offline | PushError::Full)) {
+            // A handle stores one waker, so each waiting call uses its own clone.
+            let waiter = self.clone();
+            let room = poll_fn(|cx| self.core.fanout.poll_room(cx, waiter.sender)).await;
+            pushed = room.and_then(|()| self.push(&message, true));
+        }
+        self.count_sends(true, 1);
+        pushed.map_err(|error| send_error(error, || self.close_reason()))
     }
 
     /// Sends `message` without waiting.
@@ -145,37 +176,35 @@ impl<D: Datum> Producer<D> {
     ///
     /// # Examples
     /// ```no_run
-    /// # async fn example(mut producer: smalti::Producer<u64>)
+    /// # async fn example(producer: smalti::Producer<u64>)
     /// #     -> Result<(), smalti::Error> {
     /// producer.send_many(0..1_000).await?;
     /// # Ok(()) }
     /// ```
-    pub async fn send_many(&mut self, messages: impl IntoIterator<Item = D>) -> Result<(), Error> {
-        let mut messages = messages.into_iter();
+    pub async fn send_many(&self, messages: impl IntoIterator<Item = D>) -> Result<(), Error> {
+        // A handle stores one waker, so each call uses its own clone.
+        let (mut messages, waiter) = (messages.into_iter(), self.clone());
         loop {
             let batch: Vec<D> = messages.by_ref().take(SEND_BATCH_LEN).collect();
             if batch.is_empty() {
                 return Ok(());
             }
             let mut batch = batch.into_iter();
-            poll_fn(|cx| self.poll_send_many(cx, &mut batch)).await?;
+            poll_fn(|cx| self.poll_send_many(cx, waiter.sender, &mut batch)).await?;
         }
     }
 
     fn poll_send_many(
-        &mut self,
+        &self,
         cx: &Context<'_>,
+        sender: u64,
         messages: &mut vec::IntoIter<D>,
     ) -> Poll<Result<(), Error>> {
         ready!(self.poll_turn(cx))?;
         let core = &self.core;
         let wall = || TimeSource::wall(&*core.runtime);
-        let sent = core.fanout.poll_push_many(cx, self.sender, messages, wall);
-        self.ready = if sent.is_ready() {
-            self.ready + SEND_BATCH_LEN as u32
-        } else {
-            0
-        };
+        let sent = core.fanout.poll_push_many(cx, sender, messages, wall);
+        self.count_sends(sent.is_ready(), SEND_BATCH_LEN as u32);
         if matches!(sent, Poll::Ready(Ok(()))) {
             observer::report(observer::Event::Sent(self.core.stream));
         }
@@ -199,13 +228,21 @@ impl<D> Producer<D> {
         self.core.table.stopped().unwrap_or(Stopped::ShutDown)
     }
 
+    /// Counts sends towards the next yield, or restarts the count if the task has to wait anyway.
+    /// Concurrent calls may lose an update, which only delays the yield.
+    fn count_sends(&self, is_ready: bool, sends: u32) {
+        let count = self.ready.load(Ordering::Relaxed) + sends;
+        self.ready
+            .store(if is_ready { count } else { 0 }, Ordering::Relaxed);
+    }
+
     /// Checks that this handle is open, and periodically yields to the executor.
-    fn poll_turn(&mut self, cx: &Context<'_>) -> Poll<Result<(), Error>> {
+    fn poll_turn(&self, cx: &Context<'_>) -> Poll<Result<(), Error>> {
         if self.handle.is_none() {
             return Poll::Ready(Err(send_error(PushError::Closed, || Stopped::Closed)));
         }
-        if self.ready >= READY_MAX {
-            self.ready = 0;
+        if self.ready.load(Ordering::Relaxed) >= READY_MAX {
+            self.ready.store(0, Ordering::Relaxed);
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
@@ -265,10 +302,10 @@ impl<D> Producer<D> {
 impl<D: Datum> Sink<D> for Producer<D> {
     type Error = Error;
 
-    fn poll_ready(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
+    fn poll_ready(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
         ready!(self.poll_turn(cx))?;
         let room = self.core.fanout.poll_room(cx, self.sender);
-        self.ready = if room.is_ready() { self.ready + 1 } else { 0 };
+        self.count_sends(room.is_ready(), 1);
         room.map_err(|error| send_error(error, || self.close_reason()))
     }
 
@@ -304,7 +341,7 @@ impl<D> Clone for Producer<D> {
             core: self.core.clone(),
             handle: self.handle.clone(),
             sender: self.core.senders.fetch_add(1, Ordering::Relaxed),
-            ready: 0,
+            ready: AtomicU32::new(0),
             message: PhantomData,
         }
     }
@@ -357,7 +394,7 @@ struct ProducerSettings<D> {
     predicates: Vec<PeerPredicate>,
     validators: Validators,
     /// The configured condition. The default depends on whether there is a history.
-    online_when: Option<Subscribers>,
+    online_when: Option<PeerCondition>,
     config: Config,
     max_egress: Option<u64>,
     undelivered: Option<UndeliveredSink<D>>,
@@ -447,7 +484,8 @@ impl<D: Datum> ProducerBuilder<D> {
 
     /// Sets the maximum number of consumers. The default and upper bound is 131,072.
     ///
-    /// Further consumers wait for a free slot in FIFO order.
+    /// Up to 1,024 further consumers wait for a free slot in FIFO order. Any others are refused,
+    /// and retry later.
     pub const fn with_max_consumers(mut self, max: usize) -> Self {
         self.settings.config.max_consumers = max;
         self
@@ -457,7 +495,7 @@ impl<D: Datum> ProducerBuilder<D> {
     /// 1,024.
     ///
     /// Further consumers are refused and retry later.
-    pub const fn with_max_waiting(mut self, max: usize) -> Self {
+    pub(crate) const fn with_max_waiting(mut self, max: usize) -> Self {
         self.settings.config.max_waiting = max;
         self
     }
@@ -514,7 +552,7 @@ impl<D: Datum> ProducerBuilder<D> {
     /// Sets whether a consumer that blocks a full queue for 1 s is disconnected. The default is
     /// `true`.
     ///
-    /// The close code is [`STREAM_TOO_SLOW`](smalti_base::wire::CloseCode::STREAM_TOO_SLOW). If the
+    /// The consumer receives the reason [`TooSlow`](super::UnsubscribeReason::TooSlow). If the
     /// producer has a [history](Self::with_history), the consumer catches up from the history
     /// instead of being disconnected. With `false`, a slow consumer can block the producer
     /// indefinitely.
@@ -595,8 +633,8 @@ impl<D: Datum> ProducerBuilder<D> {
     /// let builder = builder.online_when(|consumers| consumers.minimum_of(2));
     /// # }
     /// ```
-    pub fn online_when(mut self, condition: impl FnOnce(Subscribers) -> Subscribers) -> Self {
-        self.settings.online_when = Some(condition(Subscribers::default()));
+    pub fn online_when(mut self, condition: impl FnOnce(PeerCondition) -> PeerCondition) -> Self {
+        self.settings.online_when = Some(condition(PeerCondition::default()));
         self
     }
 
@@ -675,9 +713,7 @@ impl Streams {
     /// # Examples
     /// ```no_run
     /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// use futures_util::SinkExt;
-    ///
-    /// let mut producer = network.streams().produce::<String>();
+    /// let producer = network.streams().produce::<String>();
     /// producer.send("hello".to_owned()).await?;
     /// # Ok(()) }
     /// ```
@@ -757,7 +793,8 @@ impl Streams {
         // With a history, no consumer is required, because late consumers can replay it.
         let minimum = usize::from(history.is_none());
         let online_when = settings.online_when;
-        let online_when = online_when.unwrap_or_else(|| Subscribers::default().minimum_of(minimum));
+        let online_when =
+            online_when.unwrap_or_else(|| PeerCondition::default().minimum_of(minimum));
         let (app_events, _) = broadcast::channel(BACKLOG);
         let core = self.core(
             stream,

@@ -8,11 +8,11 @@ use smalti_base::id::{PeerId, UniqueId};
 use smalti_base::time::WallTime;
 use smalti_base::wire::CloseCode;
 use smalti_discovery::Catalog;
+use smalti_messaging::streams::is_closing;
 use smalti_messaging::streams::producer::{Input, Output, ProducerMachine, SubscriptionId};
 use smalti_messaging::streams::{Criteria, ProducerPosition, Reply, StartAt, producer as machine};
 use tokio::sync::{broadcast, mpsc};
 
-use super::condition::Subscribers;
 use super::handle::Streams;
 use super::request::{Event, SubscriptionRequest};
 use super::shared::{ProducerCore, stop_reason};
@@ -21,6 +21,7 @@ use super::subscription_table::{
     entry,
 };
 use super::writer::{AcceptedSubscription, WriterControl, serve, wait};
+use crate::discovery::PeerCondition;
 use crate::discovery::{CatalogWatch, Discovery, PeerPredicate, satisfies};
 use crate::meters::StreamMeter;
 use crate::runtime::{TimeSource, oneshot};
@@ -38,7 +39,7 @@ pub(super) struct ProducerWorkerParams {
     pub(super) machine: ProducerMachine,
     pub(super) predicates: Vec<PeerPredicate>,
     pub(super) gate: Option<Gate>,
-    pub(super) online_when: Subscribers,
+    pub(super) online_when: PeerCondition,
     /// Distinguishes this producer from later producers of the same stream.
     pub(super) generation: u64,
     pub(super) streams: Streams,
@@ -156,7 +157,7 @@ struct ProducerWorker {
     generation: u64,
     predicates: Vec<PeerPredicate>,
     gate: Option<Gate>,
-    online_when: Subscribers,
+    online_when: PeerCondition,
     catalog: Catalog,
     events: mpsc::Sender<Event>,
     /// The requests that the state machine has neither accepted nor refused yet.
@@ -279,7 +280,7 @@ impl MachineHost for ProducerWorker {
                     self.table_changed = true;
                 }
                 if let machine::Event::Refused { peer, refusal } = &event
-                    && !refusal.is_closing()
+                    && !is_closing(refusal)
                 {
                     let (stream, peer, reason) = (self.core.stream.label(), peer.short(), refusal);
                     warn_limited!(self.tasks, %stream, %peer, %reason, "refused a consumer");

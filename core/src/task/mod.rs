@@ -18,7 +18,7 @@ pub mod watch;
 pub(crate) use self::log_limit::warn_limited;
 pub(crate) use self::race::race;
 pub(crate) use self::sessions::SessionTasks;
-pub(crate) use self::tasks::Tasks;
+pub(crate) use self::tasks::{Tasks, is_task_panicking};
 
 /// Awaits `future` if there is one, and otherwise never completes.
 pub(crate) async fn optional<F: Future>(future: Option<F>) -> F::Output {

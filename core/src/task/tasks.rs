@@ -1,6 +1,7 @@
 //! Structured concurrency, in which an owner spawns, cancels and awaits its tasks.
 
-use std::future::Future;
+use std::cell::Cell;
+use std::future::{Future, poll_fn};
 use std::sync::Arc;
 
 use futures_util::FutureExt;
@@ -11,6 +12,34 @@ use super::log_limit::{Callsite, LogLimits};
 use super::{optional, race};
 use crate::runtime::{BoxFuture, Runtime};
 use crate::watch;
+
+thread_local! {
+    /// Whether this thread is polling a task of a node.
+    static IS_POLLING: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Returns whether a task of a node is unwinding from its own panic.
+///
+/// `std::thread::panicking` alone does not show this. If the application panics, for example in a
+/// test's assertion, the same thread drops the executor and all its tasks while it unwinds.
+pub(crate) fn is_task_panicking() -> bool {
+    IS_POLLING.get() && std::thread::panicking()
+}
+
+/// Sets [`IS_POLLING`] until it is dropped, and then restores the previous value.
+struct Polling(bool);
+
+impl Polling {
+    fn start() -> Self {
+        Self(IS_POLLING.replace(true))
+    }
+}
+
+impl Drop for Polling {
+    fn drop(&mut self) {
+        IS_POLLING.set(self.0);
+    }
+}
 
 /// The owner of a subsystem's tasks. Clones share the same tasks, and [`child`](Self::child)
 /// creates a nested owner.
@@ -99,12 +128,16 @@ impl Tasks {
         &self,
         name: &'static str,
         cancelled: Option<CancellationToken>,
-        task: BoxFuture<'static, ()>,
+        mut task: BoxFuture<'static, ()>,
     ) {
         let guard = self.running();
         let task = Box::pin(async move {
             let _guard = guard;
             let cancelled = cancelled.as_ref().map(CancellationToken::cancelled);
+            let task = poll_fn(move |cx| {
+                let _polling = Polling::start();
+                task.as_mut().poll(cx)
+            });
             race(optional(cancelled), task).await;
         });
         self.runtime.spawn(name, task);

@@ -1,7 +1,7 @@
 //! A deterministic channel that retains only the latest value, similar to `tokio::sync::watch`.
 //!
 //! Tokio's channel distributes waiting tasks randomly over several queues, so a simulation cannot
-//! replay the order in which they wake. Use this channel in code that runs in a simulation.
+//! replay the order in which they wake. Smalti uses this channel instead.
 //!
 //! # Guarantees
 //! - Waiting tasks are woken in the order in which they began to wait.
@@ -10,7 +10,7 @@
 //!
 //! # Examples
 //! ```
-//! use smalti::primitives::watch;
+//! use smalti_core::watch;
 //!
 //! # futures_util::FutureExt::now_or_never(async {
 //! let (sender, mut receiver) = watch::channel(1);
@@ -145,7 +145,7 @@ pub(crate) fn outcome<T>(result: Option<T>, stopped: Option<Stopped>) -> Poll<Re
 ///
 /// # Examples
 /// ```
-/// let (sender, receiver) = smalti::primitives::watch::channel("starting");
+/// let (sender, receiver) = smalti_core::watch::channel("starting");
 /// sender.send_replace("ready");
 /// assert_eq!(*receiver.borrow(), "ready");
 /// ```
@@ -159,7 +159,7 @@ pub fn channel<T>(value: T) -> (Sender<T>, Receiver<T>) {
 ///
 /// # Examples
 /// ```
-/// let sender = smalti::primitives::watch::Sender::new(0);
+/// let sender = smalti_core::watch::Sender::new(0);
 /// let receiver = sender.subscribe();
 /// sender.send_modify(|count| *count += 1);
 /// assert_eq!(*receiver.borrow(), 1);
@@ -279,7 +279,7 @@ impl<T: fmt::Debug> fmt::Debug for Sender<T> {
 ///
 /// # Examples
 /// ```
-/// use smalti::primitives::watch::Receiver;
+/// use smalti_core::watch::Receiver;
 ///
 /// async fn print_changes(mut status: Receiver<String>) {
 ///     while status.changed().await.is_ok() {

@@ -21,7 +21,6 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use clap::Parser;
-use futures_util::SinkExt;
 use smalti::collections::Map;
 use smalti::declare::{CollectionWriter, StreamConsumer, StreamProducer};
 use smalti::discovery::BootstrapPeer;
@@ -126,7 +125,7 @@ async fn run(options: Options) -> Result<(), Box<dyn Error>> {
 
 async fn produce(network: &Network) -> Result<(), Box<dyn Error>> {
     println!("outside of a trust domain: this node produces secrets");
-    let mut secrets = Secrets::producer(network).build()?;
+    let secrets = Secrets::producer(network).build()?;
     for number in 1_u64.. {
         // `send` waits until an authorized consumer has subscribed.
         secrets.send(format!("secret {number}")).await?;

@@ -3,11 +3,10 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use smalti::backend::QuicEndpoint;
-use smalti::backend::QuicRuntime;
+use smalti::internal::QuicEndpoint;
 use smalti_base::id::SecretKey;
 use smalti_base::wire::Alpn;
-use smalti_core::runtime::{Endpoint, EndpointConfig};
+use smalti_core::runtime::{Endpoint, EndpointConfig, Tuning};
 
 const PROTOCOL: Alpn = Alpn::new("/bench/1");
 
@@ -24,8 +23,9 @@ fn bind(name: &str) -> (SecretKey, Arc<QuicEndpoint>) {
         secret_key: secret_key.clone(),
         addresses: vec![SocketAddr::from((Ipv4Addr::LOCALHOST, 0))],
         protocols: vec![PROTOCOL],
+        tuning: Tuning::default(),
     };
-    let endpoint = QuicRuntime::new().bind_quic(config);
+    let endpoint = smalti::internal::bind_quic(config);
     (secret_key, endpoint.expect("failed to bind on loopback"))
 }
 

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use smalti::Network;
 use smalti::groups::{ConsensusConfig, Group, GroupKey, Storage};
+use smalti_core::internal::InternalSettings;
 
 use super::common::runtime;
 use super::{Add, Counter, NODES, SPAN, Scratch, node};

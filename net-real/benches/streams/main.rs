@@ -18,12 +18,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::SinkExt;
-use smalti::backend::QuicEndpoint;
+use smalti::internal::QuicEndpoint;
 use smalti::streams::Raw;
 use smalti::*;
 use smalti_base::wire::Alpn;
 use smalti_core::discovery::Config;
-use smalti_core::runtime::{Endpoint, EndpointConfig};
+use smalti_core::runtime::{Endpoint, EndpointConfig, Tuning};
 
 const PROTOCOL: Alpn = Alpn::new("/bench/1");
 const WRITE_LEN: usize = 64 * 1_024;
@@ -225,8 +225,9 @@ fn bind(name: &str) -> (SecretKey, Arc<QuicEndpoint>) {
         secret_key: secret_key.clone(),
         addresses: vec![loopback()],
         protocols: vec![PROTOCOL],
+        tuning: Tuning::default(),
     };
-    let endpoint = backend::QuicRuntime::new().bind_quic(config);
+    let endpoint = internal::bind_quic(config);
     (secret_key, endpoint.expect("failed to bind on loopback"))
 }
 

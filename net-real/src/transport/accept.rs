@@ -109,7 +109,7 @@ fn begin(
             return;
         }
     };
-    let timeout = endpoint.sleep(endpoint.tuning.handshake_timeout);
+    let timeout = endpoint.sleep(endpoint.settings.handshake_timeout);
     let protocols = endpoint.protocols.clone();
     let (reservation, evicted) = (acceptor.budget.reserve(source, 1), acceptor.evicted.clone());
     handshakes.push(Box::pin(async move {

@@ -63,10 +63,10 @@ impl QuicConnection {
             opened: Arc::new(HalfCounter),
             streams_permitted: AtomicU32::new(match endpoint.is_restricted() {
                 true => 0,
-                false => endpoint.tuning.initial_streams(),
+                false => endpoint.settings.initial_streams(),
             }),
-            initial_streams: endpoint.tuning.initial_streams(),
-            streams_max: endpoint.tuning.streams_max,
+            initial_streams: endpoint.settings.initial_streams(),
+            streams_max: endpoint.settings.streams_max,
         })
     }
 

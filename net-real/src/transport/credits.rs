@@ -76,11 +76,11 @@ impl Credits {
             connection,
             runtime: endpoint.runtime.clone(),
             created_at: endpoint.runtime.now(),
-            shared_send_window: endpoint.tuning.send_window.into(),
+            shared_send_window: endpoint.settings.send_window.into(),
             send_budget: endpoint.window_budget.for_connection(),
             receive_budget: endpoint.window_budget.for_connection(),
             state: Mutex::new(CreditState {
-                initial_windows: endpoint.tuning.connection_window.into(),
+                initial_windows: endpoint.settings.connection_window.into(),
                 ..CreditState::default()
             }),
             has_outgoing: Notify::new(),

@@ -51,7 +51,7 @@ pub(super) async fn dial(
     };
     let mut waiting = VecDeque::from(addresses);
     let mut attempts: FuturesUnordered<Attempt> = FuturesUnordered::new();
-    let mut timeout = pin!(endpoint.sleep(endpoint.tuning.handshake_timeout));
+    let mut timeout = pin!(endpoint.sleep(endpoint.settings.handshake_timeout));
     loop {
         // Each iteration starts one attempt. The next iteration begins when an attempt fails or the
         // stagger delay has passed.
@@ -112,7 +112,7 @@ fn dialable(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
 /// Waits for the stagger delay, or forever if there are no more addresses.
 async fn stagger(endpoint: &QuicEndpoint, more: bool) {
     if more {
-        endpoint.sleep(endpoint.tuning.dial_stagger).await;
+        endpoint.sleep(endpoint.settings.dial_stagger).await;
     } else {
         std::future::pending::<()>().await;
     }

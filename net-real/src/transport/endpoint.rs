@@ -26,9 +26,9 @@ use super::error::var_int;
 use super::identity::{certified_key, pinned_name};
 use super::interfaces::reachable;
 use super::paths::PathSocket;
+use super::settings::{PeerLocation, Settings, UDP_PAYLOAD_LEN_MAX};
 use super::socket::SharedSocket;
 use super::tls::{ConfigurationError, Tls};
-use super::tuning::{PeerLocation, Tuning, UDP_PAYLOAD_LEN_MAX};
 
 /// The length of a connection id, in bytes. Eight bytes avoid collisions and add little to each
 /// packet.
@@ -55,33 +55,19 @@ pub struct EndpointParts {
     /// interfaces.
     pub interfaces: Arc<dyn Fn() -> Vec<IpAddr> + Send + Sync>,
     /// Limits and timeouts.
-    pub tuning: Tuning,
+    pub settings: Settings,
 }
 
 impl fmt::Debug for EndpointParts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("EndpointParts")
             .field("socket", &self.socket)
-            .field("tuning", &self.tuning)
+            .field("settings", &self.settings)
             .finish_non_exhaustive()
     }
 }
 
 /// A QUIC endpoint, which listens and dials on one socket for all protocols.
-///
-/// # Examples
-/// ```no_run
-/// # async fn example(config: smalti::backend::runtime::EndpointConfig)
-/// #     -> Result<(), Box<dyn std::error::Error>> {
-/// use smalti::backend::QuicRuntime;
-/// use smalti::backend::runtime::Endpoint;
-///
-/// let endpoint = QuicRuntime::new().bind_quic(config)?;
-/// while let Some(connection) = endpoint.accept().await {
-///     println!("{} has connected", connection.peer());
-/// }
-/// # Ok(()) }
-/// ```
 pub struct QuicEndpoint {
     /// `None` once the endpoint is closed. The socket is freed when its last reference is dropped.
     quinn: Mutex<Option<quinn::Endpoint>>,
@@ -92,7 +78,7 @@ pub struct QuicEndpoint {
     pub(super) runtime: Arc<dyn quinn::Runtime>,
     pub(super) interfaces: Arc<dyn Fn() -> Vec<IpAddr> + Send + Sync>,
     pub(super) watch: Mutex<AddressWatch>,
-    pub(super) tuning: Tuning,
+    pub(super) settings: Settings,
     pub(super) window_budget: WindowBudget,
     pub(super) tls: Tls,
     /// The transport settings, keyed by the peer's location and by whether the connection is
@@ -129,19 +115,7 @@ impl QuicEndpoint {
     ///
     /// # Errors
     /// Returns [`BindError::Configuration`] if the parts are unusable, for example because the
-    /// crypto provider lacks a required algorithm or a [`Tuning`] value is out of range.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(parts: smalti::backend::EndpointParts, key: smalti::SecretKey)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// use smalti::backend::QuicEndpoint;
-    /// use smalti::network::Alpn;
-    ///
-    /// // `parts` contains a socket that the application has created.
-    /// let endpoint = QuicEndpoint::new(parts, &key, vec![Alpn::new("/echo/1")])?;
-    /// # Ok(()) }
-    /// ```
+    /// crypto provider lacks a required algorithm or a [`Settings`] value is out of range.
     pub fn new(
         parts: EndpointParts,
         secret_key: &SecretKey,
@@ -161,7 +135,7 @@ impl QuicEndpoint {
         for location in PeerLocation::ALL {
             for is_restricted in [false, true] {
                 let transport = parts
-                    .tuning
+                    .settings
                     .transport(location, is_restricted, closes.clone());
                 transports.insert((location, is_restricted), transport?);
             }
@@ -214,10 +188,10 @@ impl QuicEndpoint {
             runtime: parts.runtime,
             interfaces: parts.interfaces,
             window_budget: WindowBudget::new(
-                parts.tuning.window_budget,
-                parts.tuning.stream_window.into(),
+                parts.settings.tuning.window_budget,
+                parts.settings.stream_window.into(),
             ),
-            tuning: parts.tuning,
+            settings: parts.settings,
             tls,
             transports,
             servers,
@@ -235,16 +209,6 @@ impl QuicEndpoint {
     ///
     /// This is intended for benchmarks against raw quinn. The socket stays open while the returned
     /// value is held.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(endpoint: smalti::backend::QuicEndpoint)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// if let Some(quinn) = endpoint.quinn() {
-    ///     println!("{} open connections", quinn.open_connections());
-    /// }
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn quinn(&self) -> Option<quinn::Endpoint> {
         lock(&self.quinn).clone()
@@ -254,18 +218,6 @@ impl QuicEndpoint {
     ///
     /// # Errors
     /// Fails if quinn cannot start the attempt, or if this endpoint is closed.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(endpoint: smalti::backend::QuicEndpoint, peer: smalti::PeerId)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// use smalti::network::Alpn;
-    ///
-    /// let address = "10.0.0.2:4433".parse()?;
-    /// let connection = endpoint.connect_quinn(peer, address, Alpn::new("/echo/1"))?.await?;
-    /// println!("RTT: {:?}", connection.rtt());
-    /// # Ok(()) }
-    /// ```
     pub fn connect_quinn(
         &self,
         peer: PeerId,

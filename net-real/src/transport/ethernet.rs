@@ -15,7 +15,7 @@ use smalti_base::id::SecretKey;
 use smalti_base::wire::Alpn;
 use smalti_core::runtime::Endpoint;
 
-use super::{EndpointParts, QuicEndpoint, Tuning, socket};
+use super::{EndpointParts, QuicEndpoint, Settings, socket};
 use crate::quic_runtime::crypto_provider;
 
 const PROTOCOL: Alpn = Alpn::new("/test/1");
@@ -103,7 +103,7 @@ fn bind(name: &str, local_ip: Option<IpAddr>) -> Arc<QuicEndpoint> {
         runtime,
         socket,
         interfaces: Arc::new(move || local_ip.map(interfaces).unwrap_or_default()),
-        tuning: Tuning::default(),
+        settings: Settings::from(smalti_core::runtime::Tuning::default()),
     };
     QuicEndpoint::new(parts, &SecretKey::from(name), vec![PROTOCOL]).unwrap()
 }

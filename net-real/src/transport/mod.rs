@@ -3,7 +3,7 @@
 //!
 //! Both ends of a connection prove their Ed25519 keys in the TLS 1.3 handshake, as raw public keys
 //! (RFC 7250). There are no certificates, certificate authorities or host names. A connection
-//! carries one protocol, negotiated with ALPN (RFC 7301). [`Tuning`] sets its limits and timeouts.
+//! carries one protocol, negotiated with ALPN (RFC 7301). [`Settings`] holds its limits.
 //!
 //! An endpoint is built from [`EndpointParts`]. In production,
 //! [`QuicRuntime`](crate::backend::QuicRuntime) provides ring's cryptography, the system clock and
@@ -23,13 +23,12 @@ mod identity;
 pub(crate) mod interfaces;
 mod paths;
 mod reassembly;
+mod settings;
 pub(crate) mod socket;
 mod stream;
 #[cfg(test)]
 mod tests;
 mod tls;
-mod tuning;
 
 pub use endpoint::{EndpointParts, QuicEndpoint};
-pub use quinn::{AsyncUdpSocket, UdpPoller, udp};
-pub use tuning::{CongestionControl, Tuning};
+pub use settings::Settings;

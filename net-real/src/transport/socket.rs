@@ -15,7 +15,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::sync::Notify;
 
 use super::interfaces::ADDRESSES_MAX;
-use super::tuning::UDP_PAYLOAD_LEN_MAX;
+use super::settings::UDP_PAYLOAD_LEN_MAX;
 
 /// The maximum number of full-size segments that the kernel can coalesce into one message, which is
 /// smaller than 64 KiB. Quinn sizes its receive buffers by this number, and would otherwise use 64.

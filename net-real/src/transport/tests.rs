@@ -11,11 +11,11 @@ use smalti_base::id::SecretKey;
 use smalti_base::wire::{Alpn, CloseCode};
 use smalti_core::runtime::{
     BiStream, BindError, Connection, ConnectionError, DialError, Endpoint, EndpointConfig,
-    StreamError, TimeSource, Transport,
+    StreamError, TimeSource, Transport, Tuning,
 };
 
 use super::identity::certified_key;
-use super::{QuicEndpoint, Tuning, socket};
+use super::{QuicEndpoint, Settings, socket};
 use crate::backend::QuicRuntime;
 
 const PROTOCOL: Alpn = Alpn::new("/test/1");
@@ -25,6 +25,7 @@ fn config(name: &str, addresses: Vec<SocketAddr>) -> EndpointConfig {
         secret_key: SecretKey::from(name),
         addresses,
         protocols: vec![PROTOCOL],
+        tuning: Tuning::default(),
     }
 }
 
@@ -155,13 +156,15 @@ async fn restarted_node_resets_connections_from_before_its_crash() {
 
 #[tokio::test]
 async fn unresponsive_peer_times_out() {
-    let tuning = Tuning {
+    let settings = Settings {
         idle_timeout: Duration::from_millis(200),
         keep_alive_interval: Duration::from_millis(50),
-        ..Tuning::default()
+        ..Tuning::default().into()
     };
-    let runtime = QuicRuntime::new().with_tuning(tuning);
-    let a = runtime.bind_quic(config("a", vec![loopback()])).unwrap();
+    let runtime = QuicRuntime::new();
+    let a = runtime
+        .bind_with(config("a", vec![loopback()]), settings)
+        .unwrap();
     let b = bind("b");
     let (connection, _accepted) = connect(&*a, &*b, "b").await;
     b.socket.release();
@@ -204,9 +207,9 @@ async fn fill(stream: &mut BiStream) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn close_code_is_delivered_when_the_congestion_window_is_full() {
-    let tuning = Tuning {
+    let settings = Settings {
         initial_window: 3_000,
-        ..Tuning::default()
+        ..Tuning::default().into()
     };
     #[derive(Debug)]
     enum CloseMethod {
@@ -219,8 +222,10 @@ async fn close_code_is_delivered_when_the_congestion_window_is_full() {
         CloseMethod::Endpoint,
         CloseMethod::Drop,
     ] {
-        let runtime = QuicRuntime::new().with_tuning(tuning.clone());
-        let a = runtime.bind_quic(config("a", vec![loopback()])).unwrap();
+        let runtime = QuicRuntime::new();
+        let a = runtime
+            .bind_with(config("a", vec![loopback()]), settings.clone())
+            .unwrap();
         let b = bind("b");
         let (connection, accepted) = connect(&*a, &*b, "b").await;
         let mut streams = Vec::new();

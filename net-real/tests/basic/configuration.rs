@@ -2,6 +2,7 @@
 
 use std::fmt::Debug;
 
+use serde::de::DeserializeOwned;
 use smalti::env::FromEnv;
 use smalti::groups::{BondsConfig, ConsensusConfig};
 use smalti::network::Config;
@@ -21,14 +22,20 @@ fn section(heading: &str) -> &'static str {
 
 /// Asserts that the section `heading` has a row for each field of `config`. The row must contain
 /// the field's value, if the value prints on one line.
-fn assert_documented(heading: &str, config: &impl Debug) {
+fn assert_documented<C: Debug + DeserializeOwned>(heading: &str, config: &C) {
     let section = section(heading);
     let shown = format!("{config:#?}");
     let fields = shown.lines().filter_map(|line| line.strip_prefix("    "));
     for field in fields.filter(|field| !field.starts_with([' ', '}', ')', ']'])) {
         let (name, value) = field.split_once(": ").expect("a field has a name");
-        // These fields are internal.
-        if ["remembered", "mutant", "storage", "inline_bytes_max"].contains(&name) {
+        // A field that the file does not accept is internal.
+        let file = serde_json::json!({ name: null });
+        let error = serde_json::from_value::<C>(file).err();
+        if error.is_some_and(|error| error.to_string().contains("unknown field")) {
+            assert!(
+                !section.contains(&format!("| `{name}` |")),
+                "{heading} has the internal {name}"
+            );
             continue;
         }
         let row = match value.strip_suffix(',') {

@@ -11,6 +11,7 @@ mod dht;
 mod discovery;
 #[cfg(not(all(feature = "dht", feature = "mdns", feature = "prometheus")))]
 mod features;
+mod for_test;
 mod functions;
 mod groups;
 mod hostile;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use futures_util::{SinkExt, StreamExt};
+use futures_util::StreamExt;
 use smalti::collections::{CollectionConfig, Map};
 use smalti::discovery::{Config, PeerAddr};
 use smalti::groups::Storage;
@@ -96,7 +96,7 @@ async fn scrape_contains_exactly_the_documented_metrics() {
         .await
         .unwrap();
     soon("an append", orders.append(7)).await.unwrap();
-    let mut trades = first.streams().produce::<Trade>();
+    let trades = first.streams().produce::<Trade>();
     let mut consumer = second.streams().consume::<Trade>();
     soon("a consumer", trades.when().online())
         .await

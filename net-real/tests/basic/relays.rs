@@ -5,8 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use futures_util::SinkExt;
-use smalti::{Network, NetworkBuilder, backend::QuicRuntime};
+use smalti::{Network, NetworkBuilder};
 use tokio::time::timeout;
 
 use crate::router::{InboundPolicy, Nat};
@@ -34,7 +33,7 @@ async fn start_behind_nat(relay: &Network) -> NodeBehindNat {
     let policy = Arc::new(Mutex::new(InboundPolicy::Only(address)));
     let direct_packets = Arc::new(AtomicUsize::new(0));
     let (shared_policy, counted) = (policy.clone(), direct_packets.clone());
-    let runtime = QuicRuntime::new().with_socket(move |inner| {
+    let runtime = smalti::internal::runtime_with_socket(move |inner| {
         Arc::new(Nat {
             inner,
             policy: shared_policy.clone(),

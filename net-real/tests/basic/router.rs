@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 
-use smalti::backend::udp::{RecvMeta, Transmit};
-use smalti::backend::{AsyncUdpSocket, UdpPoller};
+use smalti::internal::udp::{RecvMeta, Transmit};
+use smalti::internal::{AsyncUdpSocket, UdpPoller};
 
 /// The policy for incoming packets.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -9,8 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
-use smalti::backend::udp::{RecvMeta, Transmit};
-use smalti::backend::{AsyncUdpSocket, Backend, OsDisk, QuicRuntime, UdpPoller};
+use smalti::backend::{Backend, QuicRuntime};
+use smalti::internal::udp::{RecvMeta, Transmit};
+use smalti::internal::{AsyncUdpSocket, OsDisk, UdpPoller, runtime_with_socket};
 use smalti_base::id::{NetworkId, SecretKey};
 use smalti_base::time::{Instant, WallTime};
 use smalti_consensus::StorageError;
@@ -52,8 +53,7 @@ pub(crate) struct CountingBackend {
 impl CountingBackend {
     pub(crate) fn new(counters: Arc<Counters>) -> Arc<Self> {
         let of_socket = counters.clone();
-        let quic = QuicRuntime::new()
-            .with_socket(move |socket| Arc::new(Counted::new(socket, &of_socket)));
+        let quic = runtime_with_socket(move |socket| Arc::new(Counted::new(socket, &of_socket)));
         Arc::new(Self { quic, counters })
     }
 }

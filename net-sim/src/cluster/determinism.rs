@@ -67,7 +67,8 @@ pub(super) fn explain(
 impl Simulation {
     /// Fails if the setup uses randomness that the seed does not determine.
     pub(crate) fn require_replayable(&self) -> Result<(), SimulationError> {
-        if self.tuning.congestion_control == smalti::backend::CongestionControl::Bbr {
+        let congestion_control = self.tuning.map(|it| it.congestion_control);
+        if congestion_control == Some(smalti::network::CongestionControl::Bbr) {
             let reason = "BBR uses the randomness of the operating system, so the run cannot be \
                           replayed; use CUBIC, or a single `Simulation::run`";
             return Err(self.failed_to_set_up(reason.to_owned()));

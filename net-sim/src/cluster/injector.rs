@@ -364,7 +364,6 @@ fn set_victim(fault: &mut Fault, victim: NodeIndex) {
 mod tests {
     use std::collections::BTreeSet;
 
-    use futures_util::SinkExt;
     use smalti_core::collections::Map;
     use smalti_core::leases::Leases;
     use smalti_core::streams::History;
@@ -383,7 +382,7 @@ mod tests {
 
     async fn send(network: Network) -> AppResult {
         let producer = network.streams().producer::<u64>();
-        let mut producer = producer.with_history(History::last(1)).build()?;
+        let producer = producer.with_history(History::last(1)).build()?;
         loop {
             sleep(SECOND).await;
             producer.send(1).await?;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use smalti_core::network::Backend;
+use smalti_core::Backend;
 use smalti_core::watch;
 use tracing::subscriber::NoSubscriber;
 
@@ -107,7 +107,7 @@ impl<'a> ActiveRun<'a> {
             wire: Wire::default(),
             addresses: AddressTable::default(),
             faults: FaultLayer::new(&streams, LinkFaults::default()).with_ordered_paths(),
-            tuning: simulation.tuning.clone(),
+            tuning: simulation.tuning,
             secrets: super::quic::CryptoStreams::new(&streams),
             streams,
             trace,

@@ -11,9 +11,9 @@ use std::task::{Context, Poll, ready};
 use smalti_base::id::{NetworkId, SecretKey};
 use smalti_base::time::{Instant, WallTime};
 use smalti_consensus::StorageError;
+use smalti_core::Backend;
 use smalti_core::buggify::BuggifyPoint;
 use smalti_core::discovery::HostAddr;
-use smalti_core::network::Backend;
 use smalti_core::runtime::{
     BindError, BlockingWork, BoxFuture, DhtKeys, Endpoint, EndpointConfig, Entropy, LocalDiscovery,
     OpenStore, Presence, Spawner, Stores, TimeSource, Transport, Variation, run_blocking,

@@ -11,8 +11,8 @@ use std::task::Poll;
 use std::time::Duration;
 
 use smalti_base::id::{NetworkId, PeerId, SecretKey};
+use smalti_core::Backend;
 use smalti_core::discovery::PeerAddr;
-use smalti_core::network::Backend;
 use smalti_core::runtime::Variation;
 use smalti_core::{Network, NetworkBuilder};
 
@@ -117,7 +117,7 @@ pub struct Simulation {
     /// The time at which shrinking abandons the run. Nothing else may depend on this value.
     pub(crate) stop_at: Duration,
     pub(super) recorded: Range<u64>,
-    pub(super) tuning: smalti::backend::Tuning,
+    pub(super) tuning: Option<smalti::network::Tuning>,
 }
 
 impl std::fmt::Debug for Simulation {
@@ -163,7 +163,7 @@ impl Simulation {
             duration: DURATION_DEFAULT,
             stop_at: Duration::MAX,
             recorded: 0..0,
-            tuning: smalti::backend::Tuning::default(),
+            tuning: None,
         }
     }
 
@@ -818,7 +818,7 @@ impl Simulation {
         let app: App = Rc::new(move |runtime, start| {
             let builder = NetworkBuilder::new(network);
             let builder = match start {
-                StartKey::New => builder.with_new_secret_key(key.clone()),
+                StartKey::New => smalti_core::internal::with_unused_key(builder, key.clone()),
                 StartKey::Retained => builder.with_secret_key(key.clone()),
                 StartKey::Generated => builder,
             };

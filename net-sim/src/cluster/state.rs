@@ -78,7 +78,7 @@ pub(crate) struct RunState {
     /// Whether the run has ended.
     pub(super) is_over: bool,
     /// The settings of the production QUIC stack.
-    pub(super) tuning: smalti::backend::Tuning,
+    pub(super) tuning: Option<smalti::network::Tuning>,
     /// The random streams for cryptography.
     pub(super) secrets: super::quic::CryptoStreams,
 }

@@ -5,7 +5,7 @@
 //!
 //! # Examples
 //! ```
-//! use smalti::backend::runtime::Disk;
+//! use smalti_core::runtime::Disk;
 //! use smalti_sim::disk::SimDisk;
 //! use smalti_sim::rng::Streams;
 //!
@@ -180,7 +180,7 @@ impl DiskCounts {
 ///
 /// # Examples
 /// ```
-/// use smalti::backend::runtime::Disk;
+/// use smalti_core::runtime::Disk;
 /// use smalti_sim::disk::SimDisk;
 /// use smalti_sim::rng::Streams;
 ///

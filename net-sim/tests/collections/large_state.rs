@@ -12,6 +12,7 @@ use smalti_core::collections::{CollectionConfig, Map};
 use smalti_core::groups::{
     ApplyContext, ConsensusConfig, Group, RestoreError, Snapshot, StateMachine, Storage,
 };
+use smalti_core::internal::InternalSettings;
 use smalti_core::{GroupKey, Network};
 use smalti_sim::{Simulation, sleep};
 

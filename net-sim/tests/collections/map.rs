@@ -10,6 +10,7 @@ use smalti_base::unique_id;
 use smalti_core::ErrorKind;
 use smalti_core::collections::{CollectionConfig, Map, MapChange};
 use smalti_core::groups::{ConsensusConfig, Index};
+use smalti_core::internal::InternalSettings;
 use smalti_sim::Simulation;
 use tokio::time::sleep;
 

@@ -14,6 +14,7 @@ use smalti_core::collections::{
     Cell, CollectionConfig, Map, Once, PriorityQueue, Value, Vec as List, Writer,
 };
 use smalti_core::groups::{ConsensusConfig, Storage};
+use smalti_core::internal::InternalSettings;
 use smalti_sim::{AppResult, Simulation, sleep};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

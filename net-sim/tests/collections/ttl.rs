@@ -9,6 +9,7 @@ use smalti_core::Network;
 use smalti_core::admin::Backup;
 use smalti_core::collections::{CollectionConfig, MapChange, MapWriter};
 use smalti_core::groups::{ConsensusConfig, Storage};
+use smalti_core::internal::InternalSettings;
 use smalti_sim::{AppResult, Control, Simulation, check, sleep};
 
 use crate::collections::{Numbers, keep_open};

@@ -5,10 +5,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use smalti_core::Backend;
 use smalti_core::NetworkBuilder;
 use smalti_core::discovery::BootstrapPeer;
 use smalti_core::groups::Waiting;
-use smalti_core::network::Backend;
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::sleep;
 
@@ -73,7 +73,7 @@ fn no_second_group_is_created_if_the_bootstrap_peer_is_replaced() {
         move |builder| {
             boots.set(boots.get() + 1);
             let key = format!("machine {}", boots.get());
-            let builder = builder.with_new_secret_key(key.as_str());
+            let builder = smalti_core::internal::with_unused_key(builder, key.as_str());
             builder.with_network_secret("secret")
         },
         |_| std::future::pending(),

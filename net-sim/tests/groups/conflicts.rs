@@ -7,10 +7,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use smalti_core::Backend;
 use smalti_core::admin::Backup;
 use smalti_core::collections::{CollectionConfig, Map};
 use smalti_core::groups::{ConsensusConfig, Generation, GroupStatus, Storage};
-use smalti_core::network::Backend;
 use smalti_core::{Network, NetworkBuilder};
 use smalti_sim::faults::LinkFaults;
 use smalti_sim::{AppResult, Control, Simulation, sleep};

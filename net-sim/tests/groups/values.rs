@@ -7,7 +7,6 @@ use std::fmt::Display;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::SinkExt;
 use smalti::collections::{CollectionConfig, Map, MapWriter};
 use smalti::declare::FunctionDef;
 use smalti::groups::{
@@ -16,6 +15,7 @@ use smalti::groups::{
 };
 use smalti::logs::Log;
 use smalti::{Consistency, Group, GroupKey, Network, UniqueId, unique_id};
+use smalti_core::internal::InternalSettings;
 use smalti_sim::{AppResult, Deployment, Replica, Simulation};
 
 use self::zoo::{Expected, Zoo, arrivals, assert_arrived, rows};
@@ -80,7 +80,7 @@ async fn send_all(
     log: &Log<Zoo>,
     group: &Group<Store>,
 ) -> AppResult {
-    let mut producer = network.streams().produce::<Zoo>();
+    let producer = network.streams().produce::<Zoo>();
     let caller = Echo::caller(network).build();
     let mut replies = Vec::new();
     let mut outputs = Vec::new();

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::SinkExt;
 use futures_util::future::try_join_all;
 use smalti_core::Network;
 use smalti_core::collections::{CollectionConfig, Map, MapWriter};
 use smalti_core::groups::ConsensusConfig;
+use smalti_core::internal::InternalSettings;
 use smalti_sim::faults::LinkFaults;
 use smalti_sim::{AppResult, Control, Simulation};
 
@@ -111,7 +111,7 @@ fn a_large_write_at_512_kbit_causes_no_election() {
 fn a_stream_that_fills_the_path_delays_writes_only_briefly() {
     run(40, 2_000, async |control, nodes| {
         let maps = open_all(&nodes[..2]).await;
-        let mut producer = nodes[0].streams().produce::<String>();
+        let producer = nodes[0].streams().produce::<String>();
         let mut consumer = nodes[1].streams().consume::<String>();
         producer.when().subscribed().await?;
         let produce = async { while producer.send("x".repeat(60_000)).await.is_ok() {} };

@@ -229,7 +229,7 @@ fn a_consumer_subscribes_after_a_dropped_subscription() {
                 // Allow only one consumer, so that a subscription that was leaked by a cancelled
                 // call would block the next one.
                 let producer = network.streams().producer::<u64>().with_max_consumers(1);
-                let mut producer = producer.build()?;
+                let producer = producer.build()?;
                 for number in 0.. {
                     producer.send(number).await?;
                     sleep(Duration::from_millis(100)).await;
@@ -271,7 +271,7 @@ fn a_dropped_send_sends_nothing_and_a_dropped_close_loses_nothing() {
                 // Each new producer has no consumer yet, so its first send has to wait.
                 let mut next = 0;
                 at_every_poll(async |point| {
-                    let mut producer = network.streams().produce::<u64>();
+                    let producer = network.streams().produce::<u64>();
                     let sent = point.run(producer.send(next)).await.transpose()?;
                     if sent.is_none() {
                         promptly(producer.send(next)).await??;

@@ -40,7 +40,7 @@ fn an_invalid_message_is_rejected_without_effect() {
                 consumer = consumer.with_criteria(Criteria::field("").exists());
             }
             let mut consumer = consumer.build()?;
-            let mut producer = network.streams().produce::<Note>();
+            let producer = network.streams().produce::<Note>();
             // A simulation checks more than the first eight messages, also in a release build.
             for sequence in 0..10 {
                 for (note, reason) in INVALID {
@@ -124,7 +124,7 @@ fn a_handler_refuses_other_encodings_and_undecodable_requests() {
 #[test]
 fn raw_bytes_are_never_shown_as_the_value_that_they_resemble() {
     let simulation = Simulation::new(1).host("node", |network| async move {
-        let mut producer = network.streams().produce::<Raw>();
+        let producer = network.streams().produce::<Raw>();
         let consumer = network.streams().consumer::<Json>();
         let mut consumer = consumer.with_stream_id(producer.stream_id()).build()?;
         producer.send(Raw::from("1")).await?;

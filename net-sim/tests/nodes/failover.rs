@@ -148,7 +148,7 @@ fn standby_producer_takes_over() {
                     active.set(producer);
                 }
             }
-            let mut producer = network.streams().produce::<usize>();
+            let producer = network.streams().produce::<usize>();
             producer.send(host).await?;
             std::future::pending().await
         })

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use smalti_base::id::PeerId;
+use smalti_core::Backend;
 use smalti_core::NetworkBuilder;
 use smalti_core::discovery::PeerAddr;
-use smalti_core::network::Backend;
 use smalti_sim::{Simulation, sleep};
 
 use crate::log::warnings;

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use futures_util::SinkExt;
 use futures_util::future::try_join;
 use smalti_core::functions::{CallError, Never};
 use smalti_core::streams::Raw;
@@ -49,7 +48,7 @@ fn single_node_delivers_locally_unless_excluded() {
 fn identical_replicas_receive_all_messages() {
     async fn replica(network: smalti_core::Network) -> AppResult {
         let mut consumer = network.streams().consume::<u32>();
-        let mut producer = network.streams().produce::<u32>();
+        let producer = network.streams().produce::<u32>();
         producer.when().subscribed().minimum_of(3).await?;
         let send = async {
             for number in 0..100 {

@@ -7,9 +7,10 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::StoreId;
 use smalti_base::unique_id;
+use smalti_core::Backend;
 use smalti_core::collections::Map;
 use smalti_core::discovery::BootstrapPeer;
-use smalti_core::network::Backend;
+use smalti_core::internal::with_unused_key;
 use smalti_core::{Network, NetworkBuilder};
 use smalti_sim::{AppResult, Simulation, check};
 
@@ -36,7 +37,7 @@ where
             async move {
                 let starts = runtime.now() + starts;
                 runtime.sleep_until(starts, "start").await;
-                let builder = NetworkBuilder::new("simulation").with_new_secret_key(key);
+                let builder = with_unused_key(NetworkBuilder::new("simulation"), key);
                 let node = builder.with_addresses([address]).build_on(runtime);
                 app(node.await?, name).await
             }
@@ -55,8 +56,7 @@ fn bootstrap_peer_is_found_by_id_alone() {
         simulation.host_on_runtime(name, move |runtime: Arc<dyn Backend>| {
             let key = key.clone();
             async move {
-                let mut builder =
-                    NetworkBuilder::new("simulation").with_new_secret_key(key.clone());
+                let mut builder = with_unused_key(NetworkBuilder::new("simulation"), key.clone());
                 if key.peer_id() != first {
                     builder = builder.with_bootstrap(first.to_string().parse::<BootstrapPeer>()?);
                 }

@@ -4,8 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::SinkExt;
-use smalti::backend::{CongestionControl, Tuning};
+use smalti::network::{CongestionControl, Tuning};
 use smalti_base::id::StreamId;
 use smalti_core::Network;
 use smalti_core::streams::Raw;
@@ -56,7 +55,7 @@ impl Flow {
     async fn produce(&self, node: &Network) -> AppResult {
         let producer = node.streams().producer::<Raw>();
         let producer = producer.with_stream_id(StreamId::from(self.name));
-        let mut producer = producer.build()?;
+        let producer = producer.build()?;
         producer.when().subscribed().await?;
         loop {
             while self.sent.get() >= self.offered.get() {
@@ -260,6 +259,17 @@ fn a_replayed_run_refuses_bbr() {
         matches!(&cause, Cause::Setup(it) if it.contains("BBR")),
         "{cause}"
     );
+}
+
+#[test]
+fn the_tuning_of_a_builder_reaches_the_transport() {
+    let mut tuning = Tuning::default();
+    tuning.congestion_control = CongestionControl::Bbr;
+    let configure = move |builder: smalti::NetworkBuilder| builder.with_tuning(tuning);
+    let simulation = Simulation::new(1).host_with("a", configure, |_| async { Ok(()) });
+    let error = simulation.run().unwrap_err().to_string();
+    assert!(error.contains("Simulation::with_tuning"), "{error}");
+    simulation.with_tuning(Tuning::default()).run().unwrap();
 }
 
 /// The producer offers 300 kB/s, which is more than CUBIC delivers on this path.

@@ -24,7 +24,7 @@ use smalti_base::wire::{
 };
 use smalti_core::discovery::{Config, PeerAddr, SignedPeerEntry};
 use smalti_core::runtime::{
-    BiStream, Connection, Endpoint, EndpointConfig, RecvStream, SendStream, StreamError,
+    BiStream, Connection, Endpoint, EndpointConfig, RecvStream, SendStream, StreamError, Tuning,
 };
 use smalti_discovery::{MESSAGE_BYTES_MAX, Message, Priority};
 use smalti_sim::{AppResult, Simulation};
@@ -77,6 +77,7 @@ where
                     secret_key: own.clone(),
                     addresses: vec![],
                     protocols: vec![GOSSIP, CATALOG],
+                    tuning: Tuning::default(),
                 };
                 let endpoint = runtime.bind(config).await?;
                 let id = own.peer_id();

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::SinkExt;
-use smalti_base::wire::CloseCode;
+use smalti_core::streams::UnsubscribeReason;
 use smalti_core::streams::{ConsumerEvent, Raw};
 use smalti_sim::Simulation;
 
@@ -130,8 +130,8 @@ fn closing_last_handle_stops_producer_in_bounded_time() {
                 loop {
                     smalti_core::select! {
                         event = events.recv() => {
-                            if let Some(Ok(ConsumerEvent::Unsubscribed { code, .. })) = event {
-                                assert_eq!(code, Some(CloseCode::STREAM_TOO_SLOW));
+                            if let Some(Ok(ConsumerEvent::Unsubscribed { reason, .. })) = event {
+                                assert_eq!(reason, Some(UnsubscribeReason::TooSlow));
                                 notified.store(true, Ordering::Relaxed);
                             }
                         },

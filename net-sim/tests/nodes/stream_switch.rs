@@ -8,19 +8,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures_util::SinkExt;
 use smalti_base::id::{PeerId, Tag};
 use smalti_core::Network;
 use smalti_core::streams::{ConsumerEvent, Raw};
 use smalti_sim::{AppResult, Simulation};
 
 const STREAM: &str = "numbers";
+const FIRST: &str = "first";
 const BETTER: &str = "better";
 
 /// Sends a message every 10 ms while there is a subscriber. Adds the preferred tag after
 /// `better_after`, if set.
 async fn produce(network: Network, better_after: Option<Duration>) -> AppResult {
-    let mut producer = network
+    let producer = network
         .streams()
         .producer::<Raw>()
         .with_stream_id(STREAM)
@@ -45,7 +45,10 @@ fn switching_to_preferred_producer_loses_no_messages() {
     let simulation = Simulation::new(1).duration(Duration::from_secs(60));
     let (first, second) = (simulation.peer_id("p1"), simulation.peer_id("p2"));
     simulation
-        .service("p1", |network| produce(network, None))
+        .service("p1", |network| async move {
+            network.discovery().add_tags(Tag::from(FIRST))?;
+            produce(network, None).await
+        })
         .service("p2", |network| {
             produce(network, Some(Duration::from_secs(15)))
         })
@@ -55,7 +58,7 @@ fn switching_to_preferred_producer_loses_no_messages() {
             let mut consumer = builder
                 .with_max_producers(1)
                 .prefer_tags(Tag::from(BETTER))
-                .prefer_by(move |entry| u64::from(*entry.id() != first))
+                .prefer_tags(Tag::from(FIRST))
                 .build()?;
             let mut events = consumer.events();
             // For each producer, the next expected sequence number and the number of messages
@@ -69,8 +72,8 @@ fn switching_to_preferred_producer_loses_no_messages() {
                         ConsumerEvent::Lagged { messages, .. } => {
                             return Err(format!("{messages} messages are missing").into());
                         }
-                        ConsumerEvent::Unsubscribed { peer, code } => {
-                            assert_eq!((peer, code), (first, None));
+                        ConsumerEvent::Unsubscribed { peer, reason } => {
+                            assert_eq!((peer, reason), (first, None));
                             left = true;
                         }
                         _ => {}

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{FutureExt, SinkExt};
+use futures_util::FutureExt;
 use serde::{Deserialize, Serialize};
 use smalti_core::streams::{
     Consumer, ConsumerEvent, Criteria, History, ProducerBuilder, SubscriptionRefusal,
@@ -54,7 +54,7 @@ async fn next_number(consumer: &mut Consumer<Post>) -> u64 {
 fn each_of_300_rooms_receives_its_message() {
     Simulation::new(1)
         .service("api", |network| async move {
-            let mut producer = network.streams().produce::<Post>();
+            let producer = network.streams().produce::<Post>();
             producer.when().subscribed().minimum_of(300).await?;
             assert_eq!(producer.stats().len(), 300);
             for room in 0..300 {
@@ -82,7 +82,7 @@ fn three_nodes_with_10_000_topics_each_receive_their_messages_and_no_others() {
     const STRIDE: u64 = 9_000;
     const ALL: u64 = 3 * TOPICS;
     let mut simulation = Simulation::new(1).service("api", |network| async move {
-        let mut producer = network.streams().produce::<Post>();
+        let producer = network.streams().produce::<Post>();
         producer
             .when()
             .subscribed()
@@ -118,7 +118,7 @@ fn three_nodes_with_10_000_topics_each_receive_their_messages_and_no_others() {
 
 /// Sends 8 MB to each of the topics `slow` and `fast`.
 async fn flood(builder: ProducerBuilder<Post>) -> AppResult {
-    let mut producer = builder.with_buffer_size(16).build()?;
+    let producer = builder.with_buffer_size(16).build()?;
     producer.when().subscribed().minimum_of(2).await?;
     for number in 0..400 {
         producer.send(post("slow", number, 20_000)).await?;
@@ -150,7 +150,7 @@ fn slow_consumer(network: &Network) -> Result<Consumer<Post>, smalti_core::Error
 fn large_messages_for_a_stuck_consumer_do_not_block_the_others() {
     Simulation::new(1)
         .service("api", |network| async move {
-            let mut producer = network.streams().producer().build()?;
+            let producer = network.streams().producer().build()?;
             producer.when().subscribed().minimum_of(2).await?;
             for number in 0..10 {
                 producer.send(post("slow", number, 15 << 20)).await?;
@@ -243,7 +243,7 @@ fn consumers_with_equal_criteria_share_the_bandwidth() {
         .faults(plan)
         .duration(60 * SECOND)
         .service("api", |network| async move {
-            let mut producer = network.streams().produce::<Post>();
+            let producer = network.streams().produce::<Post>();
             producer.when().subscribed().minimum_of(10).await?;
             let posts = (0..400).map(|number| post("news", number, 10_000));
             producer.send_many(posts).await?;

@@ -8,7 +8,6 @@
 
 use std::time::Duration;
 
-use futures_util::SinkExt;
 use serde::{Deserialize, Serialize};
 use smalti_core::streams::{ConsumerEvent, Events, Fold, SubscriptionRefusal};
 use smalti_sim::Simulation;
@@ -76,7 +75,7 @@ async fn undecodable(events: &mut Events<ConsumerEvent>) -> (u64, String) {
 fn a_stream_is_served_across_versions_of_its_type() {
     Simulation::new(1)
         .service("new", |network| async move {
-            let mut producer = network.streams().produce::<new::Order>();
+            let producer = network.streams().produce::<new::Order>();
             for order in orders() {
                 producer.send(order).await?;
             }
@@ -111,7 +110,7 @@ fn a_stream_is_served_across_versions_of_its_type() {
             let stats = consumer.stats();
             assert_eq!((stats[0].lagged, stats[0].undecodable), (1, 1));
             drop(consumer);
-            let mut producer = network.streams().produce::<old::Order>();
+            let producer = network.streams().produce::<old::Order>();
             let side = old::Side::Sell;
             producer.send(old::Order { id: 9, side }).await?;
             tokio::time::sleep(Duration::from_secs(5)).await;
@@ -143,14 +142,14 @@ fn a_view_requests_a_snapshot_instead_of_skipping_a_message() {
         .host("node", |network| async move {
             let streams = network.streams();
             let producer = streams.producer::<new::Order>();
-            let mut producer = producer.with_fold::<Total>().build()?;
+            let producer = producer.with_fold::<Total>().build()?;
             let mut view = streams.view::<old::Order, Total>().build()?;
             let mut events = view.events();
             view.changed().await?;
             producer.send_many(orders()).await?;
             assert_eq!(undecodable(&mut events).await.0, 1);
             loop {
-                match view.get(&streams.local_id()).unwrap().0 {
+                match view.get(&network.local().id()).unwrap().0 {
                     0 | 5 => view.changed().await?,
                     15 => return Ok(()),
                     total => panic!("the view has a total of {total}"),
@@ -190,7 +189,7 @@ fn a_view_reports_a_state_of_another_type() {
 
             let view = streams.view::<old::Order, other::Highest>().build()?;
             let refused = ConsumerEvent::Refused {
-                peer: streams.local_id(),
+                peer: network.local().id(),
                 refusal: SubscriptionRefusal::NoState,
             };
             assert_eq!(view.events().recv().await, Some(Ok(refused)));

@@ -6,16 +6,15 @@ use std::future::pending;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::SinkExt;
 use smalti_base::id::{GroupId, PeerId, StoreId};
 use smalti_base::time::WallTime;
 use smalti_base::unique_id;
 use smalti_core::collections::{CollectionConfig, Map};
 use smalti_core::declare::FunctionDef;
 use smalti_core::groups::{GroupCredentials, WriteKey};
+use smalti_core::internal::Access;
 use smalti_core::leases::{LeaseConfig, Leases};
 use smalti_core::logs::Log;
-use smalti_core::network::Access;
 use smalti_core::streams::Json;
 use smalti_core::tickets::{
     Expiration, Holder, InvalidTicket, Ticket, TicketClass, TicketValidator,
@@ -173,7 +172,7 @@ async fn server(network: Network, shared: ObservationsHandle) -> AppResult {
     let locks = LeaseConfig::default().with_collection_config(config());
     let _locks = Leases::<u8>::open_with_config(&network, LOCKS, locks).await?;
     let _pay = Pay::handler(&network).serve(async |amount, _| Ok(amount))?;
-    let (mut orders, mut news) = (
+    let (orders, news) = (
         Orders::producer(&network).build()?,
         News::producer(&network).build()?,
     );
@@ -294,7 +293,7 @@ async fn perform(
             Ok(())
         }
         "Produce the stream" => {
-            let mut reports = Reports::producer(network).build()?;
+            let reports = Reports::producer(network).build()?;
             reports.send(0).await?;
             observed("report").await
         }

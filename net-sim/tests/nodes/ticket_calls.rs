@@ -43,7 +43,7 @@ fn add_ticket(network: &Network, lifetime: u64) -> AppResult {
 
 async fn produce<S: StreamProducer<Datum = u64>>(network: Network, lifetime: u64) -> AppResult {
     add_ticket(&network, lifetime)?;
-    let mut producer = S::producer(&network).build()?;
+    let producer = S::producer(&network).build()?;
     loop {
         producer.send(1).await?;
         network.clock().sleep(secs(1)).await;

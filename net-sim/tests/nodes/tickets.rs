@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use futures_util::SinkExt;
 use smalti_base::id::{PeerId, StoreId};
 use smalti_base::time::WallTime;
 use smalti_base::unique_id;
@@ -48,7 +47,7 @@ pub(crate) fn pass(network: &Network, peer: PeerId, lifetime: Duration) -> Ticke
 }
 
 async fn produce(network: Network) -> AppResult {
-    let mut producer = network
+    let producer = network
         .streams()
         .producer::<u64>()
         .require_ticket(Passes)

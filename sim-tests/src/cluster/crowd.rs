@@ -5,11 +5,10 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::SinkExt;
 use futures_util::future::join_all;
 use smalti_base::id::PeerId;
-use smalti_core::network::CloseCode;
 use smalti_core::runtime::limits::STREAM_WINDOW;
+use smalti_core::streams::UnsubscribeReason;
 use smalti_core::streams::{ProducerEvent, Raw};
 use smalti_core::{Consumer, Network};
 use smalti_sim::rng::{Streams, below};
@@ -123,7 +122,7 @@ async fn produce(
     dropped: Rc<Cell<usize>>,
 ) -> AppResult {
     let producer = network.streams().producer::<Raw>();
-    let mut producer = producer.with_buffer_size(load.buffer).build()?;
+    let producer = producer.with_buffer_size(load.buffer).build()?;
     producer
         .when()
         .subscribed()
@@ -143,8 +142,8 @@ async fn produce(
             event = events.recv() => event.ok_or("the producer has ended")??,
             result = &mut sending => return result,
         };
-        if let ProducerEvent::Unsubscribed { peer, code, .. } = event {
-            assert_eq!((peer, code), (stopped, Some(CloseCode::STREAM_TOO_SLOW)));
+        if let ProducerEvent::Unsubscribed { peer, reason, .. } = event {
+            assert_eq!((peer, reason), (stopped, Some(UnsubscribeReason::TooSlow)));
             dropped.set(dropped.get() + 1);
         }
     }

@@ -12,6 +12,7 @@ use smalti_core::Network;
 use smalti_core::groups::{
     ApplyContext, BondsConfig, ConsensusConfig, Group, GroupKey, Serialized, StateMachine, Storage,
 };
+use smalti_core::internal::InternalSettings;
 use smalti_sim::faults::{FaultPlan, Latency, LinkFaults};
 use smalti_sim::rng::{Streams, below};
 use smalti_sim::{AppResult, Control, Simulation, sleep};
@@ -86,10 +87,10 @@ impl Scenario for Late {
         if has_all {
             // Retain the whole log, so that the node needs no snapshot.
             config.snapshot_interval = u64::MAX / 4;
-            config.log_window = u64::MAX / 4;
+            *config.log_window_mut() = u64::MAX / 4;
         } else {
             config.snapshot_interval = 1_000;
-            config.log_window = 500;
+            *config.log_window_mut() = 500;
         }
         let generated = vec![format!("{entries} entries behind, {config:?}")];
         let catch_up_timeout = CATCH_UP_TIMEOUT

@@ -5,6 +5,7 @@ use std::time::Duration;
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use smalti_consensus::{Config, LeadershipPreference, StorageClass};
+use smalti_core::internal::InternalSettings;
 use smalti_sim::NodeIndex;
 use smalti_sim::faults::{Churn, Fault, FaultEvent, FaultPlan, FaultSchedule, Latency, LinkFaults};
 use smalti_sim::rng::{MILLION, Streams, below, between, chance};
@@ -220,7 +221,7 @@ impl RaftPlan {
         let config = &mut self.setup.config;
         if chance(rng, 500_000) {
             config.snapshot_interval = 1 + below(rng, 4);
-            config.log_window = below(rng, config.snapshot_interval * 2);
+            *config.log_window_mut() = below(rng, config.snapshot_interval * 2);
         }
         let unit = config.election_timeout;
         let workload = &mut self.setup.workload;
@@ -439,13 +440,13 @@ pub(super) fn generate_config(rng: &mut impl Rng, voters: u32) -> Config {
     };
     if !chance(rng, 250_000) {
         config.snapshot_interval = 1 << (4 + below(rng, 9));
-        config.log_window = below(rng, config.snapshot_interval * 2);
+        *config.log_window_mut() = below(rng, config.snapshot_interval * 2);
     }
     if chance(rng, 300_000) {
-        config.sessions_max = 1 + below(rng, 8) as u32;
+        *config.sessions_max_mut() = 1 + below(rng, 8) as u32;
     }
     if chance(rng, 300_000) {
-        config.session_bytes_max = 8 << below(rng, 6);
+        *config.session_bytes_max_mut() = 8 << below(rng, 6);
     }
     config
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use rand::TryRng;
 use smalti_consensus::{Input, LeadershipPreference, StorageClass};
+use smalti_core::internal::InternalSettings;
 use smalti_sim::NodeIndex;
 use smalti_sim::faults::{Fault, FaultEvent, Latency, LinkFaults};
 use smalti_sim::rng::{Streams, below, between, chance};
@@ -120,7 +121,7 @@ impl ScriptHeader {
         config.mutant = options.mutant;
         if let Some(interval) = below(rng, 8).checked_sub(4) {
             config.snapshot_interval = 1 + interval;
-            config.log_window %= config.snapshot_interval * 2;
+            *config.log_window_mut() %= config.snapshot_interval * 2;
         }
         let recover_after = below(rng, 16).checked_sub(12);
         config.recover_after = recover_after.map(|timeouts| unit * (1 + timeouts as u32));

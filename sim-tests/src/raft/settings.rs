@@ -2,6 +2,7 @@
 
 use rand_chacha::ChaCha8Rng;
 use smalti_consensus::Config;
+use smalti_core::internal::InternalSettings;
 use smalti_sim::rng::{below, chance};
 
 /// The probability, in parts per million, of a run in which each start of a member uses different
@@ -16,17 +17,19 @@ pub(super) fn generate(common: &Config, rng: &mut ChaCha8Rng) -> Config {
     }
     if chance(rng, 500_000) {
         config.snapshot_interval = 1 << (4 + below(rng, 9));
-        config.log_window = below(rng, config.snapshot_interval * 2);
+        *config.log_window_mut() = below(rng, config.snapshot_interval * 2);
     }
     if chance(rng, 500_000) {
-        config.snapshot_bytes = 1 << (10 + below(rng, 10));
+        *config.snapshot_bytes_mut() = 1 << (10 + below(rng, 10));
     }
     if chance(rng, 500_000) {
-        config.sessions_max = config.sessions_max.saturating_mul(1 + below(rng, 4) as u32);
+        *config.sessions_max_mut() = config
+            .sessions_max_mut()
+            .saturating_mul(1 + below(rng, 4) as u32);
     }
     if chance(rng, 500_000) {
-        config.session_bytes_max = config
-            .session_bytes_max
+        *config.session_bytes_max_mut() = config
+            .session_bytes_max_mut()
             .saturating_mul(1 + below(rng, 4) as u32);
     }
     if chance(rng, 500_000) {

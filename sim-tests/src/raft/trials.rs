@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
 use smalti_consensus::{Config, StorageClass};
+use smalti_core::internal::InternalSettings;
 use smalti_sim::NodeIndex;
 use smalti_sim::faults::{Churn, Fault, FaultEvent, Latency, LinkFaults};
 use smalti_sim::rng::{Streams, below, between, chance};
@@ -87,7 +88,7 @@ impl ExtraFaults {
         let rng = &mut streams.stream("plan/snapshots");
         if chance(rng, 150_000) {
             config.snapshot_interval = 1 + below(rng, 15);
-            config.log_window = below(rng, config.snapshot_interval * 2);
+            *config.log_window_mut() = below(rng, config.snapshot_interval * 2);
         }
         let rng = &mut streams.stream("plan/beginning");
         let sampled = below(rng, 100);

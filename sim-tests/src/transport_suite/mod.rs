@@ -22,7 +22,7 @@ use smalti_base::time::Duration;
 use smalti_base::wire::Alpn;
 use smalti_core::runtime::{
     BiStream, BoxFuture, Connection, DialError, Endpoint, EndpointConfig, RecvStream, Runtime,
-    SendStream, StreamError,
+    SendStream, StreamError, Tuning,
 };
 
 /// Generates a test for each case of the suite. `$run` is a `fn(Case)` that runs a case in some
@@ -120,6 +120,7 @@ impl TestEndpoint {
             secret_key: key.clone(),
             addresses,
             protocols: vec![ECHO, OTHER],
+            tuning: Tuning::default(),
         };
         let endpoint = runtime.bind(config).await.expect("the address is free");
         Self {

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::SinkExt;
 use futures_util::future::{try_join, try_join3};
 use serde::{Deserialize, Serialize};
 use smalti_base::id::UniqueId;
@@ -203,7 +202,7 @@ async fn exchange_heartbeats<V: AppVersion>(
     writer: u32,
     harness: &Arc<dyn Harness>,
 ) -> Result<(), Box<dyn std::error::Error>> {
-    let mut producer = network.streams().produce::<V::Tick>();
+    let producer = network.streams().produce::<V::Tick>();
     let mut consumer = network.streams().consume::<V::Tick>();
     let sending = async {
         loop {

@@ -118,21 +118,7 @@ pub trait Kind: kind::Sealed + 'static {
 
 /// Marker types for the kinds of [`Id`].
 ///
-/// The kind is part of an id's type and of its hash. Applications normally use aliases such as
-/// [`StreamId`].
-///
-/// # Examples
-/// ```
-/// # mod smalti { pub mod primitives { pub use smalti_base::id::*; } }
-/// use smalti::primitives::{Id, StreamId, kind};
-///
-/// let orders: StreamId = Id::<kind::Stream>::from("orders");
-/// assert_ne!(orders.as_bytes(), Id::<kind::Store>::from("orders").as_bytes());
-/// ```
-///
-/// # Guarantees
-/// - Passing an id of the wrong kind is a compile error.
-/// - Ids of different kinds that are hashed from the same name have different bytes.
+/// The kind is part of an id's type and of its hash. Applications use aliases such as [`StreamId`].
 pub mod kind {
     /// Prevents other crates from defining kinds.
     pub trait Sealed {}
@@ -167,7 +153,11 @@ pub mod kind {
     }
 }
 
-/// A 32-byte identifier of kind `K`, usually the hash of a name.
+/// A 32-byte identifier, usually the hash of a name.
+///
+/// Name this type by one of its aliases, such as [`StreamId`]. `K` is a marker that makes the
+/// aliases distinct types. Ids of different kinds have different bytes even if their names are
+/// equal.
 ///
 /// Text formats encode an id as 64 hexadecimal digits, and binary formats as 32 raw bytes.
 /// [`From<&str>`] decodes a string of exactly 64 hexadecimal digits, and hashes any other string.

@@ -59,14 +59,10 @@ codes! {
     FRAME_TOO_LARGE = 413, "frame too large";
     /// The node has reached a capacity limit.
     TOO_MANY = 429, "too many";
-    /// The node has no producer for this stream.
-    STREAM_NOT_FOUND = 10_404, "no such stream";
     /// The producer does not accept this consumer.
     STREAM_REJECTED = 10_403, "the producer does not accept this consumer";
     /// The producer and the consumer have incompatible message types.
     STREAM_SCHEMA_DIFFERS = 10_409, "the message types of the stream are incompatible";
-    /// The producer has reached its maximum number of consumers.
-    STREAM_NO_CAPACITY = 10_429, "the producer has reached its consumer limit";
     /// The consumer reads too slowly.
     STREAM_TOO_SLOW = 10_413, "the consumer is too slow";
     /// The producer has ended.

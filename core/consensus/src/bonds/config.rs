@@ -5,7 +5,7 @@ use smalti_base::backoff::Backoff;
 use smalti_base::error::{Error, invalid_input};
 use smalti_base::time::Duration;
 
-/// The heartbeat, timeout and retry settings of a node's connections to other group members.
+/// The heartbeat and timeout settings of a node's connections to other group members.
 ///
 /// A node has one link to each peer with which it shares a group. A *bond* is the authenticated
 /// session of one group on such a link.
@@ -34,33 +34,37 @@ pub struct Config {
     /// The interval between two heartbeats, and the only setting of the node's failure detector.
     ///
     /// Groups, calls, jobs and consumers with standby producers suspect a peer after 2.5 intervals
-    /// without a packet, or up to 10 intervals on an unreliable link. The default is 250 ms.
+    /// without a packet, or up to 10 intervals on an unreliable link. The link is closed after
+    /// 20 intervals. The default is 250 ms.
     #[serde(with = "humantime_serde")]
     pub heartbeat_interval: Duration,
     /// The maximum random delay that is added to each heartbeat interval. The default is 20 ms.
-    #[serde(with = "humantime_serde")]
-    pub heartbeat_jitter: Duration,
+    #[serde(skip)]
+    pub(crate) heartbeat_jitter: Duration,
     /// The number of heartbeat intervals after which a link is closed if the peer has sent nothing
     /// or has accepted no data. The default is 20.
-    pub max_missed_heartbeats: u32,
+    #[serde(skip)]
+    pub(crate) max_missed_heartbeats: u32,
     /// The time that a peer has to answer a bond offer, and the idle timeout of an unused link. The
     /// default is 5 s.
     #[serde(with = "humantime_serde")]
     pub handshake_timeout: Duration,
     /// The maximum time for which a non-urgent message is delayed so that it can share a frame with
     /// other messages. The default is 50 ms.
-    #[serde(with = "humantime_serde")]
-    pub batch_delay: Duration,
+    #[serde(skip)]
+    pub(crate) batch_delay: Duration,
     /// The time that a node waits before dialing a peer with a lower id. The peer dials without
     /// this delay, so simultaneous dials are rare. The default is 200 ms.
-    #[serde(with = "humantime_serde")]
-    pub second_dial_delay: Duration,
+    #[serde(skip)]
+    pub(crate) second_dial_delay: Duration,
     /// The backoff before a peer is dialed again after a failed dial or a lost link. The default is
     /// 100 ms to 5 s, with a jitter of 0.5.
-    pub redial: Backoff,
+    #[serde(skip)]
+    pub(crate) redial: Backoff,
     /// The backoff before a bond is offered again to a peer that has refused or not answered an
     /// offer. The default is 1 s to 30 s, with a jitter of 0.5.
-    pub offer_backoff: Backoff,
+    #[serde(skip)]
+    pub(crate) offer_backoff: Backoff,
     /// The deliberate bug to enable.
     #[cfg(feature = "testing")]
     #[serde(skip)]
@@ -86,24 +90,30 @@ impl Default for Config {
     }
 }
 
+internal_settings! {
+    /// The bond settings that only the simulator and tests change.
+    InternalBondSettings for Config {
+        heartbeat_jitter: Duration, heartbeat_jitter_mut, with_heartbeat_jitter;
+        max_missed_heartbeats: u32, max_missed_heartbeats_mut, with_max_missed_heartbeats;
+        batch_delay: Duration, batch_delay_mut, with_batch_delay;
+        second_dial_delay: Duration, second_dial_delay_mut, with_second_dial_delay;
+        redial: Backoff, redial_mut, with_redial;
+        offer_backoff: Backoff, offer_backoff_mut, with_offer_backoff;
+    }
+}
+
 impl Config {
     smalti_base::setters! {
         with_heartbeat_interval(heartbeat_interval: Duration);
-        with_heartbeat_jitter(heartbeat_jitter: Duration);
-        with_max_missed_heartbeats(max_missed_heartbeats: u32);
         with_handshake_timeout(handshake_timeout: Duration);
-        with_batch_delay(batch_delay: Duration);
-        with_second_dial_delay(second_dial_delay: Duration);
-        with_redial(redial: Backoff);
-        with_offer_backoff(offer_backoff: Backoff);
     }
 
     /// Checks that the configuration is valid.
     ///
     /// # Errors
     ///
-    /// Fails if `heartbeat_interval` or `handshake_timeout` is zero, or if `max_missed_heartbeats`
-    /// intervals are shorter than twice the sum of `heartbeat_interval` and `heartbeat_jitter`.
+    /// Fails if `handshake_timeout` is zero, or if `heartbeat_interval` is so short, about 2 ms or
+    /// less, that links to healthy peers could time out.
     ///
     /// # Examples
     ///
@@ -111,7 +121,7 @@ impl Config {
     /// # mod smalti { pub mod groups { pub use smalti_consensus::bonds::Config as BondsConfig; } }
     /// use smalti::groups::BondsConfig;
     ///
-    /// let config = BondsConfig::default().with_max_missed_heartbeats(1);
+    /// let config = BondsConfig::default().with_heartbeat_interval(std::time::Duration::ZERO);
     /// assert!(config.validate().is_err());
     /// ```
     pub fn validate(&self) -> Result<(), Error> {
@@ -129,7 +139,7 @@ impl Config {
         if link_timeout < 2 * longest {
             return Err(invalid_input(format!(
                 "the link timeout of {link_timeout:?} is too short for heartbeats that are up to \
-                 {longest:?} apart; raise max_missed_heartbeats or lower heartbeat_jitter"
+                 {longest:?} apart; increase heartbeat_interval"
             )));
         }
         Ok(())

@@ -293,7 +293,7 @@ pub enum Event {
 /// The reason why a bond with a peer could not be established.
 ///
 /// After an invalid proof, the bond is offered again only when the peer's catalog entry changes.
-/// Most other failures are retried with [`offer_backoff`](super::Config::offer_backoff).
+/// Most other failures are retried with a backoff of 1 s to 30 s.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BondRefusal {
@@ -329,8 +329,8 @@ pub enum BondRefusal {
     NoResponse,
     /// The peer refused the bond with a code that this version does not know. The offer is retried
     /// with backoff.
-    #[error("the peer refused the bond: {0}")]
-    Other(CloseCode),
+    #[error("the peer refused the bond: {}", CloseCode::from_u32(*.0))]
+    Other(u32),
 }
 
 impl BondRefusal {
@@ -341,7 +341,7 @@ impl BondRefusal {
             CloseCode::GROUP_NOT_PROVED => Self::ProofRejected,
             CloseCode::GROUP_WRITE_NOT_PROVED => Self::WriteProofRejected,
             CloseCode::GROUP_TICKET_REJECTED => Self::TicketRejected,
-            other => Self::Other(other),
+            other => Self::Other(other.as_u32()),
         }
     }
 

@@ -23,7 +23,7 @@ mod reassembly;
 mod transmitter;
 mod window;
 
-pub use config::Config;
+pub use config::{Config, InternalBondSettings};
 pub use io::{BondInfo, BondRefusal, BondState, Event, Input, LinkId, Output, Stats, UnbondReason};
 pub use machine::Bonds;
 pub use messages::{

@@ -5,6 +5,7 @@ use smalti_base::time::{Duration, Instant};
 use smalti_base::{Mutant, assert_noticed};
 
 use super::*;
+use crate::InternalSettings;
 use crate::group::VersionLimit;
 use crate::replica::Replica;
 use crate::replica::testing::{TestList, batch, entry, genesis_with, owner};

@@ -166,22 +166,26 @@ pub struct Config {
     pub storage: StorageClass,
     /// The number of committed entries between snapshots. A durable group with more than 1 MiB of
     /// state saves a snapshot only if its log has also grown by about the size of the previous one.
-    /// Default: 16,384.
+    /// About 64 MiB of commands trigger an earlier snapshot. Default: 16,384.
     pub snapshot_interval: u64,
     /// The approximate number of committed bytes that triggers a snapshot before
     /// `snapshot_interval` is reached. It also limits the size of the log that is retained below a
     /// snapshot. Default: 64 MiB.
-    pub snapshot_bytes: u64,
+    #[serde(skip)]
+    pub(crate) snapshot_bytes: u64,
     /// The number of entries that are retained below a snapshot, so that a slightly lagging member
     /// can catch up from the log. Default: 16,384.
-    pub log_window: u64,
+    #[serde(skip)]
+    pub(crate) log_window: u64,
     /// The maximum number of sessions of members, and separately of clients. Opening another one
     /// evicts the least recently used session of the same kind. Default: 4,096.
-    pub sessions_max: u32,
+    #[serde(skip)]
+    pub(crate) sessions_max: u32,
     /// The maximum size in bytes of the command outputs that are retained per session. The oldest
     /// outputs are evicted first. A lower limit applies while all sessions together retain more
     /// than 64 MiB. Default: 1 MiB.
-    pub session_bytes_max: u32,
+    #[serde(skip)]
+    pub(crate) session_bytes_max: u32,
     /// The time after which a group that has lost its quorum forces a recovery without its
     /// unreachable voters.
     ///
@@ -243,6 +247,16 @@ impl Default for Config {
     }
 }
 
+internal_settings! {
+    /// The consensus settings that only the simulator, tests and benchmarks change.
+    InternalSettings for Config {
+        snapshot_bytes: u64, snapshot_bytes_mut, with_snapshot_bytes;
+        log_window: u64, log_window_mut, with_log_window;
+        sessions_max: u32, sessions_max_mut, with_sessions_max;
+        session_bytes_max: u32, session_bytes_max_mut, with_session_bytes_max;
+    }
+}
+
 /// The number of missed heartbeats after which followers may suspect the leader.
 const HEARTBEATS_MISSED: u32 = 4;
 
@@ -264,10 +278,6 @@ impl Config {
         with_auto_leader_placement(auto_leader_placement: bool);
         with_balance_leaders(balance_leaders: bool);
         with_snapshot_interval(snapshot_interval: u64);
-        with_snapshot_bytes(snapshot_bytes: u64);
-        with_log_window(log_window: u64);
-        with_sessions_max(sessions_max: u32);
-        with_session_bytes_max(session_bytes_max: u32);
         with_recover_after(recover_after: Duration);
         with_blocking_apply(blocking_apply: bool);
     }

@@ -28,7 +28,7 @@ mod types;
 pub use apply_context::ApplyContext;
 pub use chunk::{Chunk, ChunkHandle, ChunkReader, InstallError};
 pub(crate) use config::TIME_MAX;
-pub use config::{Config, LeadershipPreference, StorageClass, VOTERS_MAX};
+pub use config::{Config, InternalSettings, LeadershipPreference, StorageClass, VOTERS_MAX};
 pub(crate) use configuration::is_majority;
 pub use configuration::{Configuration, VoterChange};
 pub(crate) use conflict::ConflictDecision;

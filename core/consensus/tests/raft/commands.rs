@@ -12,6 +12,7 @@ use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
 use smalti_base::id::{Digest, GroupId, Incarnation};
 use smalti_base::time::Duration;
+use smalti_consensus::InternalSettings;
 use smalti_consensus::testing::{
     Access, Boot, Cluster, Harness, Image, LedgerOptions, List, MemberBehavior, peer,
 };
@@ -236,9 +237,9 @@ impl Interpreter {
                 "max_voters" => config.max_voters = count()? as u32,
                 "min_replicas" => config.min_replicas = count()? as u32,
                 "snapshot_interval" => config.snapshot_interval = count()?,
-                "log_window" => config.log_window = count()?,
-                "sessions_max" => config.sessions_max = count()? as u32,
-                "session_bytes_max" => config.session_bytes_max = count()? as u32,
+                "log_window" => *config.log_window_mut() = count()?,
+                "sessions_max" => *config.sessions_max_mut() = count()? as u32,
+                "session_bytes_max" => *config.session_bytes_max_mut() = count()? as u32,
                 "recover_after" => config.recover_after = Some(time(value)?),
                 "storage" if value == "durable" => config.storage = StorageClass::Durable,
                 "storage" if value == "memory" => config.storage = StorageClass::Volatile,

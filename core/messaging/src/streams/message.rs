@@ -157,23 +157,43 @@ pub enum SubscriptionRefusal {
     NoState,
 }
 
-impl SubscriptionRefusal {
-    /// Returns whether the refusal only means that the producer is closing or has closed, which is
-    /// normal until the consumer's catalog has been updated.
-    #[must_use]
-    pub const fn is_closing(&self) -> bool {
-        matches!(self, Self::UnknownStream | Self::ShuttingDown)
-    }
+/// Returns whether `refusal` only means that the producer is closing or has closed, which is normal
+/// until the consumer's catalog has been updated.
+#[must_use]
+pub const fn is_closing(refusal: &SubscriptionRefusal) -> bool {
+    matches!(
+        refusal,
+        SubscriptionRefusal::UnknownStream | SubscriptionRefusal::ShuttingDown
+    )
+}
 
-    /// Returns the close code that corresponds to this refusal.
-    #[must_use]
-    pub const fn code(&self) -> CloseCode {
-        match self {
-            Self::UnknownStream | Self::NoState => CloseCode::STREAM_NOT_FOUND,
-            Self::IncompatibleSchema => CloseCode::STREAM_SCHEMA_DIFFERS,
-            Self::Rejected => CloseCode::STREAM_REJECTED,
-            Self::NoCapacity { .. } | Self::TooManyCriteria { .. } => CloseCode::STREAM_NO_CAPACITY,
-            Self::ShuttingDown => CloseCode::STREAM_ENDED,
+/// The reason why a producer has ended a subscription.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum UnsubscribeReason {
+    /// The producer has closed, and has transmitted all its messages.
+    Ended,
+    /// The consumer did not read fast enough, and has missed messages.
+    TooSlow,
+    /// The consumer no longer satisfies the producer's predicates or ticket validators.
+    Rejected,
+    /// The producer's message type is no longer compatible with the consumer's.
+    IncompatibleSchema,
+    /// A newer subscription of the same consumer has replaced this subscription.
+    Replaced,
+    /// The subscription has timed out, or the producer has stopped without closing.
+    Interrupted,
+}
+
+impl UnsubscribeReason {
+    pub(super) const fn of(code: CloseCode) -> Self {
+        match code {
+            CloseCode::STREAM_ENDED => Self::Ended,
+            CloseCode::STREAM_TOO_SLOW => Self::TooSlow,
+            CloseCode::STREAM_REJECTED => Self::Rejected,
+            CloseCode::STREAM_SCHEMA_DIFFERS => Self::IncompatibleSchema,
+            CloseCode::REPLACED => Self::Replaced,
+            _ => Self::Interrupted,
         }
     }
 }

@@ -31,6 +31,7 @@ pub mod sharing;
 pub use criteria::Criteria;
 pub use message::{
     ConsumerNumber, HANDSHAKE_LEN_MAX, Marker, ProducerInstance, ProducerPosition, Reply,
-    STREAMS_ALPN, StartAt, Subscribe, SubscribeFrom, SubscriptionRefusal,
+    STREAMS_ALPN, StartAt, Subscribe, SubscribeFrom, SubscriptionRefusal, UnsubscribeReason,
+    is_closing,
 };
 pub use smalti_base::backoff::Backoff;

@@ -22,6 +22,7 @@ use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::CloseCode;
 
 use super::criteria::{CRITERIA_MAX, CriteriaIndex};
+use super::message::UnsubscribeReason;
 use super::{ConsumerNumber, Criteria, ProducerInstance, Subscribe, SubscriptionRefusal};
 
 /// The upper bound of [`Config::max_consumers`].
@@ -178,9 +179,8 @@ pub enum Event {
         id: SubscriptionId,
         /// The consumer's node.
         peer: PeerId,
-        /// The close code if the producer ended the subscription, or `None` if the consumer left or
-        /// is unreachable.
-        code: Option<CloseCode>,
+        /// The reason, or `None` if the consumer left or is unreachable.
+        reason: Option<UnsubscribeReason>,
     },
     /// A consumer has joined the waiting list. It is accepted or refused later, unless it cancels
     /// the request first.
@@ -414,8 +414,9 @@ impl ProducerMachine {
             }
         }
         let peer = subscription.peer;
+        let reason = code.map(UnsubscribeReason::of);
         self.outputs
-            .push_back(Output::Event(Event::Unsubscribed { id, peer, code }));
+            .push_back(Output::Event(Event::Unsubscribed { id, peer, reason }));
     }
 
     fn disconnect(&mut self, id: SubscriptionId, code: CloseCode) {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smalti_base::Error;
+use smalti_base::error::invalid_input;
 use smalti_base::id::GroupId;
 use smalti_base::time::Duration;
 use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteAccess, WriteKey, WriteVerifier};
@@ -45,6 +46,9 @@ pub struct GroupBuilder<M: StateMachine> {
     pub(in crate::groups) options: JoinOptions,
     pub(in crate::groups) machine: M,
     queries: Option<QueryHandler<M>>,
+    /// Whether `serve_queries` was called only for a state machine that has since been replaced.
+    /// The handler cannot be carried over, because the new query type may not be serializable.
+    has_lost_queries: bool,
 }
 
 impl<M: StateMachine> std::fmt::Debug for GroupBuilder<M> {
@@ -89,6 +93,7 @@ impl Groups {
             },
             machine: NoOp::default(),
             queries: None,
+            has_lost_queries: false,
         }
     }
 
@@ -123,11 +128,13 @@ impl<M: StateMachine> GroupBuilder<M> {
             options: self.options,
             machine,
             queries: None,
+            has_lost_queries: self.has_lost_queries || self.queries.is_some(),
         }
     }
 
     /// Lets this member answer the [queries of clients](crate::groups::GroupClient::query). Call
-    /// this method after [`with_state_machine`](Self::with_state_machine), on all members.
+    /// this method after [`with_state_machine`](Self::with_state_machine), on all members. In the
+    /// opposite order, [`join`](Self::join) fails.
     ///
     /// Any node with the group key can then run queries. By default, clients can only execute
     /// commands.
@@ -145,6 +152,7 @@ impl<M: StateMachine> GroupBuilder<M> {
         M::QueryResult: Serialize,
     {
         self.queries = Some(service::answer::<M>);
+        self.has_lost_queries = false;
         self
     }
 
@@ -392,6 +400,11 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// # Ok(()) }
     /// ```
     pub async fn join(self) -> Result<Group<M>, Error> {
+        if self.has_lost_queries {
+            return Err(invalid_input(
+                "`serve_queries` has no effect before `with_state_machine`; call it afterwards",
+            ));
+        }
         let replica = LocalReplica {
             preference: self.machine.leadership_preference(),
             is_reader: false,

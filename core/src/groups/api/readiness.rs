@@ -9,6 +9,7 @@ use smalti_base::id::GroupId;
 use smalti_base::time::Duration;
 
 use super::registry::Groups;
+use crate::discovery::cli::lasting_peers;
 use crate::groups::status::health::{ReadinessScope, Unavailable};
 use crate::groups::status::metrics::GroupMetrics;
 use crate::groups::worker::inbox::Event;
@@ -71,7 +72,7 @@ impl Groups {
     pub(crate) fn metrics(&self) -> Vec<GroupMetrics> {
         let stall = self.0.resources.store.as_ref().and_then(Store::stall);
         let is_starting = !self.0.startup.has_ended.load(Ordering::Relaxed);
-        let is_alone = self.0.discovery.catalog().peers_count() == 0;
+        let is_alone = lasting_peers(&self.0.discovery.catalog()).next().is_none();
         let now = self.0.tasks.runtime().now();
         let members = self.members();
         let metrics = members.iter().map(|(group, joined)| {

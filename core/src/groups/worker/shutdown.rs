@@ -84,7 +84,7 @@ impl Drop for GroupWorker {
         }
         // The store's task may have been cancelled too, so submitted writes may never complete.
         self.written = WriteId::default();
-        self.end(if std::thread::panicking() {
+        self.end(if crate::task::is_task_panicking() {
             Stopped::Panicked("the group's worker panicked".to_owned())
         } else {
             Stopped::ShutDown

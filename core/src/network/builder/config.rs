@@ -78,10 +78,10 @@ mod tests {
             "data_dir": "data", "bootstrap_wait": "1m 500ms", "bootstrap_expect": 3, "dht": true,
             "relay": true, "relay_mode": { "only": [operator] }, "prometheus_addr": "127.0.0.1:2",
             "operators": [operator], "discovery": { "max_rtt": "80ms" },
-            "bonds": { "redial": { "first": "1s", "max": "9s", "jitter": 0.5 } },
+            "bonds": { "handshake_timeout": "9s" },
         }));
         assert!(!format!("{config:?}").contains("hunter"));
-        assert_eq!(config.bonds.redial.max(), Duration::from_secs(9));
+        assert_eq!(config.bonds.handshake_timeout, Duration::from_secs(9));
         let builder = NetworkBuilder::new("test")
             .with_config(config)
             .apply_config();
@@ -105,7 +105,6 @@ mod tests {
 
     #[test]
     fn invalid_input_is_rejected() {
-        let backoff = json!({ "first": "2s", "max": "1s", "jitter": 0 });
         for (config, expected) in [
             (json!({ "secret": "x" }), "unknown field `secret`"),
             (json!({ "discovery": { "tag": [] } }), "unknown field `tag`"),
@@ -122,7 +121,14 @@ mod tests {
                 "expected a duration",
             ),
             (json!({ "bootstrap_wait": "15" }), "expected a duration"),
-            (json!({ "bonds": { "redial": backoff } }), "the first delay"),
+            (
+                json!({ "bonds": { "batch_delay": "1s" } }),
+                "unknown field `batch_delay`",
+            ),
+            (
+                json!({ "consensus": { "log_window": 1 } }),
+                "unknown field `log_window`",
+            ),
         ] {
             let error = serde_json::from_value::<Config>(config)
                 .unwrap_err()

@@ -14,7 +14,7 @@ pub(super) fn without_line_ending(secret: &str) -> String {
 impl NetworkBuilder {
     /// The length in bytes below which a [network secret](Self::with_network_secret) causes a
     /// warning.
-    pub const RECOMMENDED_SECRET_LEN: usize = 16;
+    pub(crate) const RECOMMENDED_SECRET_LEN: usize = 16;
 
     /// Rejects settings that appear to protect the node but do not.
     pub(super) fn validate_secrets(&self) -> Result<(), Error> {

@@ -22,9 +22,12 @@ use crate::groups::{BondLinks, Registrations, SkippedEntries};
 use crate::network::handle::NetworkParts;
 use crate::relays::RelayProtocol;
 use crate::runtime::{
-    DhtKeys, Disk, Endpoint, EndpointConfig, LocalDiscovery, MergedDiscovery, Presence, Runtime,
+    DhtKeys, Disk, Endpoint, EndpointConfig, LocalDiscovery, MergedDiscovery, OpenStore, Presence,
+    Runtime,
 };
 use crate::store::Store;
+use crate::store::events::memory_disk::MemoryDisk;
+use crate::store::wal::{Wal, WalOptions};
 use crate::task::Tasks;
 use crate::{admin, discovery, functions, groups, relays, streams, tickets};
 
@@ -253,8 +256,21 @@ impl NetworkBuilder {
         let runtime = tasks.runtime();
         let configured_key = self.secret_key.clone();
         let is_key_new = self.is_key_new || configured_key.is_none();
-        let Some(directory) = self.data_dir.clone() else {
-            let generate = || SecretKey::from_bytes(runtime.seed("secret key"));
+        let generate = || SecretKey::from_bytes(runtime.seed("secret key"));
+        let opened = if let Some(directory) = &self.data_dir {
+            let open =
+                || runtime.open_store(directory.clone(), self.network, configured_key.clone());
+            crate::store::retry_briefly(tasks, open)
+                .await
+                .map_err(|error| context("failed to open the data directory", error))?
+        } else if self.is_for_test {
+            let options = WalOptions::new(self.network, configured_key);
+            OpenStore::from(Wal::open(
+                Arc::new(MemoryDisk::default()),
+                &options,
+                generate,
+            )?)
+        } else {
             return Ok(LocalState {
                 secret_key: configured_key.unwrap_or_else(generate),
                 is_key_new,
@@ -263,10 +279,6 @@ impl NetworkBuilder {
                 disk: None,
             });
         };
-        let open = || runtime.open_store(directory.clone(), self.network, configured_key.clone());
-        let opened = crate::store::retry_briefly(tasks, open)
-            .await
-            .map_err(|error| context("failed to open the data directory", error))?;
         let descriptors = opened.storage.descriptors();
         let store = Store::new(tasks, opened.storage);
         config.remembered = known_peers::read(&**runtime, opened.disk.clone()).await;
@@ -304,6 +316,7 @@ impl NetworkBuilder {
                 secret_key: secret_key.clone(),
                 addresses: self.addresses.clone(),
                 protocols: protocols.names(),
+                tuning: self.tuning,
             })
             .await?;
         let presence = Presence {

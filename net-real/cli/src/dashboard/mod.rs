@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use smalti::http::{self, Answer, StatusCode, Target};
+use smalti::internal::http::{self, Answer, StatusCode, Target};
 use smalti::select;
 use smalti_base::sync::IgnorePoison;
 use tokio::net::TcpListener;

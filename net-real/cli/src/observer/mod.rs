@@ -8,14 +8,13 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use smalti::admin::Inspection;
-use smalti::backend::Tuning;
-use smalti::backend::runtime::{DialError, EndpointConfig, TimeSource, Transport};
 use smalti::discovery::{BootstrapPeer, Catalog, CatalogWatch, Config, PeerAddr, PeerEntry};
 use smalti::primitives::{Duration, Instant, WallTime};
 use smalti::{GroupId, Network, PeerId, Random, SecretKey, backend::QuicRuntime};
 use smalti_base::id::record_node_name;
 use smalti_base::wire::Alpn;
-use smalti_core::internal::LinkError;
+use smalti_core::internal::{CLI_TAG, LinkError, lasting_peers};
+use smalti_core::runtime::{DialError, EndpointConfig, TimeSource, Transport, Tuning};
 use tokio::signal::unix::{SignalKind, signal};
 
 #[cfg(test)]
@@ -40,6 +39,9 @@ const INSPECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// The shorter timeout for a peer that did not respond to the previous request.
 const RETRY_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The timeout of the dial that identifies a bootstrap peer.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The interval between RTT probes, which is the minimum that discovery allows.
 const RTT_PROBE_INTERVAL: Duration = Duration::from_millis(100);
@@ -126,6 +128,7 @@ async fn run<R>(
     let runtime = Arc::new(runtime(&arguments.common));
     let config = Config::builder()
         .with_bootstrap(arguments.bootstrap.clone())
+        .with_tags(CLI_TAG)
         .with_rtt_probe_interval(RTT_PROBE_INTERVAL);
     let mut builder = configure(&arguments.common)
         .without_name()
@@ -265,7 +268,7 @@ async fn inspect_peers(
     is_selected: fn(&PeerEntry) -> bool,
 ) -> InspectionRound {
     let (now, catalog) = (runtime.now(), network.discovery().catalog());
-    let peers = catalog.peers().filter(|entry| is_selected(entry));
+    let peers = lasting_peers(&catalog).filter(|entry| is_selected(entry));
     let requests = peers.map(|entry| async move {
         let peer = *entry.id();
         let was_unresponsive = before.is_some_and(|before| {
@@ -342,7 +345,7 @@ async fn join(
     if arguments.common.dht {
         let mut catalog = network.discovery().catalog_watch();
         let is_found = smalti::select! {
-            found = catalog.wait_for(|it| it.peers_count() > 0) => found.is_ok(),
+            found = catalog.wait_for(|it| lasting_peers(it).next().is_some()) => found.is_ok(),
             () = runtime.sleep_until(deadline, "DHT") => false,
         };
         if is_found {
@@ -380,14 +383,13 @@ async fn sync_with(network: &Network, peer: &BootstrapPeer) -> Result<(), String
 /// Dials a peer from a plain endpoint, without a node. Returns the id of the peer that responds, or
 /// the reason for the failure.
 async fn dial(peer: &BootstrapPeer) -> Result<PeerId, String> {
-    let mut tuning = Tuning::default();
-    tuning.handshake_timeout = Duration::from_secs(2);
     let config = EndpointConfig {
         secret_key: SecretKey::random(),
         addresses: Vec::new(),
         protocols: Vec::new(),
+        tuning: Tuning::default(),
     };
-    let runtime = QuicRuntime::new().with_tuning(tuning);
+    let runtime = QuicRuntime::new();
     let mut addresses = peer.addresses.clone();
     for host in &peer.hosts {
         match runtime.resolve(host.clone()).await {
@@ -397,19 +399,20 @@ async fn dial(peer: &BootstrapPeer) -> Result<PeerId, String> {
     }
     let endpoint = runtime.bind(config).await.map_err(|e| e.to_string())?;
     let protocol = Alpn::new("/smalti/catalog/1");
-    match endpoint.dial(peer.id, addresses, protocol).await {
-        Ok(connection) => Ok(connection.peer()),
-        Err(DialError::Unreachable { .. }) => Err(
+    let dialed = tokio::time::timeout(DIAL_TIMEOUT, endpoint.dial(peer.id, addresses, protocol));
+    match dialed.await {
+        Ok(Ok(connection)) => Ok(connection.peer()),
+        Err(_) | Ok(Err(DialError::Unreachable { .. })) => Err(
             "no response from this address; check that the node is running and that UDP is not \
              blocked"
                 .to_owned(),
         ),
-        Err(DialError::WrongPeer { .. }) => Err(
+        Ok(Err(DialError::WrongPeer { .. })) => Err(
             "a different node is listening at this address; the node may have restarted without \
              a fixed key"
                 .to_owned(),
         ),
-        Err(error) => Err(error.to_string()),
+        Ok(Err(error)) => Err(error.to_string()),
     }
 }
 
@@ -419,7 +422,7 @@ async fn settle(mut watch: CatalogWatch, runtime: &QuicRuntime, deadline: Instan
     let mut catalog = watch.current();
     let mut quiet_since = started;
     loop {
-        let peers: BTreeSet<PeerId> = catalog.peers().map(|entry| *entry.id()).collect();
+        let peers: BTreeSet<PeerId> = lasting_peers(&catalog).map(|entry| *entry.id()).collect();
         let measured = peers.iter().all(|peer| catalog.rtt(peer).is_some());
         let mut due = quiet_since + SETTLE_PERIOD;
         if !measured {
@@ -432,7 +435,7 @@ async fn settle(mut watch: CatalogWatch, runtime: &QuicRuntime, deadline: Instan
         smalti::select! {
             changed = watch.changed() => match changed {
                 Ok(changed) => {
-                    if !changed.peers().map(PeerEntry::id).eq(peers.iter()) {
+                    if !lasting_peers(&changed).map(PeerEntry::id).eq(peers.iter()) {
                         quiet_since = runtime.now();
                     }
                     catalog = changed;

@@ -13,10 +13,10 @@ use smalti::collections::CollectionKind;
 use smalti::discovery::Catalog;
 use smalti::groups::{Conflict, Role, Unavailable};
 use smalti::logs::{LogStats, Retention};
-use smalti::network::PeerPath;
 use smalti::primitives::{Duration, WallTime};
 use smalti::{FunctionId, GroupId, Network, PeerId, StreamId, Tag};
 use smalti_base::text;
+use smalti_core::internal::{PeerPath, lasting_peers, path_to};
 
 /// The number of entries by which a member may lag before it is reported as a problem.
 const BEHIND_MAX: u64 = 10_000;
@@ -258,11 +258,11 @@ impl Report {
         now: WallTime,
         settled: bool,
     ) -> Self {
-        let peers = catalog.peers().map(|entry| Peer {
+        let peers = lasting_peers(catalog).map(|entry| Peer {
             id: *entry.id(),
             name: entry.name().map(str::to_owned),
             addresses: entry.addresses().to_vec(),
-            relayed: network.path_to(*entry.id()) == Some(PeerPath::Relayed),
+            relayed: path_to(network, *entry.id()) == Some(PeerPath::Relayed),
             tags: entry.tags().iter().map(|tag| names.tag(tag)).collect(),
             streams: (entry.streams().keys())
                 .map(|stream| names.stream(stream))

@@ -130,6 +130,43 @@ fn inspect_prints_a_table_with_reported_tag_names() {
 }
 
 #[test]
+fn other_commands_are_neither_peers_nor_problems() {
+    let mut command = smalti(&["node", "-n", "tools", LISTEN[0], LISTEN[1]]);
+    let mut process = command
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let (mut log, mut line) = (process.stderr.take().unwrap(), String::new());
+    BufReader::new(process.stdout.take().unwrap())
+        .read_line(&mut line)
+        .unwrap();
+    let mut node = Node {
+        process,
+        line: line.trim_end().to_owned(),
+    };
+    let arguments = ["-n", "tools", "-b", &node.line, LISTEN[0], LISTEN[1]];
+    let peer = Node::start(&arguments);
+
+    // A command that is killed remains in the catalog, and never responds.
+    let mut dashboard = smalti(&["dashboard", "--http", "127.0.0.1:0"]);
+    dashboard.args(arguments);
+    drop(Node::spawn(dashboard));
+    let table = text(&inspect(&arguments).stdout);
+    assert!(table.ends_with("2 peers\n\nno problems\n"), "{table}");
+
+    node.signal("-TERM");
+    let mut logged = String::new();
+    log.read_to_string(&mut logged).unwrap();
+    node.process.wait().unwrap();
+    let about_peers: Vec<_> = logged.lines().filter(|it| it.contains("peer=")).collect();
+    assert!(
+        matches!(about_peers[..], [it] if it.contains(&peer.line[..10])),
+        "{logged}"
+    );
+}
+
+#[test]
 fn inspect_shows_the_disk_of_a_node_with_a_data_directory() {
     let scratch = Scratch::new("disk");
     let directory = scratch.0.to_str().unwrap();
@@ -455,7 +492,7 @@ fn node_exits_with_zero_if_signalled_right_after_printing_its_address() {
 }
 
 /// Waits until `peer` is discovered if `joins` is set, or until it departs otherwise.
-async fn wait_for_peer(events: &mut smalti::discovery::DiscoveryEvents, peer: PeerId, joins: bool) {
+async fn wait_for_peer(events: &mut smalti::streams::Events<Event>, peer: PeerId, joins: bool) {
     loop {
         match events.recv().await.transpose().unwrap() {
             Some(Event::PeerDiscovered(entry)) if joins && *entry.id() == peer => return,

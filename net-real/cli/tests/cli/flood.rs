@@ -8,10 +8,10 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
-use smalti::backend::runtime::{Connection, EndpointConfig, Transport};
 use smalti::discovery::PeerAddr;
-use smalti::network::Alpn;
 use smalti::{Network, backend::QuicRuntime, primitives::Bytes};
+use smalti_base::wire::Alpn;
+use smalti_core::runtime::{Connection, EndpointConfig, Transport, Tuning};
 
 use crate::command::{LISTEN, Node};
 
@@ -72,6 +72,7 @@ async fn a_thousand_unadmitted_connections_neither_exhaust_memory_nor_lock_membe
         secret_key: "stranger".into(),
         addresses: vec![loopback],
         protocols: Vec::new(),
+        tuning: Tuning::default(),
     };
     let stranger = QuicRuntime::new().bind(config).await.unwrap();
     let before = peak_memory_mib(&node);

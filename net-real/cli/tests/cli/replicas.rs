@@ -40,6 +40,8 @@ async fn inspect_reports_a_single_copy_in_a_cluster_of_two_nodes() {
     let directory = Scratch::new("single-copy");
     let first = start(&directory).await;
     let _stock = open(&first, "stock").await;
+    // The command's own node is not a peer that could hold a second copy.
+    await_line(&first, &["no problems"]).await;
     let second = node().with_bootstrap(first.local().addr());
     let second = second.build().await.unwrap();
     await_line(&first, &["group stock: under-replicated, with 1 of"]).await;

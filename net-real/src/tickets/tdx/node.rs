@@ -142,7 +142,7 @@ impl TdxHandle {
     /// # Ok(()) }
     /// ```
     pub async fn install_own_ticket(self) -> Result<(), Error> {
-        if !self.network.local().has_fresh_key() && !self.allows_stored_key {
+        if !smalti_core::internal::has_fresh_key(&self.network) && !self.allows_stored_key {
             return Err(Error::new(
                 ErrorKind::FailedPrecondition,
                 "the node's key was not generated in this trust domain, so another holder of the \

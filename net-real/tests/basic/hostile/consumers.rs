@@ -9,8 +9,8 @@ use std::time::Duration;
 use bytes::BytesMut;
 use smalti::streams::{Criteria, Datum, Raw};
 use smalti::{Network, Producer};
+use smalti_base::wire::CloseCode;
 use smalti_base::wire::{FrameBuffer, encode_frame};
-use smalti_core::network::CloseCode;
 use smalti_core::runtime::{BiStream, Connection};
 use smalti_messaging::streams::segment::parse_marker;
 use smalti_messaging::streams::sharing::{ChannelId, Request};
@@ -160,8 +160,7 @@ async fn new_criteria_beyond_the_limit_are_refused_but_known_ones_are_accepted()
         let (mut subscription, reply) = peer.subscribe(number, criteria(number)).await;
         match reply {
             Reply::Accepted(..) => subscriptions.push(subscription),
-            Reply::Refused(refusal @ SubscriptionRefusal::TooManyCriteria { max }) => {
-                assert_eq!(refusal.code(), CloseCode::STREAM_NO_CAPACITY);
+            Reply::Refused(SubscriptionRefusal::TooManyCriteria { max }) => {
                 assert_eq!(subscription.code().await, CloseCode::STREAM_ENDED);
                 break max;
             }
@@ -177,7 +176,7 @@ async fn new_criteria_beyond_the_limit_are_refused_but_known_ones_are_accepted()
 async fn waiting_consumer_is_notified_when_the_producer_shuts_down() {
     let network = node().await;
     let producer = network.streams().producer::<Raw>();
-    let producer = producer.with_max_consumers(1).with_max_waiting(1);
+    let producer = smalti_core::internal::with_max_waiting(producer.with_max_consumers(1), 1);
     let producer = producer.build().unwrap();
     let peer = Peer::new(&network, &producer).await;
     let (mut first, reply) = peer.subscribe(1, None).await;
@@ -187,10 +186,6 @@ async fn waiting_consumer_is_notified_when_the_producer_shuts_down() {
     drop(producer);
     let reply = soon("another reply", second.reply()).await;
     assert_eq!(reply, Reply::Refused(SubscriptionRefusal::ShuttingDown));
-    assert_eq!(
-        SubscriptionRefusal::ShuttingDown.code(),
-        CloseCode::STREAM_ENDED
-    );
     assert_eq!(second.code().await, CloseCode::STREAM_ENDED);
     assert_eq!(first.code().await, CloseCode::STREAM_ENDED);
     let (_, reply) = peer.subscribe(3, None).await;

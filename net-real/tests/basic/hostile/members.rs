@@ -15,6 +15,7 @@ use smalti::backend::QuicRuntime;
 use smalti_base::Machine;
 use smalti_base::id::{GroupId, Incarnation, NetworkId, PeerId, SecretKey};
 use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::CloseCode;
 use smalti_base::wire::{FrameBuffer, Side};
 use smalti_consensus::bonds::{
     Bonds, FRAME_LEN_MAX, GROUPS_ALPN, GROUPS_EXPORTER_LABEL, Input, Item, LinkId, Output, decode,
@@ -25,10 +26,10 @@ use smalti_core::discovery::{Config, GroupInfo, PeerAddr, PeerEntry};
 use smalti_core::groups::{
     BondState, BondsConfig, Cursor, Group, GroupStatus, Index, NoOp, Term, WriteKey,
 };
-use smalti_core::network::CloseCode;
+use smalti_core::internal::InternalBondSettings;
 use smalti_core::runtime::{
     BiStream, Connection, ConnectionError, Endpoint, EndpointConfig, RecvStream, SendStream,
-    Transport,
+    Transport, Tuning,
 };
 use smalti_core::{GroupKey, Network, NetworkBuilder};
 
@@ -113,6 +114,7 @@ impl Attacker {
             secret_key: secret_key.clone(),
             addresses: loopback().into(),
             protocols: vec![GROUPS_ALPN],
+            tuning: Tuning::default(),
         };
         let endpoint = QuicRuntime::new()
             .bind(config)

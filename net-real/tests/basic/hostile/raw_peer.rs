@@ -11,7 +11,7 @@ use smalti_base::wire::{Alpn, HELLO_EXPORTER_LABEL, Hello, HelloContext, Side, e
 use smalti_core::Network;
 use smalti_core::discovery::PeerAddr;
 use smalti_core::runtime::{
-    BiStream, Connection, DialError, Endpoint, EndpointConfig, SendStream, Transport,
+    BiStream, Connection, DialError, Endpoint, EndpointConfig, SendStream, Transport, Tuning,
 };
 
 /// The network to which the test peer is admitted.
@@ -34,6 +34,7 @@ impl Dialer {
             secret_key,
             addresses: loopback().into(),
             protocols: vec![],
+            tuning: Tuning::default(),
         };
         let endpoint = QuicRuntime::new()
             .bind(config)

@@ -9,12 +9,12 @@ use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 use smalti::backend::QuicRuntime;
 use smalti_base::id::SecretKey;
+use smalti_base::wire::CloseCode;
 use smalti_base::wire::{Alpn, PeerAddr};
 use smalti_core::discovery::Config;
 use smalti_core::monitoring::RefusalReason;
-use smalti_core::network::CloseCode;
 use smalti_core::runtime::{
-    Connection, ConnectionError, DialError, EndpointConfig, StreamError, Transport,
+    Connection, ConnectionError, DialError, EndpointConfig, StreamError, Transport, Tuning,
 };
 use smalti_core::{Network, NetworkBuilder};
 
@@ -84,6 +84,7 @@ async fn a_stranger_that_is_dialed_does_not_receive_the_network_id() {
         secret_key: secret_key.clone(),
         addresses: loopback().into(),
         protocols: PROTOCOLS.into(),
+        tuning: Tuning::default(),
     };
     let stranger = QuicRuntime::new().bind(config).await.unwrap();
     let node = NetworkBuilder::new(NETWORK)

@@ -109,17 +109,17 @@ async fn dropping_the_last_handle_drains_and_withdraws_the_stream() {
     assert_eq!(consumer.try_recv(), Err(TryRecvError::Empty));
     let unsubscribed = async {
         loop {
-            if let ConsumerEvent::Unsubscribed { peer, code } =
+            if let ConsumerEvent::Unsubscribed { peer, reason } =
                 events.recv().await.unwrap().unwrap()
             {
-                return (peer, code);
+                return (peer, reason);
             }
         }
     };
-    let (peer, code) = soon("event", unsubscribed).await;
+    let (peer, reason) = soon("event", unsubscribed).await;
     assert_eq!(
-        (peer, code),
-        (a.local().id(), Some(network::CloseCode::STREAM_ENDED))
+        (peer, reason),
+        (a.local().id(), Some(streams::UnsubscribeReason::Ended))
     );
     let mut catalog = b.discovery().catalog_watch();
     let is_withdrawn = |catalog: &discovery::Catalog| {
@@ -194,14 +194,15 @@ async fn predicates_apply_on_both_sides_and_follow_entry_changes() {
         .unwrap();
     let rejected = async {
         loop {
-            if let ConsumerEvent::Unsubscribed { code, .. } = events.recv().await.unwrap().unwrap()
+            if let ConsumerEvent::Unsubscribed { reason, .. } =
+                events.recv().await.unwrap().unwrap()
             {
-                return code;
+                return reason;
             }
         }
     };
-    let rejected = soon("code", rejected).await;
-    assert_eq!(rejected, Some(network::CloseCode::STREAM_REJECTED));
+    let rejected = soon("reason", rejected).await;
+    assert_eq!(rejected, Some(streams::UnsubscribeReason::Rejected));
     b.discovery().add_tags(red).unwrap();
     soon("subscription", producer.when().subscribed())
         .await
@@ -329,14 +330,14 @@ async fn stalled_consumer_blocks_the_producer_or_is_disconnected() {
         count
     };
     soon("disconnection", lagging).await;
-    let (mut missed, mut received, mut codes) = (0, 0, Vec::new());
+    let (mut missed, mut received, mut reasons) = (0, 0, Vec::new());
     let count_missed = async {
         while missed == 0 {
             tokio::select! {
                 biased;
                 event = events.recv() => match event.transpose().unwrap() {
                     Some(ConsumerEvent::Lagged { messages, .. }) => missed += messages,
-                    Some(ConsumerEvent::Unsubscribed { code, .. }) => codes.push(code),
+                    Some(ConsumerEvent::Unsubscribed { reason, .. }) => reasons.push(reason),
                     _ => {}
                 },
                 _ = dropped.recv_with_meta() => received += 1,
@@ -350,7 +351,7 @@ async fn stalled_consumer_blocks_the_producer_or_is_disconnected() {
     };
     soon("the gap is seen", count_missed).await;
     assert!(received > 0);
-    assert_eq!(codes, [Some(network::CloseCode::STREAM_TOO_SLOW)]);
+    assert_eq!(reasons, [Some(streams::UnsubscribeReason::TooSlow)]);
     assert_eq!(dropped.stats()[0].lagged, missed);
 }
 
@@ -362,7 +363,7 @@ async fn messages_of_many_megabytes_arrive_and_longer_ones_are_refused() {
     soon("subscription", producer.when().subscribed())
         .await
         .unwrap();
-    let max = streams::DATUM_LEN_MAX;
+    let max = smalti_messaging::streams::segment::DATUM_LEN_MAX;
     let too_long = producer.try_send(Raw::from(vec![0; max + 1]));
     assert!(matches!(too_long, Err(TrySendError::TooLarge { len, .. }) if len == max + 1));
     for n in 0..4u8 {

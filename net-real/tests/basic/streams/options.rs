@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use futures_util::SinkExt;
 use smalti::discovery::{PeerEntry, StreamInfo};
 use smalti::streams::{
     Backoff, ConsumerEvent, Criteria, Events, ProducerError, ProducerEvent, Raw,
@@ -41,7 +40,7 @@ async fn refusal(events: &mut Events<ConsumerEvent>) -> SubscriptionRefusal {
 async fn freed_slot_goes_to_the_waiting_consumer_and_refused_consumers_retry() {
     let (a, b) = pair("capacity").await;
     let producer = a.streams().producer::<Trade>();
-    let producer = producer.with_max_consumers(1).with_max_waiting(1);
+    let producer = smalti_core::internal::with_max_waiting(producer.with_max_consumers(1), 1);
     let producer = producer.build().unwrap();
     let mut producer_events = producer.events();
     let backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(50), 0.5).unwrap();
@@ -63,7 +62,6 @@ async fn freed_slot_goes_to_the_waiting_consumer_and_refused_consumers_retry() {
     let third = consumer();
     let full = refusal(&mut third.events()).await;
     assert_eq!(full, SubscriptionRefusal::NoCapacity { max: 1 });
-    assert_eq!(full.code(), network::CloseCode::STREAM_NO_CAPACITY);
     drop(first);
     soon("second", second.when().subscribed()).await.unwrap();
     drop(second);
@@ -266,16 +264,16 @@ async fn the_preferred_producer_is_chosen_and_replaced_by_the_next_best() {
     let by_tag = c.streams().consumer::<Trade>().with_max_producers(1);
     let by_tag = by_tag.prefer_tags(Tag::from("second")).prefer_near();
     let by_tag = by_tag.build().unwrap();
-    let by_function = c.streams().consumer::<Trade>().with_max_producers(1);
-    let by_function = by_function.prefer_by(|entry| u64::from(!entry.has_tag(&Tag::from("first"))));
-    let by_function = by_function.build().unwrap();
+    let by_other_tag = c.streams().consumer::<Trade>().with_max_producers(1);
+    let by_other_tag = by_other_tag.prefer_tags(Tag::from("first"));
+    let by_other_tag = by_other_tag.build().unwrap();
     soon("subscriptions", async {
         by_tag.when().subscribed().await.unwrap();
-        by_function.when().subscribed().await.unwrap();
+        by_other_tag.when().subscribed().await.unwrap();
     })
     .await;
     assert_eq!(by_tag.producers(), [b.local().id()]);
-    assert_eq!(by_function.producers(), [a.local().id()]);
+    assert_eq!(by_other_tag.producers(), [a.local().id()]);
     let standby = by_tag
         .stats()
         .into_iter()
@@ -321,12 +319,10 @@ async fn producer_refuses_unknown_streams_and_incompatible_schemas() {
     let (_ghosts, mut events) = consumer("ghost");
     let unknown = refusal(&mut events).await;
     assert_eq!(unknown, SubscriptionRefusal::UnknownStream);
-    assert_eq!(unknown.code(), network::CloseCode::STREAM_NOT_FOUND);
     let (_trades, mut events) = consumer("trades");
     let differs = refusal(&mut events).await;
     assert!(
         matches!(differs, SubscriptionRefusal::IncompatibleSchema),
         "{differs}"
     );
-    assert_eq!(differs.code(), network::CloseCode::STREAM_SCHEMA_DIFFERS);
 }

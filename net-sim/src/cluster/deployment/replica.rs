@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use smalti_base::id::NetworkId;
+use smalti_core::Backend;
 use smalti_core::discovery::BootstrapPeer;
-use smalti_core::network::Backend;
 use smalti_core::{Network, NetworkBuilder};
 
 use super::Deployment;

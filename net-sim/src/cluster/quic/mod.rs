@@ -13,7 +13,8 @@ mod socket;
 use std::sync::Arc;
 
 pub(super) use crypto::CryptoStreams;
-use smalti::backend::{EndpointParts, QuicEndpoint, Tuning};
+use smalti::internal::{EndpointParts, QuicEndpoint};
+use smalti::network::{CongestionControl, Tuning};
 use smalti_core::runtime::{BindError, Endpoint, EndpointConfig};
 use tokio::runtime::Handle;
 
@@ -22,15 +23,16 @@ use super::socket::Socket;
 use super::state::{BootId, Run};
 
 impl Simulation {
-    /// Sets the QUIC settings of all hosts. The default is [`Tuning::default`].
+    /// Overrides the [QUIC settings](smalti::NetworkBuilder::with_tuning) of all nodes.
     ///
-    /// [BBR](smalti::backend::CongestionControl::Bbr) uses the randomness of the operating system,
+    /// [BBR](CongestionControl::Bbr) uses the randomness of the operating system,
     /// so the seed does not determine such a run. [`run`](Self::run) accepts BBR, for example to
     /// measure throughput. [`run_twice`](Self::run_twice), [`check`](crate::check()) and campaigns
-    /// replay runs, and fail with [`Cause::Setup`](super::Cause::Setup) instead.
+    /// replay runs, and fail with [`Cause::Setup`](super::Cause::Setup) instead. A node whose
+    /// builder selects BBR fails to start unless this method is called.
     #[must_use]
     pub const fn with_tuning(mut self, tuning: Tuning) -> Self {
-        self.tuning = tuning;
+        self.tuning = Some(tuning);
         self
     }
 }
@@ -42,9 +44,15 @@ pub(super) fn bind(
     executor: &Handle,
     config: EndpointConfig,
 ) -> Result<Arc<dyn Endpoint>, BindError> {
+    let tuning = run.lock().tuning;
+    // Whether a run can be replayed is decided before it starts, from the simulation's settings.
+    if tuning.is_none() && config.tuning.congestion_control == CongestionControl::Bbr {
+        let reason = "the seed does not determine a run with BBR; select the congestion control \
+                      with `Simulation::with_tuning`";
+        return Err(BindError::Configuration(reason.into()));
+    }
     let socket = Socket::bind_first(run, boot, &config.addresses)?;
     let runtime = quinn_runtime::HostRuntime::new(run, boot, executor);
-    let tuning = run.lock().tuning.clone();
     let parts = EndpointParts {
         crypto: Arc::new(crypto::provider()),
         time: Arc::new(crypto::WallClock {
@@ -57,7 +65,7 @@ pub(super) fn bind(
             let run = run.clone();
             Arc::new(move || vec![run.lock().addresses.address_of(boot.node)])
         },
-        tuning,
+        settings: tuning.unwrap_or(config.tuning).into(),
     };
     Ok(QuicEndpoint::new(
         parts,

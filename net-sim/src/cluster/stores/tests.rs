@@ -8,8 +8,9 @@ use std::time::Duration;
 use smalti_base::id::{GroupId, Incarnation, SecretKey};
 use smalti_base::time::Instant;
 use smalti_consensus::{HardState, Runs, Storage, StorageError, Term, Write};
+use smalti_core::Backend;
 use smalti_core::NetworkBuilder;
-use smalti_core::network::{Backend, Error};
+use smalti_core::network::Error;
 use smalti_core::runtime::{TimeSource, run_blocking};
 
 use crate::cluster::{AppResult, Cause, Control, Simulation, SimulationError};

@@ -13,9 +13,9 @@ use bytes::Bytes;
 use smalti_base::id::SecretKey;
 use smalti_base::time::Instant;
 use smalti_base::wire::{Alpn, CloseCode};
-use smalti_core::network::Backend;
+use smalti_core::Backend;
 use smalti_core::runtime::{
-    Connection, ConnectionError, DialError, Endpoint, EndpointConfig, TimeSource,
+    Connection, ConnectionError, DialError, Endpoint, EndpointConfig, TimeSource, Tuning,
 };
 
 pub(super) use self::nodes::nodes;
@@ -39,6 +39,7 @@ async fn bind(runtime: &dyn Backend, host: u32) -> Arc<dyn Endpoint> {
         secret_key: key(host),
         addresses: vec![address(host)],
         protocols: vec![ECHO],
+        tuning: Tuning::default(),
     };
     runtime.bind(config).await.expect("the port is free")
 }

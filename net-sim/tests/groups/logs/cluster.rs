@@ -7,11 +7,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use smalti_core::Backend;
 use smalti_core::collections::CollectionConfig;
 use smalti_core::discovery::PeerAddr;
 use smalti_core::groups::ConsensusConfig;
 use smalti_core::logs::{Log, OutputConsumerBuilder, Retention};
-use smalti_core::network::{Backend, Config};
+use smalti_core::network::Config;
 use smalti_core::runtime::Disk;
 use smalti_core::{Network, NetworkBuilder, PeerId};
 use smalti_sim::{AppResult, Control, Simulation};

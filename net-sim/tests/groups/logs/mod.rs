@@ -29,6 +29,7 @@ use std::time::Duration;
 use smalti_core::Consumer;
 use smalti_core::collections::CollectionConfig;
 use smalti_core::groups::{ConsensusConfig, GroupStatus, Index, Storage};
+use smalti_core::internal::InternalSettings;
 use smalti_core::logs::Log;
 use smalti_sim::{sleep, timeout};
 

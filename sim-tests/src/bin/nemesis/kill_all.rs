@@ -12,6 +12,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize};
 use smalti::groups::{ApplyContext, ConsensusConfig, GroupKey, Serialized, StateMachine, Storage};
 use smalti::{Consistency::Strong, Network, UniqueId, unique_id};
+use smalti_core::internal::InternalSettings;
 
 use crate::checker::{CheckReport, check};
 use crate::cluster::{ProcessCluster, RESUME_TIMEOUT};

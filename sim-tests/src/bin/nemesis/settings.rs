@@ -5,6 +5,7 @@ use smalti::discovery::Config;
 use smalti::groups::{BondsConfig, ConsensusConfig};
 use smalti::primitives::Duration;
 use smalti::streams::Backoff;
+use smalti_core::internal::{InternalBondSettings, InternalSettings};
 
 /// The configuration of a node.
 #[derive(Default)]
@@ -18,9 +19,12 @@ pub(crate) struct Settings {
 type SettingChange = (&'static str, fn(&mut Settings));
 
 macro_rules! changes {
-    ($($part:ident { $($name:ident = $value:expr),* $(,)? })*) => {
-        &[$($((stringify!($part.$name), |it| it.$part.$name = $value),)*)*]
+    ($($part:ident { $($name:ident $(($($none:tt)*))? = $value:expr),* $(,)? })*) => {
+        &[$($((stringify!($part.$name), |it| changes!(@ it.$part.$name $(($($none)*))? = $value)),)*)*]
     };
+    // An internal setting has an accessor instead of a public field.
+    (@ $it:ident.$part:ident.$name:ident() = $value:expr) => { *$it.$part.$name() = $value };
+    (@ $it:ident.$part:ident.$name:ident = $value:expr) => { $it.$part.$name = $value };
 }
 
 /// One change for each setting, which sets it to a non-default value.
@@ -40,21 +44,21 @@ const ALL: &[SettingChange] = changes! {
         max_voters = 7,
         auto_leader_placement = false,
         snapshot_interval = 1_000,
-        snapshot_bytes = 1 << 20,
-        log_window = 500,
-        sessions_max = 200,
-        session_bytes_max = 64 << 10,
+        snapshot_bytes_mut() = 1 << 20,
+        log_window_mut() = 500,
+        sessions_max_mut() = 200,
+        session_bytes_max_mut() = 64 << 10,
         recover_after = Some(Duration::from_secs(600)),
     }
     groups {
         heartbeat_interval = millis(700),
-        heartbeat_jitter = millis(50),
-        max_missed_heartbeats = 7,
+        heartbeat_jitter_mut() = millis(50),
+        max_missed_heartbeats_mut() = 7,
         handshake_timeout = millis(3_000),
-        batch_delay = millis(20),
-        second_dial_delay = millis(100),
-        redial = backoff(200, 3_000),
-        offer_backoff = backoff(500, 20_000),
+        batch_delay_mut() = millis(20),
+        second_dial_delay_mut() = millis(100),
+        redial_mut() = backoff(200, 3_000),
+        offer_backoff_mut() = backoff(500, 20_000),
     }
     discovery {
         tags = vec![Tag::from("changed")],

@@ -8,8 +8,8 @@ use std::time::Duration;
 use clap::Parser;
 use mainline::Testnet;
 use smalti::discovery::BootstrapPeer;
-use smalti::network::PeerPath;
 use smalti::{Network, standalone};
+use smalti_core::internal::{PeerPath, path_to};
 use tokio::time::{Instant, sleep, timeout};
 
 /// Run a relay, or a node that connects to another node through it
@@ -58,7 +58,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     network.admin().inspect(other).await?;
     println!("connected after {} ms", discovered.elapsed().as_millis());
     let direct = async {
-        while !matches!(network.path_to(other), Some(PeerPath::Direct(_))) {
+        while !matches!(path_to(&network, other), Some(PeerPath::Direct(_))) {
             // Send a request, because an idle connection does not look for a direct path.
             let _ = timeout(Duration::from_millis(100), network.admin().inspect(other)).await;
             sleep(Duration::from_millis(2)).await;

@@ -5,7 +5,6 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures_util::SinkExt;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
 use smalti_core::streams::{ConsumerEvent, Criteria, History, Start};
@@ -54,7 +53,7 @@ impl StreamWorkload {
         if self.has_history {
             builder = builder.with_history(History::last(100_000));
         }
-        let mut producer = builder.build()?;
+        let producer = builder.build()?;
         let (process, mut number) = (run.unique(), 0);
         while phase() < Phase::Check {
             for _ in 0..=run.roll(4) {

@@ -53,6 +53,7 @@ use smalti_base::wire::CloseCode;
 use smalti_discovery::EntryVersion;
 
 use super::history::Start;
+use super::message::UnsubscribeReason;
 use super::{Backoff, ProducerInstance, ProducerPosition, StartAt, SubscriptionRefusal};
 
 /// The limit on stored positions. Above it, the positions of departed producers are evicted.
@@ -217,8 +218,8 @@ pub enum Event {
     Unsubscribed {
         /// The producer.
         peer: PeerId,
-        /// The close code, if the producer ended the subscription.
-        code: Option<CloseCode>,
+        /// The reason, or `None` if the consumer left or the connection was lost.
+        reason: Option<UnsubscribeReason>,
     },
     /// A producer is at capacity. The consumer waits for a free slot in FIFO order.
     Waiting {
@@ -683,7 +684,7 @@ impl ConsumerMachine {
                 self.leaving.insert(attempt, peer);
                 self.outputs.push_back(Output::Unsubscribe(attempt));
                 self.outputs
-                    .push_back(Output::Event(Event::Unsubscribed { peer, code: None }));
+                    .push_back(Output::Event(Event::Unsubscribed { peer, reason: None }));
             }
             Some(ProducerLink::Standby | ProducerLink::BackingOff { .. }) | None => {}
         }
@@ -794,15 +795,16 @@ impl ConsumerMachine {
                 if now.since(since) >= self.config.backoff.max() {
                     producer.failures = 0;
                 }
+                let reason = code.map(UnsubscribeReason::of);
                 self.outputs
-                    .push_back(Output::Event(Event::Unsubscribed { peer, code }));
+                    .push_back(Output::Event(Event::Unsubscribed { peer, reason }));
             }
             Some(ProducerLink::Leaving { .. }) => {
                 // The consumer requested the end.
                 failed = false;
-                let code = None;
+                let reason = None;
                 self.outputs
-                    .push_back(Output::Event(Event::Unsubscribed { peer, code }));
+                    .push_back(Output::Event(Event::Unsubscribed { peer, reason }));
             }
             _ => {}
         }

@@ -106,7 +106,7 @@ fn lost(attempt: u64, span: Option<Span>) -> Input {
 fn unsubscribed(n: u8) -> Output {
     Output::Event(Event::Unsubscribed {
         peer: peer(n),
-        code: None,
+        reason: None,
     })
 }
 

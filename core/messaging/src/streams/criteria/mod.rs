@@ -180,23 +180,6 @@ impl Criteria {
         }))
     }
 
-    /// Returns whether a message of raw bytes matches the criteria. The empty path refers to the
-    /// bytes.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub use smalti_messaging::streams::Criteria; }
-    /// use smalti::Criteria;
-    ///
-    /// let images = Criteria::field("").starts_with(b"GIF8".as_slice());
-    /// assert!(images.selects_bytes(b"GIF89a"));
-    /// assert!(!images.selects_bytes(b"%PDF"));
-    /// ```
-    #[must_use]
-    pub fn selects_bytes(&self, bytes: &[u8]) -> bool {
-        self.evaluate(evaluate::satisfied(&self.steps, |probe| probe.bytes(bytes)))
-    }
-
     /// Returns whether `message` matches the criteria, using the fields that
     /// [`Datum::visit_fields`] provides. Producers filter messages in this way.
     ///

@@ -4,6 +4,7 @@ use proptest::prelude::*;
 use smalti_base::wire;
 
 use super::*;
+use crate::datum::Raw;
 
 #[derive(Serialize)]
 struct Price(u64);
@@ -126,15 +127,19 @@ fn raw_bytes_are_compared_whole_and_opaque_messages_satisfy_no_comparison() {
     assert!(
         Criteria::field("")
             .starts_with("eu/")
-            .selects_bytes(b"eu/paris")
+            .matches(&Raw("eu/paris".into()))
     );
     assert!(
         !Criteria::field("")
             .starts_with("eu/")
-            .selects_bytes(b"us/nyc")
+            .matches(&Raw("us/nyc".into()))
     );
-    assert!(!Criteria::field("x").exists().selects_bytes(b"eu/paris"));
-    assert!((!Criteria::field("x").exists()).selects_bytes(b"eu/paris"));
+    assert!(
+        !Criteria::field("x")
+            .exists()
+            .matches(&Raw("eu/paris".into()))
+    );
+    assert!((!Criteria::field("x").exists()).matches(&Raw("eu/paris".into())));
 }
 
 #[test]

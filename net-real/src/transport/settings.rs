@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quinn::congestion::{BbrConfig, ControllerFactory, CubicConfig};
 use quinn::{AckFrequencyConfig, MtuDiscoveryConfig, TransportConfig, VarInt};
-use smalti_core::runtime::limits;
+use smalti_core::runtime::{CongestionControl, Tuning, limits};
 
 use super::congestion::YieldingFactory;
 
@@ -72,128 +72,74 @@ const UNADMITTED_WINDOW: u32 = 4 * 1_024;
 /// because nodes send only empty datagrams, as pings.
 const PING_BUFFER_LEN: usize = 1_024;
 
-/// The congestion control algorithm for the data that an endpoint sends.
-///
-/// The two ends of a connection may use different algorithms.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum CongestionControl {
-    /// CUBIC (RFC 9438), which treats every lost packet as congestion. It is therefore slow on a
-    /// long path with random packet loss.
-    #[default]
-    Cubic,
-    /// Quinn's experimental implementation of BBR, which tolerates random packet loss.
-    ///
-    /// BBR can take more than a fair share of a congested link. It uses the randomness of the
-    /// operating system, so the simulator refuses it in runs that must be replayable.
-    Bbr,
-}
-
-impl CongestionControl {
-    fn factory(self, initial_window: u64) -> Arc<dyn ControllerFactory + Send + Sync> {
-        match self {
-            Self::Cubic => {
-                let mut config = CubicConfig::default();
-                config.initial_window(initial_window);
-                Arc::new(config)
-            }
-            Self::Bbr => {
-                let mut config = BbrConfig::default();
-                config.initial_window(initial_window);
-                Arc::new(config)
-            }
-        }
-    }
-}
-
-/// The limits and timeouts of a QUIC endpoint.
-///
-/// The defaults suit nodes on one host, in one data centre or on different continents. Pass other
-/// values to [`QuicRuntime::with_tuning`](crate::backend::QuicRuntime::with_tuning).
-///
-/// # Examples
-/// ```
-/// use smalti::backend::{CongestionControl, Tuning};
-///
-/// // Suits a long path with random packet loss, on a node with little memory.
-/// let mut tuning = Tuning::default();
-/// tuning.congestion_control = CongestionControl::Bbr;
-/// tuning.window_budget = 32 << 20;
-/// ```
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Tuning {
+/// The limits and timeouts of a QUIC endpoint. Applications can change only the [`Tuning`].
+#[derive(Clone, Debug)]
+pub struct Settings {
+    pub(crate) tuning: Tuning,
     /// The timeout of a dial, across all addresses of the peer, and of an incoming handshake.
     ///
     /// The default is 5 s, which allows the first packet to be lost three times in a row.
-    pub handshake_timeout: Duration,
+    pub(crate) handshake_timeout: Duration,
     /// The time that a dial waits for one address before it also tries the next.
     ///
     /// The default is 100 ms, the minimum that RFC 8305, section 8 recommends. Peers are usually
     /// close, and an unnecessary attempt costs only one packet.
-    pub dial_stagger: Duration,
+    pub(crate) dial_stagger: Duration,
     /// The time without incoming packets after which a connection is lost.
     ///
     /// The default is 10 s, which covers three keep-alives. If the two ends differ, the smaller
     /// value applies.
-    pub idle_timeout: Duration,
+    pub(crate) idle_timeout: Duration,
     /// The idle time after which a keep-alive is sent.
     ///
     /// The default is 3 s. A crashed peer is then detected within the idle timeout, and the NAT
     /// mappings of home routers and clouds (30 s or more) stay open. An idle connection costs one
     /// packet in each direction per interval.
-    pub keep_alive_interval: Duration,
+    pub(crate) keep_alive_interval: Duration,
     /// The round-trip time that is assumed until one is measured.
     ///
     /// The default is 100 ms. A lost first packet is retransmitted after three times this value, so
     /// the RFC's 333 ms would delay such a join by one second.
-    pub initial_rtt: Duration,
+    pub(crate) initial_rtt: Duration,
     /// The maximum number of open streams that the peer may initiate on one connection.
     ///
     /// The default is 4,096. That is far above the number of subscriptions between two nodes. It is
     /// also four times the number of concurrent calls of one caller. At the limit, opening a stream
     /// waits without reporting an error. Each permitted stream uses memory even if it is not open,
     /// so a connection first permits 16 streams, and permits more as they are used.
-    pub streams_max: u32,
+    pub(crate) streams_max: u32,
     /// The maximum number of bytes of one stream that have been written but not read.
     ///
     /// The default is 32 MiB. A window starts at 1 MiB, and
     /// [grows](smalti_core::runtime::flow_control) only if the application reads fast on a long
     /// path. If the two ends differ, the smaller value limits the growth.
-    pub stream_window: u32,
-    /// The maximum total size, in bytes, of the stream windows that have grown beyond 1 MiB.
-    ///
-    /// The default is 256 MiB for both directions of all connections. One direction of a connection
-    /// uses at most twice the `stream_window`. If the budget is exhausted, further streams continue
-    /// with a window of 1 MiB. Zero disables the growth.
-    pub window_budget: u64,
+    pub(crate) stream_window: u32,
     /// The initial limit of unread bytes over all streams of a connection. The default is 16 MiB.
     /// The limit [grows](limits::connection_window_for) with the streams that this node opens, and
     /// with the windows of the streams.
-    pub connection_window: u32,
+    pub(crate) connection_window: u32,
     /// The maximum number of unacknowledged bytes on a connection, in addition to the stream
     /// windows that have grown.
     ///
     /// The default is 1.5 MiB, which bounds latency and lets small writes coalesce into full
     /// packets. With 1 MiB or less, one busy stream can block the writes of the others.
-    pub send_window: u32,
-    /// The congestion control algorithm. The default is CUBIC.
-    pub congestion_control: CongestionControl,
+    pub(crate) send_window: u32,
     /// The initial congestion window, in bytes.
     ///
     /// The default is 64 KiB. This is ten packets of the maximum size, as RFC 9002, section 7.2
     /// recommends, so MTU probes do not fill the window.
-    pub initial_window: u32,
+    pub(crate) initial_window: u32,
     /// The requested size of the socket's send and receive buffers, in bytes each. The operating
     /// system may grant less.
     ///
     /// The default is 4 MiB, which absorbs a burst from several peers.
-    pub socket_buffer_len: usize,
+    pub(crate) socket_buffer_len: usize,
 }
 
-impl Default for Tuning {
-    fn default() -> Self {
+impl From<Tuning> for Settings {
+    fn from(tuning: Tuning) -> Self {
         Self {
+            tuning,
             handshake_timeout: limits::HANDSHAKE_TIMEOUT,
             dial_stagger: Duration::from_millis(100),
             idle_timeout: limits::IDLE_TIMEOUT,
@@ -201,17 +147,28 @@ impl Default for Tuning {
             initial_rtt: Duration::from_millis(100),
             streams_max: limits::STREAMS_MAX,
             stream_window: limits::STREAM_WINDOW_MAX,
-            window_budget: limits::WINDOW_BUDGET,
             connection_window: limits::CONNECTION_WINDOW,
             send_window: limits::SEND_WINDOW,
-            congestion_control: CongestionControl::default(),
             initial_window: 64 << 10,
             socket_buffer_len: 4 << 20,
         }
     }
 }
 
-impl Tuning {
+impl Settings {
+    fn congestion_controller(&self) -> Arc<dyn ControllerFactory + Send + Sync> {
+        let initial_window = self.initial_window.into();
+        if self.tuning.congestion_control == CongestionControl::Bbr {
+            let mut config = BbrConfig::default();
+            config.initial_window(initial_window);
+            Arc::new(config)
+        } else {
+            let mut config = CubicConfig::default();
+            config.initial_window(initial_window);
+            Arc::new(config)
+        }
+    }
+
     /// Returns the stream limit of a new connection.
     pub(super) fn initial_streams(&self) -> u32 {
         self.streams_max.min(16)
@@ -231,7 +188,7 @@ impl Tuning {
             .upper_bound(location.mtu_max())
             .minimum_change(MTU_CHANGE_MIN);
         let congestion = YieldingFactory {
-            inner: self.congestion_control.factory(self.initial_window.into()),
+            inner: self.congestion_controller(),
             endpoint_closes,
         };
         let mut acknowledgements = AckFrequencyConfig::default();
