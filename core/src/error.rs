@@ -4,7 +4,7 @@ use smalti_base::error::Classify;
 use smalti_base::{Error, ErrorKind, classify, debug_as_display};
 
 use crate::admin::protocol::OperationError;
-use crate::collections::{Collection, Lagged, WriteError};
+use crate::collections::{Lagged, WriteError};
 use crate::connections::LinkError;
 use crate::functions::{CallError, CallRefusal};
 use crate::groups::{BackupError, CommandError, OperationRefused, QueryError, Stopped};
@@ -13,8 +13,8 @@ use crate::runtime::BindError;
 use crate::streams::{EventsLagged, ProducerError, TryRecvError, TrySendError};
 use crate::tickets::InvalidTicket;
 
-impl<C: Collection> From<Lagged<C>> for Error {
-    fn from(error: Lagged<C>) -> Self {
+impl<V: Send + Sync + 'static> From<Lagged<V>> for Error {
+    fn from(error: Lagged<V>) -> Self {
         Self::new(ErrorKind::LimitExceeded, error)
     }
 }
@@ -42,7 +42,7 @@ classify! {
         Self::Refused(error) => error.kind(),
         Self::Query(error) => error.kind(),
         Self::Stopped(error) => error.kind(),
-        Self::InvalidSetting(_) | Self::ForeignPosition | Self::InvalidOffset { .. } => InvalidInput,
+        Self::InvalidSetting(_) | Self::ForeignPosition | Self::UnsupportedStart | Self::InvalidOffset { .. } => InvalidInput,
         Self::NotRetained { .. } | Self::Missed { .. } => LimitExceeded,
         Self::Damaged { .. } => Io,
         Self::Undecodable { .. } => Incompatible,

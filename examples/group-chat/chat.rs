@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use smalti::collections::Stopped;
 use smalti::collections::{CollectionConfig, Vec as List, VecWriter, WriteError};
-use smalti::leases::{LeaseConfig, Leases};
+use smalti::leases::Leases;
 use smalti::{Network, PeerId, StoreId};
 
 /// A participant's public profile.
@@ -45,8 +45,10 @@ impl Chat {
         // Recover automatically if the quorum is lost, because participants that were killed may
         // never return.
         let config = CollectionConfig::default().with_recover_after(Duration::from_secs(2));
-        let leases = LeaseConfig::default().with_collection_config(config.clone());
-        let users = Leases::open_with_config(network, id("users"), leases).await?;
+        let users = Leases::builder(network, id("users"))
+            .with_config(config.clone())
+            .online_writer()
+            .await?;
         let messages = List::builder(network, id("messages"))
             .with_config(config)
             .online_writer()
@@ -81,7 +83,7 @@ impl Chat {
     /// Waits until a message arrives or a user joins or leaves. The future observes all changes
     /// after this call, even before it is first polled.
     pub(crate) fn changed(&self) -> impl Future<Output = Result<(), Stopped>> + use<> {
-        let (messages, users) = (self.messages.when().updated(), self.users.updated());
+        let (messages, users) = (self.messages.when().updated(), self.users.when().updated());
         async {
             smalti::select! {
                 updated = messages => updated,

@@ -17,8 +17,7 @@ use smalti_consensus::testing::{
     Packet, RegisterOptions, Registers, peer,
 };
 use smalti_consensus::{
-    CallId, Config, Creation, Generation, Input, LeadershipPreference, ReadId, Relay, Run,
-    StorageClass,
+    CallId, Config, Creation, Generation, Input, LeadershipPreference, ReadId, Relay, Run, Storage,
 };
 use smalti_core::internal::InternalSettings;
 
@@ -114,7 +113,7 @@ impl Group {
         let flags = script.byte();
         let probed = script.byte();
         let config = Config::default()
-            .with_storage([StorageClass::Volatile, StorageClass::Durable][usize::from(flags & 1)])
+            .with_storage([Storage::InMemory, Storage::Durable][usize::from(flags & 1)])
             .with_max_voters(1 + script.below(NODES_MAX) as u32)
             .with_snapshot_interval(1 + script.below(16) as u64)
             .with_log_window(script.below(8) as u64)

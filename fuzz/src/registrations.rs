@@ -6,7 +6,7 @@
 use smalti_base::wire::{decode, encode};
 use smalti_consensus::creation::testing::{CreationCluster, list};
 use smalti_consensus::creation::{GroupInput, GroupOutput, Input, ListEntry};
-use smalti_consensus::{Claim, StorageClass};
+use smalti_consensus::{Claim, Storage};
 
 use crate::script::Script;
 use crate::{Seed, small_stack};
@@ -35,7 +35,7 @@ fn act(cluster: &mut CreationCluster, script: &mut Script<'_>) {
         }
         1 => cluster.stall(f64::from(script.byte()) / 4.0),
         2 => {
-            let storage = [StorageClass::Volatile, StorageClass::Durable][script.below(2)];
+            let storage = [Storage::InMemory, Storage::Durable][script.below(2)];
             cluster.nodes[node].settings.storage = storage;
             cluster.open(node, Claim::Candidate);
         }

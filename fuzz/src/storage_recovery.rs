@@ -10,7 +10,7 @@ use bytes::Bytes;
 use smalti_base::id::{Digest, GroupId, Incarnation, NetworkId, SecretKey};
 use smalti_consensus::{
     Batch, CommandsBuilder, Configuration, Entry, Generation, HardState, Index, Manifest, Payload,
-    Position, Recovered, Runs, Sequence, SessionId, StagedChunk, Storage, StorageError, Term,
+    Position, Recovered, Runs, Sequence, SessionId, StagedChunk, StorageEngine, StorageError, Term,
     Write,
 };
 use smalti_core::runtime::Disk;

@@ -54,7 +54,6 @@ pub struct Row {
 
 impl Row {
     /// Returns the row of `change`.
-    #[doc(hidden)]
     #[must_use]
     pub fn of(change: &AnyChange) -> Self {
         let (kind, key, priority, value) = parts(change);

@@ -116,7 +116,7 @@ impl ObservedSession {
 pub(crate) struct SessionKeeper {
     local: PeerId,
     ttl: Duration,
-    last_session: SessionId,
+    pub(crate) last_session: SessionId,
     /// The session that may exist in the replicated state.
     pub(crate) current: Option<SessionId>,
     sequence: u64,

@@ -185,7 +185,7 @@ pub struct GroupReport {
     /// Why the group cannot serve on that node, or `None` if it can.
     pub unavailable: Option<Unavailable>,
     /// The kind of the collection, or `None` for a group with a custom state machine.
-    pub collection: Option<CollectionKind>,
+    pub(crate) collection: Option<CollectionKind>,
     /// Whether the node is a [passive](crate::groups::GroupStatus::is_passive) member.
     pub is_passive: bool,
     /// The number of [replicas](crate::groups::GroupStatus::replicas) that the node can reach.

@@ -1,8 +1,6 @@
-//! The builder that opens a collection of any kind.
+//! The builder that opens a collection of any kind, a log or a set of leases.
 
 use std::fmt;
-use std::marker::PhantomData;
-use std::sync::Arc;
 
 use smalti_base::Error;
 use smalti_base::id::StoreId;
@@ -12,15 +10,71 @@ use super::access::CollectionAccess;
 use super::client::CollectionClient;
 use super::config::CollectionConfig;
 use super::handle::{Reader, Writer};
-use super::opened::{OpenCollection, OpenMode, open};
+use super::opened::{OpenMode, open};
 use crate::Network;
 use crate::groups::GroupAccess;
 use crate::runtime::BoxFuture;
 
-/// A builder that opens a collection, returned by [`Map::builder`](super::Map::builder) and by the
-/// same function of the other collections.
+/// A type that a [`CollectionBuilder`] opens: a [`Collection`], a [`Log`](crate::logs::Log) or
+/// [`Leases`](crate::leases::Leases). Applications do not implement this trait.
+pub trait Replicated: Sized + 'static {
+    /// The handle of a member that reads and writes.
+    type Writer;
+
+    /// The handle of a client, which has no replica.
+    type Client;
+
+    /// The settings that only this type has.
+    #[doc(hidden)]
+    type Options: Default + Send;
+
+    /// Joins the group, and waits until this node has caught up if `is_online` is set.
+    #[doc(hidden)]
+    fn join(
+        builder: CollectionBuilder<'_, Self>,
+        is_online: bool,
+    ) -> BoxFuture<'_, Result<Self::Writer, Error>>;
+
+    /// Connects to a member.
+    #[doc(hidden)]
+    fn connect(builder: CollectionBuilder<'_, Self>) -> BoxFuture<'_, Result<Self::Client, Error>>;
+}
+
+impl<C: Collection> Replicated for C {
+    type Writer = Writer<C>;
+    type Client = CollectionClient<C>;
+    type Options = ();
+
+    fn join(
+        builder: CollectionBuilder<'_, C>,
+        is_online: bool,
+    ) -> BoxFuture<'_, Result<Writer<C>, Error>> {
+        let mode = match is_online {
+            true => OpenMode::OnlineWriter,
+            false => OpenMode::Writer,
+        };
+        let opening = open::<C>(builder.network, builder.id, builder.config, mode);
+        Box::pin(async move { opening.await.map(Writer::new) })
+    }
+
+    fn connect(
+        builder: CollectionBuilder<'_, C>,
+    ) -> BoxFuture<'_, Result<CollectionClient<C>, Error>> {
+        Box::pin(async move {
+            let (groups, config) = (builder.network.groups(), builder.config);
+            let gateway = config.group(groups, C::KIND, builder.id)?.connect().await?;
+            let access = CollectionAccess::new(GroupAccess::client(&gateway), config.version, None);
+            Ok(Writer::with(access, gateway))
+        })
+    }
+}
+
+/// A builder that opens a collection, a log or a set of leases. The `builder` function of each
+/// type, such as [`Map::builder`](super::Map::builder), returns it.
 ///
-/// A node opens each collection once. To share it between tasks, clone the handle.
+/// If the node already has the collection open with the same types and settings, opening it returns
+/// a clone of the existing handle. Ticket validators are equal only if they come from clones of one
+/// configuration.
 ///
 /// # Examples
 /// ```
@@ -36,20 +90,20 @@ use crate::runtime::BoxFuture;
 /// }
 /// ```
 #[must_use = "the collection is not opened until a reader or writer is awaited"]
-pub struct CollectionBuilder<'a, C> {
-    network: &'a Network,
-    id: StoreId,
-    config: CollectionConfig,
-    collection: PhantomData<fn() -> C>,
+pub struct CollectionBuilder<'a, C: Replicated> {
+    pub(crate) network: &'a Network,
+    pub(crate) id: StoreId,
+    pub(crate) config: CollectionConfig,
+    pub(crate) options: C::Options,
 }
 
-impl<'a, C: Collection> CollectionBuilder<'a, C> {
+impl<'a, C: Replicated> CollectionBuilder<'a, C> {
     pub(crate) fn new(network: &'a Network, id: StoreId) -> Self {
         Self {
             network,
             id,
             config: CollectionConfig::default(),
-            collection: PhantomData,
+            options: C::Options::default(),
         }
     }
 
@@ -63,11 +117,12 @@ impl<'a, C: Collection> CollectionBuilder<'a, C> {
     /// Opens the collection for reading and writing, without waiting for other nodes.
     ///
     /// The contents may be incomplete until the writer is
-    /// [online](super::CollectionConditions::online).
+    /// [online](crate::groups::GroupConditions::online).
     ///
     /// # Errors
-    /// Fails if this node already has the collection open, if the configuration is invalid or
-    /// permits only reading, or if the stored data cannot be loaded.
+    /// Fails if this node has the collection open with other types or settings, if the
+    /// configuration is invalid or permits only reading, or if the stored data cannot be loaded. A
+    /// log opens with only the write verifier, and then rejects appends.
     ///
     /// # Cancel safety
     /// If the future is dropped, the collection can be opened again immediately.
@@ -81,16 +136,20 @@ impl<'a, C: Collection> CollectionBuilder<'a, C> {
     /// prices.insert("bread".to_owned(), 310).await?;
     /// # Ok(()) }
     /// ```
-    pub async fn writer(self) -> Result<Writer<C>, Error> {
-        self.open(OpenMode::Writer).await.map(Writer::new)
+    pub async fn writer(self) -> Result<C::Writer, Error> {
+        C::join(self, false).await
     }
 
     /// Opens the collection for reading and writing, and waits until this node has every write that
     /// was acknowledged before the call.
     ///
+    /// A log then has all retained messages, except for those that its status lists in
+    /// [`missing_events`](crate::groups::GroupStatus::missing_events).
+    ///
     /// # Errors
-    /// Fails under the same conditions as [`writer`](Self::writer), and if the collection has
-    /// incompatible element types or stops before this node has caught up.
+    /// Fails under the same conditions as [`writer`](Self::writer), if the collection has
+    /// incompatible element types or another [storage](CollectionConfig::with_storage) on the other
+    /// nodes, or if it stops before this node has caught up.
     ///
     /// # Cancel safety
     /// If the future is dropped, the collection can be opened again immediately.
@@ -104,57 +163,8 @@ impl<'a, C: Collection> CollectionBuilder<'a, C> {
     /// println!("caught up with {} prices", prices.len());
     /// # Ok(()) }
     /// ```
-    pub async fn online_writer(self) -> Result<Writer<C>, Error> {
-        self.open(OpenMode::OnlineWriter).await.map(Writer::new)
-    }
-
-    /// Opens the collection for reading, without waiting for other nodes. A reader never votes.
-    ///
-    /// The contents may be incomplete until the reader is
-    /// [online](super::CollectionConditions::online).
-    ///
-    /// # Errors
-    /// Fails if this node already has the collection open, if the configuration is invalid, or if
-    /// the stored data cannot be loaded.
-    ///
-    /// # Cancel safety
-    /// If the future is dropped, the collection can be opened again immediately.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// use smalti::collections::Map;
-    ///
-    /// let prices = Map::<String, u64>::builder(&network, "prices").reader().await?;
-    /// // Start serving immediately, with a fallback until the replica has caught up.
-    /// let price = prices.get("bread").unwrap_or(300);
-    /// # Ok(()) }
-    /// ```
-    pub async fn reader(self) -> Result<Reader<C>, Error> {
-        self.open(OpenMode::Reader).await.map(Reader::new)
-    }
-
-    /// Opens the collection for reading, and waits until this node has every write that was
-    /// acknowledged before the call. This requires a running writer.
-    ///
-    /// # Errors
-    /// Fails under the same conditions as [`reader`](Self::reader), and if the collection has
-    /// incompatible element types or stops before this node has caught up.
-    ///
-    /// # Cancel safety
-    /// If the future is dropped, the collection can be opened again immediately.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// use smalti::collections::Map;
-    ///
-    /// let prices = Map::<String, u64>::builder(&network, "prices").online_reader().await?;
-    /// println!("bread costs {:?}", prices.get("bread"));
-    /// # Ok(()) }
-    /// ```
-    pub async fn online_reader(self) -> Result<Reader<C>, Error> {
-        self.open(OpenMode::OnlineReader).await.map(Reader::new)
+    pub async fn online_writer(self) -> Result<C::Writer, Error> {
+        C::join(self, true).await
     }
 
     /// Connects to the collection as a client, which has no disk, no vote and no replica.
@@ -181,23 +191,66 @@ impl<'a, C: Collection> CollectionBuilder<'a, C> {
     /// prices.insert("bread".into(), 310).await?;
     /// # Ok(()) }
     /// ```
-    pub async fn client(self) -> Result<CollectionClient<C>, Error> {
-        let gateway = self
-            .config
-            .group(self.network.groups(), C::KIND, self.id)?
-            .connect()
-            .await?;
-        let access =
-            CollectionAccess::new(GroupAccess::client(&gateway), self.config.version, None);
-        Ok(Writer::with(access, gateway))
-    }
-
-    fn open(self, role: OpenMode) -> BoxFuture<'a, Result<Arc<OpenCollection>, Error>> {
-        open::<C>(self.network, self.id, self.config, role)
+    pub async fn client(self) -> Result<C::Client, Error> {
+        C::connect(self).await
     }
 }
 
-impl<C> fmt::Debug for CollectionBuilder<'_, C> {
+impl<C: Collection> CollectionBuilder<'_, C> {
+    /// Opens the collection for reading, without waiting for other nodes. A reader never votes.
+    ///
+    /// The contents may be incomplete until the reader is
+    /// [online](crate::groups::GroupConditions::online).
+    ///
+    /// # Errors
+    /// Fails if this node has the collection open with other types or settings, if the
+    /// configuration is invalid, or if the stored data cannot be loaded.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the collection can be opened again immediately.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::collections::Map;
+    ///
+    /// let prices = Map::<String, u64>::builder(&network, "prices").reader().await?;
+    /// // Start serving immediately, with a fallback until the replica has caught up.
+    /// let price = prices.get("bread").unwrap_or(300);
+    /// # Ok(()) }
+    /// ```
+    pub async fn reader(self) -> Result<Reader<C>, Error> {
+        let opening = open::<C>(self.network, self.id, self.config, OpenMode::Reader);
+        opening.await.map(Reader::new)
+    }
+
+    /// Opens the collection for reading, and waits until this node has every write that was
+    /// acknowledged before the call. This requires a running writer.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`reader`](Self::reader), if the collection has
+    /// incompatible element types or another [storage](CollectionConfig::with_storage) on the other
+    /// nodes, or if it stops before this node has caught up.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the collection can be opened again immediately.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// use smalti::collections::Map;
+    ///
+    /// let prices = Map::<String, u64>::builder(&network, "prices").online_reader().await?;
+    /// println!("bread costs {:?}", prices.get("bread"));
+    /// # Ok(()) }
+    /// ```
+    pub async fn online_reader(self) -> Result<Reader<C>, Error> {
+        let opening = open::<C>(self.network, self.id, self.config, OpenMode::OnlineReader);
+        opening.await.map(Reader::new)
+    }
+}
+
+impl<C: Replicated> fmt::Debug for CollectionBuilder<'_, C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("CollectionBuilder")
             .field("id", &self.id)

@@ -75,28 +75,9 @@ writes!([T: Value] Cell<T> {
     fn write(value: T) -> Option<T> as Option<Stored<T>> =
         MapOperation::Insert(AnyKey::UNIT, AnyValue::new(value));
 
-    /// Sets the value and returns the previous value. This is an alias of [`write`](Self::write).
-    writer {
-        /// # Examples
-        /// ```no_run
-        /// # use smalti::collections::CellWriter;
-        /// # async fn example(limit: CellWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
-        /// limit.set(500).await?;
-        /// # Ok(()) }
-        /// ```
-    }
-    batch {
-        /// # Examples
-        /// ```no_run
-        /// # use smalti::collections::CellWriter;
-        /// # async fn example(limit: CellWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
-        /// let mut batch = limit.batch();
-        /// let previous = batch.set(500);
-        /// let results = limit.commit(batch).await?.output;
-        /// println!("the limit was {:?}", results.get(&previous)?);
-        /// # Ok(()) }
-        /// ```
-    }
+    /// This is an alias of [`write`](Self::write).
+    writer {}
+    batch {}
     fn set(value: T) -> Option<T> as Option<Stored<T>> =
         MapOperation::Insert(AnyKey::UNIT, AnyValue::new(value));
 
@@ -246,30 +227,9 @@ exchanges!([T: Value] Once<T> {
     fn write(value: T) -> Result<(), T> as Result<(), Stored<T>> =
         MapOperation::InsertIfAbsent(AnyKey::UNIT, AnyValue::new(value), None);
 
-    /// Sets the value unless it is already set. This is an alias of [`write`](Self::write).
-    writer {
-        /// # Examples
-        /// ```no_run
-        /// # use smalti::collections::OnceWriter;
-        /// # async fn example(seed: OnceWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
-        /// if let Err(existing) = seed.set(42).await? {
-        ///     println!("the seed is already {}", existing.output);
-        /// }
-        /// # Ok(()) }
-        /// ```
-    }
-    batch {
-        /// # Examples
-        /// ```no_run
-        /// # use smalti::collections::OnceWriter;
-        /// # async fn example(seed: OnceWriter<u64>) -> Result<(), Box<dyn std::error::Error>> {
-        /// let mut batch = seed.batch();
-        /// let written = batch.set(42);
-        /// let results = seed.commit(batch).await?.output;
-        /// println!("this write was the first: {}", results.get(&written)?.is_ok());
-        /// # Ok(()) }
-        /// ```
-    }
+    /// This is an alias of [`write`](Self::write).
+    writer {}
+    batch {}
     fn set(value: T) -> Result<(), T> as Result<(), Stored<T>> =
         MapOperation::InsertIfAbsent(AnyKey::UNIT, AnyValue::new(value), None);
 });

@@ -1,15 +1,15 @@
 //! Change streams.
 
 use std::fmt;
-use std::marker::PhantomData;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures_core::Stream;
-use smalti_collections::{AnyChange, Collection, History, HistoryEntry, KeyRange};
+use smalti_collections::{AnyChange, Collection, History, HistoryEntry, Key, KeyRange, Value};
 use smalti_consensus::{Generation, Index, Version};
 
+use super::kinds::{Map, TypedLeases};
 use super::member::MemberShared;
 use super::view::{CollectionView, ErasedView};
 use crate::groups::GroupStatus;
@@ -43,11 +43,11 @@ const SKIPPED_MAX: usize = 16_384;
 pub struct Changed<T> {
     /// The version that includes these changes and all earlier changes.
     pub version: Version,
-    /// The changes, in the order in which they were applied. There is at least one.
+    /// The changes, in the order in which they were applied.
     pub changes: Vec<T>,
 }
 
-/// The error for a change stream that has missed changes.
+/// The error for a change stream or a client's watch that has missed changes.
 ///
 /// The error contains the current contents. The stream continues with the changes that follow them.
 ///
@@ -62,25 +62,26 @@ pub struct Changed<T> {
 /// }
 /// # Ok(()) }
 /// ```
-#[derive(Clone)]
-pub struct Lagged<C: Collection> {
-    /// The contents, which include the missed changes.
-    pub view: CollectionView<C>,
+#[derive(Clone, PartialEq, Eq)]
+pub struct Lagged<V> {
+    /// The contents, which include the missed changes. A member receives a [`CollectionView`], and
+    /// a client receives the [insertions](Changed) that fill an empty collection.
+    pub view: V,
 }
 
-impl<C: Collection> fmt::Display for Lagged<C> {
+impl<V> fmt::Display for Lagged<V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("the change stream lagged; resynchronize from the current contents")
     }
 }
 
-impl<C: Collection> fmt::Debug for Lagged<C> {
+impl<V> fmt::Debug for Lagged<V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Lagged(now at {:?})", self.view.version())
+        fmt::Display::fmt(self, f)
     }
 }
 
-impl<C: Collection> std::error::Error for Lagged<C> {}
+impl<V> std::error::Error for Lagged<V> {}
 
 /// A [`Stream`] of a collection's changes, with one item for each version that has changed it.
 ///
@@ -106,7 +107,8 @@ impl<C: Collection> std::error::Error for Lagged<C> {}
 #[doc(alias("watch"))]
 pub struct Changes<C: Collection> {
     follower: ChangeFollower,
-    collection: PhantomData<fn() -> C>,
+    change: fn(AnyChange) -> C::Change,
+    view: fn(ErasedView) -> CollectionView<C>,
 }
 
 /// A type-erased change stream.
@@ -131,13 +133,14 @@ struct ChangeCursor {
     next: Option<u64>,
 }
 
-type ChangeResult<C> = Result<Changed<<C as Collection>::Change>, Lagged<C>>;
+type ChangeResult<C> = Result<Changed<<C as Collection>::Change>, Lagged<CollectionView<C>>>;
 
 impl<C: Collection> Changes<C> {
     pub(super) const fn new(follower: ChangeFollower) -> Self {
         Self {
             follower,
-            collection: PhantomData,
+            change: C::change,
+            view: CollectionView::of,
         }
     }
 
@@ -177,12 +180,23 @@ impl<C: Collection> Changes<C> {
         Poll::Ready(next.map(|next| match next {
             Ok(Changed { version, changes }) => Ok(Changed {
                 version,
-                changes: changes.into_iter().map(C::change).collect(),
+                changes: changes.into_iter().map(self.change).collect(),
             }),
             Err(seen) => Err(Lagged {
-                view: CollectionView::of(seen),
+                view: (self.view)(seen),
             }),
         }))
+    }
+}
+
+impl<K: Key, V: Value> Changes<TypedLeases<K, V>> {
+    /// Presents the changes of the holders as those of a map.
+    pub(crate) fn into_map(self) -> Changes<Map<K, V>> {
+        Changes {
+            follower: self.follower,
+            change: self.change,
+            view: |view| CollectionView::<TypedLeases<K, V>>::of(view).map(TypedLeases::into_map),
+        }
     }
 }
 

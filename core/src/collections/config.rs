@@ -10,7 +10,7 @@ use super::{Cell, Collection, Map, Once, PriorityQueue, Set};
 use crate::groups::{COMMAND_TIMEOUT, GroupBuilder, GroupCredentials, Groups, NoOp, Storage};
 use crate::tickets::{TicketValidator, Validators};
 
-/// The identifier of the kind of a [`Log`](super::Log).
+/// The identifier of the kind of a [`Log`](crate::logs::Log).
 pub(crate) const LOG_KIND: &str = "log 1";
 
 /// The configuration of a collection on one node.
@@ -175,8 +175,8 @@ impl CollectionConfig {
         self
     }
 
-    /// Sets how long a collection that has [lost quorum](super::Reader::missing_writers) waits
-    /// before it [recovers](crate::groups::GroupAdmin::recover) without the missing writers.
+    /// Sets how long a collection that has [lost quorum](crate::groups::GroupStatus::quorum_lost)
+    /// waits before it [recovers](crate::groups::GroupAdmin::recover) without the missing writers.
     /// Acknowledged writes that only those writers stored are lost.
     ///
     /// The default is [`recover_after`](Config::recover_after) of the consensus settings, which
@@ -234,7 +234,7 @@ impl CollectionConfig {
     /// Readers without the secret are not trusted, so they cannot preserve the contents. If all
     /// nodes with the secret have stopped, an in-memory collection starts empty, and its readers
     /// report their previous contents as a
-    /// [generation change](super::CollectionGenerationChange). To preserve the contents, use
+    /// [generation change](crate::groups::GenerationChange). To preserve the contents, use
     /// [durable storage](Self::with_storage), or run a reader that has the secret.
     ///
     /// # Examples

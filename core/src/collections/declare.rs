@@ -7,17 +7,17 @@ use smalti_base::id::{StoreId, StreamId};
 use smalti_collections::Collection;
 use smalti_messaging::datum::Datum;
 
-use super::builder::CollectionBuilder;
-use super::client::CollectionClient;
+use super::builder::{CollectionBuilder, Replicated};
 use super::config::CollectionConfig;
-use super::handle::{Reader, Writer};
+use super::handle::Reader;
 use crate::Network;
 use crate::streams::{Consumer, ConsumerBuilder, Producer, ProducerBuilder};
 
-/// A type that names a collection. Use [`collection!`](crate::collection) to implement this trait.
+/// A type that names a collection, a log or a set of leases. Use
+/// [`collection!`](crate::collection) to implement this trait.
 pub trait CollectionDef {
     /// The kind and element types of the collection.
-    type Collection: Collection;
+    type Collection: Replicated;
 
     /// The id of the collection.
     const ID: StoreId;
@@ -25,6 +25,11 @@ pub trait CollectionDef {
     /// Returns the configuration that all nodes use. The default is [`CollectionConfig::default`].
     fn config() -> CollectionConfig {
         CollectionConfig::default()
+    }
+
+    /// Returns a builder with the declared id and options.
+    fn builder(network: &Network) -> CollectionBuilder<'_, Self::Collection> {
+        CollectionBuilder::new(network, Self::ID).with_config(Self::config())
     }
 
     /// Connects to the collection as a [client](CollectionBuilder::client), which has no disk, no
@@ -50,13 +55,9 @@ pub trait CollectionDef {
     /// ```
     fn client(
         network: &Network,
-    ) -> impl Future<Output = Result<CollectionClient<Self::Collection>, Error>> + Send {
-        builder::<Self>(network).client()
+    ) -> impl Future<Output = Result<<Self::Collection as Replicated>::Client, Error>> + Send {
+        Self::builder(network).client()
     }
-}
-
-fn builder<D: CollectionDef + ?Sized>(network: &Network) -> CollectionBuilder<'_, D::Collection> {
-    CollectionBuilder::new(network, D::ID).with_config(D::config())
 }
 
 /// A declared collection that can be read.
@@ -64,28 +65,32 @@ pub trait CollectionReader: CollectionDef {
     /// Opens the collection for reading, without waiting for other nodes.
     ///
     /// # Errors
-    /// Fails if this node already has the collection open, if the configuration is invalid, or if
-    /// the stored data cannot be loaded.
+    /// Fails under the same conditions as [`CollectionBuilder::reader`].
     ///
     /// # Cancel safety
     /// If the future is dropped, the collection can be opened again immediately.
-    fn reader(network: &Network) -> impl Future<Output = Result<ReaderOf<Self>, Error>> + Send {
-        builder::<Self>(network).reader()
+    fn reader(network: &Network) -> impl Future<Output = Result<ReaderOf<Self>, Error>> + Send
+    where
+        Self::Collection: Collection,
+    {
+        Self::builder(network).reader()
     }
 
     /// Opens the collection for reading, and waits until this node has caught up. This requires a
     /// running writer.
     ///
     /// # Errors
-    /// Fails under the same conditions as [`reader`](Self::reader), and if the collection has
-    /// incompatible element types or stops before this node has caught up.
+    /// Fails under the same conditions as [`CollectionBuilder::online_reader`].
     ///
     /// # Cancel safety
     /// If the future is dropped, the collection can be opened again immediately.
     fn online_reader(
         network: &Network,
-    ) -> impl Future<Output = Result<ReaderOf<Self>, Error>> + Send {
-        builder::<Self>(network).online_reader()
+    ) -> impl Future<Output = Result<ReaderOf<Self>, Error>> + Send
+    where
+        Self::Collection: Collection,
+    {
+        Self::builder(network).online_reader()
     }
 }
 
@@ -94,35 +99,33 @@ pub trait CollectionWriter: CollectionDef {
     /// Opens the collection for reading and writing, without waiting for other nodes.
     ///
     /// # Errors
-    /// Fails if this node already has the collection open, if the configuration is invalid or
-    /// permits only reading, or if the stored data cannot be loaded.
+    /// Fails under the same conditions as [`CollectionBuilder::writer`].
     ///
     /// # Cancel safety
     /// If the future is dropped, the collection can be opened again immediately.
     fn writer(network: &Network) -> impl Future<Output = Result<WriterOf<Self>, Error>> + Send {
-        builder::<Self>(network).writer()
+        Self::builder(network).writer()
     }
 
     /// Opens the collection for reading and writing, and waits until this node has caught up.
     ///
     /// # Errors
-    /// Fails under the same conditions as [`writer`](Self::writer), and if the collection has
-    /// incompatible element types or stops before this node has caught up.
+    /// Fails under the same conditions as [`CollectionBuilder::online_writer`].
     ///
     /// # Cancel safety
     /// If the future is dropped, the collection can be opened again immediately.
     fn online_writer(
         network: &Network,
     ) -> impl Future<Output = Result<WriterOf<Self>, Error>> + Send {
-        builder::<Self>(network).online_writer()
+        Self::builder(network).online_writer()
     }
 }
 
 /// The reader of a declared collection.
 pub type ReaderOf<D> = Reader<<D as CollectionDef>::Collection>;
 
-/// The writer of a declared collection.
-pub type WriterOf<D> = Writer<<D as CollectionDef>::Collection>;
+/// The writer of a declared collection, or the handle of a declared log or set of leases.
+pub type WriterOf<D> = <<D as CollectionDef>::Collection as Replicated>::Writer;
 
 /// A type that names a stream. Use [`stream!`](crate::stream) to implement this trait.
 pub trait StreamDef {
@@ -165,14 +168,14 @@ pub type ProducerOf<D> = Producer<<D as StreamDef>::Datum>;
 /// The consumer of a declared stream.
 pub type ConsumerOf<D> = Consumer<<D as StreamDef>::Datum>;
 
-/// Declares a type that names a collection, so that all nodes use the same element types, id and
-/// options.
+/// Declares a type that names a collection, a [log](crate::logs::Log) or a set of
+/// [leases](crate::leases::Leases), so that all nodes use the same element types, id and options.
 ///
 /// With `reader` or `writer` before the name, the collection can be opened only in that role. The
 /// id is a constant string or a constant [`StoreId`]. Options follow the id, separated by commas,
 /// and their values are evaluated each time the collection is opened.
 ///
-/// | Option | Method of [`CollectionConfig`] |
+/// | Option | Method |
 /// | --- | --- |
 /// | `durable` | [`with_storage`](CollectionConfig::with_storage) |
 /// | `voters: N` | [`with_voters`](CollectionConfig::with_voters) |
@@ -182,6 +185,8 @@ pub type ConsumerOf<D> = Consumer<<D as StreamDef>::Datum>;
 /// | `write_secret: KEY` | [`with_write_secret`](CollectionConfig::with_write_secret) |
 /// | `write_verifier: VERIFIER` | [`with_write_verifier`](CollectionConfig::with_write_verifier) |
 /// | `require_ticket: VALIDATOR` | [`require_ticket`](CollectionConfig::require_ticket) |
+/// | `retention: RETENTION`, logs | [`with_retention`](CollectionBuilder::with_retention) |
+/// | `time_to_live: TTL`, leases | [`with_time_to_live`](CollectionBuilder::with_time_to_live) |
 ///
 /// # Examples
 /// ```
@@ -194,7 +199,8 @@ pub type ConsumerOf<D> = Consumer<<D as StreamDef>::Datum>;
 ///     pub Prices = collections::Map<String, u64>, "shop.prices", durable, voters: 3;
 /// }
 /// collection!(pub reader Visitors = collections::Set<String>, "shop.visitors");
-/// collection!(writer Log = collections::Vec<String>, "shop.log", join_only);
+/// collection!(writer Audit = smalti::logs::Log<String>, "shop.audit", join_only);
+/// collection!(Locks = smalti::leases::Leases<String>, "shop.locks", durable);
 /// collection!(Salaries = collections::Map<String, u64>, "shop.salaries", secret: payroll_key());
 ///
 /// fn payroll_key() -> GroupKey {
@@ -205,7 +211,7 @@ pub type ConsumerOf<D> = Consumer<<D as StreamDef>::Datum>;
 /// async fn open(network: &Network) -> Result<(WriterOf<Prices>, ReaderOf<Visitors>), smalti::Error> {
 ///     let prices = Prices::online_writer(network).await?;
 ///     let visitors = Visitors::reader(network).await?;
-///     let _log = Log::writer(network).await?;
+///     let _audit = Audit::writer(network).await?;
 ///     Ok((prices, visitors))
 /// }
 /// ```
@@ -238,8 +244,19 @@ macro_rules! collection {
                 $(let config = $crate::collection!(@option config, $($option)+);)*
                 config
             }
+
+            fn builder(network: &$crate::Network) -> $crate::collections::CollectionBuilder<'_, $collection> {
+                let builder = <$collection>::builder(network, <Self as $crate::declare::CollectionDef>::ID);
+                $(let builder = $crate::collection!(@builder_option builder, $($option)+);)*
+                builder.with_config(<Self as $crate::declare::CollectionDef>::config())
+            }
         }
     };
+    (@builder_option $builder:ident, retention: $value:expr) => { $builder.with_retention($value) };
+    (@builder_option $builder:ident, time_to_live: $value:expr) => { $builder.with_time_to_live($value) };
+    (@builder_option $builder:ident, $($other:tt)+) => { $builder };
+    (@option $config:ident, retention: $value:expr) => { $config };
+    (@option $config:ident, time_to_live: $value:expr) => { $config };
     (@option $config:ident, durable) => { $config.with_storage($crate::groups::Storage::Durable) };
     (@option $config:ident, without_vote) => { $config.without_vote() };
     (@option $config:ident, join_only) => { $config.join_only() };

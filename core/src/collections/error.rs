@@ -46,7 +46,7 @@ pub enum WriteError<C> {
     /// changed.
     IncompatibleKey(DecodeError),
     /// The write depends on the stored values, and the local type cannot decode one of them. This
-    /// affects conditional writes, pops and `reapply`. Nothing was changed.
+    /// affects conditional writes and pops. Nothing was changed.
     Undecodable(UndecodableValue),
     /// The keys or priorities cannot be ordered, because their `Ord` implementation panics or a key
     /// does not equal itself. Nothing was changed on any member.

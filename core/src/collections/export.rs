@@ -34,13 +34,6 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const ROW_OVERHEAD: usize = 64;
 
 /// The kind of a collection.
-///
-/// # Examples
-/// ```no_run
-/// # fn example(client: smalti::collections::RawClient) {
-/// let is_map = client.kind() == smalti::collections::CollectionKind::Map;
-/// # }
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]

@@ -6,29 +6,27 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use smalti_base::Error;
-use smalti_base::id::{PeerId, StoreId};
-use smalti_collections::{Collection, UndecodableValue, collection, reply};
-use smalti_consensus::{RestoreError, Version};
-use tokio_util::sync::DropGuard;
+use smalti_base::id::StoreId;
+use smalti_collections::{Collection, UndecodableValue, reply};
+use smalti_consensus::Version;
 
 use super::access::{CollectionAccess, CommitResult};
 use super::changes::Changes;
 use super::error::WriteError;
-use super::generation_change::CollectionGenerationChange;
 use super::opened::OpenCollection;
 use super::view::CollectionView;
 use super::when::CollectionConditions;
 use crate::collections::kinds::{Batch, ResultIndex, Results};
-use crate::groups::{CommandError, Discarded, Executed, GroupAdmin, QueryError};
+use crate::groups::{CommandError, Executed, Group, GroupAdmin, QueryError};
 
 /// The result of a write: the resulting version and the output of the operation.
-pub type Written<C, R> = Result<Executed<R>, WriteError<C>>;
+pub(super) type Written<C, R> = Result<Executed<R>, WriteError<C>>;
 
 /// The result of a conditional write.
 ///
 /// The inner result is `Ok` if the write was applied, and otherwise `Err` with the current value.
 /// Both contain the version at which the condition was evaluated.
-pub type Exchanged<C, R, F> = Result<Result<Executed<R>, Executed<F>>, WriteError<C>>;
+pub(super) type Exchanged<C, R, F> = Result<Result<Executed<R>, Executed<F>>, WriteError<C>>;
 
 /// A read-only handle to this node's replica of a collection.
 ///
@@ -176,7 +174,7 @@ impl<C: Collection> Reader<C> {
 
     /// Returns a factory for conditions on the collection.
     #[must_use]
-    pub fn when(&self) -> CollectionConditions<C> {
+    pub fn when(&self) -> CollectionConditions {
         CollectionConditions::new(&self.opened)
     }
 
@@ -213,7 +211,7 @@ impl<C: Collection> Reader<C> {
     /// Each node retains its latest 16,384 changes, up to 16 MiB. If the requested changes are not
     /// available, the stream yields [`Lagged`](super::Lagged) with the full contents. That happens
     /// if the changes have been evicted, if this node caught up from a snapshot, or if the
-    /// collection has switched to a new [generation](crate::groups::GroupEvent::Recovered). Finding
+    /// collection has switched to a new [generation](crate::groups::GenerationChange). Finding
     /// the first change and yielding each change are O(log n).
     ///
     /// # Examples
@@ -231,75 +229,6 @@ impl<C: Collection> Reader<C> {
     pub fn changes(&self, since: impl Into<Option<Version>>) -> Changes<C> {
         Changes::new(self.opened.changes(since.into()))
     }
-
-    /// Decodes the contents that were discarded when a split brain ended. See
-    /// [`GroupEvent::Discarded`](crate::groups::GroupEvent::Discarded). O(n log n).
-    ///
-    /// # Errors
-    /// Fails if `discarded` belongs to a different collection, or if the local types cannot decode
-    /// it.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// # let mut events = prices.events();
-    /// use smalti::groups::GroupEvent;
-    ///
-    /// if let Some(Ok(GroupEvent::Discarded(discarded))) = events.recv().await {
-    ///     prices.reapply(prices.discarded_contents(&discarded)?).await?;
-    /// }
-    /// # Ok(()) }
-    /// ```
-    pub fn discarded_contents(&self, discarded: &Discarded) -> Result<C, RestoreError> {
-        collection(&discarded.chunks)
-    }
-
-    /// Returns the missing writers if the collection has lost quorum, or `None` if this node knows
-    /// of no loss of quorum. The list is empty if no surviving node knows which writers are
-    /// missing.
-    ///
-    /// The collection resumes when enough of the writers return, and recovers automatically if it
-    /// is proved that they never will. Otherwise, [`GroupAdmin::recover`] forces a recovery without
-    /// them. [`CollectionConditions::quorum_lost`] waits for a loss of quorum.
-    #[must_use]
-    pub fn missing_writers(&self) -> Option<Arc<[PeerId]>> {
-        self.status().quorum_lost
-    }
-
-    /// Removes and returns the pending generation changes of this node, oldest first, with the
-    /// contents that they discarded.
-    ///
-    /// [`CollectionConditions::generation_changed`] signals a new change. Only the latest four are
-    /// retained, and a gap in their numbers shows that changes were dropped. All handles share one
-    /// queue, which does not survive a restart of the node.
-    ///
-    /// # Examples
-    /// ```
-    /// use smalti::collections::MapWriter;
-    ///
-    /// /// Reapplies discarded entries for as long as the node runs.
-    /// async fn merge(prices: &MapWriter<String, u64>) -> Result<(), Box<dyn std::error::Error>> {
-    ///     loop {
-    ///         let next = prices.when().generation_changed();
-    ///         for change in prices.take_generation_changes() {
-    ///             let Some(discarded) = change.discarded()? else {
-    ///                 continue;
-    ///             };
-    ///             for conflict in prices.reapply(discarded).await?.conflicts {
-    ///                 println!("{}: discarded price {}", conflict.key, conflict.discarded);
-    ///             }
-    ///         }
-    ///         next.await?;
-    ///     }
-    /// }
-    /// ```
-    #[must_use = "the returned changes are removed from the queue"]
-    pub fn take_generation_changes(&self) -> Vec<CollectionGenerationChange<C>> {
-        let changes = self.opened.group.take_generation_changes().into_iter();
-        changes.map(CollectionGenerationChange::new).collect()
-    }
 }
 
 impl<C: Collection> Writer<C> {
@@ -308,42 +237,14 @@ impl<C: Collection> Writer<C> {
         Self::with(opened.access.clone(), Reader::with_access(opened, true))
     }
 
-    /// Returns the type-erased collection.
-    pub(super) fn opened(&self) -> &OpenCollection {
-        &self.inner.opened
-    }
-
-    /// See [`Group::release_guard`](crate::Group::release_guard).
-    pub(crate) fn release_guard(&self) -> DropGuard {
-        self.opened().group.release_guard()
+    pub(crate) fn group(&self) -> &Group {
+        &self.inner.opened.group
     }
 
     /// Returns a reader that shares this writer's replica.
     #[must_use]
     pub fn reader(&self) -> Reader<C> {
         Reader::clone(&self.inner)
-    }
-
-    /// Waits until this node has caught up, like [`Reader::online`].
-    ///
-    /// # Errors
-    /// Fails if the local types are incompatible with the collection, or if the collection has
-    /// stopped on this node.
-    ///
-    /// # Cancel safety
-    /// This method is cancel safe.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// prices.online().await?;
-    /// println!("caught up with {} prices", prices.len());
-    /// # Ok(()) }
-    /// ```
-    pub async fn online(&self) -> Result<(), Error> {
-        self.opened().online().await
     }
 }
 

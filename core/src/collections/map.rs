@@ -1,7 +1,7 @@
 //! The read and write methods of `Map`.
 
 use std::borrow::Borrow;
-use std::ops::RangeBounds;
+use std::ops::{Bound, RangeBounds};
 
 use smalti_base::time::Duration;
 use smalti_collections::reply::Stored;
@@ -59,6 +59,30 @@ impl<K: Key, V: Value> Reader<Map<K, V>> {
     #[must_use]
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (K, V)> + use<K, V> {
         self.view().contents().into_iter()
+    }
+
+    /// Returns an iterator over a snapshot of the entries whose keys are in `range`, in ascending
+    /// order. The iterator is empty if the range ends before it starts.
+    ///
+    /// Entries are cloned lazily, and each takes O(log n). Use a [`view`](Self::view) to iterate by
+    /// reference.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(prices: smalti::collections::MapReader<String, u64>) {
+    /// let page: Vec<(String, u64)> = prices.range("b".to_owned()..).take(100).collect();
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn range<R: RangeBounds<K>>(
+        &self,
+        range: R,
+    ) -> impl DoubleEndedIterator<Item = (K, V)> + use<K, V, R> {
+        OwnedRange {
+            map: self.view().contents(),
+            start: range.start_bound().cloned(),
+            end: range.end_bound().cloned(),
+        }
     }
 
     /// Returns an iterator over the keys, in ascending order. See [`iter`](Self::iter).
@@ -126,6 +150,38 @@ impl<K: Key, V: Value> Reader<Map<K, V>> {
         let bounds = [range.start_bound(), range.end_bound()];
         let [start, end] = bounds.map(|bound| bound.cloned().map(AnyKey::new));
         self.changes(since).with_keys((start, end))
+    }
+}
+
+/// An iterator that owns a snapshot, and narrows its bounds after each entry.
+struct OwnedRange<K: Key, V: Value> {
+    map: Map<K, V>,
+    start: Bound<K>,
+    end: Bound<K>,
+}
+
+impl<K: Key, V: Value> OwnedRange<K, V> {
+    fn remaining(&self) -> impl DoubleEndedIterator<Item = (K, V)> {
+        let entries = self.map.range((self.start.as_ref(), self.end.as_ref()));
+        entries.map(|(key, value)| (key.clone(), value.clone()))
+    }
+}
+
+impl<K: Key, V: Value> Iterator for OwnedRange<K, V> {
+    type Item = (K, V);
+
+    fn next(&mut self) -> Option<(K, V)> {
+        let (key, value) = self.remaining().next()?;
+        self.start = Bound::Excluded(key.clone());
+        Some((key, value))
+    }
+}
+
+impl<K: Key, V: Value> DoubleEndedIterator for OwnedRange<K, V> {
+    fn next_back(&mut self) -> Option<(K, V)> {
+        let (key, value) = self.remaining().next_back()?;
+        self.end = Bound::Excluded(key.clone());
+        Some((key, value))
     }
 }
 

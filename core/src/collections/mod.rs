@@ -35,7 +35,7 @@
 //!   completed writes. [`Reader::strong`] performs a linearizable read.
 //! - **Durability.** Collections are in memory unless [configured](CollectionConfig::with_storage)
 //!   otherwise. A forced recovery or a split brain can discard acknowledged writes, which is
-//!   reported as a [`CollectionGenerationChange`].
+//!   reported as a [`GenerationChange`](crate::groups::GenerationChange).
 
 // | Module | Purpose |
 // | --- | --- |
@@ -48,13 +48,11 @@
 // | `view` | Snapshots of the contents |
 // | `when` | Conditions to wait for |
 // | `changes` | Change streams |
-// | `generation_change` | Reports of generation changes and discarded contents |
 // | `access` | The type-erased writes and queries that members and clients share |
 // | `client`, `watch`, `raw` | The reads of clients, with and without types |
 // | `export` | Answers the queries of clients |
 // | `update` | Combines the updates of one key |
 // | `lease_expiry` | Expires the sessions of leases |
-// | `reapply` | Writes discarded contents to the current generation |
 // | `roles` | Macros that generate the methods of all kinds |
 // | `map`, `set`, `vec`, `queue`, `cells` | The read and write methods of each kind |
 // | `declare` | Collections and streams that are declared once |
@@ -67,8 +65,7 @@ mod client;
 mod config;
 pub(crate) mod declare;
 mod error;
-mod export;
-mod generation_change;
+pub(crate) mod export;
 mod handle;
 pub(crate) mod kinds;
 mod lease_expiry;
@@ -76,8 +73,7 @@ mod map;
 mod member;
 mod opened;
 mod queue;
-mod raw;
-mod reapply;
+pub(crate) mod raw;
 mod roles;
 mod set;
 mod shared_snapshot;
@@ -88,35 +84,31 @@ mod watch;
 mod when;
 
 pub(crate) use access::{CollectionAccess, QueryReplies};
-pub use builder::CollectionBuilder;
+pub use builder::{CollectionBuilder, Replicated};
 pub use cells::{CellReader, CellWriter, OnceReader, OnceWriter};
 pub use changes::{Changed, Changes, Lagged};
 pub use client::CollectionClient;
 pub use config::CollectionConfig;
 pub(crate) use config::LOG_KIND;
 pub use error::WriteError;
-pub use export::CollectionKind;
-pub use generation_change::{CollectionGenerationChange, GenerationChangeCause};
-pub use handle::{Exchanged, Reader, Writer, Written};
+pub(crate) use export::CollectionKind;
+pub use handle::{Reader, Writer};
 pub use map::{MapReader, MapWriter};
-pub(crate) use opened::CollectionType;
+pub(crate) use opened::{CollectionType, wait_until_joined};
 pub use queue::{PriorityQueueReader, PriorityQueueWriter};
-pub use raw::RawClient;
-pub use reapply::{Conflict, Reapplied};
 pub use set::{SetReader, SetWriter};
 pub use smalti_base::id::StoreId;
 pub use smalti_collections::{
-    ChangeKind, Collection, Inserted, Key, MapChange, OutOfBounds, QueueChange, Row, SetChange,
-    UndecodableValue, Value, VecChange,
+    Collection, Inserted, Key, MapChange, OutOfBounds, QueueChange, SetChange, UndecodableValue,
+    Value, VecChange,
 };
 pub use smalti_consensus::Version;
 pub use vec::{VecReader, VecWriter};
 pub use view::CollectionView;
-pub use watch::{Watch, Watched};
+pub use watch::Watch;
 pub use when::CollectionConditions;
 
 pub use self::declare::{CollectionDef, CollectionReader, CollectionWriter};
 pub use self::kinds::{Batch, Cell, Map, Once, PriorityQueue, ResultIndex, Results, Set, Vec};
 pub use crate::groups::{Condition, Executed};
-pub use crate::logs::Log;
 pub use crate::task::stopped::Stopped;

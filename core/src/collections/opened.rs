@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use smalti_base::error::{Error, ErrorKind, context};
 use smalti_base::id::StoreId;
+use smalti_base::time::Duration;
 use smalti_collections::remote::ElementTypes;
 use smalti_collections::{Collection, CollectionMachine, Contents};
 use smalti_consensus::{LeadershipPreference, Version};
@@ -22,10 +23,15 @@ use super::member::{CollectionMember, MemberShared};
 use super::view::ErasedView;
 use crate::Network;
 use crate::groups::{
-    Condition, Consistency, Group, GroupAccess, GroupBuilder, LocalReplica, NoOp, QueryError,
+    Condition, Consistency, Group, GroupAccess, GroupBuilder, GroupStatus, LocalReplica, NoOp,
+    QueryError, Waiting,
 };
 use crate::runtime::BoxFuture;
 use crate::watch;
+
+/// The time for which a node must find only incompatible members before opening fails. The node may
+/// bond with a misconfigured member before it bonds with the others.
+const MISMATCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The mode in which a collection is opened.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -57,6 +63,38 @@ pub(super) fn open<C: Collection>(
     mode: OpenMode,
 ) -> BoxFuture<'_, Result<Arc<OpenCollection>, Error>> {
     OpenCollection::open(network, CollectionType::of::<C>(), id, config, mode)
+}
+
+/// Waits until this node belongs to a generation of `group`, or the group has stopped.
+///
+/// # Errors
+/// Fails if the members have a setting that prevents this node from ever joining them.
+pub(crate) async fn wait_until_joined(group: &Group) -> Result<(), Error> {
+    let mismatch = |status: &GroupStatus| match status.waiting {
+        Some(Waiting::Incompatible(_, difference)) => Some(difference),
+        _ => None,
+    };
+    loop {
+        let is_decided = move |it: &GroupStatus| it.generation.is_some() || mismatch(it).is_some();
+        let status = match group.when().condition(is_decided).await {
+            Ok(()) => group.status(),
+            Err(_) => return Ok(()),
+        };
+        if status.generation.is_some() {
+            return Ok(());
+        }
+        let resolved = group.when().condition(move |it| mismatch(it).is_none());
+        let tasks = group.groups().tasks();
+        let resolved = tasks.timeout(MISMATCH_TIMEOUT, "mismatch", resolved).await;
+        match (resolved, mismatch(&status)) {
+            (Some(Err(_)), _) => return Ok(()),
+            (None, Some(difference)) => {
+                let message = format!("failed to open '{}': {difference}", group.name());
+                return Err(Error::new(ErrorKind::Incompatible, message));
+            }
+            _ => {}
+        }
+    }
 }
 
 /// The kind and the element types of a collection.
@@ -112,8 +150,6 @@ impl CollectionType {
             is_reader,
             version: config.version,
             shared: Some((self.id, shared.clone())),
-            // A node has one lease client for each set of leases.
-            is_shareable: self.kind != <super::kinds::TypedLeases<(), ()> as Collection>::KIND,
         };
         let group = group.join_with(replica).await?;
         let shared: Arc<MemberShared> = group
@@ -218,6 +254,7 @@ impl OpenCollection {
     }
 
     async fn wait_online(&self) -> Result<(), Error> {
+        wait_until_joined(&self.group).await?;
         let reason = loop {
             let online = Condition::when(self.group.watched(), |status| status.is_ready);
             if let Err(reason) = online.await {

@@ -21,33 +21,21 @@ use crate::groups::{CommandError, Executed, Gateway, GroupAccess, Queried, Query
 ///
 /// Its keys and values are encoded as MessagePack. The keys of a `Vec` are its indexes. Its methods
 /// fail under the same conditions as those of a typed client, and have the same cancel safety.
-///
-/// # Examples
-/// ```no_run
-/// # async fn example(gateway: smalti::groups::Gateway) -> Result<(), smalti::Error> {
-/// if let Some(client) = gateway.collection() {
-///     let rows = client.rows(None, 100).await?;
-///     println!("{:?} with {:?}", client.kind(), rows.result);
-/// }
-/// # Ok(()) }
-/// ```
 #[derive(Clone)]
 pub struct RawClient {
     access: Arc<CollectionAccess>,
     kind: CollectionKind,
 }
 
-impl Gateway {
-    /// Returns a client without types, or `None` if the group is not a collection.
-    #[must_use]
-    pub fn collection(&self) -> Option<RawClient> {
-        let kind = CollectionKind::of(self.signature())?;
-        let access = CollectionAccess::new(GroupAccess::client(self), 0, None);
-        Some(RawClient { access, kind })
-    }
-}
-
 impl RawClient {
+    /// Returns a client, or `None` if the group is not a collection.
+    #[must_use]
+    pub fn new(gateway: &Gateway) -> Option<Self> {
+        let kind = CollectionKind::of(gateway.signature())?;
+        let access = CollectionAccess::new(GroupAccess::client(gateway), 0, None);
+        Some(Self { access, kind })
+    }
+
     /// Returns the kind of the collection.
     #[must_use]
     pub const fn kind(&self) -> CollectionKind {

@@ -31,10 +31,11 @@ macro_rules! roles {
             /// Opens the collection `id` for reading and writing, with the default configuration.
             ///
             /// The contents may be incomplete until the writer is
-            /// [online](crate::collections::CollectionConditions::online).
+            /// [online](crate::groups::GroupConditions::online).
             ///
             /// # Errors
-            /// Fails if this node already has the collection open, or has shut down.
+            /// Fails if this node has the collection open with other types or settings, or has shut
+            /// down.
             ///
             /// # Cancel safety
             /// If the future is dropped, the collection can be opened again immediately.
@@ -62,10 +63,11 @@ macro_rules! roles {
             /// Opens the collection `id` for reading, with the default configuration.
             ///
             /// The contents may be incomplete until the reader is
-            /// [online](crate::collections::CollectionConditions::online). A reader never votes.
+            /// [online](crate::groups::GroupConditions::online). A reader never votes.
             ///
             /// # Errors
-            /// Fails if this node already has the collection open, or has shut down.
+            /// Fails if this node has the collection open with other types or settings, or has shut
+            /// down.
             ///
             /// # Cancel safety
             /// If the future is dropped, the collection can be opened again immediately.

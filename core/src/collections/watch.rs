@@ -9,29 +9,20 @@ use smalti_collections::remote::{CollectionQuery, CollectionReply, EncodedRange}
 use smalti_consensus::Version;
 
 use super::access::{CollectionAccess, QueryReplies};
-use super::changes::Changed;
+use super::changes::{Changed, Lagged};
 use crate::groups::{Queried, QueryError, ReadMode};
 use crate::runtime::BoxFuture;
 
-/// An item of a [`Watch`].
-///
-/// # Examples
-/// See [`Watch`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Watched<T> {
-    /// All changes of the next version that concern the watched keys.
-    Changed(Changed<T>),
-    /// Changes were missed. These insertions, of which there may be none, are the complete contents
-    /// of the watched range, and replace everything that the watch has yielded so far.
-    Lagged(Changed<T>),
-}
+/// The changes of the next version, or the complete contents of the watched range.
+type WatchItem<T> = Result<Changed<T>, Lagged<Changed<T>>>;
 
 /// A client's watch of a collection, which continues at another gateway after a failure without a
 /// gap or a duplicate.
 ///
 /// The watch requests changes only while [`next`](Self::next) is called, about 1 MiB at a time. It
-/// [lags](Watched::Lagged) under the same conditions as a member's
-/// [change stream](super::Reader::changes).
+/// reports [`Lagged`] under the same conditions as a member's
+/// [change stream](super::Reader::changes). The error contains the complete contents of the watched
+/// range as insertions, which replace everything that the watch has yielded so far.
 ///
 /// # Examples
 /// ```no_run
@@ -40,8 +31,8 @@ pub enum Watched<T> {
 /// let mut watch = prices.watch(None);
 /// loop {
 ///     match watch.next().await? {
-///         Watched::Changed(next) => println!("apply {:?}", next.changes),
-///         Watched::Lagged(all) => println!("replace the cache with {:?}", all.changes),
+///         Ok(next) => println!("apply {:?}", next.changes),
+///         Err(lagged) => println!("replace the cache with {:?}", lagged.view.changes),
 ///     }
 /// }
 /// # }
@@ -54,7 +45,7 @@ pub struct Watch<T> {
     since: Option<Version>,
     decode: Box<dyn Fn(Row) -> Result<T, QueryError> + Send + Sync>,
     query: Option<BoxFuture<'static, QueryReplies>>,
-    received: VecDeque<Watched<Row>>,
+    received: VecDeque<WatchItem<Row>>,
 }
 
 impl<T> Watch<T> {
@@ -88,7 +79,7 @@ impl<T> Watch<T> {
     ///
     /// # Examples
     /// See [`Watch`].
-    pub async fn next(&mut self) -> Result<Watched<T>, QueryError> {
+    pub async fn next(&mut self) -> Result<WatchItem<T>, QueryError> {
         loop {
             let decode = |Changed { version, changes }: &Changed<Row>| {
                 let changes = changes
@@ -102,8 +93,10 @@ impl<T> Watch<T> {
                 })
             };
             let next = match self.received.front() {
-                Some(Watched::Changed(rows)) => Watched::Changed(decode(rows)?),
-                Some(Watched::Lagged(rows)) => Watched::Lagged(decode(rows)?),
+                Some(Ok(rows)) => Ok(decode(rows)?),
+                Some(Err(lagged)) => Err(Lagged {
+                    view: decode(&lagged.view)?,
+                }),
                 None => {
                     self.receive().await?;
                     continue;
@@ -124,21 +117,20 @@ impl<T> Watch<T> {
         let Queried { version, result } = replies?;
         for reply in result {
             match (reply, self.received.back_mut(), version) {
-                (CollectionReply::Changes(version, rows), Some(Watched::Changed(last)), _)
+                (CollectionReply::Changes(version, rows), Some(Ok(last)), _)
                     if last.version == version =>
                 {
                     last.changes.extend(rows);
                 }
-                (CollectionReply::Rows(rows), Some(Watched::Lagged(last)), _) => {
-                    last.changes.extend(rows);
+                (CollectionReply::Rows(rows), Some(Err(last)), _) => {
+                    last.view.changes.extend(rows);
                 }
                 (CollectionReply::Changes(version, changes), ..) => {
-                    self.received
-                        .push_back(Watched::Changed(Changed { version, changes }));
+                    self.received.push_back(Ok(Changed { version, changes }));
                 }
                 (CollectionReply::Rows(changes), _, Some(version)) => {
-                    self.received
-                        .push_back(Watched::Lagged(Changed { version, changes }));
+                    let view = Changed { version, changes };
+                    self.received.push_back(Err(Lagged { view }));
                 }
                 _ => return Err(QueryError::Invalid("the result is malformed".to_owned())),
             }

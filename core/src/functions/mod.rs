@@ -38,7 +38,7 @@ mod serving;
 mod stats;
 
 pub(crate) use call::FunctionProtocol;
-pub use caller::{Caller, CallerBuilder, CallerCondition, CallerConditions, Replies};
+pub use caller::{Caller, CallerBuilder, CallerConditions, Replies};
 pub use dispatcher::{Dispatcher, DispatcherBuilder};
 pub use error::{CallError, Never};
 pub use handle::Functions;

@@ -213,7 +213,7 @@ impl<C> CommandError<C> {
     /// [discarded](Self::Discarded) generation. If the result is `false`, a retry is safe.
     ///
     /// There is one exception. If an operator or a timeout forces a
-    /// [recovery](crate::groups::GroupEvent::Recovered) while the unreachable voters are still
+    /// [recovery](crate::groups::GenerationChange) while the unreachable voters are still
     /// alive, two generations exist. The recovered generation retains the undecided commands in its
     /// log, so it may apply a command that the original generation has rejected.
     ///

@@ -80,7 +80,6 @@ pub(crate) use api::commands::{CommandQueue, CommandSender};
 pub use api::conditions::{Committed, GroupConditions};
 pub use api::handle::Group;
 pub(crate) use api::join::LocalReplica;
-pub use api::join::Storage;
 pub use api::pending::{Executed, Pending, PendingMany};
 pub use api::registry::Groups;
 pub(crate) use api::registry::{GroupsSetup, start};
@@ -97,14 +96,14 @@ pub use smalti_consensus::creation::Waiting;
 pub use smalti_consensus::keys::{GroupKey, WriteKey, WriteVerifier};
 pub use smalti_consensus::{
     ApplyContext, ChunkReader, Config as ConsensusConfig, Conflict, Difference, Effects,
-    Generation, Index, LeadershipPreference, Position as Cursor, RestoreError, Role, StorageClass,
-    Term, Version,
+    Generation, Index, LeadershipPreference, Position as Cursor, RestoreError, Role, Storage, Term,
+    Version,
 };
 pub(crate) use state::codec::{CommandCodec, push_output, push_refusal};
 pub use state::harness::StateMachineHarness;
 pub use state::machine::{NoOp, Serialized, Snapshot, StateMachine};
-pub use status::event::{Discarded, GroupEvent, Recovery};
-pub use status::generation_changes::GenerationChange;
+pub use status::event::GroupEvent;
+pub use status::generation_changes::{GenerationChange, GenerationChangeCause};
 pub(crate) use status::health::LEADER_TIMEOUT;
 pub use status::health::Unavailable;
 pub(crate) use status::metrics;

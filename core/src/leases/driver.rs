@@ -40,6 +40,8 @@ impl SessionTasks {
         let (inputs, queue) = mpsc::unbounded_channel();
         let task = LeaseTaskHandle {
             runtime: runtime.clone(),
+            table: table.clone(),
+            settings,
             inputs,
             next_claim: AtomicU64::new(0),
             deadline: Arc::default(),
@@ -74,6 +76,7 @@ pub(super) enum LeaseState {
 
 pub(super) struct LeaseGrant {
     pub(super) token: u64,
+    pub(super) session: SessionId,
     pub(super) state: watch::Receiver<LeaseState>,
 }
 
@@ -90,6 +93,8 @@ enum Input {
 /// Connects the application's handles and leases to the task.
 pub(super) struct LeaseTaskHandle {
     runtime: Arc<dyn Runtime>,
+    pub(super) table: Arc<CollectionAccess>,
+    pub(super) settings: Settings,
     inputs: mpsc::UnboundedSender<Input>,
     next_claim: AtomicU64,
     /// A copy of [`Client::deadline`], so that `is_held` does not depend on the task being polled.
@@ -155,6 +160,16 @@ pub(super) struct ClaimGuard {
 }
 
 impl ClaimGuard {
+    /// Replaces the value of the claim, and returns whether the claim holds its key.
+    pub(super) async fn set_value(
+        &self,
+        session: SessionId,
+        value: AnyValue,
+    ) -> Result<bool, Error> {
+        let operation = LeaseOperation::SetValue(session, self.id, value);
+        Ok(submit(&self.task.table, &operation).await?.is_some())
+    }
+
     pub(super) fn is_session_valid(&self) -> bool {
         let deadline = *self.task.deadline.lock().ignore_poison();
         !now(&*self.task.runtime).has_reached(deadline)
@@ -165,6 +180,19 @@ impl Drop for ClaimGuard {
     fn drop(&mut self) {
         let _ = self.task.inputs.send(Input::Release(self.id));
     }
+}
+
+fn submit(
+    table: &Arc<CollectionAccess>,
+    operation: &LeaseOperation,
+) -> BoxFuture<'static, Result<UpdateReply, Error>> {
+    let table = table.clone();
+    let mut batch = Batch::<TypedLeases<(), ()>>::new();
+    let reply = batch.push::<UpdateReply>(operation);
+    Box::pin(async move {
+        let decoded = table.commit(batch.operations).await?.output.get(&reply);
+        decoded.map_err(|error| CommandError::<()>::Undecodable(error).into())
+    })
 }
 
 fn now(runtime: &dyn Runtime) -> Moment {
@@ -272,7 +300,7 @@ impl LeaseDriver {
                 break;
             }
             if let Some(operation) = self.client.poll_command(moment) {
-                command = Some(self.submit(&operation));
+                command = Some(submit(&self.table, &operation));
             }
             self.grants.watch(&self.table, self.client.waiting());
             let timeout = self
@@ -345,16 +373,6 @@ impl LeaseDriver {
         }
     }
 
-    fn submit(&self, operation: &LeaseOperation) -> BoxFuture<'static, Result<UpdateReply, Error>> {
-        let table = self.table.clone();
-        let mut batch = Batch::<TypedLeases<(), ()>>::new();
-        let reply = batch.push::<UpdateReply>(operation);
-        Box::pin(async move {
-            let decoded = table.commit(batch.operations).await?.output.get(&reply);
-            decoded.map_err(|error| CommandError::<()>::Undecodable(error).into())
-        })
-    }
-
     fn failed(&mut self, error: &Error) {
         tracing::debug!(leases = %self.id.label(), %error, "lease command failed");
         self.error = failure(error.kind(), error);
@@ -368,7 +386,13 @@ impl LeaseDriver {
                     let (sender, state) = watch::channel(LeaseState::Held);
                     let span = Span::start(Activity::Lease(self.id, self.ttl));
                     self.leases.insert(claim, (sender, token, span));
-                    replies.push((claim, Ok(Some(LeaseGrant { token, state }))));
+                    let session = self.client.session();
+                    let grant = LeaseGrant {
+                        token,
+                        session,
+                        state,
+                    };
+                    replies.push((claim, Ok(Some(grant))));
                 }
                 Event::Denied(claim) => replies.push((claim, Ok(None))),
                 Event::Failed(claim) => replies.push((claim, Err(self.error.clone()))),

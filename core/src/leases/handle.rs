@@ -5,6 +5,7 @@ use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 
+use serde::Serialize;
 use smalti_base::error::{Error, ErrorKind};
 use smalti_base::id::StoreId;
 use smalti_base::time::Duration;
@@ -12,13 +13,17 @@ use smalti_collections::contents::{Probe, comparator};
 use smalti_collections::leases::Settings;
 use smalti_collections::{AnyKey, AnyValue, Key, Value};
 
-use super::driver::LeaseTaskHandle;
+use super::driver::{LeaseTaskHandle, failure};
 use super::lease::Lease;
 use crate::Network;
 use crate::collections::kinds::TypedLeases;
-use crate::collections::{CollectionBuilder, CollectionConfig, Writer};
-use crate::groups::{Condition, GroupAdmin};
+use crate::collections::{
+    Changes, CollectionBuilder, CollectionConditions, Map, Reader, Replicated, Version,
+};
+use crate::groups::{Gateway, GroupAdmin, QueryError, ReadMode};
+use crate::runtime::BoxFuture;
 
+const TTL_DEFAULT: Duration = Duration::from_secs(10);
 const TTL_MIN: Duration = Duration::from_millis(100);
 
 /// A set of keys, each of which is held by at most one node at a time. See the [module](super).
@@ -29,57 +34,94 @@ const TTL_MIN: Duration = Duration::from_millis(100);
 ///
 /// The handle dereferences to a [`GroupAdmin`], which monitors, recovers and deletes the group.
 ///
+/// A [client](CollectionBuilder::client) has the type `Leases<K, V, Gateway>`, and dereferences to
+/// its [`Gateway`]. It renews its leases itself, so they survive the failure of the gateway if the
+/// client reaches another member within two thirds of the TTL.
+///
 /// # Examples
 /// ```no_run
 /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
 /// use smalti::leases::Leases;
 ///
-/// let locks: Leases<String> = Leases::open(&network, "shop.locks").await?;
+/// let locks = Leases::<String>::builder(&network, "shop.locks").online_writer().await?;
 /// let lease = locks.lock("report".to_owned()).await?;
 /// println!("holding the lock with fencing token {}", lease.token());
 /// lease.release().await;
 /// # Ok(()) }
 /// ```
 #[doc(alias("lock", "mutex", "election"))]
-#[derive(Clone)]
-pub struct Leases<K: Key, V: Value = ()> {
-    table: Writer<TypedLeases<K, V>>,
+pub struct Leases<K: Key, V: Value = (), A = GroupAdmin> {
+    /// The administration of a member, or the gateway of a client.
+    inner: Arc<A>,
+    /// The replica of a member.
+    replica: Option<Reader<TypedLeases<K, V>>>,
     task: Arc<LeaseTaskHandle>,
 }
 
-/// The settings of one node for a set of leases.
-///
-/// # Examples
-/// ```
-/// use std::time::Duration;
-///
-/// use smalti::leases::LeaseConfig;
-///
-/// let config = LeaseConfig::default().with_time_to_live(Duration::from_secs(30));
-/// ```
-#[derive(Clone, Debug)]
-pub struct LeaseConfig {
-    time_to_live: Duration,
-    min_token: u64,
-    pub(super) collection: CollectionConfig,
-}
+impl<K: Key, V: Value> Replicated for Leases<K, V> {
+    type Writer = Self;
+    type Client = Leases<K, V, Gateway>;
+    /// The TTL and the minimum token.
+    type Options = (Option<Duration>, u64);
 
-impl Default for LeaseConfig {
-    fn default() -> Self {
-        Self {
-            time_to_live: Duration::from_secs(10),
-            min_token: 0,
-            collection: CollectionConfig::default(),
-        }
+    fn join(
+        builder: CollectionBuilder<'_, Self>,
+        is_online: bool,
+    ) -> BoxFuture<'_, Result<Self, Error>> {
+        Box::pin(async move {
+            let (tasks, settings) = (builder.network.session_tasks(), builder.settings());
+            let (table, task) = loop {
+                let table = builder.table().writer().await?;
+                let access = (builder.id, table.access.clone());
+                let start = |in_use| tasks.start_leases(access, settings, Some(in_use));
+                // If another thread has just dropped the last handle, the next attempt waits until
+                // its leases have been released.
+                if let Some(task) = table.group().wrapper(start) {
+                    break (table, task);
+                }
+            };
+            if task.settings != settings {
+                let name = builder.id.label();
+                let message = format!(
+                    "this node has '{name}' open already, with another TTL or minimum token"
+                );
+                return Err(Error::new(ErrorKind::AlreadyExists, message));
+            }
+            if is_online {
+                table.online().await?;
+            }
+            Ok(Self {
+                inner: Arc::new(table.share(true)),
+                replica: Some(table.reader()),
+                task,
+            })
+        })
+    }
+
+    fn connect(builder: CollectionBuilder<'_, Self>) -> BoxFuture<'_, Result<Self::Client, Error>> {
+        Box::pin(async move {
+            let table = builder.table().client().await?;
+            let (tasks, access) = (builder.network.session_tasks(), table.access.clone());
+            Ok(Leases {
+                inner: Arc::new(Gateway::clone(&table)),
+                replica: None,
+                task: tasks.start_leases((builder.id, access), builder.settings(), None),
+            })
+        })
     }
 }
 
-impl LeaseConfig {
-    pub(super) fn settings(&self, network: &Network) -> Settings {
+impl<'a, K: Key, V: Value> CollectionBuilder<'a, Leases<K, V>> {
+    fn table(&self) -> CollectionBuilder<'a, TypedLeases<K, V>> {
+        CollectionBuilder::new(self.network, self.id).with_config(self.config.clone())
+    }
+
+    fn settings(&self) -> Settings {
+        let (ttl, min_token) = self.options;
         Settings {
-            local: network.local().id(),
-            ttl: self.time_to_live,
-            min_token: self.min_token,
+            local: self.network.local().id(),
+            ttl: ttl.unwrap_or(TTL_DEFAULT),
+            min_token,
         }
     }
 
@@ -88,9 +130,8 @@ impl LeaseConfig {
     /// A node renews its leases three times per TTL, so the TTL should exceed the duration of a
     /// leader election. Nodes may use different values. The default is 10 s, and the minimum is
     /// 100 ms.
-    #[must_use]
     pub fn with_time_to_live(mut self, time_to_live: Duration) -> Self {
-        self.time_to_live = time_to_live.max(TTL_MIN);
+        self.options.0 = Some(time_to_live.max(TTL_MIN));
         self
     }
 
@@ -100,81 +141,13 @@ impl LeaseConfig {
     /// New tokens can then be lower than earlier ones, if a clock was ahead or has been set back.
     /// In that case, pass a value above the highest token that your storage system has seen. The
     /// maximum is 2^63.
-    #[must_use]
     pub const fn with_min_token(mut self, token: u64) -> Self {
-        self.min_token = token;
-        self
-    }
-
-    /// Sets the configuration of the underlying group, which is in memory by default.
-    ///
-    /// With `Storage::Durable`, leases and tokens survive a simultaneous restart of all nodes.
-    #[must_use]
-    pub fn with_collection_config(mut self, config: CollectionConfig) -> Self {
-        self.collection = config;
+        self.options.1 = token;
         self
     }
 }
 
-impl<K: Key, V: Value> Leases<K, V> {
-    /// Opens the leases `id` with the default settings, and waits until this node has caught up.
-    ///
-    /// # Errors
-    /// Fails if this node already has the leases open, has other key types than the group, or has
-    /// shut down.
-    ///
-    /// # Cancel safety
-    /// If the future is dropped, the leases are closed and can be opened again immediately.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// use smalti::leases::Leases;
-    ///
-    /// let shards: Leases<u32, String> = Leases::open(&network, "shards").await?;
-    /// # Ok(()) }
-    /// ```
-    pub async fn open(network: &Network, id: impl Into<StoreId>) -> Result<Self, Error> {
-        Self::open_with_config(network, id, LeaseConfig::default()).await
-    }
-
-    /// Opens the leases `id` with `config`, and waits until this node has caught up.
-    ///
-    /// # Errors
-    /// Fails like [`open`](Self::open), or if the configuration is invalid.
-    ///
-    /// # Cancel safety
-    /// If the future is dropped, the leases are closed and can be opened again immediately.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-    /// use std::time::Duration;
-    ///
-    /// use smalti::leases::{LeaseConfig, Leases};
-    ///
-    /// let config = LeaseConfig::default().with_time_to_live(Duration::from_secs(30));
-    /// let locks: Leases<String> = Leases::open_with_config(&network, "locks", config).await?;
-    /// # Ok(()) }
-    /// ```
-    pub async fn open_with_config(
-        network: &Network,
-        id: impl Into<StoreId>,
-        config: LeaseConfig,
-    ) -> Result<Self, Error> {
-        let (id, settings) = (id.into(), config.settings(network));
-        let builder = CollectionBuilder::new(network, id);
-        let table = builder
-            .with_config(config.collection)
-            .online_writer()
-            .await?;
-        let (access, in_use) = (table.access.clone(), table.release_guard());
-        let task = network
-            .session_tasks()
-            .start_leases((id, access), settings, Some(in_use));
-        Ok(Self { table, task })
-    }
-
+impl<K: Key, V: Value, A> Leases<K, V, A> {
     /// Acquires `key`, and publishes `value` for as long as the lease is held.
     ///
     /// If the key is held, the request waits in a FIFO queue without a time limit. A waiter moves
@@ -198,8 +171,14 @@ impl<K: Key, V: Value> Leases<K, V> {
     /// lease.lost().await;
     /// # Ok(()) }
     /// ```
-    pub async fn acquire(&self, key: K, value: V) -> Result<Lease<K>, Error> {
-        self.task.wait_for(key, value).await
+    pub async fn acquire(&self, key: K, value: V) -> Result<Lease<K, V>, Error> {
+        let lease = self.request(key, value, true).await?;
+        lease.ok_or_else(|| {
+            failure(
+                ErrorKind::FailedPrecondition,
+                "the group has denied the request",
+            )
+        })
     }
 
     /// Acquires `key` if it is free, and otherwise returns `None`.
@@ -220,8 +199,66 @@ impl<K: Key, V: Value> Leases<K, V> {
     /// }
     /// # Ok(()) }
     /// ```
-    pub async fn try_acquire(&self, key: K, value: V) -> Result<Option<Lease<K>>, Error> {
-        self.task.request(key, value, false).await
+    pub async fn try_acquire(&self, key: K, value: V) -> Result<Option<Lease<K, V>>, Error> {
+        self.request(key, value, false).await
+    }
+
+    async fn request(
+        &self,
+        key: K,
+        value: V,
+        may_wait: bool,
+    ) -> Result<Option<Lease<K, V>>, Error> {
+        let (any_key, value) = (AnyKey::new(key.clone()), AnyValue::new(value));
+        let granted = self.task.acquire(any_key, value, may_wait).await?;
+        Ok(granted.map(|(grant, claim)| Lease::new(key, grant, claim)))
+    }
+}
+
+impl<K: Key, V: Value> Leases<K, V, Gateway> {
+    /// Returns the value of the holder of `key`, or `None` if the key is free. The read is
+    /// linearizable.
+    ///
+    /// # Errors
+    /// Fails if no member answers within the command timeout, or if the value cannot be decoded.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), smalti::Error> {
+    /// let locks = smalti::leases::Leases::<String>::builder(&network, "locks").client().await?;
+    /// let is_held = locks.get("leader").await?.is_some();
+    /// # Ok(()) }
+    /// ```
+    pub async fn get<Q: Serialize + ?Sized>(&self, key: &Q) -> Result<Option<V>, QueryError>
+    where
+        K: Borrow<Q>,
+    {
+        self.task.table.value(ReadMode::Strong, key).await
+    }
+}
+
+impl<K: Key, V: Value> Leases<K, V> {
+    /// Returns a builder for the leases `id`.
+    ///
+    /// By default, the leases are stored in memory. With durable
+    /// [storage](crate::collections::CollectionConfig::with_storage), leases and tokens survive a
+    /// simultaneous restart of all nodes.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// use std::time::Duration;
+    ///
+    /// let builder = smalti::leases::Leases::<String>::builder(&network, "locks");
+    /// let locks = builder.with_time_to_live(Duration::from_secs(30)).online_writer().await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn builder(network: &Network, id: impl Into<StoreId>) -> CollectionBuilder<'_, Self> {
+        CollectionBuilder::new(network, id.into())
+    }
+
+    fn replica(&self) -> &Reader<TypedLeases<K, V>> {
+        self.replica.as_ref().expect("a member has a replica")
     }
 
     /// Returns the value of the holder of `key`, or `None` if the key is free.
@@ -232,38 +269,49 @@ impl<K: Key, V: Value> Leases<K, V> {
     where
         K: Borrow<Q>,
     {
-        let view = self.table.view();
+        let view = self.replica().view();
         let value = view.table().get(&Probe::new(&comparator::<K, Q>(key)));
         value.map(|value| value.get::<V>().clone())
     }
 
     /// Returns the held keys of the local replica in ascending order, with their values.
     pub fn iter(&self) -> impl Iterator<Item = (K, V)> + use<K, V> {
-        let entries = self.table.view().table().clone().into_entries();
+        let entries = self.replica().view().table().clone().into_entries();
         entries.map(|(key, value)| (key.into_owned(), value.into_owned()))
     }
 
-    /// Waits until a key is requested, renewed or released after this call.
+    /// Returns the version of the local replica, or `None` if it has no writes yet.
+    #[must_use]
+    pub fn version(&self) -> Option<Version> {
+        self.replica().version()
+    }
+
+    /// Returns a stream of the changes of the holders after the version `since`, or from the
+    /// beginning if `since` is `None`.
     ///
-    /// # Errors
-    /// Returns [`Stopped`](crate::groups::Stopped) if the underlying group has stopped on this
-    /// node.
-    ///
-    /// # Cancel safety
-    /// The returned future is cancel safe.
+    /// The stream behaves like [that of a map](Reader::changes) from the held keys to their values.
+    /// A key is inserted when it gets a new holder or a new value, and is removed when it becomes
+    /// free. Renewals and waiters cause no change.
     ///
     /// # Examples
     /// ```no_run
     /// # use smalti::leases::Leases;
     /// # async fn example(shards: Leases<u32, String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// let mut updated = shards.updated();
-    /// while shards.get(&7).is_none() {
-    ///     (&mut updated).await?;
+    /// let mut changes = shards.changes(shards.version());
+    /// while let Some(changed) = changes.next().await {
+    ///     println!("{:?}", changed?.changes);
     /// }
     /// # Ok(()) }
     /// ```
-    pub fn updated(&self) -> Condition {
-        self.table.when().updated()
+    pub fn changes(&self, since: impl Into<Option<Version>>) -> Changes<Map<K, V>> {
+        self.replica().changes(since).into_map()
+    }
+
+    /// Returns a factory for conditions. Each request, renewal and release counts as an
+    /// [update](CollectionConditions::updated).
+    #[must_use]
+    pub fn when(&self) -> CollectionConditions {
+        self.replica().when()
     }
 
     /// Releases this node's leases, leaves the underlying group permanently, and deletes this
@@ -289,11 +337,11 @@ impl<K: Key, V: Value> Leases<K, V> {
     /// ```
     pub async fn leave(&self) -> Result<(), Error> {
         self.task.close().await;
-        self.table.leave().await
+        self.inner.leave().await
     }
 }
 
-impl<K: Key> Leases<K> {
+impl<K: Key, A> Leases<K, (), A> {
     /// Acquires `key` without a value. See [`acquire`](Self::acquire).
     ///
     /// # Errors
@@ -338,47 +386,28 @@ impl<K: Key> Leases<K> {
     }
 }
 
-impl<K: Key, V: Value> Deref for Leases<K, V> {
-    type Target = GroupAdmin;
+impl<K: Key, V: Value, A> Deref for Leases<K, V, A> {
+    type Target = A;
 
-    fn deref(&self) -> &GroupAdmin {
-        &self.table
+    fn deref(&self) -> &A {
+        &self.inner
     }
 }
 
-impl<K: Key, V: Value> fmt::Debug for Leases<K, V> {
+impl<K: Key, V: Value, A> Clone for Leases<K, V, A> {
+    fn clone(&self) -> Self {
+        Self {
+            inner: self.inner.clone(),
+            replica: self.replica.clone(),
+            task: self.task.clone(),
+        }
+    }
+}
+
+impl<K: Key, V: Value, A> fmt::Debug for Leases<K, V, A> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Leases")
-            .field("id", &self.table.id())
+            .field("name", &self.task.table.access.commands.name)
             .finish_non_exhaustive()
-    }
-}
-
-impl LeaseTaskHandle {
-    /// Requests `key`, and waits until it is granted.
-    pub(super) async fn wait_for<K: Key, V: Value>(
-        self: &Arc<Self>,
-        key: K,
-        value: V,
-    ) -> Result<Lease<K>, Error> {
-        let lease = self.request(key, value, true).await?;
-        lease.ok_or_else(|| {
-            super::driver::failure(
-                ErrorKind::FailedPrecondition,
-                "the group has denied the request",
-            )
-        })
-    }
-
-    pub(super) async fn request<K: Key, V: Value>(
-        self: &Arc<Self>,
-        key: K,
-        value: V,
-        may_wait: bool,
-    ) -> Result<Option<Lease<K>>, Error> {
-        let granted = self.acquire(AnyKey::new(key.clone()), AnyValue::new(value), may_wait);
-        Ok(granted
-            .await?
-            .map(|(grant, claim)| Lease::new(key, grant, claim)))
     }
 }

@@ -1,9 +1,14 @@
 //! A key that this node holds.
 
 use std::fmt;
+use std::marker::PhantomData;
+
+use smalti_collections::sessions::SessionId;
+use smalti_collections::{AnyValue, Value};
 
 use super::driver::{ClaimGuard, LeaseGrant, LeaseState};
 use crate::watch;
+use smalti_base::Error;
 
 /// A key that this node holds. Dropping the lease releases the key in the background.
 ///
@@ -21,20 +26,24 @@ use crate::watch;
 /// # Ok(()) }
 /// ```
 #[must_use = "the key is released when the lease is dropped"]
-pub struct Lease<K> {
+pub struct Lease<K, V = ()> {
     key: K,
     token: u64,
+    session: SessionId,
     state: watch::Receiver<LeaseState>,
     claim: ClaimGuard,
+    value: PhantomData<fn(V)>,
 }
 
-impl<K> Lease<K> {
-    pub(super) fn new(key: K, LeaseGrant { token, state }: LeaseGrant, claim: ClaimGuard) -> Self {
+impl<K, V> Lease<K, V> {
+    pub(super) fn new(key: K, grant: LeaseGrant, claim: ClaimGuard) -> Self {
         Self {
             key,
-            token,
-            state,
+            token: grant.token,
+            session: grant.session,
+            state: grant.state,
             claim,
+            value: PhantomData,
         }
     }
 
@@ -80,6 +89,34 @@ impl<K> Lease<K> {
     #[must_use]
     pub fn is_held(&self) -> bool {
         *self.state.borrow() == LeaseState::Held && self.claim.is_session_valid()
+    }
+
+    /// Replaces the value that the lease publishes. The token does not change.
+    ///
+    /// Returns `false` without effect if the lease has been lost.
+    ///
+    /// # Errors
+    /// Fails if the value cannot be stored, or if the write is not committed in time. After a
+    /// timeout, the value may have been replaced. The lease is still held after an error.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the value may still be replaced, but never that of a later holder.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::leases::Lease;
+    /// # async fn example(lease: Lease<u32, String>) -> Result<(), Box<dyn std::error::Error>> {
+    /// if !lease.set_value("draining".to_owned()).await? {
+    ///     println!("the lease was lost");
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn set_value(&self, value: V) -> Result<bool, Error>
+    where
+        V: Value,
+    {
+        let value = AnyValue::new(value);
+        Ok(self.is_held() && self.claim.set_value(self.session, value).await?)
     }
 
     /// Waits until the lease is lost, because it was not renewed in time or the node shuts down.
@@ -135,7 +172,7 @@ impl<K> Lease<K> {
     }
 }
 
-impl<K: fmt::Debug> fmt::Debug for Lease<K> {
+impl<K: fmt::Debug, V> fmt::Debug for Lease<K, V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Lease")
             .field("key", &self.key)

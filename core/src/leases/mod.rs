@@ -2,8 +2,9 @@
 //!
 //! [`Leases`] is a set of keys. A node that acquires a key holds a [`Lease`], which is renewed in
 //! the background. If the node crashes or is partitioned, the key passes to the next waiter after
-//! 1.25 times the [TTL](LeaseConfig::with_time_to_live). Leases are stored in a Raft group, so a
-//! majority of its voters must be available. Open the leases on at least three nodes.
+//! 1.25 times the [TTL](crate::collections::CollectionBuilder::with_time_to_live). Leases are
+//! stored in a Raft group, so a majority of its voters must be available. Open the leases on at
+//! least three nodes.
 //!
 //! # Examples
 //! ```
@@ -12,7 +13,7 @@
 //!
 //! /// Writes the report on one node at a time.
 //! async fn reports(network: &Network) -> Result<(), Box<dyn std::error::Error>> {
-//!     let locks: Leases<String> = Leases::open(network, "shop.locks").await?;
+//!     let locks = Leases::<String>::builder(network, "shop.locks").online_writer().await?;
 //!     let lock = locks.lock("report".to_owned()).await?;
 //!     while lock.is_held() {
 //!         write_next_page(lock.token()).await;
@@ -37,17 +38,15 @@
 //!
 //! Restoring a backup into a running group changes no holder and never lowers a token. If all state
 //! has been lost, new tokens start at the wall clock in microseconds, or at the [configured
-//! minimum](LeaseConfig::with_min_token).
+//! minimum](crate::collections::CollectionBuilder::with_min_token).
 
-mod client;
 mod driver;
 mod handle;
 mod lease;
 #[cfg(test)]
 mod tests;
 
-pub use client::LeaseClient;
-pub use handle::{LeaseConfig, Leases};
+pub use handle::Leases;
 pub use lease::Lease;
 
 pub use crate::task::stopped::Stopped;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use smalti_base::id::StoreId;
 use smalti_base::time::Duration;
 
-use super::{LeaseConfig, Leases};
+use super::Leases;
 use crate::network::isolated_runtime::IsolatedRuntime;
 
 const TIME_TO_LIVE: Duration = Duration::from_secs(8);
@@ -15,8 +15,11 @@ fn key_is_exclusive_until_released() {
     let runtime = Arc::new(IsolatedRuntime::default());
     let network = runtime.node();
     let id = StoreId::from("locks");
-    let config = LeaseConfig::default().with_time_to_live(TIME_TO_LIVE);
-    let locks = runtime.run(Leases::<u8>::open_with_config(&network, id, config));
+    let locks = runtime.run(
+        Leases::<u8>::builder(&network, id)
+            .with_time_to_live(TIME_TO_LIVE)
+            .online_writer(),
+    );
     let locks = locks.unwrap();
     let first = runtime.run(locks.lock(1)).unwrap();
     assert!(first.is_held() && locks.get(&1).is_some());
@@ -32,6 +35,6 @@ fn key_is_exclusive_until_released() {
     assert!(second.token() > token);
     drop((second, other));
     while locks.iter().count() > 0 {
-        runtime.run(locks.updated()).unwrap();
+        runtime.run(locks.when().updated()).unwrap();
     }
 }

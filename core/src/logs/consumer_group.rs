@@ -3,8 +3,11 @@
 use std::fmt;
 use std::marker::PhantomData;
 use std::ops::{Bound, Range, RangeBounds};
+use std::pin::Pin;
 use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
 
+use futures_core::Stream;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smalti_base::sync::IgnorePoison;
@@ -23,6 +26,7 @@ use super::service::LogQuery;
 use super::workers::ConsumerGuard;
 use crate::groups::{Generation, ReadMode};
 use crate::runtime::BoxFuture;
+use crate::streams::Start;
 
 /// The maximum number of messages that one command claims or acknowledges.
 const BATCH_MAX: usize = 4_096;
@@ -58,7 +62,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, A> Log<T, A> {
             message: PhantomData,
             name: name.into(),
             settings: ConsumerSettings::default(),
-            start: None,
+            start: Start::Oldest,
         }
     }
 
@@ -191,7 +195,7 @@ pub struct ConsumerGroupBuilder<T> {
     message: PhantomData<fn(T) -> T>,
     name: Arc<str>,
     settings: ConsumerSettings,
-    start: Option<u64>,
+    start: Start,
 }
 
 impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
@@ -218,10 +222,10 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
         self
     }
 
-    /// Sets the first offset of a new consumer group, and has no effect on an existing one. The
-    /// default is the oldest retained message.
-    pub const fn start_at(mut self, offset: u64) -> Self {
-        self.start = Some(offset);
+    /// Sets the first message of a new consumer group, and has no effect on an existing one. The
+    /// default is [`Start::Oldest`]. [`Start::After`] is not supported.
+    pub fn start(mut self, start: Start) -> Self {
+        self.start = start;
         self
     }
 
@@ -229,6 +233,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
     ///
     /// # Errors
     /// - [`LogError::InvalidSetting`] if a setting is zero.
+    /// - [`LogError::UnsupportedStart`] if the start is a position.
     /// - [`LogError::InvalidOffset`] or [`LogError::NotRetained`] if a new consumer group would
     ///   start outside the retained messages.
     /// - [`LogRefusal::InvalidName`] or [`LogRefusal::TooManyConsumerGroups`].
@@ -251,7 +256,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
     ///
     /// A dead letter is delivered again, with a backoff and without a limit, until a handler
     /// acknowledges it. Like [`join`](Self::join), this method creates the consumer group if it
-    /// does not exist, so pass the same [`start_at`](Self::start_at) to both.
+    /// does not exist, so pass the same [`start`](Self::start) to both.
     ///
     /// # Errors
     /// Fails under the same conditions as [`join`](Self::join).
@@ -285,7 +290,15 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
         if let Some((setting, _)) = zeros.into_iter().find(|(_, is_zero)| *is_zero) {
             return Err(LogError::InvalidSetting(setting));
         }
-        let Range { start: first, end } = log.query(ReadMode::Strong, &LogQuery::Offsets).await?;
+        let Range::<u64> { start: first, end } =
+            log.query(ReadMode::Strong, &LogQuery::Offsets).await?;
+        let start = match start {
+            Start::Oldest => None,
+            Start::Now => Some(end),
+            Start::Last(count) => Some(end.saturating_sub(count).max(first)),
+            Start::Offset(offset) => Some(offset),
+            _ => return Err(LogError::UnsupportedStart),
+        };
         let status = log
             .query::<Option<ConsumerStatus>>(ReadMode::Weak, &LogQuery::Status(name.to_string()));
         let (offset, exists) = (start.unwrap_or(first), status.await?.is_some());
@@ -297,12 +310,19 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
                     .await?
             }
         };
-        Ok(GroupConsumer {
+        let consumer = Arc::new(ConsumerGuard::new(log, name, queue));
+        let receiver = DeliveryReceiver {
+            consumer: consumer.clone(),
             fetcher: MessageFetcher::default(),
-            request: Mutex::default(),
-            consumer: Arc::new(ConsumerGuard::new(log, name, queue)),
+            request: None,
             fetched: Vec::new(),
             generation: None,
+        };
+        Ok(GroupConsumer {
+            consumer,
+            receiver: Arc::new(tokio::sync::Mutex::new(receiver)),
+            next: Mutex::default(),
+            has_ended: false,
         })
     }
 }
@@ -316,6 +336,11 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
 /// - 12.5 s after the node has crashed or lost contact with the quorum;
 /// - after the [timeout](ConsumerGroupBuilder::with_ack_timeout) in any other case.
 ///
+/// The member is also a [`Stream`] of the results of [`recv`](Self::recv), which ends after a
+/// permanent error. A stream cannot detect that its `next` future was dropped, so a message that it
+/// has requested stays with this member until the next poll or the timeout. Use `recv` in
+/// `select!`.
+///
 /// # Examples
 /// ```no_run
 /// # async fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
@@ -327,10 +352,21 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
 /// ```
 pub struct GroupConsumer<T> {
     consumer: Arc<ConsumerGuard>,
+    /// Shared only with `next`, so the lock is never contended.
+    receiver: Arc<tokio::sync::Mutex<DeliveryReceiver<T>>>,
+    /// The pending item of the stream. The mutex only makes this type `Sync`.
+    next: Mutex<Option<NextDeliveries<T>>>,
+    has_ended: bool,
+}
+
+type NextDeliveries<T> = BoxFuture<'static, Result<Vec<LogDelivery<T>>, LogError>>;
+
+/// The state of a member that survives a cancelled wait for messages.
+struct DeliveryReceiver<T> {
+    consumer: Arc<ConsumerGuard>,
     fetcher: MessageFetcher,
-    /// The messages that a client has requested from its gateway. The request survives a cancelled
-    /// call. The mutex only makes this type `Sync`.
-    request: Mutex<Option<(Vec<Granted>, MessageRequest)>>,
+    /// The messages that a client has requested from its gateway.
+    request: Option<(Vec<Granted>, MessageRequest)>,
     /// The granted messages that have been read but not returned.
     fetched: Vec<(Granted, T, WallTime)>,
     /// The generation to which the offsets in `fetched` belong.
@@ -341,6 +377,7 @@ type MessageRequest = BoxFuture<'static, Result<Vec<Result<StoredMessage, FetchE
 
 impl<T> Drop for GroupConsumer<T> {
     fn drop(&mut self) {
+        *self.next.get_mut().ignore_poison() = None;
         let ConsumerGuard { workers, id, .. } = &*self.consumer;
         workers.update(|state, now| state.client.stop(now, *id));
     }
@@ -411,11 +448,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
     /// # Ok(()) }
     /// ```
     pub async fn recv_many(&mut self, limit: usize) -> Result<Vec<LogDelivery<T>>, LogError> {
-        let consumer = self.consumer.clone();
-        let mut pending = PendingReceive(Some(&consumer));
-        let result = self.receive(limit.clamp(1, BATCH_MAX) as u32).await;
-        pending.0 = None;
-        result
+        *self.next.get_mut().ignore_poison() = None;
+        self.receiver.lock().await.recv_many(limit).await
     }
 
     /// Acknowledges `deliveries`, with one command for every 4,096 messages.
@@ -480,6 +514,39 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
         log.control(name, LogControl::Discard(offset))
             .await
             .map(drop)
+    }
+}
+
+impl<T: Serialize + DeserializeOwned + Send + 'static> Stream for GroupConsumer<T> {
+    type Item = Result<LogDelivery<T>, LogError>;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let this = self.get_mut();
+        if this.has_ended {
+            return Poll::Ready(None);
+        }
+        let next = this.next.get_mut().ignore_poison();
+        let pending = next.get_or_insert_with(|| {
+            let receiver = this.receiver.clone();
+            Box::pin(async move { receiver.lock().await.recv_many(1).await })
+        });
+        let result = ready!(pending.as_mut().poll(cx));
+        *next = None;
+        this.has_ended = matches!(
+            result,
+            Err(LogError::Stopped(_) | LogError::Refused(LogRefusal::UnknownConsumerGroup))
+        );
+        Poll::Ready(Some(result.map(|mut deliveries| deliveries.remove(0))))
+    }
+}
+
+impl<T: DeserializeOwned> DeliveryReceiver<T> {
+    async fn recv_many(&mut self, limit: usize) -> Result<Vec<LogDelivery<T>>, LogError> {
+        let consumer = self.consumer.clone();
+        let mut pending = PendingReceive(Some(&consumer));
+        let result = self.receive(limit.clamp(1, BATCH_MAX) as u32).await;
+        pending.0 = None;
+        result
     }
 
     /// Waits for between one and `limit` messages.
@@ -552,7 +619,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
         let (log, missing) = (&self.consumer.log, &granted[self.fetched.len()..]);
         let mut received = Vec::new().into_iter();
         if log.local.is_none() && known == 0 {
-            let request = self.request.get_mut().ignore_poison();
+            let request = &mut self.request;
             request.take_if(|(requested, _)| requested != missing);
             let query = LogQuery::Messages(missing.iter().map(|it| it.claimed.offset).collect());
             let start = || {

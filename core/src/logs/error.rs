@@ -40,6 +40,9 @@ pub enum LogError {
     /// A setting of a consumer group is zero.
     #[error("`{0}` must be greater than zero")]
     InvalidSetting(&'static str),
+    /// A consumer group was asked to start after a position.
+    #[error("a consumer group cannot start after a position; use Start::Offset")]
+    UnsupportedStart,
     /// The position does not belong to this log or group.
     #[error("the position belongs to another log or to a stream")]
     ForeignPosition,

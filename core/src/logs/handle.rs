@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use smalti_base::Error;
 use smalti_base::id::{StoreId, UniqueId};
 use smalti_base::value;
 use smalti_collections::log::{
@@ -22,8 +23,9 @@ use super::member::{LogAccess, catch_up, join, offset};
 use super::outputs::OutputConsumerBuilder;
 use super::service::LogQuery;
 use crate::Network;
-use crate::collections::{CollectionConfig, LOG_KIND};
-use crate::groups::{Gateway, Group, GroupAdmin, GroupBuilder, ReadMode, Retention};
+use crate::collections::{CollectionBuilder, LOG_KIND, Replicated};
+use crate::groups::{Gateway, GroupAdmin, GroupBuilder, ReadMode, Retention};
+use crate::runtime::BoxFuture;
 
 /// A replicated, append-only sequence of messages.
 ///
@@ -31,13 +33,16 @@ use crate::groups::{Gateway, Group, GroupAdmin, GroupBuilder, ReadMode, Retentio
 /// dropping the last clone has the same effect as for a [`Group`](crate::Group). The handle
 /// dereferences to a [`GroupAdmin`], which monitors, recovers, leaves and deletes the log.
 ///
+/// A [client](CollectionBuilder::client) has the type `Log<T, Gateway>`, and dereferences to its
+/// [`Gateway`]. It stores nothing, and otherwise has the same methods and guarantees as a member.
+///
 /// Members store the bytes that the producer has encoded, and never decode them. `T` may therefore
 /// differ between nodes, and only readers need a type that can decode the messages.
 ///
 /// # Examples
 /// ```no_run
 /// # async fn example(network: smalti::Network) -> Result<(), smalti::Error> {
-/// let log = smalti::logs::Log::<String>::builder(&network, "audit").open().await?;
+/// let log = smalti::logs::Log::<String>::builder(&network, "audit").online_writer().await?;
 /// let offset = log.append("alice logged in".to_owned()).await?;
 /// assert_eq!(log.read(offset).await?, "alice logged in");
 /// # Ok(()) }
@@ -52,154 +57,49 @@ pub struct Log<T, A = GroupAdmin> {
     message: PhantomData<fn(T) -> T>,
 }
 
-/// A handle that uses a [`Log`] without storing it, returned by [`LogBuilder::client`].
-///
-/// A client appends, reads and works in consumer groups with the same methods and guarantees as a
-/// member. It dereferences to its [`Gateway`].
-///
-/// # Examples
-/// ```no_run
-/// # async fn example(network: smalti::Network) -> Result<(), smalti::Error> {
-/// let orders = smalti::logs::Log::<String>::builder(&network, "orders").client().await?;
-/// orders.append("bread".into()).await?;
-/// # Ok(()) }
-/// ```
-pub type LogClient<T> = Log<T, Gateway>;
+impl<T: 'static> Replicated for Log<T> {
+    type Writer = Self;
+    type Client = Log<T, Gateway>;
+    type Options = Retention;
 
-/// A builder that opens a [`Log`], or consumes it without opening it.
-///
-/// # Examples
-/// ```no_run
-/// # async fn example(network: smalti::Network) -> Result<(), smalti::Error> {
-/// use smalti::collections::CollectionConfig;
-/// use smalti::groups::Storage;
-/// use smalti::logs::{Log, Retention};
-///
-/// let log = Log::<String>::builder(&network, "audit")
-///     .with_config(CollectionConfig::default().with_storage(Storage::Durable))
-///     .with_retention(Retention::default().max_bytes(10 << 30))
-///     .open()
-///     .await?;
-/// # Ok(()) }
-/// ```
-#[must_use = "the log is not opened until `open` is awaited"]
-pub struct LogBuilder<'a, T> {
-    network: &'a Network,
-    id: StoreId,
-    config: CollectionConfig,
-    retention: Retention,
-    message: PhantomData<fn() -> T>,
-}
-
-impl<T: Serialize + DeserializeOwned + Send + 'static> LogBuilder<'_, T> {
-    /// Sets the storage, secrets and consensus settings. By default, the log is stored in memory,
-    /// and every node of the network can append to it.
-    pub fn with_config(mut self, config: CollectionConfig) -> Self {
-        self.config = config;
-        self
+    fn join(
+        builder: CollectionBuilder<'_, Self>,
+        is_online: bool,
+    ) -> BoxFuture<'_, Result<Self, Error>> {
+        Box::pin(async move {
+            let (network, config, retention) = (builder.network, builder.config, builder.options);
+            let group = config.group(network.groups(), LOG_KIND, builder.id)?;
+            let joined = join(network.groups(), group, &config, retention).await?;
+            if is_online {
+                catch_up(&joined.0, retention).await?;
+            }
+            let member = LogAccess::member(network, &joined, config.version);
+            Ok(Self::with(joined.0.share(true), member))
+        })
     }
 
+    fn connect(
+        builder: CollectionBuilder<'_, Self>,
+    ) -> BoxFuture<'_, Result<Log<T, Gateway>, Error>> {
+        Box::pin(async move {
+            let (network, config) = (builder.network, builder.config);
+            let group = config.group(network.groups(), LOG_KIND, builder.id)?;
+            let gateway = group.connect().await?;
+            let member = LogAccess::client(network, &gateway, config.version);
+            Ok(Log::with(gateway, member))
+        })
+    }
+}
+
+impl<T: Serialize + DeserializeOwned + Send + 'static> CollectionBuilder<'_, Log<T>> {
     /// Limits the messages that the log retains, if this node creates the log. By default, the log
     /// retains all of them.
     ///
-    /// An existing log keeps its own limits, and [`open`](Self::open) logs a warning if they
-    /// differ. Use [`set_retention`](GroupAdmin::set_retention) to change them.
+    /// An existing log keeps its own limits, and [`online_writer`](Self::online_writer) logs a
+    /// warning if they differ. Use [`set_retention`](GroupAdmin::set_retention) to change them.
     pub const fn with_retention(mut self, retention: Retention) -> Self {
-        self.retention = retention;
+        self.options = retention;
         self
-    }
-
-    /// Joins the log's group, and waits until this node has caught up.
-    ///
-    /// The node then has all retained messages, unless some are damaged or no member could send
-    /// them. The status lists those in
-    /// [`missing_events`](crate::groups::GroupStatus::missing_events).
-    ///
-    /// # Errors
-    /// - [`LogError::Join`] if this node has the log open with other settings, if the
-    ///   configuration is invalid, or if the stored data cannot be loaded.
-    /// - [`LogError::Stopped`] if the log stops before this node has caught up.
-    ///
-    /// # Cancel safety
-    /// If the future is dropped, the log can be opened again immediately.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), smalti::Error> {
-    /// let log = smalti::logs::Log::<String>::builder(&network, "audit").open().await?;
-    /// # Ok(()) }
-    /// ```
-    pub async fn open(self) -> Result<Log<T>, LogError> {
-        let retention = self.retention;
-        let (group, log) = self.join().await?;
-        catch_up(&group, retention).await?;
-        Ok(log)
-    }
-
-    /// Joins the log's group, and returns without waiting for other members.
-    ///
-    /// Use this method to obtain a handle while the log has no quorum, for example to
-    /// [recover](GroupAdmin::recover) it. Appends and linearizable reads wait for a quorum.
-    ///
-    /// # Errors
-    /// [`LogError::Join`] under the same conditions as in [`open`](Self::open).
-    ///
-    /// # Cancel safety
-    /// If the future is dropped, the log can be opened again immediately.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), smalti::Error> {
-    /// let builder = smalti::logs::Log::<String>::builder(&network, "audit");
-    /// let log = builder.open_without_waiting().await?;
-    /// log.when().quorum_lost().await?;
-    /// log.recover()?;
-    /// # Ok(()) }
-    /// ```
-    pub async fn open_without_waiting(self) -> Result<Log<T>, LogError> {
-        Ok(self.join().await?.1)
-    }
-
-    async fn join(self) -> Result<(Group, Log<T>), LogError> {
-        let (groups, config) = (self.network.groups(), &self.config);
-        let joined = join(
-            groups,
-            config.group(groups, LOG_KIND, self.id)?,
-            config,
-            self.retention,
-        )
-        .await?;
-        let member = LogAccess::member(self.network, &joined, config.version);
-        let log = Log::with(joined.0.share(true), member);
-        Ok((joined.0, log))
-    }
-
-    /// Connects to the log as a client, which has no disk, no vote and no copy of the messages.
-    ///
-    /// The client uses the secrets, the required tickets, the version and the command timeout of
-    /// the configuration. It never creates the log.
-    ///
-    /// # Errors
-    /// [`LogError::Join`] if no member with a leader is found within the command timeout, or if all
-    /// members refuse this node's credentials.
-    ///
-    /// # Cancel safety
-    /// This method is cancel safe.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network) -> Result<(), smalti::Error> {
-    /// let log = smalti::logs::Log::<String>::builder(&network, "orders").client().await?;
-    /// # Ok(()) }
-    /// ```
-    pub async fn client(self) -> Result<LogClient<T>, LogError> {
-        let gateway = self
-            .config
-            .group(self.network.groups(), LOG_KIND, self.id)?
-            .connect()
-            .await?;
-        let member = LogAccess::client(self.network, &gateway, self.config.version);
-        Ok(Log::with(gateway, member))
     }
 
     /// Returns a builder for a consumer, which neither joins the log's group nor stores the log.
@@ -227,17 +127,11 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// # Examples
     /// ```no_run
     /// # async fn example(network: smalti::Network) -> Result<(), smalti::Error> {
-    /// let log = smalti::logs::Log::<String>::builder(&network, "audit").open().await?;
+    /// let log = smalti::logs::Log::<String>::builder(&network, "audit").online_writer().await?;
     /// # Ok(()) }
     /// ```
-    pub fn builder(network: &Network, id: impl Into<StoreId>) -> LogBuilder<'_, T> {
-        LogBuilder {
-            network,
-            id: id.into(),
-            config: CollectionConfig::default(),
-            retention: Retention::default(),
-            message: PhantomData,
-        }
+    pub fn builder(network: &Network, id: impl Into<StoreId>) -> CollectionBuilder<'_, Self> {
+        CollectionBuilder::new(network, id.into())
     }
 
     /// Returns the offsets, the size and the consumer groups of this node's copy of the log. The
@@ -261,17 +155,13 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     }
 }
 
-impl Gateway {
-    /// Returns a client of the group as a log, or `None` if the group is not a log. `network` is
-    /// the node to which this connection belongs.
-    #[must_use]
-    pub fn log<T>(&self, network: &Network) -> Option<LogClient<T>> {
-        let is_log = self.signature() == UniqueId::from(LOG_KIND);
-        is_log.then(|| Log::with(self.clone(), LogAccess::client(network, self, 0)))
-    }
-}
-
 impl<T> Log<T, Gateway> {
+    /// See [`raw::log`](crate::internal::raw::log).
+    pub(crate) fn of_gateway(network: &Network, gateway: &Gateway) -> Option<Self> {
+        let is_log = gateway.signature() == UniqueId::from(LOG_KIND);
+        is_log.then(|| Self::with(gateway.clone(), LogAccess::client(network, gateway, 0)))
+    }
+
     /// Returns the offsets, the size and the consumer groups of the log. The read is linearizable.
     ///
     /// # Errors
@@ -279,7 +169,8 @@ impl<T> Log<T, Gateway> {
     ///
     /// # Examples
     /// ```no_run
-    /// # async fn example(log: smalti::logs::LogClient<String>) -> Result<(), smalti::Error> {
+    /// # async fn example(log: smalti::logs::Log<String, smalti::groups::Gateway>)
+    /// #     -> Result<(), smalti::Error> {
     /// println!("{:?}", log.stats().await?.offsets);
     /// # Ok(()) }
     /// ```
@@ -287,19 +178,8 @@ impl<T> Log<T, Gateway> {
         self.member.query(ReadMode::Strong, &LogQuery::Stats).await
     }
 
-    /// Returns the MessagePack encoding of the message at `offset`, for tools that do not know its
-    /// type.
-    ///
-    /// # Errors
-    /// Fails under the same conditions as [`read`](Self::read), except that it decodes nothing.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(log: smalti::logs::LogClient<String>) -> Result<(), smalti::Error> {
-    /// println!("{} bytes", log.read_encoded(0).await?.len());
-    /// # Ok(()) }
-    /// ```
-    pub async fn read_encoded(&self, offset: u64) -> Result<Bytes, LogError> {
+    /// See [`raw::read_encoded`](crate::internal::raw::read_encoded).
+    pub(crate) async fn read_encoded(&self, offset: u64) -> Result<Bytes, LogError> {
         let event = self.member.message(offset).await?.event;
         Ok(event.slice_ref(split_key(&event).1))
     }
@@ -357,8 +237,9 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, A> Log<T, A> {
     ///
     /// # Errors
     /// [`LogError::Command`] if the message cannot be encoded and decoded again, if it exceeds
-    /// 8,191 KiB, if a voter lacks this node's [version](CollectionConfig::with_version), or if no
-    /// quorum commits the message in time. Unless the error
+    /// 8,191 KiB, if a voter lacks this node's
+    /// [version](crate::collections::CollectionConfig::with_version), or if no quorum commits the
+    /// message in time. Unless the error
     /// [is a rejection](crate::groups::CommandError::may_have_applied), the message may be in the log.
     /// Use [`append_once`](Self::append_once) to retry safely.
     ///
@@ -607,15 +488,6 @@ impl<T, A> fmt::Debug for Log<T, A> {
         let name = &self.member.access.commands.name;
         f.debug_struct("Log")
             .field("name", name)
-            .finish_non_exhaustive()
-    }
-}
-
-impl<T> fmt::Debug for LogBuilder<'_, T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let id = &self.id;
-        f.debug_struct("LogBuilder")
-            .field("id", id)
             .finish_non_exhaustive()
     }
 }

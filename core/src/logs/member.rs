@@ -17,7 +17,7 @@ use super::maintenance;
 use super::service::{LogQuery, LogService};
 use super::workers::WorkersSlot;
 use crate::Network;
-use crate::collections::CollectionConfig;
+use crate::collections::{CollectionConfig, wait_until_joined};
 use crate::groups::{
     CommandError, CommandSender, ConsensusConfig, Executed, Gateway, Group, GroupAccess,
     GroupBuilder, GroupCredentials, GroupStatus, Groups, LocalReplica, NoOp, QueryError, ReadMode,
@@ -54,7 +54,6 @@ pub(crate) async fn join(
         version: config.version,
         // Only the handles know the type of the messages.
         shared: Some((TypeId::of::<LogMachine>(), machine.shared.clone())),
-        is_shareable: true,
         state: Box::new(machine),
     };
     let group = group.with_retention(retention).join_with(replica).await?;
@@ -78,7 +77,8 @@ pub(crate) async fn join(
 }
 
 /// Waits until a member has caught up, and warns if the log has other limits than `retention`.
-pub(super) async fn catch_up(group: &Group, retention: Retention) -> Result<(), LogError> {
+pub(super) async fn catch_up(group: &Group, retention: Retention) -> Result<(), Error> {
+    wait_until_joined(group).await?;
     // Missing messages must not block the handle, with which they can be declared lost.
     let is_current = |status: &GroupStatus| status.is_online || !status.missing_events.is_empty();
     group.when().condition(is_current).await?;

@@ -4,8 +4,10 @@
 //! [stream](crate::streams), a log survives the failure of its producer, and its consumers continue
 //! at another member without a gap or a duplicate.
 //!
-//! - [`LogBuilder::consumer`] reads a log from any node, without storing it.
-//! - [`LogBuilder::client`] appends and works in consumer groups, without storing the log.
+//! - The builder's [`consumer`](crate::collections::CollectionBuilder::consumer) reads a log from
+//!   any node, without storing it.
+//! - A [client](crate::collections::CollectionBuilder::client) appends and works in consumer
+//!   groups, without storing the log.
 //! - [`Log::consumer_group`] shares the messages between workers, which acknowledge them.
 //! - [`GroupBuilder::outputs`](crate::groups::GroupBuilder::outputs) reads the events that a custom
 //!   state machine [emits](crate::groups::ApplyContext::emit).
@@ -15,10 +17,10 @@
 //! # async fn example(network: smalti::Network) -> Result<(), smalti::Error> {
 //! use smalti::logs::Log;
 //!
-//! let log = Log::<String>::builder(&network, "audit").open().await?;
+//! let log = Log::<String>::builder(&network, "audit").online_writer().await?;
 //! let offset = log.append("alice logged in".to_owned()).await?;
 //!
-//! let mut consumer = log.consumer().start_at(offset).build()?;
+//! let mut consumer = log.consumer().start(smalti::streams::Start::Offset(offset)).build()?;
 //! assert_eq!(consumer.recv().await.as_deref(), Some("alice logged in"));
 //! # Ok(()) }
 //! ```
@@ -50,7 +52,7 @@ pub(crate) use admin::{ExportedLog, operator_command};
 pub use consumer_group::{ConsumerGroupBuilder, GroupConsumer};
 pub use delivery::LogDelivery;
 pub use error::LogError;
-pub use handle::{Log, LogBuilder, LogClient};
+pub use handle::Log;
 pub(crate) use member::join;
 pub use outputs::OutputConsumerBuilder;
 pub use smalti_collections::log::{Appended, ConsumerStatus, DeadLetter, LogRefusal, LogStats};

@@ -35,7 +35,7 @@ use crate::task::warn_limited;
 ///
 /// At a message that it cannot decode, the consumer stops with [`Stopped::UndecodableMessage`]. Its
 /// [position](Consumer::position) stays before that message, so an upgraded consumer receives it.
-/// To skip the message instead, [start at](Self::start_at) the next offset, or use
+/// To skip the message instead, [start at](Start::Offset) the next offset, or use
 /// [`skip_undecodable`](Self::skip_undecodable).
 ///
 /// # Examples
@@ -83,7 +83,8 @@ impl<M: StateMachine> Group<M> {
     /// # Examples
     /// ```no_run
     /// # fn example(group: smalti::Group) -> Result<(), smalti::Error> {
-    /// let blocks = group.outputs::<Vec<String>>().start_at(1_000).build()?;
+    /// let start = smalti::streams::Start::Offset(1_000);
+    /// let blocks = group.outputs::<Vec<String>>().start(start).build()?;
     /// # Ok(()) }
     /// ```
     pub fn outputs<E: Datum>(&self) -> OutputConsumerBuilder<E> {
@@ -96,29 +97,8 @@ impl<M: StateMachine> Group<M> {
     }
 }
 
-impl Groups {
-    /// Returns a builder for a consumer of a log or of a group's events, of which only the id is
-    /// known. Tools use this method together with [`Json`](crate::streams::Json).
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(network: smalti::Network, group: smalti::GroupId)
-    /// #     -> Result<(), smalti::Error> {
-    /// let messages = network.groups().outputs::<smalti::streams::Json>(group).build()?;
-    /// # Ok(()) }
-    /// ```
-    pub fn outputs<E: Datum>(
-        &self,
-        credentials: impl Into<GroupCredentials>,
-    ) -> OutputConsumerBuilder<E> {
-        let credentials = credentials.into();
-        let name = self.name_of(credentials.group());
-        OutputConsumerBuilder::new(Ok((self.clone(), name, credentials)))
-    }
-}
-
 impl<E: Datum> OutputConsumerBuilder<E> {
-    pub(super) const fn new(target: Result<(Groups, Arc<str>, GroupCredentials), Error>) -> Self {
+    pub(crate) const fn new(target: Result<(Groups, Arc<str>, GroupCredentials), Error>) -> Self {
         Self {
             target,
             start: Ok(EventStart::Last(0)),
@@ -143,20 +123,12 @@ impl<E: Datum> OutputConsumerBuilder<E> {
             Start::Oldest => Ok(EventStart::Oldest),
             Start::After(position) if position == Position::default() => Ok(EventStart::Oldest),
             Start::After(position) => Err(position),
+            Start::Offset(next) => Ok(EventStart::At(EventPosition {
+                epoch: EventEpoch::NONE,
+                next,
+            })),
             _ => Ok(EventStart::Last(0)),
         };
-        self
-    }
-
-    /// Starts with the message at `offset`.
-    ///
-    /// Unlike a [position](Consumer::position), an offset does not show whether a recovery or a
-    /// restore has replaced the earlier messages.
-    pub fn start_at(mut self, offset: u64) -> Self {
-        self.start = Ok(EventStart::At(EventPosition {
-            epoch: EventEpoch::NONE,
-            next: offset,
-        }));
         self
     }
 

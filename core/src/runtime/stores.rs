@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use smalti_base::id::{NetworkId, SecretKey};
-use smalti_consensus::{Storage, StorageError};
+use smalti_consensus::{StorageEngine, StorageError};
 
 use super::{BoxFuture, Disk};
 
@@ -40,7 +40,7 @@ pub trait Stores: Send + Sync + 'static {
 #[doc(hidden)]
 pub struct OpenStore {
     /// The storage for the node's groups. Dropping it closes the store, which blocks.
-    pub storage: Box<dyn Storage>,
+    pub storage: Box<dyn StorageEngine>,
     /// The secret key of the node that owns the store.
     pub secret_key: SecretKey,
     /// The data directory, for small files alongside the store. The directory remains locked while

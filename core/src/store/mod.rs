@@ -31,8 +31,8 @@ use smalti_base::backoff::Backoff;
 use smalti_base::id::GroupId;
 use smalti_base::time::Duration;
 use smalti_consensus::{
-    DiskLimits, DownloadPart, Position, Recovered, Storage, StorageError, Verified, VerifyCursor,
-    Write, WriteId,
+    DiskLimits, DownloadPart, Position, Recovered, StorageEngine, StorageError, Verified,
+    VerifyCursor, Write, WriteId,
 };
 
 use self::round::{StoreJob, TypedRead, is_transient};
@@ -94,7 +94,7 @@ pub(crate) struct Store {
 impl Store {
     /// Creates a store that stays open until [`close`](Self::close) is called or all handles are
     /// dropped. While the store is open, it counts as one of the running `tasks`.
-    pub(crate) fn new(tasks: &Tasks, storage: Box<dyn Storage>) -> Self {
+    pub(crate) fn new(tasks: &Tasks, storage: Box<dyn StorageEngine>) -> Self {
         Self {
             write_queue: Arc::new(CloseOnDrop(WriteQueue::new(tasks, storage))),
             opened: Arc::default(),
@@ -151,17 +151,17 @@ impl Store {
         self.write_queue.0.request(StoreRequest::Run(forget));
     }
 
-    /// Queues a call of [`Storage::verify`].
+    /// Queues a call of [`StorageEngine::verify`].
     pub(crate) fn verify(
         &self,
         group: GroupId,
         at: VerifyCursor,
     ) -> impl Future<Output = Result<Verified, StorageError>> + use<> {
-        let verify = move |storage: &mut dyn Storage| storage.verify(&group, at);
+        let verify = move |storage: &mut dyn StorageEngine| storage.verify(&group, at);
         self.write_queue.read(Some(group), verify)
     }
 
-    /// Queues a call of [`Storage::verify_shared`].
+    /// Queues a call of [`StorageEngine::verify_shared`].
     pub(crate) fn verify_shared(&self) -> impl Future<Output = Result<u64, StorageError>> + use<> {
         self.write_queue.read(None, |it| it.verify_shared())
     }
@@ -201,7 +201,7 @@ impl CloseOnDrop {
     ) -> impl Future<Output = Result<T, StorageError>> + use<T, F>
     where
         T: Send + 'static,
-        F: Fn(&mut dyn Storage) -> Result<T, StorageError> + Send + 'static,
+        F: Fn(&mut dyn StorageEngine) -> Result<T, StorageError> + Send + 'static,
     {
         let (reply, result) = oneshot::channel();
         let found = Err(StorageError::Closed);
@@ -245,11 +245,13 @@ impl GroupStore {
         number: u32,
     ) -> impl Future<Output = Result<Option<Bytes>, StorageError>> + use<> {
         let group = self.group;
-        let read = move |storage: &mut dyn Storage| storage.read_chunk(&group, position, number);
+        let read =
+            move |storage: &mut dyn StorageEngine| storage.read_chunk(&group, position, number);
         self.write_queue.read(Some(group), read)
     }
 
-    /// Queues a call of [`Storage::write_download`]. The result is `None` if the store has failed.
+    /// Queues a call of [`StorageEngine::write_download`]. The result is `None` if the store has
+    /// failed.
     pub(crate) fn write_download(
         &self,
         part: DownloadPart,
@@ -264,10 +266,10 @@ impl GroupStore {
         async { written.await.ok()?.ok() }
     }
 
-    /// Queues a call of [`Storage::set_descriptor`].
+    /// Queues a call of [`StorageEngine::set_descriptor`].
     pub(crate) fn set_descriptor(&self, descriptor: Bytes) {
         let group = self.group;
-        let set = move |storage: &mut dyn Storage| {
+        let set = move |storage: &mut dyn StorageEngine| {
             storage.set_descriptor(&group, descriptor.clone());
             Ok(())
         };

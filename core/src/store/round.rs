@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use smalti_base::id::GroupId;
 use smalti_consensus::{
-    DiskLevel, DiskLimits, DownloadPart, Recovered, Storage, StorageError, Write, WriteId,
+    DiskLevel, DiskLimits, DownloadPart, Recovered, StorageEngine, StorageError, Write, WriteId,
 };
 
 use super::write_queue::WriteQueue;
@@ -16,7 +16,7 @@ pub(super) type JobReply<T> = oneshot::Sender<Result<T, StorageError>>;
 
 /// An operation with its result and its reply channel.
 pub(super) trait ReadJob: Send {
-    fn run(&mut self, storage: &mut dyn Storage);
+    fn run(&mut self, storage: &mut dyn StorageEngine);
 
     /// Sends the result, or the error of the round.
     fn reply(self: Box<Self>, round: Result<(), StorageError>);
@@ -31,9 +31,9 @@ pub(super) struct TypedRead<T, F> {
 
 impl<T: Send, F> ReadJob for TypedRead<T, F>
 where
-    F: Fn(&mut dyn Storage) -> Result<T, StorageError> + Send,
+    F: Fn(&mut dyn StorageEngine) -> Result<T, StorageError> + Send,
 {
-    fn run(&mut self, storage: &mut dyn Storage) {
+    fn run(&mut self, storage: &mut dyn StorageEngine) {
         self.found = (self.read)(storage);
     }
 
@@ -87,7 +87,7 @@ impl StoreJob {
 /// The storage and the jobs of a round. After a disk error, the round continues where it has
 /// failed.
 pub(super) struct Round {
-    pub(super) storage: Box<dyn Storage>,
+    pub(super) storage: Box<dyn StorageEngine>,
     pub(super) jobs: Vec<StoreJob>,
     /// The handles whose writes have failed permanently.
     pub(super) failed: BTreeMap<u64, StorageError>,
@@ -99,7 +99,7 @@ pub(super) struct Round {
 }
 
 impl Round {
-    pub(super) fn new(storage: Box<dyn Storage>, jobs: Vec<StoreJob>) -> Self {
+    pub(super) fn new(storage: Box<dyn StorageEngine>, jobs: Vec<StoreJob>) -> Self {
         Self {
             storage,
             jobs,
@@ -181,7 +181,10 @@ pub(super) const fn is_transient(error: &StorageError) -> bool {
 
 /// Returns blocking work that closes the storage and then notifies the write queue. If an
 /// incomplete round has already dropped the storage, the work only notifies the queue.
-pub(super) fn close(guard: CompletionGuard, storage: Option<Box<dyn Storage>>) -> BlockingWork {
+pub(super) fn close(
+    guard: CompletionGuard,
+    storage: Option<Box<dyn StorageEngine>>,
+) -> BlockingWork {
     Box::new(move || {
         drop(storage);
         Box::new(move || guard.complete(WriteQueue::closed))

@@ -110,7 +110,7 @@ impl Drop for MockStorage {
     }
 }
 
-impl Storage for MockStorage {
+impl StorageEngine for MockStorage {
     fn load(&mut self, group: &GroupId) -> Result<Option<Recovered>, StorageError> {
         self.record(format!("load {}", name(group)))?;
         Ok((*group == GroupId::from("a")).then(found))

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use smalti_base::id::GroupId;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
-use smalti_consensus::{DiskLevel, DiskLimits, Recovered, Storage, StorageError};
+use smalti_consensus::{DiskLevel, DiskLimits, Recovered, StorageEngine, StorageError};
 use tokio::sync::Notify;
 
 use super::round::{CompletionGuard, JobReply, Round, StoreJob, close, is_transient};
@@ -99,7 +99,7 @@ struct WriteQueueState {
 enum StorageState {
     /// The storage is idle. A failed storage is retained, so that its directory stays locked while
     /// the node runs.
-    Idle(Box<dyn Storage>),
+    Idle(Box<dyn StorageEngine>),
     /// A running round owns the storage.
     Busy,
     /// The storage was dropped by a round that did not complete.
@@ -127,11 +127,11 @@ impl Open {
 /// The next blocking operation.
 enum NextOperation {
     Round(Round),
-    Close(Option<Box<dyn Storage>>),
+    Close(Option<Box<dyn StorageEngine>>),
 }
 
 impl WriteQueue {
-    pub(super) fn new(tasks: &Tasks, storage: Box<dyn Storage>) -> Arc<Self> {
+    pub(super) fn new(tasks: &Tasks, storage: Box<dyn StorageEngine>) -> Arc<Self> {
         Arc::new(Self {
             tasks: tasks.clone(),
             runtime: tasks.runtime().clone(),

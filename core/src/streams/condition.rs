@@ -2,18 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::future::Future;
-use std::pin::Pin;
-use std::task::{Context, Poll};
-
-use smalti_base::id::Tag;
-use smalti_discovery::{OneOrMany, PeerEntry};
+use std::task::Context;
 
 use super::subscription_table::{SubscriptionKey, SubscriptionTable};
-use crate::discovery::PeerCondition;
+use crate::discovery::{MatchingPeers, PeerCondition, PeerSource};
 use crate::task::condition::Condition;
 use crate::task::stopped::Stopped;
-use crate::watch::{self, Waiter, outcome};
+use crate::watch::{self, Waiter};
 
 impl PeerCondition {
     pub(super) fn is_met(&self, subscriptions: &SubscriptionTable) -> bool {
@@ -107,7 +102,7 @@ impl StreamConditions {
 
     /// Returns a condition that is met while there is at least one subscription.
     ///
-    /// The methods of [`Subscribed`] restrict which peers count and how many are required.
+    /// The methods of [`MatchingPeers`] restrict which peers count and how many are required.
     ///
     /// # Errors
     /// The condition resolves to [`Stopped`] if it is not met and the producer or consumer has
@@ -121,14 +116,8 @@ impl StreamConditions {
     /// println!("subscribed consumers: {:?}", producer.consumers());
     /// # Ok(()) }
     /// ```
-    pub fn subscribed(&self) -> Subscribed {
-        Subscribed {
-            table: self.0.clone(),
-            waiter: self.0.waiter(),
-            was_met: false,
-            subscribers: PeerCondition::default(),
-            counted: MatchCache::default(),
-        }
+    pub fn subscribed(&self) -> MatchingPeers {
+        MatchingPeers::new(SubscribedPeers::of(&self.0), PeerCondition::default())
     }
 
     /// Returns a condition that is met while there are no subscriptions.
@@ -136,7 +125,7 @@ impl StreamConditions {
     /// # Errors
     /// The condition resolves to [`Stopped`] if it is not met and the producer or consumer has
     /// stopped.
-    pub fn unsubscribed(&self) -> Subscribed {
+    pub fn unsubscribed(&self) -> MatchingPeers {
         self.subscribed().unmet()
     }
 }
@@ -147,132 +136,53 @@ impl fmt::Debug for StreamConditions {
     }
 }
 
-/// A future that resolves when enough matching peers are subscribed. See [`StreamConditions`].
-///
-/// # Examples
-/// ```no_run
-/// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-/// let consumer = network.streams().consume::<String>();
-/// consumer.when().subscribed().minimum_of(2).with_tags("eu").await?;
-/// # Ok(()) }
-/// ```
-#[must_use = "a condition does nothing unless it is awaited"]
-pub struct Subscribed {
+/// The peers that are subscribed at the other end of a stream.
+struct SubscribedPeers {
     table: watch::Sender<SubscriptionTable>,
     waiter: Waiter,
-    was_met: bool,
-    subscribers: PeerCondition,
     counted: MatchCache,
 }
 
-impl Subscribed {
-    fn map(mut self, change: impl FnOnce(PeerCondition) -> PeerCondition) -> Self {
-        self.subscribers = change(self.subscribers);
-        // The cached matches are no longer valid.
-        self.counted = MatchCache::default();
-        self
-    }
-
-    /// Requires at least `minimum` matching subscriptions. See [`PeerCondition::minimum_of`].
-    ///
-    /// # Errors
-    /// The condition resolves to [`Stopped`] if it is not met and the producer or consumer has
-    /// stopped.
-    pub fn minimum_of(self, minimum: usize) -> Self {
-        self.map(|subscribers| subscribers.minimum_of(minimum))
-    }
-
-    /// Counts only peers that have all of `tags`. See [`PeerCondition::with_tags`].
-    ///
-    /// # Errors
-    /// The condition resolves to [`Stopped`] if it is not met and the producer or consumer has
-    /// stopped.
-    pub fn with_tags<M>(self, tags: impl OneOrMany<Tag, M>) -> Self {
-        self.map(|subscribers| subscribers.with_tags(tags))
-    }
-
-    /// Counts only peers that satisfy `predicate`. See [`PeerCondition::with_predicate`].
-    ///
-    /// # Errors
-    /// The condition resolves to [`Stopped`] if it is not met and the producer or consumer has
-    /// stopped.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(producer: smalti::Producer<String>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// let subscribed = producer.when().subscribed();
-    /// subscribed.with_predicate(|peer| peer.name() == Some("archiver-1")).await?;
-    /// # Ok(()) }
-    /// ```
-    pub fn with_predicate(
-        self,
-        predicate: impl Fn(&PeerEntry) -> bool + Send + Sync + 'static,
-    ) -> Self {
-        self.map(|subscribers| subscribers.with_predicate(predicate))
-    }
-
-    /// Negates the condition.
-    ///
-    /// # Errors
-    /// The condition resolves to [`Stopped`] if it is not met and the producer or consumer has
-    /// stopped.
-    pub fn unmet(self) -> Self {
-        self.map(PeerCondition::unmet)
-    }
-
-    /// Returns whether the condition is currently met.
-    #[must_use]
-    pub fn is_condition_met(&self) -> bool {
-        self.subscribers.is_met(&self.table.get())
+impl SubscribedPeers {
+    fn of(table: &watch::Sender<SubscriptionTable>) -> Box<Self> {
+        Box::new(Self {
+            table: table.clone(),
+            waiter: table.waiter(),
+            counted: MatchCache::default(),
+        })
     }
 }
 
-impl Future for Subscribed {
-    type Output = Result<(), Stopped>;
+impl PeerSource for SubscribedPeers {
+    fn is_met(&self, condition: &PeerCondition) -> bool {
+        condition.is_met(&self.table.get())
+    }
 
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let this = self.get_mut();
-        let stopped = this.waiter.register(cx);
+    fn poll(&mut self, condition: &PeerCondition, cx: &mut Context<'_>) -> (bool, Option<Stopped>) {
+        let stopped = self.waiter.register(cx);
         // The table is copied so that it is not locked while the application's predicates run.
-        let table = this.table.get();
-        let is_met = this
-            .subscribers
-            .is_met_incrementally(&mut this.counted, &table);
-        let was_met = std::mem::replace(&mut this.was_met, is_met);
-        outcome((is_met && !was_met).then_some(()), stopped)
+        let table = self.table.get();
+        (
+            condition.is_met_incrementally(&mut self.counted, &table),
+            stopped,
+        )
     }
-}
 
-/// A clone behaves like a condition that has not been polled yet.
-impl Clone for Subscribed {
-    fn clone(&self) -> Self {
-        Self {
-            table: self.table.clone(),
-            waiter: self.waiter.clone(),
-            was_met: false,
-            subscribers: self.subscribers.clone(),
-            counted: self.counted.clone(),
-        }
-    }
-}
-
-impl fmt::Debug for Subscribed {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Subscribed")
-            .field(&self.subscribers)
-            .finish()
+    fn restart(&self) -> Box<dyn PeerSource> {
+        Self::of(&self.table)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::pin::Pin;
     use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::task::Waker;
 
-    use smalti_base::id::{NetworkId, PeerId};
+    use smalti_base::id::{NetworkId, PeerId, Tag};
     use smalti_base::wire::PeerAddr;
+    use smalti_discovery::PeerEntry;
 
     use super::*;
 

@@ -693,7 +693,8 @@ impl<D: Datum> ConsumerBuilder<D> {
     /// Creates the consumer, which discovers and subscribes to producers until it is dropped.
     ///
     /// # Errors
-    /// Fails if the criteria exceed the limits, or if the node is shutting down.
+    /// Fails if the criteria exceed the limits, if the start is an offset, or if the node is
+    /// shutting down.
     ///
     /// # Examples
     /// ```no_run
@@ -757,6 +758,11 @@ impl Streams {
     fn build_consumer<D: Datum>(&self, settings: ConsumerSettings) -> Result<Consumer<D>, Error> {
         if self.0.shutdown.is_cancelled() {
             return Err(shutting_down());
+        }
+        if matches!(settings.config.start, Start::Offset(_)) {
+            return Err(smalti_base::error::invalid_input(
+                "a stream has no offsets; use Start::After with a position, or use a log",
+            ));
         }
         if let Some(criteria) = &settings.criteria {
             criteria.check()?;

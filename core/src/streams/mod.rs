@@ -6,7 +6,7 @@
 //! that type.
 //!
 //! - [`Criteria`] filter messages at the producer, and divide a stream into topics.
-//! - A [`History`] retains messages in memory, for late and slow consumers.
+//! - A [history](ProducerBuilder::with_history) retains messages for late and slow consumers.
 //! - A [`StreamView`] replicates a state that a producer computes from its messages with a
 //!   [`Fold`].
 //!
@@ -74,7 +74,7 @@ mod view;
 mod wakes;
 mod writer;
 
-pub use condition::{StreamConditions, Subscribed};
+pub use condition::StreamConditions;
 pub use consumer::{Consumer, ConsumerBuilder, Meta};
 pub use error::{TryRecvError, TrySendError};
 pub(crate) use feed::ConsumerFeed;
@@ -83,10 +83,11 @@ pub use handle::Streams;
 pub(crate) use handle::{Subscriptions, start};
 pub use json::Json;
 pub use producer::{Producer, ProducerBuilder, ProducerError};
+pub use smalti_consensus::Retention;
 pub use smalti_messaging::datum::{Datum, DecodeError, EncodeError, Raw};
 pub use smalti_messaging::streams::consumer::Event as ConsumerEvent;
 pub use smalti_messaging::streams::criteria::{Field, Fields, Value};
-pub use smalti_messaging::streams::history::{History, Position, Start};
+pub use smalti_messaging::streams::history::{Position, Start};
 pub use smalti_messaging::streams::producer::{Event as ProducerEvent, SubscriptionId};
 pub use smalti_messaging::streams::{Backoff, Criteria, SubscriptionRefusal, UnsubscribeReason};
 pub use subscription_table::{Stats, SubscriptionState, SubscriptionStats};

@@ -12,10 +12,11 @@ use std::{fmt, vec};
 use futures_sink::Sink;
 use smalti_base::error::{Error, ErrorKind};
 use smalti_base::id::{PeerId, StreamId};
+use smalti_consensus::Retention;
 use smalti_discovery::{LocalChange, PeerInfo, STREAMS_MAX, StreamInfo};
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::ProducerInstance;
-use smalti_messaging::streams::history::History;
+use smalti_messaging::streams::history::HistoryLimits;
 use smalti_messaging::streams::producer::{Config, Event, ProducerMachine};
 use tokio::sync::broadcast;
 
@@ -366,13 +367,13 @@ impl<D> fmt::Debug for Producer<D> {
 /// # Examples
 /// ```no_run
 /// # fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-/// use smalti::streams::History;
+/// use smalti::streams::Retention;
 ///
 /// let producer = network
 ///     .streams()
 ///     .producer::<String>()
 ///     .with_stream_id("logs")
-///     .with_history(History::last(10_000))
+///     .with_history(Retention::default().max_messages(10_000))
 ///     .build()?;
 /// # Ok(()) }
 /// ```
@@ -398,7 +399,7 @@ struct ProducerSettings<D> {
     config: Config,
     max_egress: Option<u64>,
     undelivered: Option<UndeliveredSink<D>>,
-    history: Option<History>,
+    history: Option<HistoryLimits>,
     folding: Option<Folding>,
 }
 
@@ -561,7 +562,12 @@ impl<D: Datum> ProducerBuilder<D> {
         self
     }
 
-    /// Retains sent messages within the limits of `history`. By default, no messages are retained.
+    /// Retains sent messages within the limits of `retention`. By default, no messages are
+    /// retained.
+    ///
+    /// Without a size limit, the history holds at most 256 MiB. The age is measured with the node's
+    /// wall clock. The newest 1 MiB is retained regardless of all limits, for consumers that have
+    /// almost caught up.
     ///
     /// Consumers that [start](super::ConsumerBuilder::start) in the past receive the history,
     /// followed by live messages. Consumers that reconnect or fall behind catch up from it. The
@@ -578,13 +584,18 @@ impl<D: Datum> ProducerBuilder<D> {
     /// ```no_run
     /// # fn example(builder: smalti::streams::ProducerBuilder<String>) {
     /// use std::time::Duration;
-    /// use smalti::streams::History;
+    /// use smalti::streams::Retention;
     ///
-    /// let builder = builder.with_history(History::last(10_000).within(Duration::from_secs(60)));
+    /// let builder = builder.with_history(Retention::default().max_age(Duration::from_secs(60)));
     /// # }
     /// ```
-    pub fn with_history(mut self, history: History) -> Self {
-        self.settings.history = Some(history);
+    pub fn with_history(mut self, retention: Retention) -> Self {
+        let default = HistoryLimits::last(retention.messages.unwrap_or(u64::MAX));
+        self.settings.history = Some(HistoryLimits {
+            age: retention.age.unwrap_or(default.age),
+            bytes: retention.bytes.unwrap_or(default.bytes),
+            ..default
+        });
         self.settings.config.has_history = true;
         self
     }
@@ -752,9 +763,12 @@ impl Streams {
             return Err(ProducerError::NoEgress);
         }
         // A fold requires a history, because a view also receives the messages after its snapshot.
-        let history = settings
-            .history
-            .or_else(|| settings.folding.is_some().then(History::for_fold));
+        let history = settings.history.or_else(|| {
+            settings
+                .folding
+                .is_some()
+                .then_some(HistoryLimits::FOR_FOLD)
+        });
         if history.is_some() && settings.undelivered.is_some() {
             return Err(ProducerError::HistoryAndUndelivered);
         }

@@ -8,7 +8,7 @@ use smalti_base::id::{Digest, StreamId};
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::Criteria;
 use smalti_messaging::streams::egress::BURST;
-use smalti_messaging::streams::history::{History, Selects};
+use smalti_messaging::streams::history::{HistoryLimits, Selects};
 use smalti_messaging::streams::producer::Event;
 use smalti_messaging::streams::segment::SEGMENT_LEN;
 use tokio::sync::broadcast;
@@ -68,7 +68,7 @@ pub(super) struct ProducerCoreConfig {
     pub(super) capacity: Capacity,
     pub(super) max_egress: Option<u64>,
     pub(super) collects_undelivered: bool,
-    pub(super) history: Option<History>,
+    pub(super) history: Option<HistoryLimits>,
     pub(super) folding: Option<Arc<Folding>>,
     pub(super) selects: Selects,
     pub(super) schema: Digest,

@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::sync::Arc;
 
-use smalti_consensus::Storage;
+use smalti_consensus::StorageEngine;
 use smalti_consensus::events::{EventBatch, EventRange, EventWrite};
 
 use crate::runtime::Disk;

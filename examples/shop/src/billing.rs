@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use smalti::Network;
-use smalti::leases::{LeaseConfig, Leases};
+use smalti::leases::Leases;
 use tokio::time::sleep;
 
 use crate::{Bug, RETRY_DELAY, durable};
@@ -54,8 +54,10 @@ pub(crate) async fn start(
     database: Arc<InvoiceDatabase>,
     bug: Option<Bug>,
 ) -> Result<(), smalti::Error> {
-    let config = LeaseConfig::default().with_collection_config(durable());
-    let leaders = Leases::<()>::open_with_config(network, "billing", config).await?;
+    let leaders = Leases::<()>::builder(network, "billing")
+        .with_config(durable())
+        .online_writer()
+        .await?;
     smalti::spawn(async move {
         loop {
             if let Ok(lease) = leaders.lock(()).await {

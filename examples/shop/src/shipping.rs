@@ -53,7 +53,7 @@ pub(crate) async fn start(
     bug: Option<Bug>,
 ) -> Result<Router, smalti::Error> {
     let queue = Log::builder(network, "shipments").with_config(durable());
-    let queue = queue.open().await?;
+    let queue = queue.online_writer().await?;
 
     let connection = Arc::new(OnceLock::new());
     let slot = connection.clone();

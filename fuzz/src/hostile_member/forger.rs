@@ -13,8 +13,8 @@ use smalti_consensus::{
     Append, AppendOutcome, AppendReply, Batch, Commands, CommandsBuilder, Configuration, Entry,
     Envelope, EventsReply, Generation, Genesis, Hello, Index, Intent, LeadershipPreference,
     Manifest, Member, Merge, Message, Payload, Position, ProbeMessage, Relay, Rules, Run, Runs,
-    Sequence, SessionId, SessionOwner, SharedOptions, Status, StorageClass, Term, Vote,
-    VoteRequest, VoterChange, Winner,
+    Sequence, SessionId, SessionOwner, SharedOptions, Status, Storage, Term, Vote, VoteRequest,
+    VoterChange, Winner,
 };
 
 use super::Group;
@@ -272,9 +272,9 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
         }
         SharedOptions {
             storage: if self.chance(2) {
-                StorageClass::Volatile
+                Storage::InMemory
             } else {
-                StorageClass::Durable
+                Storage::Durable
             },
             knows: self.script.byte().into(),
             uses: self.script.byte().into(),

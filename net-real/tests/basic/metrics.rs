@@ -88,7 +88,7 @@ async fn scrape_contains_exactly_the_documented_metrics() {
     soon("a strong read", prices.strong()).await.unwrap();
     let orders = soon(
         "the log",
-        smalti::logs::Log::<u8>::builder(&first, "orders").open(),
+        smalti::logs::Log::<u8>::builder(&first, "orders").online_writer(),
     )
     .await
     .unwrap();

@@ -127,7 +127,10 @@ impl Cluster {
     pub(crate) fn open_log(&self, name: &str) -> Vec<Log<String>> {
         let open = async |node| {
             let builder = Log::builder(node, name).with_config(durable());
-            builder.open().await.expect("failed to open the log")
+            builder
+                .online_writer()
+                .await
+                .expect("failed to open the log")
         };
         self.open(open, |log| log.status())
     }

@@ -132,7 +132,7 @@ mod tests {
     }
 
     async fn consume(network: Network, seen: Seen) -> AppResult {
-        let log = Log::<()>::builder(&network, "log").open().await?;
+        let log = Log::<()>::builder(&network, "log").online_writer().await?;
         let mut worker = retry(async || log.consumer_group("workers").join().await).await;
         let mut received = BTreeSet::new();
         loop {
@@ -147,7 +147,9 @@ mod tests {
     }
 
     async fn lock(network: Network, seen: Seen) -> AppResult {
-        let locks = Leases::<()>::open(&network, "locks").await?;
+        let locks = Leases::<()>::builder(&network, "locks")
+            .online_writer()
+            .await?;
         loop {
             let lease = retry(async || locks.lock(()).await).await;
             sleep(PAUSE).await;

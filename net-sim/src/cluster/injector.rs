@@ -366,7 +366,7 @@ mod tests {
 
     use smalti_core::collections::Map;
     use smalti_core::leases::Leases;
-    use smalti_core::streams::History;
+    use smalti_core::streams::Retention;
     use smalti_core::{Network, NetworkBuilder};
 
     use super::*;
@@ -382,7 +382,9 @@ mod tests {
 
     async fn send(network: Network) -> AppResult {
         let producer = network.streams().producer::<u64>();
-        let producer = producer.with_history(History::last(1)).build()?;
+        let producer = producer
+            .with_history(Retention::default().max_messages(1))
+            .build()?;
         loop {
             sleep(SECOND).await;
             producer.send(1).await?;
@@ -477,7 +479,9 @@ mod tests {
     #[test]
     fn a_pause_outlasts_the_lease_of_its_victim() {
         async fn lock(network: Network) -> AppResult {
-            let locks = Leases::<()>::open(&network, "locks").await?;
+            let locks = Leases::<()>::builder(&network, "locks")
+                .online_writer()
+                .await?;
             let _lease = locks.lock(()).await?;
             operation_enabled("acquired");
             std::future::pending().await

@@ -138,7 +138,7 @@ mod tests {
     use std::time::Duration;
 
     use smalti_core::Network;
-    use smalti_core::leases::{LeaseConfig, Leases};
+    use smalti_core::leases::Leases;
 
     use super::*;
     use crate::{AppResult, Control, Simulation};
@@ -148,8 +148,10 @@ mod tests {
     /// Holds the lock `key`. Each host uses a different key, so whichever host is the leader also
     /// holds a lock.
     async fn hold(network: Network, key: usize) -> AppResult {
-        let config = LeaseConfig::default().with_time_to_live(2 * SECOND);
-        let locks = Leases::<usize>::open_with_config(&network, "locks", config).await?;
+        let locks = Leases::<usize>::builder(&network, "locks")
+            .with_time_to_live(2 * SECOND)
+            .online_writer()
+            .await?;
         let _lease = locks.lock(key).await?;
         std::future::pending().await
     }

@@ -272,3 +272,22 @@ fn collection_opens_once_per_node_and_stops_on_leave() {
     });
     simulation.run().unwrap();
 }
+
+#[test]
+fn range_iterates_over_a_snapshot_from_both_ends() {
+    let simulation = Simulation::new(1).host("a", |network| async move {
+        let map = crate::collections::Numbers::writer(&network, "map").await?;
+        map.extend((0..10).map(|key| (key, 10 * key))).await?;
+        assert!(map.range(8..).eq([(8, 80), (9, 90)]));
+        assert_eq!(map.range(3..3).next(), None);
+
+        let mut range = map.range(2..=4);
+        map.clear().await?;
+        assert_eq!(range.next(), Some((2, 20)));
+        assert_eq!(range.next_back(), Some((4, 40)));
+        assert_eq!(range.next(), Some((3, 30)));
+        assert_eq!((range.next(), range.next_back()), (None, None));
+        Ok(())
+    });
+    simulation.run().unwrap();
+}

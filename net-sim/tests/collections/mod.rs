@@ -14,6 +14,7 @@ mod leaves;
 mod map;
 mod migration;
 mod online;
+mod opening;
 mod recovering;
 mod roles;
 mod split_brain;

@@ -7,8 +7,8 @@ use std::time::Duration;
 use smalti_base::id::StoreId;
 use smalti_base::unique_id;
 use smalti_core::Network;
-use smalti_core::collections::{CollectionConfig, GenerationChangeCause};
-use smalti_core::groups::Storage;
+use smalti_core::collections::CollectionConfig;
+use smalti_core::groups::{GenerationChangeCause, Storage};
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::sleep;
 
@@ -35,10 +35,10 @@ async fn write_and_recover(network: Network, key: u32, progress: RecoveryProgres
     while map.len() < HOSTS.len() || map.status().voters.len() < HOSTS.len() {
         sleep(Duration::from_millis(100)).await;
     }
-    assert_eq!(map.missing_writers(), None);
+    assert_eq!(map.status().quorum_lost, None);
     progress.complete.set(progress.complete.get() + 1);
     map.when().quorum_lost().await?;
-    let missing = map.missing_writers().ok_or("no writer is missing")?;
+    let missing = map.status().quorum_lost.ok_or("no writer is missing")?;
     assert_eq!(missing.len(), 2);
     let changed = map.when().generation_changed();
     // Recovery is not automatic, because there is no proof that the missing writers are permanently
@@ -54,9 +54,9 @@ async fn write_and_recover(network: Network, key: u32, progress: RecoveryProgres
     let cause = GenerationChangeCause::LostQuorum { is_proved: false };
     assert_eq!((change.number, change.cause), (1, cause));
     map.online().await?;
-    assert_eq!(map.missing_writers(), None);
-    if let Some(discarded) = change.discarded()? {
-        assert_eq!(map.reapply(discarded).await?.conflicts, []);
+    assert_eq!(map.status().quorum_lost, None);
+    if let Some(discarded) = change.contents::<Numbers>()? {
+        assert!(discarded.keys().eq(&[0, 1, 2]));
     }
     map.insert(9, 1).await?;
     assert!(map.keys().eq([0, 1, 2, 9]));

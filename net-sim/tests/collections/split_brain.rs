@@ -8,8 +8,8 @@ use std::time::Duration;
 use smalti_base::id::StoreId;
 use smalti_base::unique_id;
 use smalti_core::Network;
-use smalti_core::collections::{Conflict, GenerationChangeCause, MapChange, Version};
-use smalti_core::groups::GroupEvent;
+use smalti_core::collections::{MapChange, Version};
+use smalti_core::groups::{GenerationChangeCause, GroupEvent};
 use smalti_sim::{AppResult, Control, Simulation};
 use tokio::time::{sleep, timeout};
 
@@ -42,8 +42,10 @@ async fn write(network: Network, keys: u32, value: u32, done: Rc<Cell<u32>>) -> 
             // Keep writing, so that the change feed has new entries.
             map.insert(AFTER + map.len() as u32, value).await?;
             sleep(Duration::from_millis(200)).await;
-        } else if let Some(Ok(GroupEvent::Discarded(discarded))) = events.recv().await {
-            let lost = map.discarded_contents(&discarded)?;
+        } else if let Some(Ok(GroupEvent::GenerationChanged(change))) = events.recv().await {
+            let lost = change
+                .contents::<Numbers>()?
+                .ok_or("nothing was discarded")?;
             assert!(lost.iter().eq([(&0, &value), (&1, &value)]));
             return keep_open(map).await;
         }
@@ -141,21 +143,26 @@ async fn reapply(network: Network, done: Rc<Cell<u32>>) -> AppResult {
     let [change] = &changes[..] else {
         return Err(format!("{changes:?}").into());
     };
-    assert_eq!(change.cause, GenerationChangeCause::SplitBrain);
-    let discarded = change.discarded()?.ok_or("nothing was discarded")?;
-    let reapplied = map.reapply(discarded).await?;
-    assert_eq!(reapplied.written, 1);
-    let conflict = Conflict {
-        key: 1,
-        discarded: 2,
-        present: 1,
-    };
-    assert_eq!(reapplied.conflicts, [conflict]);
+    assert!(matches!(
+        change.cause,
+        GenerationChangeCause::SplitBrain { .. }
+    ));
+    let discarded: Numbers = change.contents()?.ok_or("nothing was discarded")?;
+    assert!(
+        discarded
+            .clone()
+            .into_iter()
+            .eq([(0, 1), (1, 2), (AFTER, 2)])
+    );
+    for (key, value) in discarded {
+        let exchanged = map.compare_exchange(key, None, Some(value)).await?;
+        assert_eq!(exchanged.is_ok(), key == AFTER);
+    }
     keep_open(map).await
 }
 
 #[test]
-fn reapply_writes_discarded_entries_unless_they_conflict() {
+fn discarded_entries_can_be_written_again() {
     let done: Rc<Cell<u32>> = Rc::default();
     let has_all: Rc<Cell<bool>> = Rc::default();
     let (written, seen) = (done.clone(), has_all.clone());

@@ -84,7 +84,6 @@ fn handle_is_offline_until_the_value_expires() {
                 .compare_exchange(2, Some(Old::Paid), None)
                 .await
                 .unwrap_err(),
-            orders.reapply(orders.view().contents()).await.unwrap_err(),
         ] {
             assert!(matches!(error, WriteError::Undecodable(_)), "{error}");
         }
@@ -159,7 +158,9 @@ fn pop_does_not_discard_a_value_that_is_known_to_be_undecodable() {
 #[test]
 fn leases_are_granted_and_renewed_despite_an_undecodable_value() {
     async fn new(network: Network) -> AppResult {
-        let leases = Leases::<u32, New>::open(&network, "leases").await?;
+        let leases = Leases::<u32, New>::builder(&network, "leases")
+            .online_writer()
+            .await?;
         until(|| leases.get(&1).is_some()).await;
         let lease = leases.acquire(2, New::Refunded).await?;
         until(|| leases.get(&1).is_none()).await;
@@ -167,7 +168,9 @@ fn leases_are_granted_and_renewed_despite_an_undecodable_value() {
         std::future::pending().await
     }
     async fn old(network: Network) -> AppResult {
-        let leases = Leases::<u32, Old>::open(&network, "leases").await?;
+        let leases = Leases::<u32, Old>::builder(&network, "leases")
+            .online_writer()
+            .await?;
         let first = leases.acquire(1, Old::Paid).await?;
         until(|| leases.status().undecodable_values == 1).await;
         let third = leases.acquire(3, Old::Paid).await?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use rust_decimal::Decimal;
 use serde::{Deserialize, Serialize};
 use smalti_core::Network;
-use smalti_core::collections::{CollectionConfig, Map, Vec as List};
+use smalti_core::collections::{CollectionConfig, Map};
 use smalti_core::groups::Storage;
 use smalti_sim::{AppResult, Simulation};
 use ulid::Ulid;
@@ -50,24 +50,6 @@ fn exchanges_of_hash_maps_reach_all_replicas() {
         .host("b", read)
         .run()
         .unwrap();
-}
-
-#[test]
-fn reapply_recognizes_equal_hash_maps() {
-    async fn run(network: Network) -> AppResult {
-        let discarded = List::<Labels>::writer(&network, "discarded").await?;
-        let present = List::<Labels>::writer(&network, "present").await?;
-        discarded.extend([1, 1, 2].map(labels)).await?;
-        present.extend([2, 1].map(labels)).await?;
-        for appended in [1, 0] {
-            assert_eq!(
-                present.reapply(discarded.view().contents()).await?,
-                appended
-            );
-        }
-        Ok(())
-    }
-    Simulation::new(1).host("a", run).run().unwrap();
 }
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]

@@ -9,7 +9,7 @@ use smalti_core::ErrorKind;
 use smalti_core::collections::{CollectionConfig, Map};
 use smalti_core::groups::{GroupAdmin, LeadershipPreference, Stopped, Storage};
 use smalti_core::internal::{OperationRefused, TransferError};
-use smalti_core::leases::{LeaseConfig, Leases};
+use smalti_core::leases::Leases;
 use smalti_core::logs::Log;
 use smalti_core::{Network, NetworkBuilder};
 use smalti_sim::{Simulation, sleep};
@@ -28,8 +28,10 @@ fn with_disk(builder: NetworkBuilder) -> NetworkBuilder {
 
 async fn open_locks(network: &Network) -> Result<Leases<u8>, smalti_core::Error> {
     let durable = CollectionConfig::default().with_storage(Storage::Durable);
-    let config = LeaseConfig::default().with_collection_config(durable);
-    Leases::open_with_config(network, "locks", config).await
+    Leases::builder(network, "locks")
+        .with_config(durable)
+        .online_writer()
+        .await
 }
 
 #[test]
@@ -92,7 +94,9 @@ fn deleting_leases_ends_the_held_ones() {
 #[test]
 fn log_transfers_its_leadership() {
     let member = |network: Network| async move {
-        let log = Log::<u8>::builder(&network, "audit").open().await?;
+        let log = Log::<u8>::builder(&network, "audit")
+            .online_writer()
+            .await?;
         let me = network.local().id();
         loop {
             log.when().is_leader().await?;
@@ -108,7 +112,7 @@ fn log_transfers_its_leadership() {
         .host("observer", |network| async move {
             let config = CollectionConfig::default().without_vote();
             let builder = Log::<u8>::builder(&network, "audit").with_config(config);
-            let log = builder.open().await?;
+            let log = builder.online_writer().await?;
             log.when().leader_changed().await?;
             log.append(1).await?;
             Ok(())

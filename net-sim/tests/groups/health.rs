@@ -7,7 +7,7 @@ use std::time::Duration;
 use smalti_core::Network;
 use smalti_core::collections::{CollectionConfig, Map};
 use smalti_core::groups::Storage;
-use smalti_core::leases::{LeaseConfig, Leases};
+use smalti_core::leases::Leases;
 use smalti_sim::{AppResult, Control, Simulation, sleep};
 
 use crate::log::warnings;
@@ -35,8 +35,10 @@ async fn node(network: Network, me: usize, nodes: ClusterHealth) -> AppResult {
         .with_config(durable())
         .online_writer()
         .await?;
-    let config = LeaseConfig::default().with_collection_config(durable());
-    let leases: Leases<usize> = Leases::open_with_config(&network, "leases", config).await?;
+    let leases: Leases<usize> = Leases::builder(&network, "leases")
+        .with_config(durable())
+        .online_writer()
+        .await?;
     let lease = leases.lock(me).await?;
     let write = async {
         loop {

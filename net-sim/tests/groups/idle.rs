@@ -204,7 +204,9 @@ function!(Echo = fn(u64) -> u64, "echo");
 /// Host `a` serves calls and produces messages. Host `b` calls, consumes and locks.
 async fn service_user(host: IdleHost) -> AppResult {
     let (network, stream) = (&host.network, StreamId::from("messages"));
-    let locks = Leases::<u8>::open(network, LOCKS).await?;
+    let locks = Leases::<u8>::builder(network, LOCKS)
+        .online_writer()
+        .await?;
     let times = [host.run.activity_at(0), host.run.request_at(0)];
     if host.name == "a" {
         let _handler = Echo::handler(network).serve(|number, _| async move { Ok(number) })?;

@@ -174,7 +174,9 @@ fn a_lost_lease_is_logged() {
     let mut simulation = Simulation::new(1).duration(200 * SECOND);
     for name in HOSTS {
         simulation = simulation.service(name, move |network| async move {
-            let locks = Leases::<String, ()>::open(&network, "locks").await?;
+            let locks = Leases::<String, ()>::builder(&network, "locks")
+                .online_writer()
+                .await?;
             let _lease = locks.acquire(name.to_owned(), ()).await?;
             std::future::pending().await
         });

@@ -4,7 +4,10 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use smalti_core::groups::{CommandError, ConsensusConfig, Generation, GroupEvent, Storage};
+use smalti_core::groups::{
+    CommandError, ConsensusConfig, Generation, GenerationChange, GenerationChangeCause, GroupEvent,
+    Storage,
+};
 use smalti_core::{Consistency::Weak, Network};
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::sleep;
@@ -61,11 +64,11 @@ async fn run_member(
             .record_leader(name, group.leader().map(|leader| leader.to_string()));
         while let Some(Some(Ok(event))) = futures_util::FutureExt::now_or_never(events.recv()) {
             match event {
-                GroupEvent::Recovered(recovered) => {
-                    shared
-                        .recovered
-                        .borrow_mut()
-                        .push((name, recovered.is_proved));
+                GroupEvent::GenerationChanged(GenerationChange {
+                    cause: GenerationChangeCause::LostQuorum { is_proved },
+                    ..
+                }) => {
+                    shared.recovered.borrow_mut().push((name, is_proved));
                     let line = Line {
                         host: name.to_owned(),
                         number: extra,
@@ -109,7 +112,6 @@ fn hosts(seed: u64, storage: Storage, shared: &RecoveryState) -> Simulation {
             move |builder| match storage {
                 Storage::Durable => builder.with_data_dir("data"),
                 Storage::InMemory => builder,
-                _ => unreachable!("the test must handle the new variant"),
             },
             move |network| run_member(network, name, storage, shared.clone()),
         );
@@ -216,8 +218,8 @@ async fn track_generations(network: Network, generations: GenerationLog) -> AppR
             group.recover()?;
         }
         match tokio::time::timeout(Duration::from_millis(5), events.recv()).await {
-            Ok(Some(Ok(GroupEvent::Recovered(recovered)))) => {
-                generations.reported.borrow_mut().push(recovered.generation);
+            Ok(Some(Ok(GroupEvent::GenerationChanged(change)))) => {
+                generations.reported.borrow_mut().push(change.into);
             }
             Ok(Some(Ok(GroupEvent::QuorumLost { .. }))) => {
                 *generations.quorum_lost.borrow_mut() = true;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use smalti_core::groups::{CommandError, Discarded, GenerationChange, Serialized};
+use smalti_core::groups::{CommandError, GenerationChangeCause, Serialized};
 use smalti_core::{Consistency::Weak, Network};
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::sleep;
@@ -14,7 +14,7 @@ use crate::groups::journal::{Line, Observations, join};
 
 /// One report for each discarded generation. A report contains the reporting host, the discarded
 /// state and its metadata.
-type DiscardReports = Rc<RefCell<Vec<(&'static str, Vec<Line>, Discarded)>>>;
+type DiscardReports = Rc<RefCell<Vec<(&'static str, Vec<Line>, (u64, u64))>>>;
 
 /// Writes `lines` lines, and records the acknowledgements, the applied state and the generation
 /// changes. Does not subscribe to events, because generation changes are retained until taken.
@@ -51,14 +51,18 @@ async fn run_member(
         let has_changed = changed.is_condition_met();
         let generation_changes = group.take_generation_changes();
         assert_eq!(has_changed, !generation_changes.is_empty());
-        for (number, change) in generation_changes {
-            assert_eq!(number, group.status().generation_changes);
+        for change in generation_changes {
+            assert_eq!(change.number, group.status().generation_changes);
             changed = group.when().generation_changed();
-            if let GenerationChange::Discarded(discarded) = change {
-                let Serialized(state) = discarded.state::<Serialized<Vec<Line>>>()?;
+            if let GenerationChangeCause::SplitBrain {
+                commands,
+                total_commands,
+            } = change.cause
+            {
+                let Serialized(state) = change.state()?.ok_or("nothing was discarded")?;
                 reports
                     .borrow_mut()
-                    .push((name, state, (*discarded).clone()));
+                    .push((name, state, (commands, total_commands)));
             }
         }
         sleep(Duration::from_millis(100)).await;
@@ -143,10 +147,10 @@ fn the_older_generation_wins_and_the_other_reports_its_state() {
     let reports = reports.borrow();
     let hosts: BTreeSet<_> = reports.iter().map(|(host, ..)| *host).collect();
     assert_eq!(hosts, BTreeSet::from(["c", "d"]));
-    for (host, state, discarded) in &*reports {
+    for (host, state, commands) in &*reports {
         let state: BTreeSet<Line> = state.iter().cloned().collect();
         assert!(of(&acknowledged, &["c", "d"]).eq(state.iter()), "{host}");
-        assert_eq!((discarded.commands, discarded.total_commands), (10, 10));
+        assert_eq!(*commands, (10, 10));
     }
 }
 

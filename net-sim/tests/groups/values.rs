@@ -131,7 +131,7 @@ async fn member(network: Network, replica: Replica, verified: Rc<Cell<u32>>) -> 
         .await?;
     let log = Log::builder(&network, "log")
         .with_config(config)
-        .open()
+        .online_writer()
         .await?;
     let group = network
         .groups()

@@ -8,7 +8,7 @@ use futures_util::SinkExt;
 use smalti_core::ErrorKind;
 use smalti_core::collections::{CollectionConfig, Map, Writer};
 use smalti_core::groups::{Group, GroupKey, Storage};
-use smalti_core::leases::{LeaseConfig, Leases};
+use smalti_core::leases::Leases;
 use smalti_core::{Network, NetworkBuilder};
 use smalti_sim::{AppResult, Simulation, check, sleep, timeout};
 
@@ -50,8 +50,10 @@ async fn open_leases(
     network: &Network,
     storage: Storage,
 ) -> Result<Leases<u32>, smalti_core::Error> {
-    let config = LeaseConfig::default().with_collection_config(config(storage));
-    Leases::open_with_config(network, "locks", config).await
+    Leases::builder(network, "locks")
+        .with_config(config(storage))
+        .online_writer()
+        .await
 }
 
 fn is_open_already<T>(result: &Result<T, smalti_core::Error>) -> bool {
@@ -146,16 +148,9 @@ fn a_collection_opens_after_a_dropped_leave_while_the_old_handle_exists() {
     check_with(2, open, async |network, storage| {
         at_every_poll(async |point| {
             let old = promptly(open(network, storage)).await??;
-            let mut has_started = false;
-            let leave = async {
-                has_started = true;
-                old.leave().await
-            };
-            point.run(leave).await.transpose()?;
-            match promptly(open(network, storage)).await? {
-                Err(error) if error.kind() == ErrorKind::AlreadyExists && !has_started => {}
-                new => _ = promptly(new?.insert(1, 1)).await??,
-            }
+            point.run(old.leave()).await.transpose()?;
+            let new = promptly(open(network, storage)).await??;
+            promptly(new.insert(1, 1)).await??;
             Ok(())
         })
         .await
@@ -212,9 +207,9 @@ fn leases_open_after_a_dropped_open_or_handle() {
             // The lease of the previous attempt was released before the node left.
             let _lease = promptly(leases.try_lock(1)).await??.ok_or("still held")?;
             drop(leases);
-            let second = open_leases(network, storage).await;
-            let is_refused = is_open_already(&second);
-            assert!(is_refused, "a held lease is a live handle");
+            let second = promptly(open_leases(network, storage)).await??;
+            let is_held = promptly(second.try_lock(1)).await??.is_none();
+            assert!(is_held, "a held lease is a live handle");
             Ok(())
         })
         .await

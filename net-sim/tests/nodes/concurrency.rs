@@ -63,11 +63,13 @@ fn concurrent_operations_take_linear_time() {
         assert_linear("insert", 4, async |key| map.insert(key, key).await).await;
         assert_linear("strong", 4, async |_| map.strong().await).await;
 
-        let log = Log::<u64>::builder(&network, "log").open().await?;
+        let log = Log::<u64>::builder(&network, "log").online_writer().await?;
         assert_linear("append", 4, async |number| log.append(number).await).await;
         assert_linear("read", 8, async |offset| log.read(offset).await).await;
 
-        let locks = Leases::<u64>::open(&network, "locks").await?;
+        let locks = Leases::<u64>::builder(&network, "locks")
+            .online_writer()
+            .await?;
         assert_linear("lock", 4, async |key| locks.lock(key).await).await;
 
         let handler = network.functions().handler::<u64, u64, Never>("echo");

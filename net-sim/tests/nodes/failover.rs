@@ -162,7 +162,8 @@ fn lease_fails_over() {
             if host == 3 {
                 return Ok(());
             }
-            let _lease = Leases::<u8>::open(&network, "leader")
+            let _lease = Leases::<u8>::builder(&network, "leader")
+                .online_writer()
                 .await?
                 .lock(0)
                 .await?;

@@ -9,7 +9,7 @@ use smalti_core::Network;
 use smalti_core::admin::Backup;
 use smalti_core::collections::CollectionConfig;
 use smalti_core::groups::Storage;
-use smalti_core::leases::{Lease, LeaseConfig, Leases};
+use smalti_core::leases::{Lease, Leases};
 use smalti_sim::{AppResult, Simulation, sleep, timeout};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -36,8 +36,10 @@ fn cluster<T: Default + 'static, F: Future<Output = AppResult> + 'static>(
                     CollectionConfig::default().with_storage(Storage::Durable),
                 );
                 async move {
-                    let config = LeaseConfig::default().with_collection_config(durable);
-                    let locks = Leases::open_with_config(&network, "locks", config).await?;
+                    let locks = Leases::builder(&network, "locks")
+                        .with_config(durable)
+                        .online_writer()
+                        .await?;
                     app(network, host, locks.clone(), shared).await?;
                     std::future::pending().await
                 }
@@ -47,7 +49,7 @@ fn cluster<T: Default + 'static, F: Future<Output = AppResult> + 'static>(
     (simulation, shared)
 }
 
-async fn lock(locks: &Leases<u32, String>) -> Lease<u32> {
+async fn lock(locks: &Leases<u32, String>) -> Lease<u32, String> {
     locks.acquire(0, String::new()).await.unwrap()
 }
 
@@ -75,8 +77,8 @@ fn competing_nodes_get_equal_turns() {
 
 #[test]
 fn a_shutdown_passes_the_lock_to_the_next_waiter_that_is_left() {
-    let (simulation, first) =
-        cluster::<(Option<Lease<u32>>, bool), _>(|network, host, locks, shared| async move {
+    let (simulation, first) = cluster::<(Option<Lease<u32, String>>, bool), _>(
+        |network, host, locks, shared| async move {
             sleep((3 + host as u32) * SECOND).await;
             if host == 0 {
                 let lease = lock(&locks).await;
@@ -91,7 +93,8 @@ fn a_shutdown_passes_the_lock_to_the_next_waiter_that_is_left() {
                 shared.1 = !shared.0.take().unwrap().is_held();
             }
             Ok(())
-        });
+        },
+    );
     simulation.duration(15 * SECOND).run().unwrap();
     assert!(first.lock().unwrap().1);
 }
@@ -139,7 +142,7 @@ fn more_than_8_mib_of_leases_expire_after_a_full_restart() {
         }
         loop {
             shared.lock().unwrap().1 = (0..150).filter(|key| locks.get(key).is_some()).count();
-            locks.updated().await?;
+            locks.when().updated().await?;
         }
     });
     let simulation = simulation
@@ -165,7 +168,9 @@ fn released_keys_occupy_no_space() {
     let simulation = Simulation::new(0)
         .without_tokio_timers()
         .host("shop", async |network| {
-            let locks = Leases::<String>::open(&network, "orders").await?;
+            let locks = Leases::<String>::builder(&network, "orders")
+                .online_writer()
+                .await?;
             locks.when().online().await?;
             assert!(locks.status().is_leader());
             let order = async |number: u32| locks.lock(format!("{number:036}")).await.map(drop);
@@ -217,8 +222,10 @@ fn a_restore_changes_no_holder_and_lowers_no_token() {
 #[test]
 fn tokens_start_at_the_configured_minimum() {
     let simulation = Simulation::new(0).host("alone", async |network| {
-        let config = LeaseConfig::default().with_min_token(1 << 60);
-        let locks = Leases::<u8>::open_with_config(&network, "locks", config).await?;
+        let locks = Leases::<u8>::builder(&network, "locks")
+            .with_min_token(1 << 60)
+            .online_writer()
+            .await?;
         assert_eq!(locks.lock(0).await?.token(), 1 << 60);
         Ok(())
     });

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
 use smalti_core::Network;
 use smalti_core::streams::{
-    Consumer, ConsumerBuilder, ConsumerEvent, Criteria, Fold, History, Meta, Position, Producer,
+    Consumer, ConsumerBuilder, ConsumerEvent, Criteria, Fold, Meta, Position, Producer, Retention,
     Start, TrySendError,
 };
 use smalti_sim::faults::FaultPlan;
@@ -32,7 +32,7 @@ fn is_urgent(number: u64) -> bool {
 async fn produce(network: Network) -> AppResult {
     let producer = network.streams().producer::<Order>();
     let producer = producer
-        .with_history(History::last(LEN))
+        .with_history(Retention::default().max_messages(LEN))
         .with_buffer_size(16)
         .build()?;
     send_orders(&network, &producer).await
@@ -219,7 +219,9 @@ fn view_converges_to_producer_state_under_faults() {
             let orders = network.streams().producer::<Order>();
             // The history is shorter than the gap that a link failure can cause, which forces a new
             // snapshot.
-            let orders = orders.with_history(History::last(50)).with_fold::<Book>();
+            let orders = orders
+                .with_history(Retention::default().max_messages(50))
+                .with_fold::<Book>();
             send_orders(&network, &orders.with_buffer_size(16).build()?).await
         };
         let run_viewer = move |network: Network, after: u64| async move {

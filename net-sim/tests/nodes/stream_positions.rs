@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use smalti_core::Network;
-use smalti_core::streams::{ConsumerEvent, History, Start};
+use smalti_core::streams::{ConsumerEvent, Retention, Start};
 use smalti_sim::{AppResult, Simulation, sleep, timeout};
 
 const SECONDS: fn(u64) -> Duration = Duration::from_secs;
@@ -27,7 +27,7 @@ async fn produce(network: Network, is_first: bool) -> AppResult {
         network
             .streams()
             .producer::<u32>()
-            .with_history(History::last(1_000))
+            .with_history(Retention::default().max_messages(1_000))
             .build()
             .unwrap()
     };

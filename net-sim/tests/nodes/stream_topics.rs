@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use serde::{Deserialize, Serialize};
 use smalti_core::streams::{
-    Consumer, ConsumerEvent, Criteria, History, ProducerBuilder, SubscriptionRefusal,
+    Consumer, ConsumerEvent, Criteria, ProducerBuilder, Retention, SubscriptionRefusal,
     SubscriptionState, TryRecvError,
 };
 use smalti_core::{Network, select};
@@ -179,7 +179,7 @@ fn a_stuck_consumer_delays_the_others_on_its_node_only_for_the_lag_timeout() {
                     network
                         .streams()
                         .producer()
-                        .with_history(History::last(800)),
+                        .with_history(Retention::default().max_messages(800)),
                 ),
                 false => flood(network.streams().producer()),
             })

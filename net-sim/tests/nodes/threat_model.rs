@@ -13,9 +13,9 @@ use smalti_core::collections::{CollectionConfig, Map};
 use smalti_core::declare::FunctionDef;
 use smalti_core::groups::{GroupCredentials, WriteKey};
 use smalti_core::internal::Access;
-use smalti_core::leases::{LeaseConfig, Leases};
+use smalti_core::leases::Leases;
 use smalti_core::logs::Log;
-use smalti_core::streams::Json;
+use smalti_core::streams::{Json, Start};
 use smalti_core::tickets::{
     Expiration, Holder, InvalidTicket, Ticket, TicketClass, TicketValidator,
 };
@@ -167,10 +167,12 @@ async fn server(network: Network, shared: ObservationsHandle) -> AppResult {
         .online_writer()
         .await?;
     let journal = Log::<u8>::builder(&network, JOURNAL).with_config(config());
-    let journal = journal.open().await?;
+    let journal = journal.online_writer().await?;
     journal.append(0).await?;
-    let locks = LeaseConfig::default().with_collection_config(config());
-    let _locks = Leases::<u8>::open_with_config(&network, LOCKS, locks).await?;
+    let _locks = Leases::<u8>::builder(&network, LOCKS)
+        .with_config(config())
+        .online_writer()
+        .await?;
     let _pay = Pay::handler(&network).serve(async |amount, _| Ok(amount))?;
     let (orders, news) = (
         Orders::producer(&network).build()?,
@@ -274,7 +276,7 @@ async fn perform(
         "Work in a consumer group as a client" => {
             let workers = journal().client().await?.consumer_group("workers");
             Ok(workers
-                .start_at(0)
+                .start(Start::Offset(0))
                 .join()
                 .await?
                 .recv()
@@ -283,12 +285,14 @@ async fn perform(
                 .await?)
         }
         "Take a lock as a client" => {
-            let config = LeaseConfig::default().with_collection_config(party.config());
-            let locks = Leases::<u8>::client(network, LOCKS, config).await?;
+            let locks = Leases::<u8>::builder(network, LOCKS)
+                .with_config(party.config())
+                .client()
+                .await?;
             Ok(locks.lock(0).await.map(drop)?)
         }
         "Consume the log" => {
-            let mut journal = journal().consumer().start_at(0).build()?;
+            let mut journal = journal().consumer().start(Start::Offset(0)).build()?;
             journal.recv().await.ok_or("the consumer has stopped")?;
             Ok(())
         }

@@ -38,7 +38,9 @@ fn every_wait_fails_and_every_stream_ends_when_the_node_shuts_down() {
         let once = Once::<u64>::builder(&network, "once")
             .online_writer()
             .await?;
-        let leases = Leases::<u64>::open(&network, "leases").await?;
+        let leases = Leases::<u64>::builder(&network, "leases")
+            .online_writer()
+            .await?;
         let caller = Count::caller(&network).build();
         network.local().online().await?;
         group.when().is_online().await?;
@@ -62,7 +64,7 @@ fn every_wait_fails_and_every_stream_ends_when_the_node_shuts_down() {
                 map.when().quorum_lost().boxed_local(),
                 map.when().updated().boxed_local(),
                 once.await_value().map(|it| it.map(drop)).boxed_local(),
-                leases.updated().boxed_local(),
+                leases.when().updated().boxed_local(),
                 caller.available().boxed_local(),
                 caller.when().online().boxed_local(),
                 catalog().boxed_local(),

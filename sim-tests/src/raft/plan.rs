@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
-use smalti_consensus::{Config, LeadershipPreference, StorageClass};
+use smalti_consensus::{Config, LeadershipPreference, Storage};
 use smalti_core::internal::InternalSettings;
 use smalti_sim::NodeIndex;
 use smalti_sim::faults::{Churn, Fault, FaultEvent, FaultPlan, FaultSchedule, Latency, LinkFaults};
@@ -193,7 +193,7 @@ impl RaftPlan {
     /// lose state.
     pub(super) fn with_rollbacks(mut self, streams: &Streams) -> Self {
         let config = &mut self.setup.config;
-        config.storage = StorageClass::Durable;
+        config.storage = Storage::Durable;
         config.recover_after = None;
         self.trials.forced_recoveries.clear();
         // Disable the slow creator too, because that fault ends with a crash.
@@ -434,9 +434,9 @@ pub(super) fn generate_config(rng: &mut impl Rng, voters: u32) -> Config {
     config.fetch_batch_size = 512;
     config.max_voters = voters;
     config.storage = if chance(rng, 500_000) {
-        StorageClass::Durable
+        Storage::Durable
     } else {
-        StorageClass::Volatile
+        Storage::InMemory
     };
     if !chance(rng, 250_000) {
         config.snapshot_interval = 1 << (4 + below(rng, 9));
@@ -474,7 +474,7 @@ fn generate_shutdowns(
     from: SimTime,
 ) -> Vec<(SimTime, NodeIndex)> {
     let rng = &mut streams.stream("plan/shutdowns");
-    if setup.config.storage != StorageClass::Durable || !chance(rng, 300_000) {
+    if setup.config.storage != Storage::Durable || !chance(rng, 300_000) {
         return Vec::new();
     }
     let shutdowns = (0..=below(rng, 3)).map(|_| {
@@ -553,7 +553,7 @@ fn generate_faults(rng: &mut ChaCha8Rng, config: &Config) -> FaultPlan {
     plan
 }
 
-fn generate_disk_faults(rng: &mut ChaCha8Rng, storage: StorageClass) -> DiskFaultPlan {
+fn generate_disk_faults(rng: &mut ChaCha8Rng, storage: Storage) -> DiskFaultPlan {
     let churn = |rng: &mut ChaCha8Rng, ppm| {
         chance(rng, ppm).then(|| Churn {
             every: between(rng, Duration::from_secs(1), Duration::from_secs(10)),
@@ -561,7 +561,7 @@ fn generate_disk_faults(rng: &mut ChaCha8Rng, storage: StorageClass) -> DiskFaul
         })
     };
     let power = churn(rng, MILLION / 8);
-    if storage == StorageClass::Volatile {
+    if storage == Storage::InMemory {
         return DiskFaultPlan {
             power,
             ..DiskFaultPlan::default()

@@ -10,7 +10,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use rand::TryRng;
-use smalti_consensus::{Input, LeadershipPreference, StorageClass};
+use smalti_consensus::{Input, LeadershipPreference, Storage};
 use smalti_core::internal::InternalSettings;
 use smalti_sim::NodeIndex;
 use smalti_sim::faults::{Fault, FaultEvent, Latency, LinkFaults};
@@ -134,7 +134,7 @@ impl ScriptHeader {
         });
         let has_rollbacks = below(rng, 8) == 7 && separated == 0;
         if has_rollbacks {
-            config.storage = StorageClass::Durable;
+            config.storage = Storage::Durable;
             config.recover_after = None;
         }
         let rollbacks = has_rollbacks.then(|| {

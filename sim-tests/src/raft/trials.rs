@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
-use smalti_consensus::{Config, StorageClass};
+use smalti_consensus::{Config, Storage};
 use smalti_core::internal::InternalSettings;
 use smalti_sim::NodeIndex;
 use smalti_sim::faults::{Churn, Fault, FaultEvent, Latency, LinkFaults};
@@ -105,7 +105,7 @@ impl ExtraFaults {
             _ => None,
         };
         let rng = &mut streams.stream("plan/slow founder");
-        let may_forget = creation == CreationMode::Alone && config.storage == StorageClass::Durable;
+        let may_forget = creation == CreationMode::Alone && config.storage == Storage::Durable;
         let slow_creator =
             (may_forget && chance(rng, 500_000)).then(|| generate_slow_creator(rng, unit));
         Self {
@@ -144,7 +144,7 @@ impl ExtraFaults {
 
     /// Generates the faults for an in-memory group that repeatedly loses its majority.
     pub(super) fn generate_losses(streams: &Streams, members: u32, config: &mut Config) -> Self {
-        config.storage = StorageClass::Volatile;
+        config.storage = Storage::InMemory;
         let extra = Self::generate(streams, members, config);
         let unit = config.election_timeout;
         let rng = &mut streams.stream("plan/losses");
@@ -159,7 +159,7 @@ impl ExtraFaults {
 
     /// Generates the faults for a durable group whose only initial member has a slow disk.
     pub(super) fn generate_alone(streams: &Streams, members: u32, config: &mut Config) -> Self {
-        config.storage = StorageClass::Durable;
+        config.storage = Storage::Durable;
         let extra = Self::generate(streams, members, config);
         let rng = &mut streams.stream("plan/alone");
         Self {

@@ -141,7 +141,7 @@ impl<M: Copy + Ord + Debug> Feed<M> {
                     let start = Start::After(stored.position);
                     (builder().start(start), stored.next, stored.epoch)
                 }
-                None => (builder().start_at(0), 0, run.epoch()),
+                None => (builder().start(Start::Offset(0)), 0, run.epoch()),
             };
             let mut consumer = builder.build()?;
             let mut events = consumer.events();

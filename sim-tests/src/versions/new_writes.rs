@@ -26,7 +26,7 @@ impl<V: AppVersion> VersionedCollections<V> {
         let map =
             Map::<u32, V::Note>::builder(network, "versioned map").with_config(config.clone());
         let log = Log::builder(network, "versioned log").with_config(config);
-        let (map, log) = join(map.online_writer(), log.open()).await;
+        let (map, log) = join(map.online_writer(), log.online_writer()).await;
         Ok(Self {
             map: map?,
             log: log?,

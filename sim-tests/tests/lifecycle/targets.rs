@@ -40,7 +40,7 @@ async fn app(network: Network, replica: Replica, starts: Starts) -> AppResult {
         );
     }
     let has_collections = now();
-    let _leases: Leases<String> = Leases::open(&network, "leader").await?;
+    let _leases: Leases<String> = Leases::builder(&network, "leader").online_writer().await?;
     starts.borrow_mut().push(Start {
         began,
         has_collections,

@@ -1,6 +1,6 @@
 //! The removal of dead records.
 
-use smalti_consensus::{Storage, StorageError};
+use smalti_consensus::{StorageEngine, StorageError};
 use smalti_core::Wal;
 
 use crate::storage::crashes::StoreRun;

@@ -4,7 +4,7 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::GroupId;
 use smalti_consensus::raft::InMemoryStorage;
-use smalti_consensus::{Storage, StorageError, Write};
+use smalti_consensus::{StorageEngine, StorageError, Write};
 use smalti_core::{Wal, WalOptions};
 use smalti_sim::disk::SimDisk;
 use smalti_sim::rng::Streams;
@@ -15,13 +15,13 @@ use crate::storage::writes::append;
 use crate::storage::{key, open, options};
 
 /// Runs `check` on an empty store of each kind.
-fn on_each(check: fn(&mut dyn Storage)) {
+fn on_each(check: fn(&mut dyn StorageEngine)) {
     check(&mut InMemoryStorage::new());
     let disk = SimDisk::new(&Streams::new(1));
     check(&mut open(&disk).expect("the disk is healthy"));
 }
 
-fn apply(store: &mut dyn Storage, change: &Change) -> Result<(), StorageError> {
+fn apply(store: &mut dyn StorageEngine, change: &Change) -> Result<(), StorageError> {
     match change {
         Change::Write(group, write) => store.write(group, (**write).clone()),
         Change::Forget(group) => store.forget(group),

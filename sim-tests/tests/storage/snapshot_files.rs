@@ -1,7 +1,7 @@
 //! Snapshots in their own files, and the cost of a restart.
 
 use smalti_base::id::Digest;
-use smalti_consensus::{Chunk, DownloadPart, Storage, StorageError, Write};
+use smalti_consensus::{Chunk, DownloadPart, StorageEngine, StorageError, Write};
 use smalti_core::Wal;
 use smalti_core::runtime::Disk;
 

@@ -5,9 +5,7 @@ use smalti_base::time::Duration;
 use crate::element::AnyKey;
 
 /// The deadline of a key on the group's monotonic clock, and the TTL that it was computed from.
-///
-/// A deadline is meaningless in another generation, so reapplying a discarded entry requires the
-/// TTL.
+/// Snapshots contain both.
 pub(crate) type KeyExpiry = (Duration, Duration);
 
 /// The keys that have a TTL. Keys without a TTL use no memory here.

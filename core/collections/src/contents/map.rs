@@ -49,6 +49,19 @@ impl Map {
         Self::with_shape(MapShape::Map, types)
     }
 
+    /// Creates a map with the given entries, none of which has a TTL.
+    pub(crate) fn with_entries(
+        types: MapTypes,
+        entries: impl Iterator<Item = (AnyKey, AnyValue)>,
+    ) -> Self {
+        let entries: im::OrdMap<AnyKey, AnyValue> = entries.collect();
+        Self {
+            undecodable: entries.values().map(AnyValue::undecodable_count).sum(),
+            entries,
+            ..Self::new(types)
+        }
+    }
+
     /// Creates an empty set.
     pub fn set(item: KeyType) -> Self {
         Self::with_shape(MapShape::Set, (item, ValueType::UNIT))
@@ -125,11 +138,6 @@ impl Map {
     /// Converts the collection into an iterator over its entries.
     pub fn into_entries(self) -> Entries<'static, (AnyKey, AnyValue)> {
         Box::new(self.entries.into_iter())
-    }
-
-    /// Returns the full TTL that was last set for `key`, if the key has one.
-    pub fn ttl(&self, key: &AnyKey) -> Option<Duration> {
-        self.deadlines.get(key).map(|(_, ttl)| ttl)
     }
 
     /// Returns the earliest deadline of any key.

@@ -17,7 +17,7 @@ pub(super) const REQUEST_BYTES_MAX: usize = 256 << 10;
 const RELEASES_MAX: usize = 16_384;
 
 /// The settings of a [`Client`].
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// This node.
     pub local: PeerId,
@@ -106,6 +106,12 @@ impl Client {
     #[must_use]
     pub const fn deadline(&self) -> Moment {
         self.session.deadline
+    }
+
+    /// Returns the session to which the held leases belong.
+    #[must_use]
+    pub const fn session(&self) -> SessionId {
+        self.session.last_session
     }
 
     /// Returns whether the client has closed and has nothing left to release.

@@ -46,13 +46,14 @@ impl Decode for LeaseRequest {
 impl Encode for LeaseOperation {
     fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
         // A full disk must not end the leases, whose table is small.
-        to.count_removal(true);
+        to.count_removal(!matches!(self, Self::SetValue(..)));
         match self {
             Self::Update(update) => {
                 put(&(0_u32, &update.header), to)?;
                 update.requests.encode(to)
             }
             Self::Expire(sessions) => put(&(1_u32, sessions), to),
+            Self::SetValue(session, claim, value) => (2_u32, session, claim, value).encode(to),
         }
     }
 }
@@ -67,6 +68,11 @@ impl Decode for LeaseOperation {
                 requests: field(from, types)?,
             })),
             1 => Ok(Self::Expire(from.next()?)),
+            2 => Ok(Self::SetValue(
+                from.next()?,
+                from.next()?,
+                field(from, types.1)?,
+            )),
             _ => Err(unknown_variant()),
         }
     }

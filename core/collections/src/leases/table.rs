@@ -10,7 +10,7 @@ use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::Instant;
 
-use crate::contents::Probe;
+use crate::contents::{Map, Probe};
 use crate::element::{AnyKey, KeyType};
 use crate::history::ChangeCollector;
 use crate::sessions::{Renewal, Session, SessionExpiry, SessionId};
@@ -72,6 +72,9 @@ pub enum LeaseOperation {
     Update(Update),
     /// Removes the sessions whose last update still has the given sequence number.
     Expire(Vec<(SessionId, u64)>),
+    /// Replaces the value of a claim that holds its key, without renewing its session. The reply is
+    /// `None` if the claim does not hold its key.
+    SetValue(SessionId, ClaimId, AnyValue),
 }
 
 /// The key and the token of each claim of a session.
@@ -133,6 +136,12 @@ impl LeaseTable {
     pub fn into_entries(self) -> impl Iterator<Item = (AnyKey, AnyValue)> {
         let queues = self.queues.into_iter();
         queues.filter_map(|(key, queue)| Some((key, queue.front()?.value.clone())))
+    }
+
+    /// Converts the table into a map of the held keys and the values of their holders.
+    #[must_use]
+    pub fn into_map(self) -> Map {
+        Map::with_entries(self.types, self.into_entries())
     }
 
     /// Returns the token of a claim if the claim holds its key.
@@ -202,6 +211,17 @@ impl LeaseTable {
                     }
                 }
                 None
+            }
+            LeaseOperation::SetValue(session, claim, value) => {
+                // Safety: the command of a former holder must not replace its successor's value.
+                self.granted(session, claim)?;
+                let (key, _) = self.sessions.get(&session)?.claims.get(&claim)?;
+                let holder = Arc::make_mut(self.queues.get_mut(key)?).front_mut()?;
+                self.undecodable += value.undecodable_count();
+                let previous = std::mem::replace(&mut holder.value, value);
+                self.undecodable -= previous.undecodable_count();
+                changes.push(|| self.describe(key));
+                Some((true, Vec::new()))
             }
         }
     }

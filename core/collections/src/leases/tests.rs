@@ -284,3 +284,19 @@ fn a_renewal_follows_a_failed_update_without_further_requests() {
     it.clients[0].completed(it.now, None);
     assert!(it.events(0).contains(&Event::Failed(2)));
 }
+
+#[test]
+fn only_the_holder_replaces_the_value_of_a_key() {
+    let mut it = Cluster::new(None);
+    it.lock(0, 0).unwrap();
+    it.lock(1, 0);
+    let is_accepted = |it: &mut Cluster, node: usize| {
+        let session = it.clients[node].session();
+        let reply = it.apply(LeaseOperation::SetValue(session, 0, AnyValue::new(())));
+        reply.is_some()
+    };
+    assert!(is_accepted(&mut it, 0) && !is_accepted(&mut it, 1));
+    it.clients[0].release(0);
+    it.run(0);
+    assert!(!is_accepted(&mut it, 0) && is_accepted(&mut it, 1));
+}

@@ -16,19 +16,22 @@ pub(crate) const TIME_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 /// The maximum number of entries per fetch request, which is far more than fit in a response.
 const FETCH_BATCH_MAX: u32 = 65_536;
 
-/// The durability of a group's log and votes.
+/// The storage for a group's log and snapshots.
 ///
-/// All members of a group must use the same class, so a quorum never mixes in-memory and durable
-/// members.
+/// All members must use the same storage, so that a quorum never mixes in-memory and durable
+/// members. A node with the other storage does not participate, and reports the mismatch.
+///
+/// Custom storage backends are not supported, because the safety of consensus depends on the order
+/// in which writes become durable.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
-pub enum StorageClass {
-    /// The state is stored in memory, and a restarted node joins as a new member. This is the
-    /// default.
+pub enum Storage {
+    /// In memory, which is the default. A restarted node joins as a new member, and the group is
+    /// lost if all of its nodes stop.
     #[default]
-    Volatile,
-    /// The state is stored on disk, and is synced before a vote or an acknowledgement is sent.
+    InMemory,
+    /// In the node's data directory. Acknowledged writes survive a restart of all nodes.
     Durable,
 }
 
@@ -160,10 +163,10 @@ pub struct Config {
     /// node leads more than eight groups above its share. Each move delays the group's commands by
     /// a few round trips. Default: `false`.
     pub balance_leaders: bool,
-    /// The storage class, which the group builder derives from its storage.
+    /// The storage, which the group builder derives from its storage.
     #[doc(hidden)]
     #[serde(skip)]
-    pub storage: StorageClass,
+    pub storage: Storage,
     /// The number of committed entries between snapshots. A durable group with more than 1 MiB of
     /// state saves a snapshot only if its log has also grown by about the size of the previous one.
     /// About 64 MiB of commands trigger an earlier snapshot. Default: 16,384.
@@ -232,7 +235,7 @@ impl Default for Config {
             min_replicas: 1,
             auto_leader_placement: true,
             balance_leaders: false,
-            storage: StorageClass::Volatile,
+            storage: Storage::InMemory,
             snapshot_interval: 16_384,
             snapshot_bytes: 64 << 20,
             log_window: 16_384,
@@ -282,10 +285,10 @@ impl Config {
         with_blocking_apply(blocking_apply: bool);
     }
 
-    /// Sets the storage class. Applications call `with_storage` on the group's builder instead.
+    /// Sets the storage. Applications call `with_storage` on the group's builder instead.
     #[doc(hidden)]
     #[must_use]
-    pub const fn with_storage(mut self, storage: StorageClass) -> Self {
+    pub const fn with_storage(mut self, storage: Storage) -> Self {
         self.storage = storage;
         self
     }

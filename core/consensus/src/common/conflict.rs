@@ -8,7 +8,7 @@ use smalti_base::id::Digest;
 use smalti_base::mutant;
 use smalti_base::time::WallTime;
 
-use super::config::{Config, StorageClass};
+use super::config::{Config, Storage};
 use super::types::{Generation, Position};
 
 /// A generation from which another one was recovered.
@@ -144,7 +144,7 @@ impl Summary {
         }
         // Only an operator may discard durable writes.
         let is_protected =
-            config.storage == StorageClass::Durable && !mutant!(config, DurableLoserDiscarded);
+            config.storage == Storage::Durable && !mutant!(config, DurableLoserDiscarded);
         match (other.includes(self, config), self.includes(other, config)) {
             (true, false) => ConflictDecision::Switch,
             (false, true) => ConflictDecision::Stay,
@@ -292,7 +292,7 @@ mod tests {
 
     fn decisions(one: Summary, other: Summary) -> (ConflictDecision, ConflictDecision) {
         let config = Config {
-            storage: StorageClass::Durable,
+            storage: Storage::Durable,
             ..Config::default()
         };
         (one.decision(&other, &config), other.decision(&one, &config))

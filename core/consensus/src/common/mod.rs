@@ -28,7 +28,7 @@ mod types;
 pub use apply_context::ApplyContext;
 pub use chunk::{Chunk, ChunkHandle, ChunkReader, InstallError};
 pub(crate) use config::TIME_MAX;
-pub use config::{Config, InternalSettings, LeadershipPreference, StorageClass, VOTERS_MAX};
+pub use config::{Config, InternalSettings, LeadershipPreference, Storage, VOTERS_MAX};
 pub(crate) use configuration::is_majority;
 pub use configuration::{Configuration, VoterChange};
 pub(crate) use conflict::ConflictDecision;
@@ -68,7 +68,7 @@ pub use status::{Identity, MemberOptions, Redundancy, Role, Status};
 pub(crate) use store::chunk_digest;
 pub use store::{
     CHUNK_LEN, CHUNK_LEN_MAX, CHUNKS_MAX, Damage, DownloadPart, HardState, Manifest, Recovered,
-    Snapshot, StagedChunk, Storage, StorageError, Verified, VerifyCursor, Write,
+    Snapshot, StagedChunk, StorageEngine, StorageError, Verified, VerifyCursor, Write,
 };
 pub(crate) use surviving_state::NAMED_MAX;
 pub use surviving_state::{QuorumLoss, SurvivingLog, SurvivingState};

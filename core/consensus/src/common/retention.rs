@@ -8,11 +8,15 @@ use super::entry::{CommandKind, Commands, CommandsBuilder};
 /// The default of [`Retention::producer_expiry`].
 const PRODUCER_EXPIRY: Duration = Duration::from_secs(3_600);
 
-/// The limits on the messages of a log, or on the outputs of a group. By default, there are none.
+/// The limits on the messages of a log, the outputs of a group or the history of a stream. By
+/// default, there are none.
 ///
 /// The oldest messages are removed if any limit is exceeded, unless a consumer group has not
 /// acknowledged them. The limits are replicated state. The node that creates the group sets them,
 /// and only `set_retention`, `smalti log retention` or a restore changes them.
+///
+/// A stream's history has no files, producers or consumer groups, and is not replicated. See
+/// `ProducerBuilder::with_history`.
 ///
 /// # Examples
 /// ```

@@ -6,7 +6,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::UniqueId;
 
-use super::config::{Config, StorageClass};
+use super::config::{Config, Storage};
 
 /// The settings that affect how entries are applied.
 ///
@@ -78,8 +78,8 @@ impl Default for Rules {
 /// A member's announcement of the options that all members must share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SharedOptions {
-    /// The storage class.
-    pub storage: StorageClass,
+    /// The storage.
+    pub storage: Storage,
     /// The signature of the state machine.
     pub machine: UniqueId,
     /// The latest [release](Rules::release) of the rules that the member supports.
@@ -94,10 +94,10 @@ pub struct SharedOptions {
 pub enum Difference {
     /// One node stores the group in memory, and the other on disk.
     Storage {
-        /// The storage class of this node.
-        ours: StorageClass,
-        /// The storage class of the other node.
-        theirs: StorageClass,
+        /// The storage of this node.
+        ours: Storage,
+        /// The storage of the other node.
+        theirs: Storage,
     },
     /// The state machines have different signatures.
     Machine {
@@ -125,7 +125,7 @@ pub enum Difference {
 impl Default for SharedOptions {
     fn default() -> Self {
         Self {
-            storage: StorageClass::default(),
+            storage: Storage::default(),
             machine: Rules::default().machine,
             knows: RULES_RELEASE,
             uses: 0,
@@ -151,9 +151,9 @@ impl SharedOptions {
 
 impl fmt::Display for Difference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let describe = |storage: &StorageClass| match storage {
-            StorageClass::Volatile => "in memory",
-            StorageClass::Durable => "on disk",
+        let describe = |storage: &Storage| match storage {
+            Storage::InMemory => "in memory",
+            Storage::Durable => "on disk",
         };
         match self {
             Self::Storage { ours, theirs } => write!(

@@ -135,7 +135,7 @@ impl Snapshot {
     }
 }
 
-/// Chunks of a snapshot that is being downloaded. See [`Storage::write_download`].
+/// Chunks of a snapshot that is being downloaded. See [`StorageEngine::write_download`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DownloadPart {
     /// The position of the snapshot, and the digest of its manifest.
@@ -225,7 +225,7 @@ pub enum VerifyCursor {
     Snapshot(u32),
 }
 
-/// The result of [`Storage::verify`].
+/// The result of [`StorageEngine::verify`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Verified {
     /// The number of bytes that were read.
@@ -305,7 +305,7 @@ impl Recovered {
 /// particular, a failed sync can be repeated. The store must then write the data again, because a
 /// second fsync proves nothing about the first (Rebello et al., Can Applications Recover from fsync
 /// Failures?, ATC 2020).
-pub trait Storage: Send {
+pub trait StorageEngine: Send {
     /// Loads the state of `group`, including writes that are not durable yet. Returns `None` if
     /// nothing was ever written. The chunks of a large snapshot may be left on disk.
     ///

@@ -15,7 +15,7 @@ use super::messages::{Attempt, Obstacle, RegistrarStage, Statement, View};
 use super::peers::Peers;
 use super::proof::{Credential, Tombstone, Tombstones};
 use super::waiting::Waiting;
-use crate::{Claim, Deletions, Generation, Registration, StorageClass, Unconfirmed};
+use crate::{Claim, Deletions, Generation, Registration, Storage, Unconfirmed};
 
 /// The upper limit of the random delay after concurrent attempts have refused each other.
 const RETRY: Backoff = Backoff::exponential(Duration::from_millis(40), Duration::from_secs(3));
@@ -301,7 +301,7 @@ impl Creator {
         // quorum need not intersect the original one, so it may be unaware of an existing
         // generation. Do not use it to create a group that may already have data.
         let is_new = !self.was_registered || !matches!(self.claim, Claim::Candidate);
-        let allows_fallback = self.settings.storage == StorageClass::Volatile && is_new;
+        let allows_fallback = self.settings.storage == Storage::InMemory && is_new;
         peers.has_quorum(
             agreeing,
             now.since(self.since) >= FAILURE_TIMEOUT,

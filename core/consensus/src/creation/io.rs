@@ -10,7 +10,7 @@ use smalti_base::wire::HostAddr;
 use super::messages::{RegistrarReply, RegistrarRequest, StoredTable};
 use super::proof::Prover;
 use super::waiting::Waiting;
-use crate::{Claim, Deletions, Generation, StorageClass};
+use crate::{Claim, Deletions, Generation, Storage};
 
 /// The configuration of a node.
 #[derive(Clone, Debug)]
@@ -100,7 +100,7 @@ pub struct GroupSettings {
     /// Signs the node's claims.
     pub prover: Prover,
     /// The group's storage class.
-    pub storage: StorageClass,
+    pub storage: Storage,
     /// Whether only an operator may create the group.
     pub join_only: bool,
     /// Whether the node waits for [`GroupInput::Admitted`] before it creates the group.

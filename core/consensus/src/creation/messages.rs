@@ -6,7 +6,7 @@ use smalti_base::time::Duration;
 
 use super::list::BootstrapList;
 use super::proof::{Credential, Tombstones};
-use crate::{Claim, Deletions, Generation, StorageClass};
+use crate::{Claim, Deletions, Generation, Storage};
 
 /// A message from a client to a registrar.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,7 +47,7 @@ pub(super) enum ToRegistrar {
 pub(super) struct Statement {
     /// Orders the statements of one run of the client.
     pub(super) sequence: u64,
-    pub(super) storage: StorageClass,
+    pub(super) storage: Storage,
     pub(super) claim: Claim,
     pub(super) attempt: Option<Attempt>,
     pub(super) credential: Option<Credential>,
@@ -99,8 +99,8 @@ pub(super) enum RegistrarStage {
 }
 
 impl RegistrarStage {
-    pub(super) fn serves(self, storage: StorageClass) -> bool {
-        self == Self::Serving || (self == Self::Partial && storage == StorageClass::Volatile)
+    pub(super) fn serves(self, storage: Storage) -> bool {
+        self == Self::Serving || (self == Self::Partial && storage == Storage::InMemory)
     }
 }
 
@@ -156,7 +156,7 @@ pub(super) struct Row {
     pub(super) sequence: u64,
     /// The node's name, unless the node is a reader or another process has held the name too.
     pub(super) name: Option<Digest>,
-    pub(super) storage: StorageClass,
+    pub(super) storage: Storage,
     pub(super) claim: Claim,
     pub(super) is_attempt: bool,
 }

@@ -10,7 +10,7 @@ use super::io::Config;
 use super::messages::{DurableRegistration, Export, Obstacle, Row};
 use super::proof::{GENERATIONS_MAX, Tombstones};
 use super::{FAILURE_TIMEOUT, LINK_TIMEOUT};
-use crate::{Claim, Deletions, Registration, StorageClass, Unconfirmed};
+use crate::{Claim, Deletions, Registration, Storage, Unconfirmed};
 
 /// The maximum number of members that an obstacle names.
 const NAMED_MAX: usize = 8;
@@ -68,7 +68,7 @@ impl GroupRows {
 
     /// Replaces the row of `peer`, which has verified the deletions in `deleted`.
     pub(super) fn insert(&mut self, peer: PeerId, slot: TrackedRow, deleted: &Deletions) {
-        if let (StorageClass::Durable, Claim::Member(it)) = (slot.row.storage, &slot.row.claim) {
+        if let (Storage::Durable, Claim::Member(it)) = (slot.row.storage, &slot.row.claim) {
             let replaces = self.record.is_some_and(|old| {
                 (it.epoch >= old.epoch && it.replaces.contains(&old.generation))
                     || deleted.contains(&old.generation)
@@ -183,7 +183,7 @@ impl GroupRows {
     pub(super) fn stored(&self) -> Export {
         let mut export = self.export(|_, _| Duration::ZERO);
         let rows = &mut export.rows;
-        rows.retain(|(_, row, _)| row.is_attempt || row.storage == StorageClass::Volatile);
+        rows.retain(|(_, row, _)| row.is_attempt || row.storage == Storage::InMemory);
         export
     }
 }

@@ -21,7 +21,7 @@ use smalti_base::{Machine, Mutant};
 use crate::creation::messages::ToRegistrar;
 use crate::creation::*;
 use crate::keys::{GroupKey, WriteAccess, WriteKey};
-use crate::{Claim, Generation, Registration, StorageClass, Unconfirmed};
+use crate::{Claim, Generation, Registration, Storage, Unconfirmed};
 
 const KEY: GroupKey = GroupKey::from_bytes([1; 32]);
 const WRITE_KEY: WriteKey = WriteKey::from_bytes([2; 32]);
@@ -105,7 +105,7 @@ impl CreationCluster {
             },
             settings: GroupSettings {
                 prover: Prover::new(&KEY, &WriteAccess::Writer(WRITE_KEY), author()),
-                storage: StorageClass::Volatile,
+                storage: Storage::InMemory,
                 join_only: false,
                 needs_ticket: false,
             },
@@ -135,7 +135,7 @@ impl CreationCluster {
     /// Selects durable storage for the group on all nodes.
     pub fn make_durable(&mut self) {
         for node in &mut self.nodes {
-            node.settings.storage = StorageClass::Durable;
+            node.settings.storage = Storage::Durable;
         }
     }
 

@@ -43,7 +43,7 @@ impl Group {
         matches!(self.stage, GroupStage::Forming)
             && !self.raft.is_observer()
             && self.raft.intent().stays()
-            && !self.has_incompatible_member()
+            && self.incompatible_member().is_none()
     }
 
     /// Creates a generation with this node as its only voter.

@@ -19,7 +19,7 @@ use smalti_base::time::Duration;
 use super::state::Group;
 use crate::{
     Deletions, Envelope, Generation, Hello, Index, Intent, LeadershipPreference, Message,
-    ProbeMessage, Run, Runs, SharedOptions, StorageClass, SurvivingState,
+    ProbeMessage, Run, Runs, SharedOptions, Storage, SurvivingState,
 };
 
 /// A node that has left its group and stores none of the group's state.
@@ -71,7 +71,7 @@ impl Group {
             voters.clear();
         }
         let mut departed = BTreeSet::from([me]);
-        if self.config.storage == StorageClass::Volatile {
+        if self.config.storage == Storage::InMemory {
             // Only an in-memory member also reports the departures of other members. A durable
             // member sends its leave message before it deletes its store, so the message does not
             // prove that the store is deleted. Each durable member therefore reports only its own

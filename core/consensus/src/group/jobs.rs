@@ -30,7 +30,7 @@ pub enum Job {
     /// Read a chunk of the stored snapshot at this position, after all earlier writes. The result
     /// is [`JobResult::Chunk`] or [`JobResult::ChunkDamaged`].
     ReadChunk(Position, u32),
-    /// Call [`Storage::write_download`](crate::Storage::write_download). The result is
+    /// Call [`StorageEngine::write_download`](crate::StorageEngine::write_download). The result is
     /// [`JobResult::DownloadWritten`].
     WriteDownload(DownloadPart),
     /// Durably store a backup. The result is [`JobResult::BackupWritten`].

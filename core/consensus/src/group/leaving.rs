@@ -11,7 +11,7 @@ use super::state::{Group, GroupStage};
 use crate::raft::{Liveness, RaftPeer};
 use crate::{
     Event, Generation, Index, Intent, LeadershipPreference, LeaveRefusal, Member, Message,
-    StopReason, StorageClass,
+    StopReason, Storage,
 };
 
 /// The pending requests to end a member.
@@ -205,6 +205,6 @@ impl Group {
     }
 
     fn is_durable(&self) -> bool {
-        self.config.storage == StorageClass::Durable
+        self.config.storage == Storage::Durable
     }
 }

@@ -58,7 +58,7 @@ use crate::snapshots::{CatchUp, EventFetch, SnapshotCache, SnapshotEncoder, Snap
 use crate::{
     Config, Entry, Event, ForceReason, Generation, HardState, Identity, Index, Input, InstallError,
     JobId, Member, MemberOptions, Merge, Message, Output, Payload, ReadError, ReadId, Recovered,
-    Redundancy, ReplicatedState, RestoreError, Run, SessionOwner, Status, StopReason, StorageClass,
+    Redundancy, ReplicatedState, RestoreError, Run, SessionOwner, Status, StopReason, Storage,
     StorageError, Summary, Version, WriteId,
 };
 
@@ -193,7 +193,7 @@ impl GroupMachine {
         let mut group = Group::new(now, identity, config, own, recovered.as_ref(), rng);
         group.is_starting = options.checks_readiness;
         group.demotions = options.checks_readiness.then_some(0);
-        if options.checks_readiness && storage == StorageClass::Durable {
+        if options.checks_readiness && storage == Storage::Durable {
             group.search = GenerationSearch::AwaitingLeader;
         }
         group.is_passive = options.is_passive;
@@ -331,7 +331,7 @@ impl GroupMachine {
             may_stop: group.may_stop(self.now),
             ends_permanently: has_left
                 || self.deletion.is_complete
-                || group.config.storage == StorageClass::Volatile,
+                || group.config.storage == Storage::InMemory,
             // A member that has left must delete its store. The other members may rely on its
             // departure as proof that it will never vote again.
             must_delete_store: has_left && !mutant!(group.config, StoreRetainedAfterLeave),
@@ -348,6 +348,12 @@ impl GroupMachine {
             generation: self.group.raft.generation()?,
             index: self.replica.applied().index,
         })
+    }
+
+    /// Returns a connected writer of an existing generation whose options exclude this node.
+    #[must_use]
+    pub fn incompatible_member(&self) -> Option<(PeerId, crate::Difference)> {
+        self.group.incompatible_member()
     }
 
     /// Returns the copies of the log that this member can reach.

@@ -52,7 +52,7 @@ impl Group {
     ///
     /// Incompatible nodes ignore each other. Neither node stops, because neither can determine
     /// which one is misconfigured. A node without a generation
-    /// [waits](Self::has_incompatible_member) until the other node has disconnected or restarted.
+    /// [waits](Self::incompatible_member) until the other node has disconnected or restarted.
     pub(super) fn check_compatibility(
         &mut self,
         now: Instant,
@@ -80,14 +80,14 @@ impl Group {
         is_compatible
     }
 
-    /// Returns whether a connected writer has incompatible options and belongs to a generation.
-    /// This node must not create the group in that case, because the result would be a second,
-    /// empty generation.
-    pub(crate) fn has_incompatible_member(&self) -> bool {
-        self.handshakes.iter().any(|(id, handshake)| {
-            let differs = handshake.difference.is_some();
+    /// Returns a connected writer that has incompatible options and belongs to a generation. This
+    /// node must not create the group in that case, because the result would be a second, empty
+    /// generation.
+    pub(crate) fn incompatible_member(&self) -> Option<(PeerId, Difference)> {
+        self.handshakes.iter().find_map(|(id, handshake)| {
+            let difference = handshake.difference?;
             let may_write = self.ctx.peers.get(id).is_some_and(|peer| peer.may_write);
-            handshake.is_formed && differs && may_write
+            (handshake.is_formed && may_write).then_some((*id, difference))
         })
     }
 

@@ -20,7 +20,7 @@ use crate::replica::ConflictState;
 use crate::{
     Claim, Config, Conflict, Difference, Entry, Event, ForceReason, Generation, Identity, Index,
     LocalName, Member, Message, Output, Payload, Position, QuorumLoss, Recovered, RecoveryPromise,
-    Role, Rules, Run, Seal, StopReason, StorageClass, Winner,
+    Role, Rules, Run, Seal, StopReason, Storage, Winner,
 };
 
 /// A node's state in its group. The other modules of this directory implement its methods.
@@ -300,7 +300,7 @@ impl Group {
         recovered: Option<&Recovered>,
         rng: ChaCha8Rng,
     ) -> Self {
-        let is_durable = config.storage == StorageClass::Durable;
+        let is_durable = config.storage == Storage::Durable;
         let last = recovered.map_or(Index::ZERO, Recovered::last);
         // Only in-memory groups use names as proof that a member has failed. A durable node stores
         // its key on disk, so a new key under the same name only indicates another disk. The old

@@ -8,7 +8,7 @@ use smalti_base::time::{Duration, Instant};
 
 use super::state::Group;
 use crate::raft::Context;
-use crate::{LeadershipPreference, Member, Message, Run, StorageClass};
+use crate::{LeadershipPreference, Member, Message, Run, Storage};
 
 /// The time that a member has to stop and return before another member may stop.
 const GRANT_DURATION: Duration = Duration::from_secs(30);
@@ -138,9 +138,9 @@ impl Group {
         }
         let is_safe = match self.config.storage {
             // A durable member returns with its log and its vote.
-            StorageClass::Durable => true,
+            Storage::Durable => true,
             // Another member must store a copy of the data.
-            StorageClass::Volatile => count > 1,
+            Storage::InMemory => count > 1,
         };
         if is_safe {
             self.stopping.grant = Some(StopGrant {

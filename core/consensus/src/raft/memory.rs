@@ -6,7 +6,9 @@ use bytes::Bytes;
 use smalti_base::id::GroupId;
 
 use super::log_metadata::LogMetadata;
-use crate::{Entry, HardState, Index, Position, Recovered, Snapshot, Storage, StorageError, Write};
+use crate::{
+    Entry, HardState, Index, Position, Recovered, Snapshot, StorageEngine, StorageError, Write,
+};
 
 /// The stored state of one group.
 ///
@@ -149,7 +151,7 @@ impl InMemoryStorage {
     }
 }
 
-impl Storage for InMemoryStorage {
+impl StorageEngine for InMemoryStorage {
     fn load(&mut self, group: &GroupId) -> Result<Option<Recovered>, StorageError> {
         Ok(self.groups.get(group).and_then(StoreImage::recovered))
     }

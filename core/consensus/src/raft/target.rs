@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use smalti_base::mutant;
 
 use crate::common::is_majority;
-use crate::{Config, Member, StorageClass, Zone};
+use crate::{Config, Member, Storage, Zone};
 
 /// A member's priority for a *seat*, which is a position in the voter set. Lower ranks get the
 /// seats first.
@@ -53,7 +53,7 @@ pub(super) fn target(config: &Config, mut contenders: Vec<Contender>) -> Option<
         // An in-memory member cannot be kept from shutting down, even if the group would lose its
         // quorum. If a voter is leaving, the target therefore shrinks to its reachable members. A
         // durable group keeps its unreachable voters, because they store copies of the data.
-        if !has_leavers || config.storage == StorageClass::Durable {
+        if !has_leavers || config.storage == Storage::Durable {
             return None;
         }
         target.retain(|it| reachable.contains(it));
@@ -123,7 +123,7 @@ mod tests {
 
     /// Returns the seated contenders. Each letter is the initial of a rank (`G` for leaving, `P`
     /// for probation), in lower case if the member is unreachable.
-    fn seated(storage: StorageClass, letters: &str) -> Option<String> {
+    fn seated(storage: Storage, letters: &str) -> Option<String> {
         let config = Config {
             storage,
             ..Config::default()
@@ -211,7 +211,7 @@ mod tests {
             ("GL", "L"),
             ("GGG", "G"),
         ] {
-            for storage in [StorageClass::Volatile, StorageClass::Durable] {
+            for storage in [Storage::InMemory, Storage::Durable] {
                 let seated = seated(storage, contenders);
                 assert_eq!(seated.as_deref(), Some(expected), "{contenders}");
             }
@@ -221,8 +221,8 @@ mod tests {
     #[test]
     fn only_an_in_memory_group_drops_an_unreachable_voter_to_release_another() {
         for contenders in ["VvG", "VfG"] {
-            assert_eq!(seated(StorageClass::Durable, contenders), None);
-            let seated = seated(StorageClass::Volatile, contenders);
+            assert_eq!(seated(Storage::Durable, contenders), None);
+            let seated = seated(Storage::InMemory, contenders);
             assert_eq!(seated.as_deref(), Some("V"));
         }
     }

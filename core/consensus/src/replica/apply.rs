@@ -18,7 +18,7 @@ use crate::{
     Ancestor, ApplyContext, Batch, CHUNK_LEN, ChunkReader, CommandsIter, Config, Configuration,
     ConflictDecision, Effects, EffectsState, Entry, Generation, Index, InstallError, LogTime,
     Outputs, OutputsBuilder, Payload, Position, RULES_RELEASE, Replaced, ReplicatedState,
-    RestoreError, RestoreStep, Rules, Sequence, SessionId, SessionOwner, Snapshot, StorageClass,
+    RestoreError, RestoreStep, Rules, Sequence, SessionId, SessionOwner, Snapshot, Storage,
     Summary, Version,
 };
 
@@ -416,7 +416,7 @@ impl Replica {
     /// Returns whether replacing the state would remove writes from the disk.
     fn needs_backup(&self) -> bool {
         // Without a backup, a wrong `resolve` or `restore` could not be undone.
-        self.config.storage == StorageClass::Durable
+        self.config.storage == Storage::Durable
             && self.conflict_state.has_writes()
             && !mutant!(self.config, ReplacedWithoutBackup)
     }

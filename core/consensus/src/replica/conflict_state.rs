@@ -10,7 +10,7 @@ use smalti_base::time::WallTime;
 
 use crate::{
     Ancestor, Config, ConflictDecision, Entry, Generation, GenerationPhase, Genesis, LastWrite,
-    Payload, Position, Seal, SharedNames, StorageClass, Summary, Winner,
+    Payload, Position, Seal, SharedNames, Storage, Summary, Winner,
 };
 
 /// The maximum number of remembered ancestors. The oldest is forgotten first.
@@ -233,7 +233,7 @@ impl ConflictState {
     }
 
     fn yield_to(&mut self, config: &Config, seal: Seal, target: &Summary) {
-        if config.storage == StorageClass::Durable && !target.includes(&seal.summary, config) {
+        if config.storage == Storage::Durable && !target.includes(&seal.summary, config) {
             let epoch = self.winner.map_or(0, |it| it.epoch).max(target.epoch);
             self.winner = Some(Winner {
                 generation: target.generation,
@@ -269,7 +269,7 @@ mod tests {
 
     fn durable() -> Config {
         Config {
-            storage: StorageClass::Durable,
+            storage: Storage::Durable,
             ..Config::default()
         }
     }

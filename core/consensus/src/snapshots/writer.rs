@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::raft::{Context, DiskWriter, Log};
-use crate::{Config, Index, Manifest, Snapshot, StagedChunk, StorageClass, WriteId};
+use crate::{Config, Index, Manifest, Snapshot, StagedChunk, Storage, WriteId};
 
 /// The maximum number of entries that one write removes from the log. Removing a long log in one
 /// write would delay the writes of all groups.
@@ -32,9 +32,9 @@ pub(crate) struct SnapshotWriter {
 }
 
 impl SnapshotWriter {
-    pub(crate) const fn new(class: StorageClass, saved: Index) -> Self {
+    pub(crate) const fn new(class: Storage, saved: Index) -> Self {
         Self {
-            is_durable: matches!(class, StorageClass::Durable),
+            is_durable: matches!(class, Storage::Durable),
             completing: VecDeque::new(),
             saved,
             windows: ((Index::ZERO, Index::ZERO), (Index::ZERO, 0)),

@@ -11,7 +11,7 @@ use super::record::recorded;
 use super::{
     Access, Boot, CallId, Event, GroupMachine, Image, Input, LastStatus, Ledger, LedgerOptions,
     Member, Node, Outcome, Output, ReadError, ReadId, Recorded, Rejection, RestoreError,
-    StopReason, StorageClass, Version, check_index_order,
+    StopReason, Storage, Version, check_index_order,
 };
 use crate::Job;
 
@@ -106,7 +106,7 @@ impl Harness {
     ) -> Result<GroupMachine, RestoreError> {
         let node = self.add(boot.identity.peer);
         node.starts += 1;
-        node.is_durable = boot.config.storage == StorageClass::Durable;
+        node.is_durable = boot.config.storage == Storage::Durable;
         node.is_read_only = matches!(boot.access, Access::Reader | Access::Impostor);
         node.seen = LastStatus::new(node.starts);
         node.seen.is_read_only = node.is_read_only;

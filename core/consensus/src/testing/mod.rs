@@ -75,5 +75,5 @@ use crate::{
     Envelope, Event, FrozenState, Generation, GenerationPhase, HardState, Identity, Index, Input,
     LeadershipPreference, Manifest, Member, Message, Outcome, Output, Payload, Position, ReadError,
     ReadId, Recovered, Recovery, Rejection, Relay, ReplicatedState, RestoreError, Role, Seal,
-    Status, StopReason, StorageClass, StorageError, Summary, Term, Version, Vote, Write, WriteId,
+    Status, StopReason, Storage, StorageError, Summary, Term, Version, Vote, Write, WriteId,
 };

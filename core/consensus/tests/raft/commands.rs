@@ -18,7 +18,7 @@ use smalti_consensus::testing::{
 };
 use smalti_consensus::{
     CallId, CommandsBuilder, Config, Index, Input, LeadershipPreference, LocalName, NodeName,
-    RULES_RELEASE, ReadId, Role, StorageClass, Term, Zone,
+    RULES_RELEASE, ReadId, Role, Storage, Term, Zone,
 };
 
 use self::trace::{Detail, Trace};
@@ -241,8 +241,8 @@ impl Interpreter {
                 "sessions_max" => *config.sessions_max_mut() = count()? as u32,
                 "session_bytes_max" => *config.session_bytes_max_mut() = count()? as u32,
                 "recover_after" => config.recover_after = Some(time(value)?),
-                "storage" if value == "durable" => config.storage = StorageClass::Durable,
-                "storage" if value == "memory" => config.storage = StorageClass::Volatile,
+                "storage" if value == "durable" => config.storage = Storage::Durable,
+                "storage" if value == "memory" => config.storage = Storage::InMemory,
                 "members" if value == "byzantine" => {
                     self.cluster.harness.expect(MemberBehavior::Byzantine);
                 }

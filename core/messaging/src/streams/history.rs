@@ -1,7 +1,6 @@
 //! Message histories: what a producer retains, and what a late consumer receives.
 //!
-//! Applications configure a history with [`History`] and [`Start`]. The other types implement it
-//! without I/O:
+//! [`HistoryLimits`] and [`Start`] configure a history. The other types implement it without I/O:
 //!
 //! - [`Buffer`] retains segments in memory and enforces the limits.
 //! - [`Cursor`] tracks a subscription until it has caught up.
@@ -27,78 +26,39 @@ use super::{ProducerPosition, StartAt};
 /// The default size limit of a history, 256 MiB.
 const BYTES_MAX: u64 = 256 << 20;
 
-/// The retention policy of a producer, which lets late or slow consumers replay past messages.
-///
-/// A history is stored in memory and ends with its producer. The oldest messages are removed when
-/// any limit is exceeded. Use a durable `Log` for messages that must survive a restart.
-///
-/// # Examples
-/// ```
-/// # mod smalti { pub use smalti_messaging::streams::history as streams; }
-/// use std::time::Duration;
-/// use smalti::streams::History;
-///
-/// let history = History::last(100_000)
-///     .within(Duration::from_secs(3_600))
-///     .max_bytes(64 << 20);
-/// ```
+/// The limits of a producer's history. The oldest messages are removed when any limit is exceeded.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[must_use]
-pub struct History {
-    messages: u64,
-    age: Duration,
-    bytes: u64,
+pub struct HistoryLimits {
+    /// The number of messages.
+    pub messages: u64,
+    /// The age, measured with the node's wall clock.
+    pub age: Duration,
+    /// The size in bytes, including overhead.
+    pub bytes: u64,
 }
 
-impl History {
-    /// Creates a history of the last `messages` messages. Zero is treated as one.
-    ///
-    /// By default, the size limit is 256 MiB and there is no age limit.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod smalti { pub use smalti_messaging::streams::history as streams; }
-    /// use smalti::streams::History;
-    ///
-    /// // A late consumer can replay up to 1,000 messages.
-    /// let history = History::last(1_000);
-    /// ```
+impl HistoryLimits {
+    /// The default of a producer that folds its messages into a state. A view first receives the
+    /// state, and then reads the later messages from this history.
+    pub const FOR_FOLD: Self = Self {
+        bytes: BYTES_MAX / 4,
+        ..Self::last(1_000_000)
+    };
+
+    /// Returns the limits for the last `messages` messages, with the default size and no age limit.
+    #[must_use]
     pub const fn last(messages: u64) -> Self {
         Self {
-            messages: if messages == 0 { 1 } else { messages },
+            messages,
             age: Duration::MAX,
             bytes: BYTES_MAX,
         }
-    }
-
-    /// Returns the default history of a producer that folds its messages into a state. A view first
-    /// receives the state, and then reads the later messages from this history.
-    #[doc(hidden)]
-    pub const fn for_fold() -> Self {
-        Self::last(1_000_000).max_bytes(BYTES_MAX / 4)
-    }
-
-    /// Sets the maximum age of retained messages, measured with the node's wall clock.
-    ///
-    /// By default, there is no age limit.
-    pub const fn within(mut self, age: Duration) -> Self {
-        self.age = age;
-        self
-    }
-
-    /// Sets the maximum size of the history in bytes, including overhead.
-    ///
-    /// The newest 1 MiB of messages is retained regardless of all limits, for consumers that have
-    /// almost caught up.
-    pub const fn max_bytes(mut self, bytes: u64) -> Self {
-        self.bytes = bytes;
-        self
     }
 }
 
 /// The position at which a consumer starts its first subscription to each producer.
 ///
-/// All variants except [`Now`](Self::Now) replay the producer's [`History`], up to its limits. If
+/// All variants except [`Now`](Self::Now) replay the producer's history, up to its limits. If
 /// the producer has no history, they behave like `Now`.
 ///
 /// Regardless of this setting, a consumer that loses a subscription resumes at its last position if
@@ -121,6 +81,12 @@ pub enum Start {
     After(Position),
     /// Starts with each producer's oldest retained message.
     Oldest,
+    /// Starts with the message at this offset of a log or of a group's outputs. A stream has no
+    /// offsets, so building its consumer fails.
+    ///
+    /// Unlike a [position](Self::After), an offset does not show whether a recovery or a restore
+    /// has replaced the earlier messages.
+    Offset(u64),
 }
 
 /// The position of a consumer in the sequence of each of its producers.
@@ -187,7 +153,7 @@ impl Start {
         match self {
             Self::Now => StartAt::Now,
             Self::Last(messages) => StartAt::Last(*messages),
-            Self::After(_) | Self::Oldest => StartAt::Oldest,
+            Self::After(_) | Self::Oldest | Self::Offset(_) => StartAt::Oldest,
         }
     }
 }

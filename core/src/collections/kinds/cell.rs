@@ -36,11 +36,6 @@ impl<T: Value> Cell<T> {
         self.0.cell_value().map(AnyValue::get)
     }
 
-    /// Returns the type-erased value, which retains its writer's encoding.
-    pub(crate) fn into_any(self) -> Option<AnyValue> {
-        self.0.cell_value().cloned()
-    }
-
     /// Returns whether the cell has no value.
     #[must_use]
     pub fn is_empty(&self) -> bool {

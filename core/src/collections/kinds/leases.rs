@@ -2,18 +2,24 @@
 
 use std::sync::Arc;
 
-use smalti_collections::element::KeyType;
+use smalti_collections::element::{KeyType, type_mismatch};
 use smalti_collections::leases::LeaseTable;
 use smalti_collections::value::ValueType;
-use smalti_collections::{AnyChange, Collection, Contents, Key, Value};
+use smalti_collections::{AnyChange, Collection, Contents, Key, MapChange, QueueChange, Value};
 
+use super::Map;
 use super::typed::TypedContents;
 
 /// A [`LeaseTable`] with keys of type `K` and values of type `V`.
 #[derive(Clone)]
 pub(crate) struct TypedLeases<K, V>(TypedContents<LeaseTable, (K, V)>);
 
-impl<K, V> TypedLeases<K, V> {
+impl<K: Key, V: Value> TypedLeases<K, V> {
+    /// Returns the held keys with the values of their holders.
+    pub(crate) fn into_map(self) -> Map<K, V> {
+        Map::of(Arc::new(self.0.into_contents().into_map()))
+    }
+
     pub(crate) fn table(&self) -> &LeaseTable {
         &self.0
     }
@@ -27,7 +33,7 @@ impl<K: Key, V: Value> Default for TypedLeases<K, V> {
 
 impl<K: Key, V: Value> Collection for TypedLeases<K, V> {
     const KIND: &'static str = "smalti leases 1";
-    type Change = ();
+    type Change = MapChange<K, V>;
 
     fn empty() -> Box<dyn Contents> {
         Box::new(LeaseTable::new((KeyType::of::<K>(0), ValueType::of::<V>())))
@@ -37,5 +43,13 @@ impl<K: Key, V: Value> Collection for TypedLeases<K, V> {
         Self(TypedContents::of(contents))
     }
 
-    fn change(_: AnyChange) {}
+    fn change(change: AnyChange) -> MapChange<K, V> {
+        match change {
+            AnyChange::Queue(QueueChange::Inserted(_holder, key, value)) => {
+                MapChange::Inserted(key.into_owned(), value.into_owned())
+            }
+            AnyChange::Queue(QueueChange::Removed(key)) => MapChange::Removed(key.into_owned()),
+            _ => type_mismatch(),
+        }
+    }
 }

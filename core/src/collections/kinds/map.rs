@@ -5,7 +5,6 @@ use std::fmt;
 use std::ops::RangeBounds;
 use std::sync::Arc;
 
-use smalti_base::time::Duration;
 use smalti_collections::collection::{Collection, Key, Value};
 use smalti_collections::contents::{AnyChange, Contents, Entries, Probe, comparator, is_ordered};
 use smalti_collections::element::{AnyKey, KeyType, type_mismatch};
@@ -97,16 +96,6 @@ impl<K: Key, V: Value> Map<K, V> {
     /// Returns an iterator over the keys, in ascending order.
     pub fn keys(&self) -> impl DoubleEndedIterator<Item = &K> {
         self.0.iter().map(|(key, _)| key.get())
-    }
-
-    /// Returns the type-erased entries and their TTLs. Values retain their writer's encoding.
-    pub(crate) fn into_any(self) -> impl Iterator<Item = (AnyKey, AnyValue, Option<Duration>)> {
-        let map = self.0.into_contents();
-        let entries = map.clone().into_entries();
-        entries.map(move |(key, value)| {
-            let ttl = map.ttl(&key);
-            (key, value, ttl)
-        })
     }
 
     /// Returns an iterator over the values, in ascending order of key.

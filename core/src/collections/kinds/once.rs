@@ -36,11 +36,6 @@ impl<T: Value> Once<T> {
         self.0.cell_value().map(AnyValue::get)
     }
 
-    /// Returns the type-erased value, which retains its writer's encoding.
-    pub(crate) fn into_any(self) -> Option<AnyValue> {
-        self.0.cell_value().cloned()
-    }
-
     /// Returns whether the value has not been written yet.
     #[must_use]
     pub fn is_empty(&self) -> bool {

@@ -102,12 +102,6 @@ impl<P: Key, K: Key, V: Value> PriorityQueue<P, K, V> {
         self.0.iter().map(entry)
     }
 
-    /// Returns the type-erased entries in ascending order of priority. The values retain their
-    /// writer's encoding.
-    pub(crate) fn into_any(self) -> impl Iterator<Item = AnyEntry> {
-        self.0.into_contents().into_entries()
-    }
-
     /// Returns an iterator over the entries, in descending order of priority. O(log n) per entry.
     pub fn iter_desc(&self) -> impl Iterator<Item = (&P, &K, &V)> {
         self.0.iter().rev().map(entry)

@@ -72,11 +72,6 @@ impl<T: Value> Vec<T> {
         self.iter().position(|other| other == item)
     }
 
-    /// Returns the type-erased items in order. The items retain their writer's encoding.
-    pub(crate) fn into_any(self) -> impl Iterator<Item = AnyValue> {
-        self.0.into_contents().into_items()
-    }
-
     /// Returns an iterator over the items, in order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &T> {
         self.0.iter().map(AnyValue::get)

@@ -18,7 +18,7 @@ use smalti_base::time::{Duration, Instant};
 use smalti_messaging::datum::Datum;
 use smalti_messaging::functions::Key;
 use smalti_messaging::functions::call::{CallOptions, Failure, Router, RouterAction};
-pub use when::{CallerCondition, CallerConditions};
+pub use when::CallerConditions;
 
 pub(super) use self::replies::ReplyReader;
 pub(super) use self::shared::CallerCore;

@@ -15,6 +15,7 @@ use crate::groups::admin::operation::OperationRefused;
 use crate::groups::error::CommandError;
 use crate::groups::status::GroupStatus;
 use crate::groups::status::event::GroupEvent;
+use crate::groups::status::generation_changes::GenerationChange;
 use crate::groups::worker::inbox::Event;
 use crate::runtime::oneshot;
 use crate::task::events::Events;
@@ -98,7 +99,7 @@ impl GroupAdmin {
     /// Subscribes to the group's future events.
     ///
     /// Earlier events are not replayed. Use [`status`](Self::status) for the current state, and
-    /// [`take_generation_changes`](crate::groups::Group::take_generation_changes) for past
+    /// [`take_generation_changes`](crate::groups::GroupAdmin::take_generation_changes) for past
     /// generation changes.
     ///
     /// # Examples
@@ -117,6 +118,27 @@ impl GroupAdmin {
     #[must_use]
     pub fn events(&self) -> Events<GroupEvent> {
         Events::new(&self.membership.notices)
+    }
+
+    /// Removes and returns this node's generation changes, oldest first, with the discarded states.
+    ///
+    /// Unlike [events](Self::events), changes are retained until they are taken. Use
+    /// [`generation_changed`](crate::groups::GroupConditions::generation_changed) to wait for one.
+    /// Only the latest four are retained, and a gap in the numbers indicates evicted changes. All
+    /// handles share one queue, which does not survive a restart of the node.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
+    /// group.when().generation_changed().await?;
+    /// for change in group.take_generation_changes() {
+    ///     eprintln!("writes may have been lost: {change:?}");
+    /// }
+    /// # Ok(()) }
+    /// ```
+    #[must_use = "the returned changes are removed from the queue"]
+    pub fn take_generation_changes(&self) -> Vec<GenerationChange> {
+        self.membership.generation_changes.take()
     }
 
     /// Changes how willing this node is to lead, for example after a failed health check.
@@ -200,7 +222,7 @@ impl GroupAdmin {
     /// generations have new writes when they reconnect, they [conflict](GroupStatus::conflict). The
     /// recovered generation wins, because it has the higher epoch.
     ///
-    /// The method returns once the request is accepted, and [`GroupEvent::Recovered`] reports the
+    /// The method returns once the request is accepted, and a [`GenerationChange`] reports the
     /// recovery. No recovery takes place if the group elects a leader first.
     ///
     /// # Errors

@@ -10,10 +10,10 @@ use smalti_base::error::invalid_input;
 use smalti_base::id::GroupId;
 use smalti_base::time::Duration;
 use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteAccess, WriteKey, WriteVerifier};
-use smalti_consensus::{Config, Position};
+use smalti_consensus::{Config, Position, Storage};
 
 use super::handle::Group;
-use super::join::{JoinOptions, Joiner, LocalReplica, Storage};
+use super::join::{JoinOptions, Joiner, LocalReplica};
 use super::registry::Groups;
 use super::service::{self, MachineService, QueryHandler};
 use crate::groups::GroupCredentials;
@@ -193,7 +193,7 @@ impl<M: StateMachine> GroupBuilder<M> {
     ///
     /// If all members with the write key have stopped, an in-memory group starts empty, and its
     /// read-only members report their previous state as
-    /// [discarded](crate::groups::GroupEvent::Discarded). To preserve the state, use [durable
+    /// [discarded](crate::groups::GenerationChange). To preserve the state, use [durable
     /// storage](Self::with_storage), or run an observer that has the write key.
     ///
     /// # Examples
@@ -410,7 +410,6 @@ impl<M: StateMachine> GroupBuilder<M> {
             is_reader: false,
             version: M::VERSION,
             shared: None,
-            is_shareable: false,
             state: Box::new(Adapter::new(self.machine, self.options.config.clone())),
         };
         let group = Group::new(self.options.join(replica).await?);

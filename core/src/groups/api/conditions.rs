@@ -180,7 +180,7 @@ impl GroupConditions {
 
     /// Waits for the next generation change, which follows a recovery or a split brain.
     ///
-    /// [`take_generation_changes`](crate::groups::Group::take_generation_changes) returns the
+    /// [`take_generation_changes`](crate::groups::GroupAdmin::take_generation_changes) returns the
     /// details.
     ///
     /// # Errors

@@ -18,7 +18,6 @@ use super::service::ClientService;
 use crate::groups::error::{CommandError, QueryError};
 use crate::groups::state::adapter::Adapter;
 use crate::groups::state::machine::{NoOp, StateMachine};
-use crate::groups::status::generation_changes::GenerationChange;
 use crate::groups::status::{Bonds, GroupStatus};
 use crate::groups::worker::query::{self, Consistency, Queried};
 use crate::runtime::coop::cooperate;
@@ -135,30 +134,6 @@ impl<M: StateMachine> Group<M> {
     /// Returns the watchable status.
     pub(crate) fn watched(&self) -> &watch::Sender<GroupStatus> {
         &self.membership.status
-    }
-
-    /// Removes and returns this node's generation changes, oldest first, with the discarded states.
-    ///
-    /// Each change has a sequence number, starting at 1 when the node joins.
-    /// [`GroupStatus::generation_changes`] is the latest number.
-    ///
-    /// Unlike [events](GroupAdmin::events), changes are retained until they are taken. Use
-    /// [`generation_changed`](crate::groups::GroupConditions::generation_changed) to wait for one.
-    /// Only the latest four are retained, and a gap in the numbers indicates evicted changes. All
-    /// handles share one queue, which does not survive a restart of the node.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(group: smalti::Group) -> Result<(), Box<dyn std::error::Error>> {
-    /// group.when().generation_changed().await?;
-    /// for (number, change) in group.take_generation_changes() {
-    ///     eprintln!("generation change {number}: {change:?}");
-    /// }
-    /// # Ok(()) }
-    /// ```
-    #[must_use = "the returned changes are removed from the queue"]
-    pub fn take_generation_changes(&self) -> Vec<(u64, GenerationChange)> {
-        self.membership.generation_changes.take()
     }
 
     /// Returns the current bonds with the other members. Two read-only members have no bond.
@@ -397,12 +372,21 @@ impl<M: StateMachine> Group<M> {
         self.membership.query(consistency, query::erase(read)).await
     }
 
-    /// Returns a guard that represents the application's use of the group. A wrapper such as leases
-    /// needs this guard if its background tasks hold their own handles. Once the guard is dropped,
-    /// a new join waits for those tasks to drop their handles, instead of failing because the group
-    /// is already joined.
-    pub(crate) fn release_guard(&self) -> DropGuard {
-        self.membership.usage.released.clone().drop_guard()
+    /// Returns the state that all handles of a wrapper such as leases share, and calls `create` if
+    /// this is the first handle. Returns `None` if the last handle has just been dropped.
+    ///
+    /// The state must own the guard. Once the guard is dropped, a new join waits until the
+    /// wrapper's background tasks have dropped their handles of the group too.
+    pub(crate) fn wrapper<T: Send + Sync + 'static>(
+        &self,
+        create: impl FnOnce(DropGuard) -> Arc<T>,
+    ) -> Option<Arc<T>> {
+        let (usage, mut created) = (&self.membership.usage, None);
+        let wrapper = usage.wrapper.get_or_init(|| {
+            let created = created.insert(create(usage.released.clone().drop_guard()));
+            Arc::<T>::downgrade(created)
+        });
+        wrapper.upgrade()?.downcast().ok()
     }
 
     /// Returns the state that was shared by the join that

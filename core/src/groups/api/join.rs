@@ -13,7 +13,7 @@ use smalti_consensus::group::GroupMachine;
 use smalti_consensus::keys::{GroupKey, WriteAccess, WriteKey, WriteVerifier};
 use smalti_consensus::{
     Config, Damage, Identity, InstallError, LeadershipPreference, LocalName, MemberOptions,
-    NodeName, Position, Recovered, ReplicatedState, RestoreError, StorageClass, StorageError,
+    NodeName, Position, Recovered, ReplicatedState, RestoreError, Storage, StorageError,
 };
 use tokio::sync::{Semaphore, broadcast, mpsc};
 
@@ -39,25 +39,6 @@ use crate::task::Tasks;
 use crate::task::events::BACKLOG;
 use crate::tickets::{Gate, Validators};
 use crate::watch;
-
-/// The storage for a group's log and snapshots.
-///
-/// All members must use the same kind of storage. A node with another kind does not participate,
-/// and reports [`Waiting::Incompatible`](crate::groups::Waiting::Incompatible).
-///
-/// Custom storage backends are not supported, because the safety of consensus depends on the order
-/// in which writes become durable.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Storage {
-    /// In memory, which is the default. A restarted node joins as a new member, and the group is
-    /// lost if all of its nodes stop.
-    #[default]
-    InMemory,
-    /// In the node's [data directory](crate::NetworkBuilder::with_data_dir). Acknowledged writes
-    /// survive a restart of all nodes.
-    Durable,
-}
 
 /// The party on whose behalf a node joins a group.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -100,10 +81,9 @@ pub(crate) struct LocalReplica {
     /// The application version that this node announces.
     pub(crate) version: u32,
     /// The type of the contents, and the state that the handles share with `state`. If this is set,
-    /// the join may reuse a running member with the same type instead of `state`.
+    /// the join may share a running member with the same type and settings instead of using
+    /// `state`.
     pub(crate) shared: Option<(TypeId, Arc<dyn Any + Send + Sync>)>,
-    /// Whether further joins with the same type and settings may share this one's membership.
-    pub(crate) is_shareable: bool,
 }
 
 impl JoinOptions {
@@ -129,10 +109,13 @@ impl JoinOptions {
             match self.groups.vacate(group, &self, settings.as_ref()).await {
                 Vacancy::Reused(membership) => return Ok(membership),
                 Vacancy::InUse => {
+                    let remedy = match settings {
+                        Some(_) => "use the same types and settings, or another name",
+                        None => "use a separate key for each state machine",
+                    };
+                    let name = self.name_of(group);
                     let message = format!(
-                        "this node is in group '{}' already; clone its handle instead of opening \
-                         it again, or use a separate key for each state machine",
-                        self.name_of(group)
+                        "this node is in group '{name}' already; clone its handle, or {remedy}"
                     );
                     return Err(Error::new(ErrorKind::AlreadyExists, message));
                 }
@@ -146,8 +129,13 @@ impl JoinOptions {
             }
         };
         drop(reservation);
+        if !is_background && replica.shared.is_some() {
+            let signature = replica.state.signature();
+            self.groups
+                .warn_of_other_secrets(group, &registration.name, signature);
+        }
         // A join by the application waits for this one, instead of failing.
-        let is_shareable = replica.is_shareable;
+        let is_shareable = replica.shared.is_some();
         let _joining =
             (is_background || is_shareable).then(|| registration.controls.requests.running());
         let gate = registration.gate.clone();
@@ -239,10 +227,7 @@ impl JoinOptions {
     pub(super) fn validate(&mut self) -> Result<WriteAccess, Error> {
         let variation = self.groups.0.tasks.runtime().variation();
         variation.apply_to(&mut self.config);
-        self.config.storage = match self.storage {
-            Storage::InMemory => StorageClass::Volatile,
-            Storage::Durable => StorageClass::Durable,
-        };
+        self.config.storage = self.storage;
         self.config
             .validate()
             .map_err(|error| context("invalid consensus configuration", error))?;

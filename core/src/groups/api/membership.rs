@@ -2,12 +2,12 @@
 
 use std::any::Any;
 use std::ops::Deref;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 
 use smalti_base::error::{Error, ErrorKind, context, uncertain};
 use smalti_base::id::{GroupId, PeerId};
-use smalti_consensus::{Config, LeaveRefusal, StorageClass};
+use smalti_consensus::{Config, LeaveRefusal, Storage};
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
@@ -39,6 +39,8 @@ pub(in crate::groups) struct Usage {
     pub(in crate::groups) released: CancellationToken,
     /// Cancelled when the background tasks of those handles have ended too.
     pub(super) dropped: CancellationToken,
+    /// See [`Group::wrapper`](crate::Group::wrapper).
+    pub(super) wrapper: Arc<OnceLock<Weak<dyn Any + Send + Sync>>>,
 }
 
 impl Usage {
@@ -47,6 +49,7 @@ impl Usage {
         Self {
             released: dropped.child_token(),
             dropped,
+            wrapper: Arc::default(),
         }
     }
 }
@@ -62,7 +65,7 @@ impl Deref for Membership {
 impl Drop for Membership {
     fn drop(&mut self) {
         let is_hosted = self.controls.is_hosted.load(Ordering::Relaxed);
-        if is_hosted || self.config.storage == StorageClass::Durable {
+        if is_hosted || self.config.storage == Storage::Durable {
             self.send_event(Event::Released { is_hosted });
         } else {
             self.controls.closing.cancel();
@@ -137,7 +140,7 @@ impl LocalMember {
         }
         match self.stop_reason() {
             Stopped::Left | Stopped::Deleted => Ok(()),
-            _ if self.config.storage == StorageClass::Volatile => Ok(()),
+            _ if self.config.storage == Storage::InMemory => Ok(()),
             reason => Err(context(CANNOT_LEAVE, reason)),
         }
     }

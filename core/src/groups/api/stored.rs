@@ -14,10 +14,10 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
 use smalti_base::wire;
 use smalti_consensus::keys::{GroupKey, WriteAccess, WriteKey, WriteVerifier};
-use smalti_consensus::{LeadershipPreference, StorageError};
+use smalti_consensus::{LeadershipPreference, Storage, StorageError};
 
 use super::builder::COMMAND_TIMEOUT;
-use super::join::{JoinOptions, Joiner, LocalReplica, Storage};
+use super::join::{JoinOptions, Joiner, LocalReplica};
 use super::registry::Groups;
 use crate::groups::Retention;
 use crate::groups::state::passive::PassiveState;
@@ -102,7 +102,6 @@ impl GroupDescriptor {
             is_reader: false,
             version: 0,
             shared: None,
-            is_shareable: false,
         };
         let membership = options.join(replica).await?;
         if self.is_deleted {
@@ -122,21 +121,50 @@ impl GroupDescriptor {
 pub(super) struct StoredGroups {
     /// The encoded descriptors of the groups that must have a running member.
     descriptors: Mutex<BTreeMap<GroupId, Bytes>>,
+    /// The groups that the store held when the node started, by name and signature.
+    by_name: BTreeMap<(String, UniqueId), Vec<GroupId>>,
     /// The groups of which the store holds only the record of a deletion, the oldest first.
     deleted: Mutex<VecDeque<GroupId>>,
 }
 
 impl StoredGroups {
     pub(super) fn new(descriptors: Vec<(GroupId, Bytes)>) -> Self {
+        let mut by_name = BTreeMap::<_, Vec<_>>::new();
+        for (group, encoded) in &descriptors {
+            // An invalid descriptor is reported when its member starts.
+            if let Ok(descriptor) = wire::decode::<GroupDescriptor>(encoded)
+                && !descriptor.is_deleted
+            {
+                let name = (descriptor.name, descriptor.signature);
+                by_name.entry(name).or_default().push(*group);
+            }
+        }
         let usable = descriptors.into_iter().filter(|(_, it)| !it.is_empty());
         Self {
             descriptors: Mutex::new(usable.collect()),
+            by_name,
             deleted: Mutex::default(),
         }
     }
 }
 
 impl Groups {
+    /// Logs a warning if the store holds another group with the name and the signature of `group`.
+    /// The secrets are part of a group's id, so a wrong secret opens a different, empty collection.
+    pub(super) fn warn_of_other_secrets(&self, group: GroupId, name: &str, signature: UniqueId) {
+        let stored = &self.0.stored;
+        let namesakes = stored.by_name.get(&(name.to_owned(), signature));
+        let descriptors = stored.descriptors.lock().ignore_poison();
+        let is_other = |other: &&GroupId| **other != group && descriptors.contains_key(other);
+        if let Some(other) = namesakes.into_iter().flatten().find(is_other) {
+            tracing::warn!(
+                group = %name,
+                stored = %other.short(),
+                "opening a different collection than the stored one with this name; check the secrets"
+            );
+        }
+    }
+
     /// Prevents the removal of the stored record of `group`, which is about to be opened.
     pub(super) fn protect_record(&self, group: GroupId) {
         self.0

@@ -160,30 +160,8 @@ impl ClientOptions {
 }
 
 impl Groups {
-    /// Connects a client to a group of which only the id is known. Tools use this method together
-    /// with [`Gateway::collection`] and [`Gateway::log`].
-    ///
-    /// `timeout` limits this call, and each later command and read. With [`Consistency::Weak`], the
-    /// client also accepts a member without a leader, and its reads may be stale.
-    ///
-    /// # Errors
-    /// - [`ErrorKind::Unavailable`] if no member with a leader is found within the timeout.
-    /// - [`ErrorKind::PermissionDenied`] if all members refuse the credentials, or have other keys.
-    ///
-    /// # Cancel safety
-    /// This method is cancel safe.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(network: smalti::Network, credentials: smalti::groups::GroupCredentials)
-    /// #     -> Result<(), smalti::Error> {
-    /// let timeout = std::time::Duration::from_secs(10);
-    /// let groups = network.groups();
-    /// let gateway = groups.connect("prices", credentials, smalti::Consistency::Strong, timeout);
-    /// println!("is a collection: {}", gateway.await?.collection().is_some());
-    /// # Ok(()) }
-    /// ```
-    pub async fn connect(
+    /// See [`raw::connect`](crate::internal::raw::connect).
+    pub(crate) async fn connect(
         &self,
         name: &str,
         credentials: GroupCredentials,
@@ -300,7 +278,7 @@ impl Gateway {
 
     /// Returns the credentials with which the client has connected.
     #[must_use]
-    pub fn credentials(&self) -> &GroupCredentials {
+    pub(crate) fn credentials(&self) -> &GroupCredentials {
         &self.0.credentials
     }
 

@@ -1,16 +1,12 @@
 //! Events of a group on a node.
 
-use std::sync::Arc;
-
-use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_consensus as consensus;
 use smalti_consensus::bonds::BondRefusal;
-use smalti_consensus::{Difference, Generation, Index, Position, RestoreError, Version};
+use smalti_consensus::{Difference, Generation, Index};
 
+use super::generation_changes::GenerationChange;
 use crate::groups::error::Stopped;
-use crate::groups::state::adapter::state_of;
-use crate::groups::state::machine::Snapshot;
 
 /// An event of a group on this node, received from [`events`](crate::groups::GroupAdmin::events).
 ///
@@ -37,15 +33,10 @@ pub enum GroupEvent {
     Voting(bool),
     /// The node has installed a snapshot at this index, without applying the entries before it.
     Restored(Index),
-    /// A split brain has ended, and this node's generation was discarded in favor of the other one.
-    ///
-    /// The node now belongs to the surviving generation. Its state was reset, and its pending
-    /// commands have failed. The change is also available from
-    /// [`Group::take_generation_changes`](crate::groups::Group::take_generation_changes).
-    ///
-    /// A [read-only](crate::groups::GroupBuilder::with_write_verifier) node also reports this event
-    /// if it has had no leader for a long time and all writers belong to the other generation.
-    Discarded(Arc<Discarded>),
+    /// The node has switched to another generation, which may lack acknowledged writes. The change
+    /// is also available from
+    /// [`take_generation_changes`](crate::groups::GroupAdmin::take_generation_changes).
+    GenerationChanged(GenerationChange),
     /// The group has lost its quorum.
     ///
     /// Too many voters are unreachable to elect a leader, and there is no proof that they have
@@ -57,13 +48,6 @@ pub enum GroupEvent {
         /// The unreachable peers. Empty if no remaining member has a log that lists the voters.
         missing: Vec<PeerId>,
     },
-    /// The group has recovered in a new generation, after too many voters failed permanently.
-    ///
-    /// The new generation starts from the surviving state, so acknowledged writes may be lost.
-    /// Commands in flight fail with [`Unknown`](crate::groups::CommandError::Unknown). The change
-    /// is also available from
-    /// [`Group::take_generation_changes`](crate::groups::Group::take_generation_changes).
-    Recovered(Arc<Recovery>),
     /// A peer that knows the group's key has an incompatible option, so the two nodes ignore each
     /// other in this group.
     Incompatible(PeerId, Difference),
@@ -87,12 +71,16 @@ impl GroupEvent {
             consensus::Event::Leader(_, leader) => Self::Leader(leader.map(|leader| leader.peer)),
             consensus::Event::Restored(index) => Self::Restored(index),
             consensus::Event::Voting(votes) => Self::Voting(votes),
-            consensus::Event::Discarded(it) => Self::Discarded(Arc::new((*it).into())),
+            consensus::Event::Discarded(it) => {
+                Self::GenerationChanged(GenerationChange::of_split_brain(*it))
+            }
             consensus::Event::QuorumLost(stalled) => Self::QuorumLost {
                 generation: stalled.generation,
                 missing: stalled.missing.iter().map(|it| it.peer).collect(),
             },
-            consensus::Event::Recovered(it) => Self::Recovered(Arc::new((*it).into())),
+            consensus::Event::Recovered(it) => {
+                Self::GenerationChanged(GenerationChange::of_recovery(*it))
+            }
             consensus::Event::Differs(peer, difference) => Self::Incompatible(peer, difference),
             consensus::Event::Diverged(peer, index) => Self::Diverged(peer, index),
             consensus::Event::Committed(_)
@@ -101,112 +89,5 @@ impl GroupEvent {
             | consensus::Event::MovingLeadership(..)
             | consensus::Event::TransferEnded(_) => return None,
         })
-    }
-}
-
-/// A generation of a group that was discarded, and its state.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Discarded {
-    /// The discarded generation, and the last index that this node had applied in it.
-    pub version: Version,
-    /// The surviving generation.
-    pub into: Generation,
-    /// The number of commands that the [state](Self::state) includes.
-    pub commands: u64,
-    /// The total number of commands that the discarded generation applied. This exceeds `commands`
-    /// if this node had not caught up when the generation was discarded. The number is a lower
-    /// bound, because the generation may have resumed while this node was unreachable.
-    pub total_commands: u64,
-    pub(crate) chunks: Vec<Bytes>,
-}
-
-impl Discarded {
-    /// Decodes the discarded state.
-    ///
-    /// # Errors
-    /// Fails if `S` is not the [snapshot type](crate::groups::StateMachine::Snapshot) of the
-    /// group's state machine.
-    pub fn state<S: Snapshot>(&self) -> Result<S, RestoreError> {
-        S::from_chunks(crate::groups::ChunkReader::new(state_of(&self.chunks)))
-    }
-}
-
-impl From<consensus::Discarded> for Discarded {
-    fn from(discarded: consensus::Discarded) -> Self {
-        Self {
-            version: discarded.version,
-            into: discarded.into,
-            commands: discarded.commands,
-            total_commands: discarded.total_commands,
-            chunks: discarded.state,
-        }
-    }
-}
-
-/// The details of a recovery after too many voters failed permanently.
-///
-/// # Examples
-/// ```no_run
-/// # async fn example(group: smalti::Group) {
-/// use smalti::groups::GroupEvent;
-///
-/// if let Some(Ok(GroupEvent::Recovered(recovery))) = group.events().recv().await {
-///     eprintln!("generation {} continues from {}", recovery.generation, recovery.at);
-/// }
-/// # }
-/// ```
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Recovery {
-    /// The failed generation, and the last index that this node had applied in it.
-    pub parent: Version,
-    /// The new generation.
-    pub generation: Generation,
-    /// The end of the log from which the new generation starts. Later entries, and conflicting
-    /// entries on other nodes, are lost.
-    pub at: Position,
-    /// Whether it was proved that the previous generation could not continue. If `false`, an
-    /// operator forced the recovery or [`recover_after`](consensus::Config::recover_after) expired.
-    pub is_proved: bool,
-    pub(crate) chunks: Option<Vec<Bytes>>,
-}
-
-impl Recovery {
-    /// Decodes this node's state from before the recovery. Returns `None` if the new generation
-    /// includes all entries that this node knew to be committed.
-    ///
-    /// # Errors
-    /// Fails if `S` is not the [snapshot type](crate::groups::StateMachine::Snapshot) of the
-    /// group's state machine.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # fn example(recovery: smalti::groups::Recovery) -> Result<(), Box<dyn std::error::Error>> {
-    /// use smalti::groups::Serialized;
-    ///
-    /// // The state machine's snapshot type is `Serialized<u64>`.
-    /// if let Some(Serialized(total)) = recovery.state::<Serialized<u64>>()? {
-    ///     eprintln!("the total was {total} before the recovery");
-    /// }
-    /// # Ok(()) }
-    /// ```
-    pub fn state<S: Snapshot>(&self) -> Result<Option<S>, RestoreError> {
-        let chunks = self.chunks.as_deref();
-        chunks
-            .map(|chunks| S::from_chunks(crate::groups::ChunkReader::new(state_of(chunks))))
-            .transpose()
-    }
-}
-
-impl From<consensus::Recovery> for Recovery {
-    fn from(recovered: consensus::Recovery) -> Self {
-        Self {
-            parent: recovered.parent,
-            generation: recovered.generation,
-            at: recovered.at,
-            is_proved: recovered.is_proved,
-            chunks: recovered.state,
-        }
     }
 }

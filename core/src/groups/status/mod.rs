@@ -105,8 +105,8 @@ pub struct GroupStatus {
     pub replicas: u32,
     /// Whether a voter is unreachable, or has failed and was removed without a replacement.
     pub has_lost_replica: bool,
-    /// The number of [generation changes](crate::groups::Group::take_generation_changes) since the
-    /// node joined, which is also the sequence number of the latest change.
+    /// The number of [generation changes](crate::groups::GroupAdmin::take_generation_changes) since
+    /// the node joined, which is also the sequence number of the latest change.
     pub generation_changes: u64,
     /// The version of the rules with which the group applies its log. A new release takes effect
     /// once all members run a version of Smalti that supports it.

@@ -42,7 +42,7 @@ use super::error::{QueryError, Stopped};
 use super::state::guarded::GuardedState;
 use super::status::GroupStatus;
 use super::status::event::GroupEvent;
-use super::status::generation_changes::{GenerationChange, GenerationChanges};
+use super::status::generation_changes::GenerationChanges;
 use super::worker::announcement::Announcement;
 use super::worker::calls::{Outcomes, PendingCalls};
 use super::worker::inbox::{Event, LeaveRequest, MessageBytes};
@@ -361,7 +361,6 @@ impl GroupWorker {
             }
             Event::Unbonded(peer) => {
                 self.bonded.remove(&peer);
-                self.wait.disconnected(peer);
                 self.notice(GroupEvent::Unbonded(peer));
                 Input::Unbonded(peer)
             }
@@ -599,7 +598,8 @@ impl GroupWorker {
             self.parts.resources.set_demand(self.parts.group, demand);
         }
         let is_forming = status.generation.is_none();
-        let waiting = self.wait.update(now, &self.parts.name, is_forming);
+        let differs = is_forming.then(|| self.parts.machine.incompatible_member());
+        let waiting = self.wait.update(now, &self.parts.name, differs.flatten());
         let is_current = status.is_current && self.undecodable_values == 0 && !status.is_passive;
         self.parts.outputs.set_current(is_current);
         let mut status = self
@@ -763,9 +763,6 @@ impl GroupWorker {
                 let _ = caller.refusal.send(reason);
             }
         }
-        if let consensus::Event::Differs(peer, difference) = &event {
-            self.wait.differs(*peer, *difference);
-        }
         self.events.extend(GroupEvent::of(event));
     }
 
@@ -776,19 +773,11 @@ impl GroupWorker {
         }
     }
 
-    fn publish_event(&mut self, event: GroupEvent) {
-        let change = match &event {
-            GroupEvent::Discarded(discarded) => {
-                Some(GenerationChange::Discarded(discarded.clone()))
-            }
-            GroupEvent::Recovered(recovered) => {
-                Some(GenerationChange::Recovered(recovered.clone()))
-            }
-            _ => None,
-        };
-        if let Some(change) = change {
+    fn publish_event(&mut self, mut event: GroupEvent) {
+        if let GroupEvent::GenerationChanged(change) = &mut event {
+            self.parts.generation_changes.add(change);
             let mut published = self.published.clone();
-            published.generation_changes = self.parts.generation_changes.add(change);
+            published.generation_changes = change.number;
             self.published.clone_from(&published);
             self.parts.status.send_replace(published);
         }

@@ -15,7 +15,7 @@ impl GroupWorker {
         self.parts.resources.set_demand(self.parts.group, 0);
         // A node leaves its in-memory groups when it shuts down. Report the shutdown as the reason
         // in that case.
-        let is_volatile = self.config().storage == consensus::StorageClass::Volatile;
+        let is_volatile = self.config().storage == consensus::Storage::InMemory;
         let reason = match reason {
             Stopped::Left if is_volatile && self.parts.shutdown.is_cancelled() => Stopped::ShutDown,
             reason => reason,

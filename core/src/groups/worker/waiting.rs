@@ -15,30 +15,19 @@ const WARNS_AFTER: Duration = Duration::from_secs(10);
 pub(in crate::groups) struct WaitTracker {
     /// The reason that group creation has reported.
     pub(in crate::groups) reported: Option<Waiting>,
-    /// The last member that was found to have an incompatible option.
-    differing: Option<(PeerId, Difference)>,
     since: Option<Instant>,
     /// The reason that was last logged, and whether it was logged as a warning.
     logged: Option<(Waiting, bool)>,
 }
 
 impl WaitTracker {
-    pub(in crate::groups) const fn differs(&mut self, peer: PeerId, difference: Difference) {
-        self.differing = Some((peer, difference));
-    }
-
-    pub(super) fn disconnected(&mut self, peer: PeerId) {
-        self.differing.take_if(|(differing, _)| *differing == peer);
-    }
-
     /// Returns the current reason, and logs it if it is due.
     pub(in crate::groups) fn update(
         &mut self,
         now: Instant,
         group: &str,
-        is_forming: bool,
+        differs: Option<(PeerId, Difference)>,
     ) -> Option<Waiting> {
-        let differs = self.differing.filter(|_| is_forming);
         let differs = differs.map(|(peer, difference)| Waiting::Incompatible(peer, difference));
         let Some(reason) = differs.or_else(|| self.reported.clone()) else {
             (self.since, self.logged) = (None, None);

@@ -118,7 +118,7 @@ impl SnapshotFiles {
         (number, file.or_insert_with(|| GrowingFile::new(number)))
     }
 
-    /// See [`Storage::write_download`](smalti_consensus::Storage::write_download).
+    /// See [`StorageEngine::write_download`](smalti_consensus::StorageEngine::write_download).
     pub(super) fn write_download(
         &mut self,
         group: GroupId,

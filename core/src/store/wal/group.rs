@@ -316,7 +316,7 @@ impl StoredGroup {
         files.load(self.snapshot.insert(stored)).map(Some)
     }
 
-    /// See [`Storage::verify`](smalti_consensus::Storage::verify).
+    /// See [`StorageEngine::verify`](smalti_consensus::StorageEngine::verify).
     pub(super) fn verify(
         &self,
         at: VerifyCursor,

@@ -34,7 +34,7 @@ use std::{fmt, io};
 use bytes::Bytes;
 use smalti_base::id::{GroupId, NetworkId, SecretKey};
 use smalti_consensus::{
-    DiskLimits, DownloadPart, Index, Position, Recovered, Storage, StorageError, Verified,
+    DiskLimits, DownloadPart, Index, Position, Recovered, StorageEngine, StorageError, Verified,
     VerifyCursor, Write,
 };
 
@@ -88,9 +88,9 @@ impl WalOptions {
 
 /// The durable store for all groups of a node and for the node's secret key.
 ///
-/// [`write`](Storage::write) buffers in memory, and [`sync`](Storage::sync) makes all buffered
-/// writes durable as one commit, which usually costs one fsync. Synced data survives even if the
-/// store is never dropped.
+/// [`write`](StorageEngine::write) buffers in memory, and [`sync`](StorageEngine::sync) makes
+/// all buffered writes durable as one commit, which usually costs one fsync. Synced data survives
+/// even if the store is never dropped.
 pub struct Wal {
     /// Holds the lock on the data directory while the store is open.
     disk: Arc<dyn Disk>,
@@ -122,7 +122,8 @@ impl Wal {
     ///
     /// A directory belongs to the network and the secret key with which it was created. That key is
     /// the one in `options`, or else the result of `new_key`. All segments are read and verified.
-    /// Damage does not prevent opening, and [`load`](Storage::load) reports it for each group.
+    /// Damage does not prevent opening, and [`load`](StorageEngine::load) reports it for each
+    /// group.
     ///
     /// # Errors
     /// - [`StorageError::Foreign`] if the directory has another owner or another format.
@@ -305,7 +306,7 @@ impl Wal {
     }
 }
 
-impl Storage for Wal {
+impl StorageEngine for Wal {
     fn load(&mut self, id: &GroupId) -> Result<Option<Recovered>, StorageError> {
         self.check_open()?;
         if self.groups.contains_key(id) {

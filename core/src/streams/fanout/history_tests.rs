@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use smalti_base::time::Duration;
 use smalti_base::wire::FrameBuffer;
 use smalti_messaging::datum::Raw;
-use smalti_messaging::streams::history::{Buffer, History, Replay};
+use smalti_messaging::streams::history::{Buffer, HistoryLimits, Replay};
 use smalti_messaging::streams::segment::{
     FRAME_LEN_MAX, Progress, SEGMENT_LEN, Segment, parse_marker,
 };
@@ -18,7 +18,7 @@ use crate::streams::shared::selects;
 
 const INSTANCE: ProducerInstance = ProducerInstance::from_bytes([1; 32]);
 
-fn with_history(history: History, segment_len: usize, spare: u64) -> Fanout {
+fn with_history(history: HistoryLimits, segment_len: usize, spare: u64) -> Fanout {
     let fanout = Fanout::new(20, segment_len, false);
     fanout.lock().all.history = Some(Buffer::new(history, spare));
     fanout.set_online(true);
@@ -152,7 +152,7 @@ proptest! {
         ),
     ) {
         const RETAINED: u64 = 60;
-        let fanout = with_history(History::last(RETAINED), 200, 400);
+        let fanout = with_history(HistoryLimits::last(RETAINED), 200, 400);
         let mut now = WallTime::from_micros(1);
         let mut consumers: Vec<SimulatedConsumer> = (0..3)
             .map(|n| SimulatedConsumer::new(n, (n == 1).then(|| Criteria::field("").starts_with("a"))))
@@ -239,7 +239,7 @@ proptest! {
 
 #[test]
 fn a_late_consumer_receives_the_history_in_several_batches() {
-    let fanout = with_history(History::last(1_000), 200, 0);
+    let fanout = with_history(HistoryLimits::last(1_000), 200, 0);
     (0..100).for_each(|_| push(&fanout, "a message", WallTime::default()));
     let mut late = SimulatedConsumer::new(0, None);
     late.begin(&fanout, &StartAt::Oldest, WallTime::default());
@@ -249,7 +249,7 @@ fn a_late_consumer_receives_the_history_in_several_batches() {
 
 #[test]
 fn messages_without_consumers_are_retained_and_never_fill_the_queue() {
-    let fanout = with_history(History::last(1_000), SEGMENT_LEN, 0);
+    let fanout = with_history(HistoryLimits::last(1_000), SEGMENT_LEN, 0);
     for _ in 0..2_000 {
         let message = Raw(Bytes::from_static(b"x"));
         fanout.push(&message, false, WallTime::default).unwrap();
@@ -267,7 +267,10 @@ fn messages_without_consumers_are_retained_and_never_fill_the_queue() {
 
 #[test]
 fn the_age_limit_applies_to_retained_messages() {
-    let history = History::last(1_000).within(Duration::from_secs(10));
+    let history = HistoryLimits {
+        age: Duration::from_secs(10),
+        ..HistoryLimits::last(1_000)
+    };
     let fanout = with_history(history, SEGMENT_LEN, 1 << 20);
     let at = |seconds| WallTime::default() + Duration::from_secs(seconds);
     for seconds in 0..20 {
@@ -281,7 +284,7 @@ fn the_age_limit_applies_to_retained_messages() {
 
 #[test]
 fn short_segments_are_merged() {
-    let fanout = with_history(History::last(10_000), SEGMENT_LEN, 0);
+    let fanout = with_history(HistoryLimits::last(10_000), SEGMENT_LEN, 0);
     let mut live = SimulatedConsumer::new(0, None);
     fanout.subscribe(live.id, None);
     for _ in 0..1_000 {
@@ -295,7 +298,7 @@ fn short_segments_are_merged() {
 
 #[test]
 fn large_messages_are_retained_without_a_copy_and_can_be_replayed_alone() {
-    let fanout = with_history(History::last(10), SEGMENT_LEN, 0);
+    let fanout = with_history(HistoryLimits::last(10), SEGMENT_LEN, 0);
     let long = Bytes::from(vec![7; ZERO_COPY_LEN_MIN]);
     push(&fanout, "short", WallTime::default());
     fanout

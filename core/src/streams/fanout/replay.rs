@@ -6,7 +6,7 @@ use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use smalti_base::time::WallTime;
-use smalti_messaging::streams::history::{Buffer, CatchUp, Cursor, History, RETAINED_MIN};
+use smalti_messaging::streams::history::{Buffer, CatchUp, Cursor, HistoryLimits, RETAINED_MIN};
 use smalti_messaging::streams::producer::SubscriptionId;
 use smalti_messaging::streams::{Criteria, StartAt};
 
@@ -18,7 +18,7 @@ const FOLD_ID: SubscriptionId = SubscriptionId(u64::MAX);
 
 impl Fanout {
     /// Enables a history with the given limits.
-    pub(in super::super) fn with_history(self, limits: History, has_fold: bool) -> Self {
+    pub(in super::super) fn with_history(self, limits: HistoryLimits, has_fold: bool) -> Self {
         let mut retained = Buffer::new(limits, RETAINED_MIN);
         if has_fold {
             retained.attach_fold();

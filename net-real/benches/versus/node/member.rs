@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use smalti::collections::{CollectionConfig, Map};
 use smalti::groups::{GroupStatus, Storage};
-use smalti::leases::{LeaseConfig, Leases};
+use smalti::leases::Leases;
 use smalti::logs::Log;
 
 use super::log::LogHandle;
@@ -64,15 +64,17 @@ pub(crate) async fn run(config: Config, commands: Commands) -> Result<()> {
             NodeClient::new(map)
         }
         Service::Locks => {
-            let options = LeaseConfig::default().with_collection_config(options);
-            let locks = Leases::<String>::open_with_config(&network, NAME, options).await?;
+            let locks = Leases::<String>::builder(&network, NAME)
+                .with_config(options)
+                .online_writer()
+                .await?;
             let watched = locks.clone();
             tokio::spawn(report_status(move || watched.status()));
             NodeClient::new(locks)
         }
         Service::Log => {
             let builder = Log::builder(&network, NAME).with_config(options);
-            let log = builder.open().await?;
+            let log = builder.online_writer().await?;
             let watched = log.clone();
             tokio::spawn(report_status(move || watched.status()));
             NodeClient::new(LogHandle::new(log))

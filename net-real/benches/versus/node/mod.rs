@@ -12,7 +12,7 @@ use futures_util::future::{BoxFuture, try_join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use smalti::collections::Map;
 use smalti::discovery::{self, PeerAddr};
-use smalti::leases::{Lease, LeaseClient, LeaseConfig, Leases};
+use smalti::leases::{Lease, Leases};
 use smalti::logs::Log;
 use smalti::streams::Start;
 use smalti::{Consumer, Network, NetworkBuilder, PeerId};
@@ -63,7 +63,7 @@ async fn connect(service: Service, network: &Network) -> Result<NodeClient> {
     Ok(match service {
         Service::Map => NodeClient::new(Map::builder(network, NAME).client().await?),
         Service::Locks => {
-            let locks = Leases::<String>::client(network, NAME, LeaseConfig::default());
+            let locks = Leases::<String>::builder(network, NAME).client();
             NodeClient::new(locks.await?)
         }
         Service::Log => {
@@ -145,7 +145,7 @@ impl Handle for Leases<String> {
     }
 }
 
-impl Handle for LeaseClient<String> {
+impl Handle for Leases<String, (), smalti::groups::Gateway> {
     async fn execute(&self, request: Request) -> Result<()> {
         match request {
             Request::Lock => release(self.lock(NAME.to_owned()).await?).await,

@@ -1,8 +1,9 @@
 //! `smalti get` and `smalti watch`.
 
 use smalti::Consistency;
-use smalti::collections::{ChangeKind, CollectionKind, Row, Version, Watched};
+use smalti::collections::{Lagged, Version};
 use smalti_base::value::to_json;
+use smalti_core::internal::raw::{ChangeKind, CollectionKind, Row};
 
 use super::element::find_key;
 use super::{CollectionArguments, Line, collection, connect, failed, finish};
@@ -66,8 +67,8 @@ async fn run(arguments: CollectionArguments, watch: bool) -> Result<bool, Failur
             let lost =
                 |error| Failure::Impossible(format!("reading '{name}' was interrupted: {error}"));
             match changes.next().await.map_err(lost)? {
-                Watched::Changed(next) => print(&next.changes, Some(next.version))?,
-                Watched::Lagged(all) => {
+                Ok(next) => print(&next.changes, Some(next.version))?,
+                Err(Lagged { view: all }) => {
                     Line::event("lagged").print()?;
                     print_snapshot(&all.changes, Some(all.version))?;
                 }

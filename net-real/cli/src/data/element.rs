@@ -4,8 +4,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use serde_json::Value;
-use smalti::collections::{CollectionKind, RawClient};
 use smalti::primitives::{Bytes, BytesMut};
+use smalti_core::internal::raw::{CollectionKind, RawClient};
 
 use super::failed;
 use crate::Failure;

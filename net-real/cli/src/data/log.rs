@@ -4,9 +4,10 @@ use clap::Args;
 use serde_json::Value;
 use smalti::Consistency;
 use smalti::groups::Gateway;
-use smalti::logs::{LogClient, LogError};
-use smalti::streams::{Consumer, ConsumerEvent, Json};
+use smalti::logs::{Log, LogError};
+use smalti::streams::{Consumer, ConsumerEvent, Json, Start};
 use smalti_base::value::to_json;
+use smalti_core::internal::raw::{self, RawClient};
 
 use super::{Line, connect, failed, finish};
 use crate::Failure;
@@ -59,17 +60,15 @@ pub(super) fn open(
     observer: &Observer,
     name: &str,
     gateway: &Gateway,
-) -> Result<LogClient<Value>, Failure> {
-    gateway
-        .log(observer.network())
-        .ok_or_else(|| match gateway.collection() {
-            Some(_) => failed(format_args!(
-                "'{name}' is a collection; use `smalti get` or `smalti put`"
-            )),
-            None => failed(format_args!(
-                "'{name}' is a custom state machine, and not a log"
-            )),
-        })
+) -> Result<Log<Value, Gateway>, Failure> {
+    raw::log(observer.network(), gateway).ok_or_else(|| match RawClient::new(gateway) {
+        Some(_) => failed(format_args!(
+            "'{name}' is a collection; use `smalti get` or `smalti put`"
+        )),
+        None => failed(format_args!(
+            "'{name}' is a custom state machine, and not a log"
+        )),
+    })
 }
 
 /// Prints the dead letters of the consumer group `wanted`, or of all consumer groups.
@@ -89,7 +88,7 @@ pub(crate) async fn dead_letters(
         }
         for (group, _) in stats.consumer_groups {
             for letter in log.list_dead_letters(&group).await.map_err(failed)? {
-                let value = match log.read_encoded(letter.offset).await {
+                let value = match raw::read_encoded(&log, letter.offset).await {
                     Ok(message) => Some(to_json(&message)),
                     Err(LogError::NotRetained { .. } | LogError::Damaged { .. }) => None,
                     Err(error) => return Err(failed(error)),
@@ -132,12 +131,9 @@ pub(crate) async fn read(
                 "log '{name}' has only the offsets {offsets:?}"
             )));
         }
-        let builder = observer
-            .network()
-            .groups()
-            .outputs::<Json>(gateway.credentials());
+        let builder = raw::outputs::<Json>(observer.network(), &gateway);
         let consumer = builder
-            .start_at(first.max(offsets.start))
+            .start(Start::Offset(first.max(offsets.start)))
             .build()
             .map_err(|error| Failure::Impossible(error.to_string()))?;
         let end = if selection.follow {

@@ -11,8 +11,8 @@ use std::io::ErrorKind;
 
 use clap::Args;
 use smalti::Consistency;
-use smalti::collections::RawClient;
 use smalti::groups::Gateway;
+use smalti_core::internal::raw::{self, RawClient};
 
 pub(crate) use self::collection::{get, watch};
 pub(crate) use self::tap::tap;
@@ -85,16 +85,14 @@ async fn connect(
 
 /// Returns the client of the group `name`, which must be a collection.
 fn collection(observer: &Observer, name: &str, gateway: &Gateway) -> Result<RawClient, Failure> {
-    gateway
-        .collection()
-        .ok_or_else(|| match gateway.log::<()>(observer.network()) {
-            Some(_) => failed(format_args!(
-                "'{name}' is a log; use `smalti log read` or `smalti append`"
-            )),
-            None => failed(format_args!(
-                "'{name}' is a custom state machine, which has no entries"
-            )),
-        })
+    RawClient::new(gateway).ok_or_else(|| match raw::log::<()>(observer.network(), gateway) {
+        Some(_) => failed(format_args!(
+            "'{name}' is a log; use `smalti log read` or `smalti append`"
+        )),
+        None => failed(format_args!(
+            "'{name}' is a custom state machine, which has no entries"
+        )),
+    })
 }
 
 /// A builder for a JSON object whose values are already JSON text. The values are not parsed again,

@@ -5,6 +5,7 @@ use std::time::Duration;
 use smalti::Consistency;
 use smalti::ErrorKind;
 use smalti::groups::Gateway;
+use smalti_core::internal::raw;
 
 use crate::Failure;
 use crate::group::{Credentials, ambiguous, select};
@@ -31,8 +32,14 @@ pub(crate) async fn connect(
     let claims = claims.iter().filter(|it| groups.contains(&it.group));
     let candidates = std::collections::BTreeSet::from_iter(claims.map(|it| (it.group, &it.name)));
     let connect = |(group, name): (_, &String)| {
-        let groups = observer.network().groups();
-        Box::pin(groups.connect(wanted, credentials.of(group, name), consistency, TIMEOUT))
+        let (network, credentials) = (observer.network(), credentials.of(group, name));
+        Box::pin(raw::connect(
+            network,
+            wanted,
+            credentials,
+            consistency,
+            TIMEOUT,
+        ))
     };
     let connected = futures_util::future::select_ok(candidates.into_iter().map(connect)).await;
     connected.map(|(gateway, _)| gateway).map_err(|error| {

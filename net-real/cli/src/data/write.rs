@@ -2,9 +2,10 @@
 
 use clap::Args;
 use smalti::Consistency;
-use smalti::collections::{CollectionKind, RawClient, WriteError};
+use smalti::collections::WriteError;
 use smalti::groups::{CommandError, Gateway};
 use smalti::logs::LogError;
+use smalti_core::internal::raw::{CollectionKind, RawClient};
 
 use super::element::{candidates, find_key, parse};
 use super::{Line, collection, failed, source};

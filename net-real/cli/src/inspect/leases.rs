@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use serde::Deserialize;
-use smalti::collections::CollectionKind;
 use smalti::{Consistency, PeerId};
 use smalti_base::text::escape_within;
 use smalti_base::value::{decode, to_json};
+use smalti_core::internal::raw::{CollectionKind, RawClient};
 
 use crate::Failure;
 use crate::data::source;
@@ -62,7 +62,7 @@ async fn read(
         return Ok(false);
     }
     let gateway = source::connect(observer, group, credentials, Consistency::Strong).await?;
-    let Some(client) = gateway.collection() else {
+    let Some(client) = RawClient::new(&gateway) else {
         return Ok(false);
     };
     let rows = client

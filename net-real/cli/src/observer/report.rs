@@ -5,17 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use serde::Serialize;
-use smalti::admin::FunctionReport;
-use smalti::admin::GroupReport;
-use smalti::admin::Inspection;
-use smalti::admin::{HistoryReport, StreamReport};
-use smalti::collections::CollectionKind;
+use smalti::admin::{FunctionReport, GroupReport, HistoryReport, Inspection, StreamReport};
 use smalti::discovery::Catalog;
 use smalti::groups::{Conflict, Role, Unavailable};
 use smalti::logs::{LogStats, Retention};
 use smalti::primitives::{Duration, WallTime};
 use smalti::{FunctionId, GroupId, Network, PeerId, StreamId, Tag};
 use smalti_base::text;
+use smalti_core::internal::raw::{self, CollectionKind};
 use smalti_core::internal::{PeerPath, lasting_peers, path_to};
 
 /// The number of entries by which a member may lag before it is reported as a problem.
@@ -447,7 +444,7 @@ fn groups(answers: &InspectionResponses<'_>) -> Vec<Group> {
             committed,
             voters: latest.voters.to_vec(),
             missing: latest.missing.as_ref().map(|missing| missing.to_vec()),
-            collection: latest.collection,
+            collection: raw::collection_kind(latest),
             log: latest.log.clone(),
             retention: latest.retention,
             tolerates: healthy.saturating_sub(latest.voters.len() / 2 + 1),

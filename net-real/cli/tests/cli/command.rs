@@ -298,7 +298,10 @@ async fn all_groups_are_backed_up_and_restored_through_pipes() {
         output.unwrap()
     };
     let (old, map) = start(CollectionConfig::default()).await;
-    let log = Log::<u64>::builder(&old, "orders").open().await.unwrap();
+    let log = Log::<u64>::builder(&old, "orders")
+        .online_writer()
+        .await
+        .unwrap();
     map.insert(1, 2).await.unwrap();
     log.append_once("shop", 0, 7).await.unwrap();
     let backup = operate(&old, "backup", Stdio::null()).await;
@@ -316,7 +319,10 @@ async fn all_groups_are_backed_up_and_restored_through_pipes() {
     old.shutdown().await;
 
     let (new, map) = start(CollectionConfig::default().join_only()).await;
-    let log = Log::<u64>::builder(&new, "orders").open().await.unwrap();
+    let log = Log::<u64>::builder(&new, "orders")
+        .online_writer()
+        .await
+        .unwrap();
     let restored = operate(&new, "restore", input()).await;
     assert!(restored.status.success(), "{}", text(&restored.stderr));
     assert_eq!(map.strong().await.unwrap().get(&1), Some(&2));

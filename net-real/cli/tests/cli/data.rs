@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use smalti::collections::{self, Cell, CollectionConfig, Map, Once, PriorityQueue, Set};
 use smalti::groups::{GroupKey, WriteKey};
-use smalti::leases::{LeaseConfig, Leases};
+use smalti::leases::Leases;
 use smalti::logs::Log;
-use smalti::streams::{History, Raw};
+use smalti::streams::{Raw, Retention};
 use smalti::{Network, SecretKey};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
@@ -176,8 +176,14 @@ async fn an_invalid_write_changes_nothing_and_stops_no_member() {
     let vec = vec.await.unwrap();
     let once = Once::<u8>::builder(&node, "once").online_writer();
     let once = once.await.unwrap();
-    let _locks = Leases::<u8>::open(&node, "locks").await.unwrap();
-    let log = Log::<u8>::builder(&node, "log").open().await.unwrap();
+    let _locks = Leases::<u8>::builder(&node, "locks")
+        .online_writer()
+        .await
+        .unwrap();
+    let log = Log::<u8>::builder(&node, "log")
+        .online_writer()
+        .await
+        .unwrap();
 
     for (arguments, expected) in [
         (r#"put prices bread {"cents":1}"#, "another key type"),
@@ -216,7 +222,10 @@ async fn an_invalid_write_changes_nothing_and_stops_no_member() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn append_prints_the_offset() {
     let node = node().build().await.unwrap();
-    let log = Log::<Price>::builder(&node, "sales").open().await.unwrap();
+    let log = Log::<Price>::builder(&node, "sales")
+        .online_writer()
+        .await
+        .unwrap();
     let first = printed(&node, r#"append sales {"cents":5}"#).await;
     assert_eq!(first, json!({"offset": 0}));
     assert!(log.read(0).await.unwrap() == price(5));
@@ -238,7 +247,7 @@ async fn writes_require_the_secret_the_write_key_and_a_ticket() {
     let map = Map::<u8, u8>::builder(&node, "map").with_config(config.clone());
     let map = map.online_writer().await.unwrap();
     let log = Log::<u8>::builder(&node, "log").with_config(config);
-    let log = log.open().await.unwrap();
+    let log = log.online_writer().await.unwrap();
     map.insert(1, 1).await.unwrap();
     let secret = format!("--group-secret {}", "07".repeat(32));
     let key = |byte: &str| format!("{secret} --write-key {}", byte.repeat(32));
@@ -362,7 +371,7 @@ async fn watch_prints_changes_and_fails_when_the_last_member_leaves() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tap_prints_typed_and_raw_messages_and_needs_a_ticket() {
     let node = node().build().await.unwrap();
-    let (streams, history) = (node.streams(), || History::last(10));
+    let (streams, history) = (node.streams(), || Retention::default().max_messages(10));
     let typed = streams.producer::<Price>().with_history(history());
     let typed = typed.require_ticket(staff()).build().unwrap();
     let raw = streams.producer::<Raw>().with_stream_id("raw");
@@ -396,10 +405,14 @@ async fn inspect_shows_lease_holders_only_to_readers() {
     let config = CollectionConfig::default()
         .with_secret(GroupKey::from_bytes([7; 32]))
         .with_write_secret(WriteKey::from_bytes([8; 32]));
-    let config = LeaseConfig::default().with_collection_config(config);
-    let closed = Leases::<String>::open_with_config(&node, "closed", config);
+    let closed = Leases::<String>::builder(&node, "closed")
+        .with_config(config)
+        .online_writer();
     let closed = closed.await.unwrap();
-    let open = Leases::<String>::open(&node, "open").await.unwrap();
+    let open = Leases::<String>::builder(&node, "open")
+        .online_writer()
+        .await
+        .unwrap();
     let _hidden = closed.lock("payroll".to_owned()).await.unwrap();
     let shown = open.lock("reports".to_owned()).await.unwrap();
     open.lock("free".to_owned()).await.unwrap().release().await;

@@ -14,7 +14,7 @@ use crate::terminal::InTerminal;
 async fn start() -> (Network, Log<String>) {
     let node = node().with_operators([SecretKey::from(OPERATOR).peer_id()]);
     let node = node.build().await.unwrap();
-    let log = Log::builder(&node, "orders").open().await.unwrap();
+    let log = Log::builder(&node, "orders").online_writer().await.unwrap();
     for message in ["a", "b", "c", "d"] {
         log.with_key(message)
             .append(message.to_owned())

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use smalti_base::id::{GroupId, Incarnation, SecretKey};
 use smalti_base::time::Instant;
-use smalti_consensus::{HardState, Runs, Storage, StorageError, Term, Write};
+use smalti_consensus::{HardState, Runs, StorageEngine, StorageError, Term, Write};
 use smalti_core::Backend;
 use smalti_core::NetworkBuilder;
 use smalti_core::network::Error;
@@ -37,7 +37,7 @@ fn write(boot: u64) -> Write {
 /// A wrapper that accesses a store in the same way as the storage worker of a node.
 struct Store {
     runtime: Arc<dyn Backend>,
-    storage: Option<Box<dyn Storage>>,
+    storage: Option<Box<dyn StorageEngine>>,
 }
 
 impl Store {
@@ -54,7 +54,7 @@ impl Store {
     /// Runs `work` on the storage as a blocking job, and waits for the result.
     async fn blocking<T: Send + 'static>(
         &mut self,
-        work: impl FnOnce(&mut dyn Storage) -> T + Send + 'static,
+        work: impl FnOnce(&mut dyn StorageEngine) -> T + Send + 'static,
     ) -> T {
         let mut storage = self.storage.take().unwrap();
         let work = move || {

@@ -3,6 +3,7 @@
 use smalti_core::collections::Map;
 use smalti_core::groups::{ConsensusConfig, WriteKey};
 use smalti_core::logs::LogError;
+use smalti_core::streams::Start;
 use smalti_sim::timeout;
 
 use super::cluster::{OUTSIDER, run, run_with};
@@ -18,7 +19,7 @@ fn a_consumer_receives_nothing_until_it_has_the_ticket() {
         add_ticket(&cluster.node("a"))?;
         let [log] = cluster.open(["a"], &config).await;
         append(&log, 0..3).await;
-        let mut consumer = cluster.consumer(config).start_at(0).build()?;
+        let mut consumer = cluster.consumer(config).start(Start::Offset(0)).build()?;
         assert_eq!(timeout(20 * SECOND, consumer.recv()).await, None);
         add_ticket(&cluster.node(OUTSIDER))?;
         receive(&mut consumer, 0..3).await;
@@ -37,7 +38,7 @@ fn a_consumer_needs_only_the_write_verifier_and_reads_only_from_writers() {
         assert_eq!(reader.read(2).await?, 2);
         let consumers = || [cluster.consumer(reading.clone()), reader.consumer()];
         for builder in consumers() {
-            let mut consumer = builder.start_at(0).build()?;
+            let mut consumer = builder.start(Start::Offset(0)).build()?;
             receive(&mut consumer, 0..3).await;
             assert_eq!(consumer.producers(), [cluster.node("a").local().id()]);
         }
@@ -45,7 +46,7 @@ fn a_consumer_needs_only_the_write_verifier_and_reads_only_from_writers() {
         cluster.control().crash("a");
         until(|| !cluster.control().is_up("a")).await;
         for builder in consumers() {
-            let mut consumer = builder.start_at(0).build()?;
+            let mut consumer = builder.start(Start::Offset(0)).build()?;
             assert_eq!(timeout(10 * SECOND, consumer.recv()).await, None);
         }
         Ok(())
@@ -84,7 +85,7 @@ fn readers_of_a_map_and_a_log_report_the_loss_of_their_only_writer() {
         assert_eq!(log_reader.read(29).await, Err(lost));
 
         until(|| map_reader.status().generation_changes == 1).await;
-        let discarded = map_reader.take_generation_changes()[0].discarded()?;
+        let discarded = map_reader.take_generation_changes()[0].contents::<Map<u64, u64>>()?;
         let discarded = discarded.expect("the new generation lacks the entry");
         assert_eq!(discarded.get(&1), Some(&10));
         assert_eq!(map_reader.len(), 0);

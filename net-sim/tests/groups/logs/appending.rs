@@ -33,7 +33,7 @@ pub(super) fn assert_retries_are_deduplicated(config: ConsensusConfig) {
         assert_eq!(log.append_once("another", 0, 24).await?, New(24));
         log.forget_producer("importer").await?;
         assert_eq!(log.append_once("importer", 0, 25).await?, New(25));
-        receive(&mut log.consumer().start_at(0).build()?, 0..26).await;
+        receive(&mut log.consumer().start(Start::Offset(0)).build()?, 0..26).await;
         Ok(())
     });
 }
@@ -50,10 +50,13 @@ fn an_offset_beyond_the_end_is_an_error() {
         append(&log, 0..3).await;
         let invalid = |offset| Some(LogError::InvalidOffset { offset, end: 3 });
         assert_eq!(log.read(3).await.err(), invalid(3));
-        let workers = log.consumer_group("workers").start_at(4);
+        let workers = log.consumer_group("workers").start(Start::Offset(4));
         assert_eq!(workers.join().await.err(), invalid(4));
 
-        let mut consumer = cluster.consumer(in_memory()).start_at(4).build()?;
+        let mut consumer = cluster
+            .consumer(in_memory())
+            .start(Start::Offset(4))
+            .build()?;
         assert_eq!(soon(consumer.recv()).await, None);
         let stopped = Stopped::InvalidOffset { offset: 4, end: 3 };
         assert_eq!(consumer.stopped(), Some(stopped));
@@ -65,7 +68,7 @@ fn an_offset_beyond_the_end_is_an_error() {
 fn an_oversized_message_is_rejected_and_uses_no_offset() {
     run(1, async |cluster| {
         let node = cluster.node("a");
-        let log = Log::<String>::builder(&node, LOG).open().await?;
+        let log = Log::<String>::builder(&node, LOG).online_writer().await?;
         let error = log.append("x".repeat(8 << 20)).await.unwrap_err();
         let is_too_long = matches!(error, LogError::Command(CommandError::TooLong { .. }));
         assert!(is_too_long, "{error}");
@@ -158,7 +161,7 @@ fn a_subscribed_consumer_has_a_position_before_its_first_message() {
 fn concurrent_appends_stay_in_order_under_backpressure() {
     run(1, async |cluster| {
         let log = Log::<String>::builder(&cluster.node("a"), LOG)
-            .open()
+            .online_writer()
             .await?;
         // The first nine messages exhaust the budget of 64 MiB.
         let len = |number| if number < 10 { 7 << 20 } else { 1 };

@@ -175,7 +175,7 @@ impl LogCluster {
     ) -> [Log<u64>; N] {
         let open = async |node: Network| {
             let builder = Log::<u64>::builder(&node, LOG).with_config(config.clone());
-            let log = builder.with_retention(retention).open().await;
+            let log = builder.with_retention(retention).online_writer().await;
             let log = log.expect("the settings are valid");
             until(|| log.status().voters.len() >= N).await;
             log
@@ -199,7 +199,7 @@ impl LogCluster {
     ) -> [Log<String>; N] {
         let open = async |node: Network| {
             let builder = Log::<String>::builder(&node, LOG).with_config(super::durable());
-            let log = builder.with_retention(retention).open().await;
+            let log = builder.with_retention(retention).online_writer().await;
             let log = log.expect("the settings are valid");
             until(|| log.status().voters.len() >= N).await;
             log

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use futures_util::future::join_all;
+use futures_util::{FutureExt, StreamExt};
 use smalti_core::admin::Backup;
 use smalti_core::groups::ConsensusConfig;
 use smalti_core::logs::{GroupConsumer, Log, LogDelivery, LogRefusal, Retention};
+use smalti_core::streams::Start;
 use smalti_sim::{sleep, timeout};
 
 use super::cluster::{LOG, MEMBERS, run, run_with};
@@ -300,7 +301,14 @@ fn a_retry_delays_only_its_key_even_if_the_group_starts_with_a_backlog() {
             next(&mut worker, offset, attempt).await.ack().await?;
         }
         assert_eq!(b.read(1).await?, 1);
-        super::receive(&mut cluster.consumer(durable()).start_at(0).build()?, 0..4).await;
+        super::receive(
+            &mut cluster
+                .consumer(durable())
+                .start(Start::Offset(0))
+                .build()?,
+            0..4,
+        )
+        .await;
         Ok(())
     });
 }
@@ -361,7 +369,7 @@ fn a_log_without_a_quorum_can_be_opened_and_recovered() {
         cluster.reboot(&["c"]).await;
         let node = cluster.node("c");
         let builder = Log::<u64>::builder(&node, LOG).with_config(durable());
-        let log = builder.open_without_waiting().await?;
+        let log = builder.writer().await?;
         soon(log.when().quorum_lost()).await?;
         log.recover()?;
         soon(log.when().online()).await?;
@@ -385,6 +393,53 @@ fn a_delivery_that_expires_during_an_outage_returns_once_it_is_dropped() {
         assert!(delivery.is_expired());
         drop(delivery);
         drop(next(&mut worker, 0, 1).await);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_worker_is_a_stream_that_ends_when_its_consumer_group_is_deleted() {
+    run(1, async |cluster| {
+        let [log] = cluster.open(["a"], &in_memory()).await;
+        let mut worker = join(&log).await;
+        // `recv` replaces a pending item of the stream.
+        assert!(timeout(SECOND, worker.next()).await.is_none());
+        append(&log, 0..3).await;
+        next(&mut worker, 0, 1).await.ack().await?;
+        for offset in 1..3 {
+            let delivery = soon(worker.next()).await.ok_or("the stream has ended")??;
+            assert_eq!((delivery.message, delivery.attempt), (offset, 1));
+            delivery.ack().await?;
+        }
+        log.delete_consumer_group(WORKERS).await?;
+        let rest: Vec<_> = soon(worker.map(|it| it.err()).collect()).await;
+        assert_eq!(rest, [Some(LogRefusal::UnknownConsumerGroup.into())]);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_new_consumer_group_begins_at_its_start() {
+    run(1, async |cluster| {
+        let [log] = cluster.open(["a"], &in_memory()).await;
+        append(&log, 0..5).await;
+        for (name, start, first) in [
+            ("oldest", Start::Oldest, 0),
+            ("now", Start::Now, 5),
+            ("last two", Start::Last(2), 3),
+            ("last ten", Start::Last(10), 0),
+            ("offset", Start::Offset(1), 1),
+        ] {
+            log.consumer_group(name).start(start).join().await?;
+            assert_eq!(log.consumer_group_status(name).await?.next, first, "{name}");
+        }
+        let after = Start::After(log.consumer().build()?.position());
+        let joined = log.consumer_group(WORKERS).start(after).join().await;
+        assert!(joined.unwrap_err().to_string().contains("Start::Offset"));
+
+        let stream = cluster.node("a").streams().consumer::<u64>();
+        let built = stream.start(Start::Offset(0)).build();
+        assert!(built.unwrap_err().to_string().contains("no offsets"));
         Ok(())
     });
 }

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use smalti_core::groups::{
     ApplyContext, ConsensusConfig, Group, Serialized, StateMachine, Stopped, Storage,
 };
+use smalti_core::streams::Start;
 use smalti_core::{Network, UniqueId};
 use smalti_sim::sleep;
 
@@ -225,7 +226,7 @@ fn a_consumer_stops_if_its_new_source_has_other_events() {
             .groups()
             .with_key(KEY)
             .outputs::<Paid>();
-        let mut payments = outputs.start_at(0).build()?;
+        let mut payments = outputs.start(Start::Offset(0)).build()?;
         for _ in 0..3 {
             assert!(soon(payments.recv()).await.is_some());
         }

@@ -64,7 +64,10 @@ pub(super) fn assert_partitioned_source_is_replaced(config: ConsensusConfig) {
     run_with(3, config, async |cluster| {
         let logs = cluster.open(MEMBERS, &in_memory()).await;
         append(&logs[0], 0..5).await;
-        let mut consumer = cluster.consumer(in_memory()).start_at(0).build()?;
+        let mut consumer = cluster
+            .consumer(in_memory())
+            .start(Start::Offset(0))
+            .build()?;
         receive(&mut consumer, 0..5).await;
         let source = cluster.index_of(consumer.producers().pop());
         let others = [1, 2].map(|distance| (source + distance) % 3);
@@ -105,7 +108,7 @@ pub(super) fn assert_hanging_source_is_replaced(config: ConsensusConfig) {
         sleep(SECOND).await;
         for limit in [6 * SECOND, SECOND] {
             let started = cluster.now();
-            let mut consumer = log.consumer().start_at(0).build()?;
+            let mut consumer = log.consumer().start(Start::Offset(0)).build()?;
             receive(&mut consumer, 0..40).await;
             assert!(cluster.now() - started < limit);
             assert!(matches!(unavailable(), Some(Unavailable::DiskStalled(_))));
@@ -124,7 +127,7 @@ fn a_consumer_leaves_a_member_whose_reads_hang() {
 #[test]
 fn a_consumer_stays_with_a_source_that_is_idle_or_sends_a_large_message_slowly() {
     run(3, async |cluster| {
-        let open = async |node| Log::<String>::builder(&node, LOG).open().await;
+        let open = async |node| Log::<String>::builder(&node, LOG).online_writer().await;
         let [log, _b, _c] = cluster.on_each(MEMBERS, open).await;
         let (log, outsider) = (log?, cluster.node(OUTSIDER));
         log.append("x".repeat(1 << 20)).await?;
@@ -133,7 +136,7 @@ fn a_consumer_stays_with_a_source_that_is_idle_or_sends_a_large_message_slowly()
         let links = LinkFaults::constant(SECOND / 100).with_bandwidth(50_000);
         cluster.control().links(links);
         let consumer = Log::<String>::builder(&outsider, LOG).consumer();
-        let mut consumer = consumer.start_at(0).build()?;
+        let mut consumer = consumer.start(Start::Offset(0)).build()?;
         let mut events = consumer.events();
         assert!(soon(consumer.recv()).await.is_some());
         while let Some(event) = timeout(60 * SECOND, events.recv()).await {
@@ -164,7 +167,10 @@ fn false_announcements_do_not_delay_a_consumer() {
             outsider.discovery().feed(entry.signed().clone()).await?;
         }
         let started = cluster.now();
-        let mut consumer = cluster.consumer(in_memory()).start_at(0).build()?;
+        let mut consumer = cluster
+            .consumer(in_memory())
+            .start(Start::Offset(0))
+            .build()?;
         receive(&mut consumer, 0..5).await;
         assert!(cluster.now() - started < 3 * SECOND);
 

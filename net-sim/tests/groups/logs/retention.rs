@@ -19,10 +19,13 @@ fn the_limit_on_messages_is_exact() {
         let (offset, first) = (14, 15);
         let error = Some(LogError::NotRetained { offset, first });
         assert_eq!(log.read(offset).await.err(), error);
-        let workers = log.consumer_group("workers").start_at(offset);
+        let workers = log.consumer_group("workers").start(Start::Offset(offset));
         assert_eq!(workers.join().await.err(), error);
 
-        let mut late = cluster.consumer(in_memory()).start_at(3).build()?;
+        let mut late = cluster
+            .consumer(in_memory())
+            .start(Start::Offset(3))
+            .build()?;
         let mut events = late.events();
         receive(&mut late, 15..25).await;
         assert_eq!(missed(&late), 12);
@@ -49,7 +52,7 @@ fn the_limit_on_bytes_is_exceeded_by_at_most_one_file() {
         let node = cluster.node("a");
         let builder = Log::<String>::builder(&node, LOG).with_config(durable());
         let retention = Retention::default().max_bytes(256 << 10);
-        let log = builder.with_retention(retention).open().await?;
+        let log = builder.with_retention(retention).online_writer().await?;
         for _ in 0..100 {
             log.append("x".repeat(10_000)).await?;
         }
@@ -58,7 +61,7 @@ fn the_limit_on_bytes_is_exceeded_by_at_most_one_file() {
         let first = log.offsets().await?.start;
         assert!((26..=33).contains(&(100 - first)), "{first}");
 
-        let mut consumer = log.consumer().start_at(0).build()?;
+        let mut consumer = log.consumer().start(Start::Offset(0)).build()?;
         let (_, meta) = soon(consumer.recv_with_meta()).await.unwrap();
         assert_eq!((meta.sequence, missed(&consumer)), (first, first));
         assert_eq!(cluster.reboot_and_count_files("a").await, 5);
@@ -84,7 +87,7 @@ fn an_idle_log_expires_its_messages_on_time_despite_a_wrong_wall_clock() {
         }
         assert_eq!(cluster.reboot_and_count_files("c").await, 0);
 
-        let mut consumer = logs[0].consumer().start_at(2).build()?;
+        let mut consumer = logs[0].consumer().start(Start::Offset(2)).build()?;
         append(&logs[0], 10..11).await;
         receive(&mut consumer, 10..11).await;
         assert_eq!(missed(&consumer), 8);

@@ -17,12 +17,15 @@ pub(super) fn assert_recovery_is_reported(config: ConsensusConfig) {
     run_with(3, config, async |cluster| {
         let [a, _b, c] = cluster.open(MEMBERS, &durable()).await;
         append(&c, 0..5).await;
-        let mut behind = c.consumer().start_at(0).build()?;
+        let mut behind = c.consumer().start(Start::Offset(0)).build()?;
         receive(&mut behind, 0..5).await;
         cluster.control().partition("c", ["a", "b"]);
         soon(c.when().offline()).await?;
         append(&a, 5..10).await;
-        let mut ahead = cluster.consumer(in_memory()).start_at(0).build()?;
+        let mut ahead = cluster
+            .consumer(in_memory())
+            .start(Start::Offset(0))
+            .build()?;
         receive(&mut ahead, 0..10).await;
         let stored = Start::After(ahead.position());
 
@@ -50,7 +53,10 @@ fn a_recovery_stops_only_the_consumers_that_have_received_lost_messages() {
 fn a_restore_stops_only_the_consumers_that_have_received_lost_messages() {
     run(1, async |cluster| {
         let (node, [log]) = (cluster.node("a"), cluster.open(["a"], &durable()).await);
-        let mut consumer = cluster.consumer(in_memory()).start_at(0).build()?;
+        let mut consumer = cluster
+            .consumer(in_memory())
+            .start(Start::Offset(0))
+            .build()?;
         append(&log, 0..5).await;
         receive(&mut consumer, 0..3).await;
         let behind = Start::After(consumer.position());
@@ -86,7 +92,7 @@ fn members_of_a_discarded_generation_copy_the_messages_of_the_kept_one() {
         for _ in 5..8 {
             a.append(99).await?;
         }
-        let mut ahead = a.consumer().start_at(7).build()?;
+        let mut ahead = a.consumer().start(Start::Offset(7)).build()?;
         assert_eq!(soon(ahead.recv()).await, Some(99));
         let recovered = c.when().generation_changed();
         c.recover()?;

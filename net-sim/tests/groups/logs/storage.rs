@@ -9,6 +9,7 @@ use smalti_core::groups::{
 };
 use smalti_core::internal::OperationRefused;
 use smalti_core::logs::{Log, LogError};
+use smalti_core::streams::Start;
 use smalti_sim::faults::LinkFaults;
 use smalti_sim::{sleep, timeout};
 
@@ -39,7 +40,10 @@ fn a_new_member_copies_the_messages_and_serves_them_after_all_others_have_left()
                 founder.leave().await?;
             }
             append(&successor, 40..45).await;
-            let mut consumer = cluster.consumer(in_memory()).start_at(0).build()?;
+            let mut consumer = cluster
+                .consumer(in_memory())
+                .start(Start::Offset(0))
+                .build()?;
             receive(&mut consumer, 0..45).await;
             Ok(())
         });
@@ -49,7 +53,12 @@ fn a_new_member_copies_the_messages_and_serves_them_after_all_others_have_left()
 #[test]
 fn a_member_copies_a_large_message_over_a_slow_link_while_its_requests_time_out() {
     run_with(3, compacting(ConsensusConfig::default()), async |cluster| {
-        let open = async |node| Log::<String>::builder(&node, "large").open().await.unwrap();
+        let open = async |node| {
+            Log::<String>::builder(&node, "large")
+                .online_writer()
+                .await
+                .unwrap()
+        };
         let [a, b, c] = cluster.on_each(MEMBERS, open).await;
         let control = cluster.control();
         control.partition("c", ["a", "b", OUTSIDER]);
@@ -133,7 +142,7 @@ fn assert_other_member_serves(damage: FileDamage) {
         cluster.reboot_with_damage("a", damage).await;
         [log] = cluster.open(["a"], &durable()).await;
 
-        let mut consumer = log.consumer().start_at(0).build()?;
+        let mut consumer = log.consumer().start(Start::Offset(0)).build()?;
         receive(&mut consumer, 0..90).await;
         assert_eq!(missed(&consumer), 0);
         let mut worker = log.consumer_group("workers").join().await?;
@@ -189,7 +198,7 @@ fn messages_without_an_intact_copy_are_skipped_only_after_an_operator_declares_t
         cluster.reboot_with_damage("a", damage).await;
         let [log] = cluster.open(["a"], &durable()).await;
 
-        let mut consumer = log.consumer().start_at(0).build()?;
+        let mut consumer = log.consumer().start(Start::Offset(0)).build()?;
         let mut offset = 0;
         while let Some(message) = timeout(60 * SECOND, consumer.recv()).await {
             assert_eq!(message, Some(offset));

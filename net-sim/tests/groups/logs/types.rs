@@ -23,11 +23,11 @@ enum New {
     Refunded(u64),
 }
 
-async fn open<T>(node: Network, config: CollectionConfig) -> Result<Log<T>, LogError>
+async fn open<T>(node: Network, config: CollectionConfig) -> Result<Log<T>, smalti_core::Error>
 where
     T: Serialize + DeserializeOwned + Send + 'static,
 {
-    soon(Log::builder(&node, LOG).with_config(config).open()).await
+    soon(Log::builder(&node, LOG).with_config(config).online_writer()).await
 }
 
 fn consumer<T>(cluster: &LogCluster) -> OutputConsumerBuilder<T>
@@ -55,7 +55,7 @@ fn voters_store_and_serve_messages_that_they_cannot_decode() {
         assert_eq!(old.append(Old::Paid(1)).await?, 1);
         let error = old.read(0).await.unwrap_err();
         assert!(matches!(error, LogError::Undecodable { offset: 0, .. }));
-        let mut consumer = consumer(cluster).start_at(0).build()?;
+        let mut consumer = consumer(cluster).start(Start::Offset(0)).build()?;
         assert_eq!(soon(consumer.recv()).await, Some(New::Refunded(0)));
         Ok(())
     });
@@ -117,10 +117,13 @@ fn a_consumer_can_skip_undecodable_messages() {
     run(1, async |cluster| {
         let log = open(cluster.node("a"), in_memory()).await?;
         log.append_many([New::Refunded(0), New::Paid(1)]).await;
-        let mut skipping = consumer(cluster).start_at(0).skip_undecodable().build()?;
+        let mut skipping = consumer(cluster)
+            .start(Start::Offset(0))
+            .skip_undecodable()
+            .build()?;
         assert_eq!(soon(skipping.recv()).await, Some(Old::Paid(1)));
         assert_eq!(missed(&skipping), 1);
-        let mut later = consumer(cluster).start_at(1).build()?;
+        let mut later = consumer(cluster).start(Start::Offset(1)).build()?;
         assert_eq!(soon(later.recv()).await, Some(Old::Paid(1)));
         Ok(())
     });
@@ -169,7 +172,7 @@ fn a_log_opens_with_a_type_that_cannot_decode_its_removed_messages() {
         let node = cluster.node("a");
         let builder = Log::builder(&node, LOG).with_config(durable());
         let retention = Retention::default().max_messages(1);
-        let log = builder.with_retention(retention).open().await?;
+        let log = builder.with_retention(retention).online_writer().await?;
         log.append_many([New::Refunded(0), New::Paid(1)]).await;
         assert_eq!(log.offsets().await?, 1..2);
         cluster.reboot(&["a"]).await;
@@ -252,17 +255,22 @@ fn a_member_with_an_older_type_retains_unknown_fields() {
             note: has_note.then(|| "urgent".to_owned()),
             id,
         };
-        let new = Log::builder(&cluster.node("a"), LOG).open().await?;
+        let new = Log::builder(&cluster.node("a"), LOG)
+            .online_writer()
+            .await?;
         new.append(order(0, true)).await?;
         new.append_once("shop", 0, order(1, true)).await?;
         let node = cluster.node("b");
-        let old = Log::builder(&node, LOG).open().await?;
+        let old = Log::builder(&node, LOG).online_writer().await?;
         old.append(OldOrder { id: 2 }).await?;
         assert_eq!(new.read(2).await?, order(2, false));
         new.leave().await?;
 
         assert_eq!(old.next_sequence("shop").await?, 1);
-        let mut consumer = Log::builder(&node, LOG).consumer().start_at(0).build()?;
+        let mut consumer = Log::builder(&node, LOG)
+            .consumer()
+            .start(Start::Offset(0))
+            .build()?;
         for id in 0..3 {
             assert_eq!(old.read(id).await?, OldOrder { id });
             assert_eq!(soon(consumer.recv()).await, Some(order(id, id < 2)));
@@ -287,10 +295,10 @@ fn a_consumer_with_a_newer_type_decodes_older_messages() {
 
     run(1, async |cluster| {
         let (member, outsider) = (cluster.node("a"), cluster.node(OUTSIDER));
-        let log = Log::<Trade>::builder(&member, LOG).open().await?;
+        let log = Log::<Trade>::builder(&member, LOG).online_writer().await?;
         log.append(Trade { price: 7 }).await?;
         let builder = Log::<NewerTrade>::builder(&outsider, LOG).consumer();
-        let trade = soon(builder.start_at(0).build()?.recv()).await;
+        let trade = soon(builder.start(Start::Offset(0)).build()?.recv()).await;
         let (venue, price) = (None, 7);
         assert_eq!(trade, Some(NewerTrade { venue, price }));
         Ok(())

@@ -29,7 +29,11 @@ fn unopened_collections_and_logs_survive_the_replacement_of_all_machines() {
         let audit = async |host| {
             let node = shop.node(host);
             let builder = Log::<u32>::builder(&node, "audit/acme");
-            builder.with_config(durable()).open().await.unwrap()
+            builder
+                .with_config(durable())
+                .online_writer()
+                .await
+                .unwrap()
         };
         let maps = [
             (ACME, durable()),

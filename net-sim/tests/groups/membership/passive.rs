@@ -112,7 +112,11 @@ fn a_passive_member_of_a_log_compacts_and_retains_all_messages() {
             let open = async |host| {
                 let node = shop.node(host);
                 let builder = Log::<u32>::builder(&node, "audit");
-                builder.with_config(config.clone()).open().await.unwrap()
+                builder
+                    .with_config(config.clone())
+                    .online_writer()
+                    .await
+                    .unwrap()
             };
             let logs = join_all(HOSTS.map(&open)).await;
             logs[0].append(0).await.unwrap();

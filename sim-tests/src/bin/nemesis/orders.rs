@@ -153,7 +153,7 @@ pub(crate) async fn client(network: &Network, first: u64, mut requests: Requests
     let config = CollectionConfig::default().with_storage(Storage::Durable);
     let log = Log::<u64>::builder(network, "orders")
         .with_config(config)
-        .open()
+        .online_writer()
         .await?;
     let (is_stopped, has_outage) = (Cell::new(false), Cell::new(false));
     let produce = async {

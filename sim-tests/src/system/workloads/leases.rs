@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use smalti_core::leases::{Lease, LeaseConfig, Leases};
+use smalti_core::leases::{Lease, Leases};
 use smalti_core::{Network, select};
 use smalti_sim::{
     AppResult, Control, Phase, Replica, Workload, phase, reached, sleep, timeout, wait_for_phase,
@@ -141,19 +141,23 @@ impl Workload for LeaseWorkload {
 
     async fn process(&self, network: Network, replica: Replica) -> AppResult {
         let setup = &self.run.setup;
-        let mut config = LeaseConfig::default().with_collection_config(setup.collection_config());
-        if !setup.has_shipped_settings {
-            config = config.with_time_to_live(TTL);
-        }
+        let builder = || {
+            let builder =
+                Leases::builder(&network, "leases").with_config(setup.collection_config());
+            match setup.has_shipped_settings {
+                true => builder,
+                false => builder.with_time_to_live(TTL),
+            }
+        };
         serve(&replica, async {
             if !is_server(&replica) {
-                let connect = async || Leases::client(&network, "leases", config.clone()).await;
+                let connect = async || builder().client().await;
                 let leases = self.run.client(connect).await?;
                 return self
                     .take_turns(&replica, async || leases.lock(LOCK).await)
                     .await;
             }
-            let open = Leases::open_with_config(&network, "leases", config);
+            let open = builder().online_writer();
             let leases = opening(&replica, open).await?;
             select! {
                 failure = self.take_turns(&replica, async || leases.lock(LOCK).await) => failure,

@@ -155,7 +155,7 @@ impl LogWorkload {
             .with_config(self.run.setup.collection_config())
             .with_retention(self.retention);
         let log = opening(replica, async {
-            let log = builder.open().await?;
+            let log = builder.online_writer().await?;
             // All producers start after this point, so the workers must receive all messages.
             retrying(async || self.jobs.builder(&log).join().await).await?;
             Ok::<_, LogError>(log)

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use smalti_core::collections::{
-    Changed, CollectionClient, CollectionView, Map, MapChange, Reader, Watched, Writer,
+    Changed, CollectionClient, CollectionView, Lagged, Map, MapChange, Reader, Writer,
 };
 use smalti_core::groups::{Generation, Index, QueryError, Version};
 use smalti_core::{Error, Network, select};
@@ -337,8 +337,8 @@ impl MapWorkload {
             let mut watch = map.watch(self.watched_version(name));
             for _ in 0..=self.run.roll(32) {
                 match watch.next().await {
-                    Ok(Watched::Changed(changed)) => self.record_change(name, changed),
-                    Ok(Watched::Lagged(all)) => {
+                    Ok(Ok(changed)) => self.record_change(name, changed),
+                    Ok(Err(Lagged { view: all })) => {
                         let mut contents = PlainMap::new();
                         apply(&mut contents, all.changes);
                         self.record_lag(name, Some(all.version), contents);

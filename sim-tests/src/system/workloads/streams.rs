@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
-use smalti_core::streams::{ConsumerEvent, Criteria, History, Start};
+use smalti_core::streams::{ConsumerEvent, Criteria, Retention, Start};
 use smalti_core::{Network, select};
 use smalti_sim::{AppResult, Control, Phase, Replica, Workload, phase, reached, sleep};
 use tokio::task::coop::unconstrained;
@@ -51,7 +51,7 @@ impl StreamWorkload {
         let run = &self.run;
         let mut builder = network.streams().producer::<Sample>();
         if self.has_history {
-            builder = builder.with_history(History::last(100_000));
+            builder = builder.with_history(Retention::default().max_messages(100_000));
         }
         let producer = builder.build()?;
         let (process, mut number) = (run.unique(), 0);

@@ -49,7 +49,7 @@ enum CaseOutcome {
 }
 
 impl DepartureCase {
-    fn new(members: usize, observers: usize, storage: StorageClass) -> Self {
+    fn new(members: usize, observers: usize, storage: Storage) -> Self {
         let config = Config {
             storage,
             ..Config::default()
@@ -132,7 +132,7 @@ impl DepartureCase {
             // Only a durable voter may be refused. This happens if another voter has failed, or if
             // no other member can take over its data.
             let voters = self.status(n).unwrap().configuration.voters.len();
-            assert!(self.cluster.config.storage == StorageClass::Durable && self.votes(n));
+            assert!(self.cluster.config.storage == Storage::Durable && self.votes(n));
             assert!(voters == 1 || !self.can_crash(n));
             return;
         }
@@ -230,7 +230,7 @@ impl DepartureCase {
 #[test]
 fn crash_of_late_joiners_does_not_break_the_quorum() {
     for later in 1..=5 {
-        let mut case = DepartureCase::new(3, 0, StorageClass::Volatile);
+        let mut case = DepartureCase::new(3, 0, Storage::InMemory);
         for n in 3..3 + later {
             case.cluster.join(n, n as u64);
         }
@@ -265,7 +265,7 @@ fn remaining_members_stay_available_and_lose_no_writes() {
         .flat_map(|role| kinds.map(|kind| (*role, kind)))
         .collect();
     let (mut available, mut failures) = (0, Vec::new());
-    for storage in [StorageClass::Volatile, StorageClass::Durable] {
+    for storage in [Storage::InMemory, Storage::Durable] {
         for (members, observers) in [(1, 1), (2, 0), (2, 1), (3, 0), (4, 1), (5, 0)] {
             for (first, second) in all
                 .iter()

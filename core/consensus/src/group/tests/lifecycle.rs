@@ -78,7 +78,7 @@ fn stop_reason(outputs: &[Output]) -> Option<StopReason> {
 /// The member under test. The test impersonates its peers and its disk.
 type Subject = Driver<GroupMachine>;
 
-fn start(storage: StorageClass) -> Subject {
+fn start(storage: Storage) -> Subject {
     start_with(Config {
         storage,
         ..Config::default()
@@ -209,7 +209,7 @@ fn a_follower_is_ready_once_its_strong_read_completes_and_the_leader_clears_it()
 fn joining_a_generation_is_reported_once_it_is_durable() {
     let joined = [Event::Joined(GENERATION)];
     let join = || {
-        let mut subject = start(StorageClass::Durable);
+        let mut subject = start(Storage::Durable);
         let outputs = connect(&mut subject, A, GENERATION);
         let write = outputs.iter().rev().find_map(|output| match output {
             Output::Persist(write, _) => Some(*write),
@@ -250,7 +250,7 @@ fn a_durable_member_keeps_its_store_unless_it_leaves() {
         (Input::ShutDownBy(deadline), StopReason::ShutDown, false),
         (Input::LeaveBy(deadline), StopReason::Left, true),
     ] {
-        let mut subject = start(StorageClass::Durable);
+        let mut subject = start(Storage::Durable);
         connect(&mut subject, A, GENERATION);
         assert_eq!(stop_reason(&subject.input(input)), Some(reason));
         assert_eq!(subject.machine.status().ends_permanently, is_permanent);
@@ -262,7 +262,7 @@ fn a_durable_member_keeps_its_store_unless_it_leaves() {
 #[test]
 fn deliberate_bugs_are_detected() {
     let mut subject = start_with(Config {
-        storage: StorageClass::Durable,
+        storage: Storage::Durable,
         mutant: Some(smalti_base::Mutant::StoreRetainedAfterLeave),
         ..Config::default()
     });
@@ -318,7 +318,7 @@ fn versions_are_exchanged_on_connection_and_those_from_readers_are_ignored() {
         run: Run::default(),
         version: 1,
     }));
-    let mut subject = start(StorageClass::Volatile);
+    let mut subject = start(Storage::InMemory);
     assert_eq!(announced(subject.input(Input::Bonded(A))), [(A, ME)]);
     assert_eq!(announced(subject.input(Input::BondedReader(B))), [(B, ME)]);
 
@@ -336,7 +336,7 @@ fn versions_are_exchanged_on_connection_and_those_from_readers_are_ignored() {
 #[test]
 fn a_relayed_message_of_an_unauthorized_sender_is_dropped() {
     for is_authorized in [false, true] {
-        let mut subject = start(StorageClass::Volatile);
+        let mut subject = start(Storage::InMemory);
         connect(&mut subject, A, GENERATION);
         let mut envelope = envelope(&subject, B, Message::Hello(Box::new(hello())));
         envelope.relay = Some(Relay::From(B));
@@ -357,7 +357,7 @@ fn a_reply_can_wait_only_if_its_append_can() {
 
 #[test]
 fn idle_heartbeats_can_wait_and_the_round_of_a_strong_read_cannot() {
-    let mut subject = start(StorageClass::Volatile);
+    let mut subject = start(Storage::InMemory);
     subject.input(Input::Create(Creation::default()));
     let generation = subject.machine.status().generation.unwrap();
     subject.input(Input::Confirm(generation));

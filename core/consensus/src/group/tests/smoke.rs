@@ -7,7 +7,7 @@ use crate::*;
 
 #[test]
 fn three_nodes_create_a_group_and_replicate() {
-    for storage in [StorageClass::Volatile, StorageClass::Durable] {
+    for storage in [Storage::InMemory, Storage::Durable] {
         let config = Config {
             storage,
             ..Config::default()

@@ -371,7 +371,7 @@ impl ConsumerMachine {
                     .map(|(peer, position)| (*peer, (*position, 0)))
                     .collect()
             }
-            Start::Now | Start::Last(_) | Start::Oldest => BTreeMap::new(),
+            Start::Now | Start::Last(_) | Start::Oldest | Start::Offset(_) => BTreeMap::new(),
         };
         Self {
             config,

@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use smalti_base::time::{Duration, WallTime};
 use smalti_base::wire::FRAME_HEADER_LEN;
 
-use super::History;
+use super::HistoryLimits;
 use crate::streams::segment::{Header, SEGMENT_LEN, cut, join};
 use crate::streams::{ProducerInstance, StartAt};
 
@@ -33,7 +33,7 @@ const SEGMENT_OVERHEAD: u64 = 128;
 /// The segments that a producer retains in memory, oldest first.
 #[derive(Debug)]
 pub struct Buffer {
-    limits: History,
+    limits: HistoryLimits,
     /// The number of bytes that are retained regardless of `limits`.
     retained_min: u64,
     segments: VecDeque<RetainedSegment>,
@@ -124,7 +124,7 @@ impl StartAt {
 impl Buffer {
     /// Creates an empty buffer that retains at least `retained_min` bytes regardless of `limits`.
     #[must_use]
-    pub const fn new(limits: History, retained_min: u64) -> Self {
+    pub const fn new(limits: HistoryLimits, retained_min: u64) -> Self {
         Self {
             limits,
             retained_min,

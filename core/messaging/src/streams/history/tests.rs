@@ -92,7 +92,10 @@ fn messages(sequences: impl IntoIterator<Item = u64>) -> Observed {
 
 #[test]
 fn the_limits_apply_to_new_consumers_but_not_to_resuming_ones() {
-    let limits = History::last(25).within(Duration::from_secs(10));
+    let limits = HistoryLimits {
+        age: Duration::from_secs(10),
+        ..HistoryLimits::last(25)
+    };
     let mut buffer = Buffer::new(limits, RETAINED_MIN);
     fill(&mut buffer, 0..10);
     for (start_at, now, first) in [
@@ -113,7 +116,7 @@ fn the_limits_apply_to_new_consumers_but_not_to_resuming_ones() {
 
 #[test]
 fn messages_are_not_evicted_before_the_fold_has_processed_them() {
-    let mut buffer = Buffer::new(History::last(10), 0);
+    let mut buffer = Buffer::new(HistoryLimits::last(10), 0);
     buffer.attach_fold();
     fill(&mut buffer, 0..5);
     assert_eq!(
@@ -148,7 +151,7 @@ fn a_late_consumer_reads_the_whole_history(mut buffer: Buffer) {
 
 #[test]
 fn a_late_consumer_joins_the_live_queue_after_the_last_retained_message() {
-    a_late_consumer_reads_the_whole_history(Buffer::new(History::last(100), 0));
+    a_late_consumer_reads_the_whole_history(Buffer::new(HistoryLimits::last(100), 0));
 }
 
 #[cfg(feature = "testing")]
@@ -160,7 +163,7 @@ fn deliberate_bugs_are_detected() {
         a_late_consumer_reads_the_whole_history,
     )];
     smalti_base::assert_noticed(&detected_by, |mutant| {
-        let mut buffer = Buffer::new(History::last(100), 0);
+        let mut buffer = Buffer::new(HistoryLimits::last(100), 0);
         buffer.mutant = Some(mutant);
         buffer
     });
@@ -168,7 +171,7 @@ fn deliberate_bugs_are_detected() {
 
 #[test]
 fn a_leaving_consumer_ends_instead_of_joining_the_live_queue() {
-    let mut buffer = Buffer::new(History::last(100), 0);
+    let mut buffer = Buffer::new(HistoryLimits::last(100), 0);
     fill(&mut buffer, 0..1);
     let mut cursor = Cursor::new(0);
     cursor.finish(10);

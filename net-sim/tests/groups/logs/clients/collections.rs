@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use smalti_core::ErrorKind;
-use smalti_core::collections::{self, Cell, Map, MapChange, PriorityQueue, Set, Watched};
+use smalti_core::collections::{self, Cell, Lagged, Map, MapChange, PriorityQueue, Set};
 use smalti_core::groups::{ConsensusConfig, QueryError};
 use smalti_sim::faults::LinkFaults;
 use smalti_sim::{sleep, timeout};
@@ -110,7 +110,7 @@ fn writes_and_a_watch_continue_exactly_once_after_the_gateway_has_crashed() {
         };
         let observe = async {
             for value in 0..200 {
-                let Ok(Watched::Changed(next)) = watch.next().await else {
+                let Ok(Ok(next)) = watch.next().await else {
                     panic!("the watch has lagged or failed");
                 };
                 assert_eq!(next.changes, [inserted("bread", value)]);
@@ -183,9 +183,7 @@ fn operations_fail_after_the_timeout_if_no_member_is_reachable() {
         cluster.control().repair_all();
         until(|| client.peer().is_some()).await;
         client.insert("bread".into(), 2).await?;
-        assert!(
-            matches!(watch.next().await?, Watched::Changed(it) if it.changes == [inserted("bread", 2)])
-        );
+        assert!(matches!(watch.next().await?, Ok(it) if it.changes == [inserted("bread", 2)]));
         Ok(())
     });
 }
@@ -201,16 +199,14 @@ fn a_watch_yields_only_its_range_also_after_it_has_lagged() {
         members[0]
             .extend([("apple".into(), 2), ("bread".into(), 3)])
             .await?;
-        assert!(
-            matches!(watch.next().await?, Watched::Changed(it) if it.changes == [inserted("bread", 3)])
-        );
+        assert!(matches!(watch.next().await?, Ok(it) if it.changes == [inserted("bread", 3)]));
 
         // The change history is shorter than this batch.
         client
             .extend((0..20_000).map(|value| ("bun".into(), value)))
             .await?;
         let contents = [inserted("bread", 3), inserted("bun", 19_999)];
-        assert!(matches!(watch.next().await?, Watched::Lagged(it) if it.changes == contents));
+        assert!(matches!(watch.next().await?, Err(Lagged { view: it }) if it.changes == contents));
         Ok(())
     });
 }
@@ -301,7 +297,7 @@ fn a_quiet_watch_does_not_lag_after_a_failover() {
         };
         let (next, written) = join(watch.next(), write).await;
         written?;
-        assert!(matches!(next?, Watched::Changed(it) if it.changes == [inserted("apple", 1)]));
+        assert!(matches!(next?, Ok(it) if it.changes == [inserted("apple", 1)]));
         Ok(())
     });
 }

@@ -2,8 +2,9 @@
 
 use futures_util::future::join;
 use smalti_core::groups::{ApplyContext, QueryError, Serialized, StateMachine, Storage};
-use smalti_core::leases::{LeaseConfig, Leases};
+use smalti_core::leases::Leases;
 use smalti_core::logs::{Log, Retention};
+use smalti_core::streams::Start;
 use smalti_core::{Consistency, Network, UniqueId};
 use smalti_sim::faults::LinkFaults;
 use smalti_sim::{sleep, timeout};
@@ -40,7 +41,7 @@ fn a_worker_keeps_its_deliveries_after_its_gateway_has_crashed() {
         }
         assert_eq!(log.consumer_group_status("workers").await?.pending, 0);
         assert_eq!((log.offsets().await?, log.read(3).await?), (0..10, 3));
-        receive(&mut log.consumer().start_at(0).build()?, 0..10).await;
+        receive(&mut log.consumer().start(Start::Offset(0)).build()?, 0..10).await;
         Ok(())
     });
 }
@@ -76,7 +77,8 @@ fn the_members_return_the_deliveries_of_a_crashed_client() {
 
 async fn open_locks(cluster: &LogCluster) -> [Leases<u8>; 3] {
     let open = async |node: Network| {
-        let locks = Leases::open(&node, "locks")
+        let locks = Leases::builder(&node, "locks")
+            .online_writer()
             .await
             .expect("the settings are valid");
         until(|| locks.status().voters.len() == 3).await;
@@ -90,7 +92,9 @@ fn a_lock_survives_the_gateway_but_not_the_isolation_of_its_holder() {
     run(4, async |cluster| {
         let _members = open_locks(cluster).await;
         let connect = async |host| {
-            Leases::<u8>::client(&cluster.node(host), "locks", LeaseConfig::default()).await
+            Leases::<u8>::builder(&cluster.node(host), "locks")
+                .client()
+                .await
         };
         let (first, second) = (connect("d").await?, connect(OUTSIDER).await?);
         let held = first.lock(1).await?;

@@ -20,6 +20,7 @@ use smalti::internal::OsDisk;
 use smalti::logs::Log;
 use smalti_core::internal::InternalSettings;
 use smalti_core::runtime::Disk;
+use smalti_core::streams::Start;
 use smalti_core::testing::audit_store;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -53,8 +54,8 @@ pub(crate) async fn run(
         .with_storage(Storage::Durable);
     let map = Map::<u64, String>::builder(network, "nemesis map").with_config(config.clone());
     let log = Log::<u64>::builder(network, "nemesis log").with_config(config);
-    let (map, log) = (map.online_writer().await?, log.open().await?);
-    let mut consumer = log.consumer().start_at(0).build()?;
+    let (map, log) = (map.online_writer().await?, log.online_writer().await?);
+    let mut consumer = log.consumer().start(Start::Offset(0)).build()?;
     let (logged, received) = (RefCell::new(BTreeSet::new()), watch::Sender::new(0));
     let consume = async {
         while let Some(value) = consumer.recv().await {

@@ -1,6 +1,8 @@
 //! Items for the other packages of Smalti and for its tests. The `smalti` crate does not re-export
 //! this module, and it may change in any release.
 
+pub mod raw;
+
 use std::collections::BTreeMap;
 
 use smalti_base::id::{PeerId, SecretKey};

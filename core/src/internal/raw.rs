@@ -1,0 +1,59 @@
+//! Access to collections and logs whose types are unknown, for the `smalti` command.
+
+use bytes::Bytes;
+use smalti_base::time::Duration;
+pub use smalti_collections::{ChangeKind, Row};
+
+use crate::admin::GroupReport;
+pub use crate::collections::export::CollectionKind;
+pub use crate::collections::raw::RawClient;
+use crate::groups::{Consistency, Gateway, GroupCredentials};
+use crate::logs::{Log, LogError, OutputConsumerBuilder};
+use crate::{Datum, Error, Network};
+
+/// Connects a client to a group of which only the id is known.
+///
+/// `timeout` limits this call, and each later command and read. With [`Consistency::Weak`], the
+/// client also accepts a member without a leader, and its reads may be stale.
+///
+/// # Errors
+/// Fails if no member is found within the timeout, or if all members refuse the credentials.
+pub async fn connect(
+    network: &Network,
+    name: &str,
+    credentials: GroupCredentials,
+    consistency: Consistency,
+    timeout: Duration,
+) -> Result<Gateway, Error> {
+    let groups = network.groups();
+    groups
+        .connect(name, credentials, consistency, timeout)
+        .await
+}
+
+/// Returns the kind of the reported group, or `None` if the group is not a collection.
+#[must_use]
+pub const fn collection_kind(report: &GroupReport) -> Option<CollectionKind> {
+    report.collection
+}
+
+/// Returns a client of the gateway's group, or `None` if the group is not a log.
+#[must_use]
+pub fn log<T>(network: &Network, gateway: &Gateway) -> Option<Log<T, Gateway>> {
+    Log::of_gateway(network, gateway)
+}
+
+/// Returns the MessagePack encoding of the message at `offset`.
+///
+/// # Errors
+/// Fails under the same conditions as [`Log::read`], except that it decodes nothing.
+pub async fn read_encoded<T>(log: &Log<T, Gateway>, offset: u64) -> Result<Bytes, LogError> {
+    log.read_encoded(offset).await
+}
+
+/// Returns a builder for a consumer of the messages or events of the gateway's group.
+pub fn outputs<E: Datum>(network: &Network, gateway: &Gateway) -> OutputConsumerBuilder<E> {
+    let (groups, credentials) = (network.groups().clone(), gateway.credentials().clone());
+    let name = groups.name_of(credentials.group());
+    OutputConsumerBuilder::new(Ok((groups, name, credentials)))
+}
