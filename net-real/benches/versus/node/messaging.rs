@@ -1,6 +1,5 @@
 //! The handler and the caller of a Smalti function, and the producer of a stream.
 
-use futures_util::SinkExt;
 use smalti::declare::FunctionDef;
 use smalti::functions::Caller;
 use smalti::{Network, Producer, function};
@@ -40,7 +39,7 @@ impl Handle for Sender {
         match request {
             Request::Call(number) => drop(self.caller.call(Order::new(number, SMALL_LEN)).await?),
             Request::Publish(first) => {
-                let mut producer = self.producer.clone();
+                let producer = self.producer.clone();
                 for number in first..first + PUBLISH_LEN {
                     producer.send(Order::new(number, SMALL_LEN)).await?;
                 }
