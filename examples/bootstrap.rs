@@ -2,16 +2,19 @@
 //!
 //! ```console
 //! $ export SMALTI_BOOTSTRAP_NETWORK_SECRET=$(smalti secret)
-//! $ cargo run --example bootstrap -- --network-id=mynet --data-dir=bootstrap-data
+//! $ cargo run --example bootstrap -- --network-id=mynet --data-dir=bootstrap-data --dht
+//! $ cargo run --example bootstrap -- --network-id=mynet --peers=ID --dht    # on another machine
 //! ```
 
 use std::error::Error;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{ArgAction, Parser};
+use smalti::backend::QuicRuntime;
 use smalti::discovery::{BootstrapPeer, Config};
 use smalti::network::RelayMode;
 use smalti::{Network, standalone};
@@ -51,14 +54,26 @@ struct Options {
     #[arg(long, env = "SMALTI_BOOTSTRAP_NAME", value_name = "NAME")]
     name: Option<String>,
     /// Other bootstrap nodes, separated by commas.
+    ///
+    /// An id without an address is enough in the local network, or if both nodes use --dht.
     #[arg(
         long,
         short,
         env = "SMALTI_BOOTSTRAP_PEERS",
-        value_name = "ID@IP:PORT",
+        value_name = "ID[@IP:PORT]",
         value_delimiter = ','
     )]
     peers: Vec<BootstrapPeer>,
+    /// Publish this node's addresses in the public Mainline DHT, and look up other nodes there.
+    ///
+    /// The addresses are encrypted with the network id and secret. Without --network-secret, any
+    /// host on the internet that knows the network id can read them and join the network.
+    #[arg(long, env = "SMALTI_BOOTSTRAP_DHT")]
+    dht: bool,
+    /// The nodes of a private DHT to use instead of the Mainline DHT, separated by commas.
+    #[arg(long, env = "SMALTI_BOOTSTRAP_DHT_NODES", value_name = "IP:PORT")]
+    #[arg(value_delimiter = ',', requires = "dht")]
+    dht_nodes: Vec<String>,
     /// How long to wait for members to reconnect if all bootstrap peers start without stored state
     /// [default: 15, or 45 with a DNS name].
     ///
@@ -149,7 +164,14 @@ async fn run(options: Options) -> Result<(), Box<dyn Error>> {
     if let Some(directory) = options.data_dir {
         builder = builder.with_data_dir(directory);
     }
-    let network = builder.build().await?;
+    if options.dht {
+        builder = builder.with_dht();
+    }
+    let mut runtime = QuicRuntime::new();
+    if !options.dht_nodes.is_empty() {
+        runtime = runtime.with_dht_nodes(options.dht_nodes);
+    }
+    let network = builder.build_on(Arc::new(runtime)).await?;
     let running = standalone::run(&network);
     if !options.quiet {
         println!("{}", network.local().addr());

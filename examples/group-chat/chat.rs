@@ -8,7 +8,10 @@ use serde::{Deserialize, Serialize};
 use smalti::collections::Stopped;
 use smalti::collections::{CollectionConfig, Vec as List, VecWriter, WriteError};
 use smalti::leases::Leases;
-use smalti::{Network, PeerId, StoreId};
+use smalti::{Network, PeerId, StoreId, unique_id};
+
+const USERS: StoreId = unique_id!("chat.users");
+const MESSAGES: StoreId = unique_id!("chat.messages");
 
 /// A participant's public profile.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -38,18 +41,16 @@ impl Chat {
     /// Joins the room and waits until its message history has been replicated.
     pub(crate) async fn join(
         network: &Network,
-        room: &str,
         user: User,
     ) -> Result<Self, Box<dyn Error + Send + Sync>> {
-        let id = |kind: &str| StoreId::from(format!("group chat {kind} of {room}").as_str());
         // Recover automatically if the quorum is lost, because participants that were killed may
         // never return.
         let config = CollectionConfig::default().with_recover_after(Duration::from_secs(2));
-        let users = Leases::builder(network, id("users"))
+        let users = Leases::builder(network, USERS)
             .with_config(config.clone())
             .online_writer()
             .await?;
-        let messages = List::builder(network, id("messages"))
+        let messages = List::builder(network, MESSAGES)
             .with_config(config)
             .online_writer()
             .await?;

@@ -4,7 +4,7 @@
 //! ```console
 //! $ cargo run --example group-chat -- --nickname Alice
 //! $ cargo run --example group-chat -- --nickname Bob --color 33      # in another terminal
-//! $ cargo run --example group-chat -- --network-secret "$SECRET"      # on machines anywhere
+//! $ cargo run --example group-chat -- --room "$ROOM" --dht           # on machines anywhere
 //! ```
 //!
 //! | Module | Contents |
@@ -29,8 +29,8 @@ use crate::screen::Screen;
 
 /// Join a chat room. Press Enter to send a message, and Esc or Ctrl-C to leave.
 ///
-/// Participants in one local network find each other automatically. To join from elsewhere, use the
-/// same --network-secret, or pass the address of any participant to --peers.
+/// Participants in one local network find each other automatically. To chat across networks, pass
+/// --dht on every machine, or pass the address of a participant to --peers.
 #[derive(Parser)]
 #[command(name = "group-chat", version)]
 struct Options {
@@ -53,17 +53,17 @@ struct Options {
     listen: Option<SocketAddr>,
     /// A secret that all participants share. Generate it with `smalti secret`.
     ///
-    /// Participants with the same secret find each other anywhere using the Mainline DHT, which
-    /// takes about 20 s. Without a secret, any host that can reach a participant can join.
+    /// Without a secret, any host that knows the room name and can reach a participant can join.
     #[arg(long, env = "GROUP_CHAT_SECRET", hide_env_values = true)]
     network_secret: Option<String>,
-    /// DHT nodes to use instead of the Mainline DHT, separated by commas. Intended for tests.
-    #[arg(
-        long,
-        value_name = "IP:PORT",
-        value_delimiter = ',',
-        requires = "network_secret"
-    )]
+    /// Publish your IP address in the public Mainline DHT, and look up the room there.
+    ///
+    /// Joining takes about 20 s. Without --network-secret, any host on the internet that guesses
+    /// the room name can read your address and join the room.
+    #[arg(long)]
+    dht: bool,
+    /// The nodes of a private DHT to use instead of the Mainline DHT, separated by commas.
+    #[arg(long, value_name = "IP:PORT", value_delimiter = ',', requires = "dht")]
     dht_nodes: Vec<String>,
 }
 
@@ -80,13 +80,17 @@ async fn main() -> ExitCode {
 
 async fn run(options: Options) -> Result<(), Box<dyn Error + Send + Sync>> {
     let terminated = termination()?;
-    let mut builder = Network::builder("smalti group chat")
+    // Each room is a separate network, so a participant's address is not revealed to other rooms.
+    let mut builder = Network::builder(format!("group chat {}", options.room).as_str())
         .with_addresses(options.listen)
         .with_bootstrap(options.peers);
     builder = match options.network_secret {
-        Some(secret) => builder.with_network_secret(secret).with_dht(),
+        Some(secret) => builder.with_network_secret(secret),
         None => builder.with_open_network(),
     };
+    if options.dht {
+        builder = builder.with_dht();
+    }
     let mut runtime = QuicRuntime::new();
     if !options.dht_nodes.is_empty() {
         runtime = runtime.with_dht_nodes(options.dht_nodes);
@@ -113,7 +117,7 @@ async fn participate(
     room: &str,
     user: User,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
-    let chat = Chat::join(network, room, user).await?;
+    let chat = Chat::join(network, user).await?;
     smalti::select! {
         never = chat.stay_online() => match never {},
         result = Screen::open(room)?.run(&chat) => result,

@@ -7,8 +7,8 @@ use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use pty_process::blocking::Command;
-use smalti::Network;
-use smalti::discovery::{Config, PeerAddr};
+use smalti::discovery::PeerAddr;
+use smalti::{Network, PeerId};
 
 use crate::terminal::InTerminal;
 
@@ -35,41 +35,101 @@ impl Drop for ChildGuard {
     }
 }
 
-#[tokio::test]
-async fn nodes_join_through_a_bootstrap_node() {
+/// Starts the `bootstrap` example, and returns the address that it prints.
+fn bootstrap(arguments: &[&str], log: Stdio) -> (ChildGuard, PeerAddr) {
     let mut command = std::process::Command::new(example("bootstrap"));
-    command.args(["--secret=mysecret", "--listen=127.0.0.1:0"]);
     command.args(["--network-secret", "shared by all nodes"]);
     command.env("SMALTI_BOOTSTRAP_NETWORK_ID", "mynet");
-    command.stdout(Stdio::piped());
+    command.args(arguments).stdout(Stdio::piped()).stderr(log);
     let mut process = ChildGuard(
         command
             .spawn()
             .expect("failed to start the example; run `cargo build --examples`"),
     );
     let output = process.0.stdout.take().expect("stdout is piped");
-    let mut line = String::new();
-    BufReader::new(output).read_line(&mut line).unwrap();
-    let address: PeerAddr = line
-        .trim()
-        .parse()
-        .expect("the node should print its address");
-    assert_eq!(address.id, smalti::SecretKey::from("mysecret").peer_id());
+    let line = BufReader::new(output).lines().map_while(Result::ok).next();
+    let address = line.and_then(|line| line.parse().ok());
+    (process, address.expect("the node should print its address"))
+}
+
+/// Joins the network through `bootstrap` alone, and waits until the catalog lists `peer`.
+async fn discover(bootstrap: PeerAddr, peer: PeerId) {
     let network = Network::builder("mynet")
         .with_network_secret("shared by all nodes")
         .no_auto_bootstrap()
         .with_addresses([([127, 0, 0, 1], 0).into()])
-        .with_discovery(Config::builder().with_bootstrap(address.clone()))
+        .with_bootstrap(bootstrap)
         .build()
         .await
-        .unwrap();
+        .expect("the node should start");
     let mut catalog = network.discovery().catalog_watch();
-    let met = catalog.wait_for(|catalog| catalog.peers_count() == 1);
+    let met = catalog.wait_for(|catalog| catalog.get(&peer).is_some());
     let met = tokio::time::timeout(TIMEOUT, met).await;
-    let catalog = met
-        .expect("the bootstrap node should be discovered")
-        .unwrap();
-    assert!(catalog.peers().any(|peer| *peer.id() == address.id));
+    met.expect("the peer should be discovered")
+        .expect("the node should be running");
+}
+
+#[tokio::test]
+async fn nodes_join_through_a_bootstrap_node() {
+    let arguments = ["--secret=mysecret", "--listen=127.0.0.1:0"];
+    let (_process, address) = bootstrap(&arguments, Stdio::inherit());
+    discover(address, smalti::SecretKey::from("mysecret").peer_id()).await;
+}
+
+/// Discovery using a private DHT on loopback.
+#[cfg(target_os = "linux")]
+mod dht {
+    use mainline::Testnet;
+
+    use super::*;
+
+    /// Linux routes this address to loopback, but no interface has it, so mDNS cannot use it.
+    const WITHOUT_MDNS: &str = "--listen=127.0.0.2:0";
+
+    /// Starts a DHT, and returns the option that selects it.
+    fn private_dht() -> (Testnet, String) {
+        let dht = Testnet::builder(10).build();
+        let dht = dht.expect("loopback should have free ports");
+        let option = format!("--dht-nodes={}", dht.bootstrap.join(","));
+        (dht, option)
+    }
+
+    #[tokio::test]
+    async fn a_bootstrap_node_finds_a_peer_by_its_id_only_with_the_dht() {
+        let (_dht, nodes) = private_dht();
+        let (_first, first) = bootstrap(&[WITHOUT_MDNS, "--dht", &nodes], Stdio::inherit());
+        let peers = format!("--peers={}", first.id);
+
+        let (mut isolated, _) = bootstrap(&[WITHOUT_MDNS, &peers], Stdio::piped());
+        let log = isolated.0.stderr.take().expect("stderr is piped");
+        let warned = tokio::task::spawn_blocking(|| {
+            let mut lines = BufReader::new(log).lines().map_while(Result::ok);
+            lines.any(|line| line.contains("no peer found"))
+        });
+
+        let arguments = [WITHOUT_MDNS, &peers, "--dht", &nodes];
+        let (_second, second) = bootstrap(&arguments, Stdio::inherit());
+        discover(second, first.id).await;
+
+        let warned = tokio::time::timeout(TIMEOUT, warned).await;
+        let warned = warned.expect("the node without --dht should find no peer");
+        assert!(warned.unwrap());
+    }
+
+    #[test]
+    fn chat_participants_find_each_other_by_the_room_name() {
+        let (_dht, nodes) = private_dht();
+        let join = |nickname, room| {
+            let command = Command::new(example("group-chat")).args([WITHOUT_MDNS, "--dht", &nodes]);
+            InTerminal::start(command.args(["--nickname", nickname, "--room", room]))
+        };
+        let (mut alice, mut bob) = (join("Alice", "tea"), join("Bob", "tea"));
+        let mut carol = join("Carol", "coffee");
+        alice.sees(&["Bob", "2 here"], &[]);
+        alice.type_in("hello from afar\r");
+        bob.sees(&["Alice: hello from afar"], &[]);
+        carol.sees(&["Carol", "1 here"], &["Alice"]);
+    }
 }
 
 #[test]
