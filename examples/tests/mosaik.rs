@@ -1,7 +1,7 @@
-//! Code from mosaik's documentation that must compile with only its imports changed.
+//! Code from mosaik's documentation that must compile with only the changes that
+//! `docs/src/mosaik.md` lists.
 //!
-//! These functions are not run, because they search the local network for peers. The blocks that
-//! need other changes are doctests in `docs/src/mosaik.md`.
+//! These functions are not run, because they search the local network for peers.
 
 #![expect(dead_code, reason = "the test is that the code compiles")]
 #![expect(
@@ -41,6 +41,43 @@ async fn streams() -> Done {
 
     assert_eq!(c1.next().await, Some(Data1(42)));
     assert_eq!(c2.next().await, Some(Data1(42)));
+    Ok(())
+}
+
+fn predicates(network: &Network) -> Done {
+    let producer = network
+        .streams()
+        .producer::<Data1>()
+        .accept_if(|peer| peer.tags().contains(&"tag1".into()))
+        .require(|peer| peer.tags().contains(&"authorized".into()))
+        .online_when(|c| c.minimum_of(2))
+        .with_max_consumers(4)
+        .build()?;
+    let consumer = network
+        .streams()
+        .consumer::<Data1>()
+        .subscribe_if(|peer| peer.tags().contains(&"tag2".into()))
+        .require(|peer| peer.rtt_below(std::time::Duration::from_millis(50)))
+        .online_when(|c| c.minimum_of(0))
+        .build()?;
+    Ok(())
+}
+
+async fn replicate<M: groups::StateMachine>(
+    network: &Network,
+    group_key: GroupKey,
+    counter: M,
+    increment: M::Command,
+) -> Done {
+    let group = network
+        .groups()
+        .with_key(group_key)
+        .with_state_machine(counter)
+        .with_storage(groups::Storage::InMemory)
+        .join()
+        .await?;
+    group.when().leader_elected().await;
+    group.execute(increment).await?;
     Ok(())
 }
 
