@@ -20,13 +20,13 @@ pub struct Rules {
     pub release: u16,
     /// The signature of the state machine, which identifies the meaning of its commands.
     pub machine: UniqueId,
-    /// See [`Config::sessions_max`].
+    /// The maximum number of sessions of members, and separately of clients.
     pub sessions_max: u32,
-    /// See [`Config::session_bytes_max`].
+    /// The maximum size in bytes of the outputs that are retained per session.
     pub session_bytes_max: u32,
     /// See [`Config::snapshot_interval`].
     pub snapshot_interval: u64,
-    /// See [`Config::snapshot_bytes`].
+    /// The number of committed bytes that triggers an early snapshot.
     pub snapshot_bytes: u64,
 }
 
