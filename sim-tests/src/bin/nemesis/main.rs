@@ -38,7 +38,7 @@ iproute2. The namespaces are removed at the end. If a run fails, its logs and hi
 SMALTI_LOG sets the log filter, for example `smalti_core=debug`.
 
 The schedules kill-all, versions, orders and disks have their own workloads and checks, and always
-use durable storage. They run on loopback and require no network namespaces.
+use durable storage. These and the upgrade schedules run on loopback, without network namespaces.
 
 Exit codes:
   0  all runs passed
@@ -73,7 +73,7 @@ struct Options {
     /// The seed for the order of the runs, the victims and the timing
     #[arg(long, value_name = "NUMBER", default_value_t = 0)]
     seed: u64,
-    /// Another build of this tool, which the schedule `upgrade` switches the nodes to
+    /// Another build of this tool, with which the upgrade schedules start the nodes
     #[arg(long, value_name = "FILE")]
     other: Option<PathBuf>,
     /// The number of nodes

@@ -47,7 +47,7 @@ pub(crate) fn run(options: &Options) -> Result<bool, Failure> {
         return Err(format!("the schedule `{name}` requires --storage durable").into());
     }
     let interrupted = watch_signals()?;
-    let needs_switch = runs.iter().any(|(it, _)| !it.has_own_workload());
+    let needs_switch = runs.iter().any(|(it, _)| !it.runs_on_loopback());
     let switch = needs_switch
         .then(|| Switch::new(options.nodes))
         .transpose()?;
@@ -95,7 +95,7 @@ fn run_all(
             let directory = directory.join(format!("{}-{name}-{kind}", rows.len() + 1));
             fs::create_dir_all(&directory)?;
             let hosts = match switch {
-                Some(switch) if !schedule.has_own_workload() => {
+                Some(switch) if !schedule.runs_on_loopback() => {
                     switch.connect(|_, _| true)?;
                     Hosts::Namespaces(switch)
                 }

@@ -46,7 +46,8 @@ pub(crate) enum Schedule {
     RollingNewKeys,
     /// Like `rolling`, but change some settings at each restart, until no default setting remains
     Settings,
-    /// Like `rolling`, but switch to another build of this tool and then back; requires --other
+    /// Like `rolling`, but upgrade from another build of this tool and then roll back; requires
+    /// --other
     Upgrade,
     /// Upgrade from another build to this one, for builds that do not support a rollback; requires
     /// --other
@@ -73,13 +74,17 @@ impl Schedule {
         matches!(self, Self::Upgrade | Self::UpgradeOnly)
     }
 
-    /// Returns whether the schedule has its own workload. Such a schedule requires durable storage
-    /// and runs on loopback.
+    /// Returns whether the schedule has its own workload. Such a schedule requires durable storage.
     pub(crate) const fn has_own_workload(self) -> bool {
         matches!(
             self,
             Self::KillAll | Self::Versions | Self::Orders | Self::Disks
         )
+    }
+
+    /// Returns whether the schedule runs on loopback, and therefore does not require root.
+    pub(crate) const fn runs_on_loopback(self) -> bool {
+        self.has_own_workload() || self.needs_other()
     }
 
     /// Runs the schedule and checks the result.
@@ -109,7 +114,7 @@ impl Schedule {
         cluster: &mut ProcessCluster<'_>,
         rng: &mut ChaCha8Rng,
     ) -> Result<(), Failure> {
-        if self == Self::UpgradeOnly {
+        if self.needs_other() {
             for number in 1..=cluster.size {
                 cluster.start_of(number).is_other = true;
             }
@@ -132,7 +137,7 @@ impl Schedule {
         }
         match self {
             Self::Settings => return change_all_settings(cluster),
-            Self::Upgrade => return switch_builds(cluster, &[true, false]),
+            Self::Upgrade => return switch_builds(cluster, &[false, true]),
             Self::UpgradeOnly => return switch_builds(cluster, &[false]),
             _ => {}
         }
