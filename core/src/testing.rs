@@ -3,6 +3,7 @@
 //! This module requires the `testing` feature. Applications do not need it.
 
 mod audit;
+mod formats;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -14,10 +15,11 @@ use smalti_base::unique_id;
 use smalti_base::wire::{decode, encode};
 
 pub use self::audit::audit_store;
+pub use self::formats::visit_formats;
 use crate::admin::{inspection, protocol};
 use crate::groups::{ApplyContext, Serialized, StateMachine, Version};
 use crate::relays;
-pub use crate::store::records::{Extent, FileId, FileKind, RecordReader};
+pub use crate::store::records::{Extent, FORMAT_VERSION, FileId, FileKind, RecordReader};
 
 /// Decodes a message and encodes it again. Returns `None` if the bytes are not a message.
 pub type Transcoder = fn(&[u8]) -> Option<Vec<u8>>;

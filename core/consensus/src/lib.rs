@@ -11,6 +11,7 @@
 //! | [`creation`] | Creates each group once, through a quorum of the bootstrap peers. |
 //! | [`events`] | The events that state machines emit, and the protocol that reads them. |
 //! | [`bonds`], [`keys`] | Authenticated connections between members, and the keys of a group. |
+//! | [`stored`] | The records as which entries and other types of messages are stored. |
 //! | `testing` | The test kit, if the `testing` feature is enabled. |
 //!
 //! The crate root exports the entries, messages and configuration that these modules share.
@@ -54,6 +55,7 @@ pub mod keys;
 pub mod raft;
 mod replica;
 mod snapshots;
+pub mod stored;
 #[cfg(feature = "testing")]
 pub mod testing;
 

@@ -48,6 +48,9 @@ mod shared;
 pub(crate) mod ticket_store;
 mod worker;
 
+#[cfg(feature = "testing")]
+pub(crate) use self::{links::Gossip, sessions::CatalogSync};
+
 pub use catalog_watch::CatalogWatch;
 pub use handle::Discovery;
 pub(crate) use isolation::warn_if_isolated;

@@ -109,6 +109,10 @@ pub use status::health::Unavailable;
 pub(crate) use status::metrics;
 pub use status::{Bond, Bonds, GroupStatus, IndexRange};
 pub use worker::query::{Consistency, Queried};
+#[cfg(feature = "testing")]
+pub(crate) use {
+    admin::backup::BackupRecord, api::stored::GroupDescriptor, state::adapter::Versions,
+};
 
 pub use crate::admin::inspection::ListedGroup;
 pub use crate::streams::Events;

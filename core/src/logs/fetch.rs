@@ -18,7 +18,7 @@ use crate::store::events::reader::EventRead;
 
 /// The reason why a member cannot provide a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum FetchError {
+pub(crate) enum FetchError {
     NotRetained { offset: u64, first: u64 },
     InvalidOffset { offset: u64, end: u64 },
     Damaged { offset: u64 },

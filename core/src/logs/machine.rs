@@ -41,7 +41,7 @@ impl<T: Serialize + DeserializeOwned + Send> Message for T {
 
 /// The part of a command that members decode.
 #[derive(Serialize, Deserialize)]
-pub(super) enum LogOperation {
+pub(crate) enum LogOperation {
     /// Appends the rest of the command as a message.
     Append {
         required_version: u32,
@@ -71,7 +71,7 @@ impl From<LogOperation> for LogCommand {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) enum LogReply {
+pub(crate) enum LogReply {
     Appended(Appended),
     /// The number of dead letters that the command has requeued or dropped.
     Controlled(u64),
@@ -265,7 +265,7 @@ impl ReplicatedState for LogMachine {
 }
 
 #[derive(Serialize, Deserialize)]
-struct LogSnapshot {
+pub(crate) struct LogSnapshot {
     highest_required_version: u32,
     state: LogState,
 }

@@ -58,3 +58,10 @@ pub use outputs::OutputConsumerBuilder;
 pub use smalti_collections::log::{Appended, ConsumerStatus, DeadLetter, LogRefusal, LogStats};
 
 pub use crate::groups::Retention;
+
+#[cfg(feature = "testing")]
+pub(crate) use self::{
+    fetch::FetchError,
+    machine::{LogOperation, LogReply, LogSnapshot},
+    service::{Availability, LogQuery},
+};

@@ -33,11 +33,11 @@ const DEAD_LETTERS_MAX: usize = 4_096;
 pub(super) type WatchedQueues = BTreeMap<(Arc<str>, Queue), bool>;
 
 /// The number of messages that a worker could claim from a queue, or why that is unknown.
-pub(super) type Availability = ((Arc<str>, Queue), Result<Option<u64>, FetchError>);
+pub(crate) type Availability = ((Arc<str>, Queue), Result<Option<u64>, FetchError>);
 
 /// A read of a log. Each variant names the type of the parts of its result.
 #[derive(Serialize, Deserialize)]
-pub(super) enum LogQuery {
+pub(crate) enum LogQuery {
     /// `Range<u64>`.
     Offsets,
     /// `LogStats`.

@@ -36,6 +36,8 @@ use smalti_consensus::{
 };
 
 use self::round::{StoreJob, TypedRead, is_transient};
+#[cfg(feature = "testing")]
+pub(crate) use self::snapshots::StoredSnapshot;
 pub(crate) use self::watchdog::ReadWatchdog;
 use self::write_queue::{StoreRequest, WriteQueue};
 use super::meters::HistogramSnapshot;

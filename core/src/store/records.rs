@@ -30,8 +30,8 @@ use serde::{Deserialize, Serialize};
 use super::files::read_salvaging;
 use crate::runtime::DiskFile;
 
-/// The version of the files in a data directory.
-pub(crate) const FORMAT_VERSION: u16 = 16;
+/// The version of the files in a data directory, and of backups.
+pub const FORMAT_VERSION: u16 = 16;
 
 /// The length of a file's header in bytes.
 pub(crate) const HEADER_LEN: u64 = 20;

@@ -101,7 +101,7 @@ pub struct Fragment {
 
 /// The encoding of an item. A message's payload follows the header.
 #[derive(Serialize, Deserialize)]
-enum ItemHeader {
+pub(crate) enum ItemHeader {
     Ping(u64),
     Pong(u64),
     Offer {

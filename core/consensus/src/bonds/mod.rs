@@ -26,6 +26,8 @@ mod window;
 pub use config::{Config, InternalBondSettings};
 pub use io::{BondInfo, BondRefusal, BondState, Event, Input, LinkId, Output, Stats, UnbondReason};
 pub use machine::Bonds;
+#[cfg(feature = "testing")]
+pub(crate) use messages::ItemHeader;
 pub use messages::{
     Ack, FRAME_LEN_MAX, Fragment, Frame, GROUPS_ALPN, GROUPS_EXPORTER_LABEL, ITEMS_MAX, Item,
     ItemError, PAYLOAD_LEN_MAX, decode,

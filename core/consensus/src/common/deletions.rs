@@ -17,7 +17,7 @@ const NAMED_MAX: usize = 4;
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
-pub struct Deletions([Option<(u32, Generation)>; GENERATIONS_MAX]);
+pub struct Deletions(pub(crate) [Option<(u32, Generation)>; GENERATIONS_MAX]);
 
 impl Deletions {
     /// The record of a group that was never deleted.

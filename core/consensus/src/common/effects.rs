@@ -82,6 +82,7 @@ pub(crate) struct StoredEffects {
     timers: Vec<(u64, u64)>,
     hold: Option<u64>,
     end: u64,
+    #[serde(with = "crate::stored")]
     retention: Retention,
     /// The timestamp at which the clock showed `elapsed`.
     wall: WallTime,

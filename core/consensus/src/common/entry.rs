@@ -240,9 +240,9 @@ impl CommandKind {
 /// marks a cancelled command, which uses a sequence number but is not applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Commands {
-    count: u32,
-    kind: CommandKind,
-    bytes: Bytes,
+    pub(crate) count: u32,
+    pub(crate) kind: CommandKind,
+    pub(crate) bytes: Bytes,
 }
 
 /// The size of the length prefix in bytes.

@@ -42,6 +42,7 @@ pub enum RestoreStep {
         /// The offset after the events of the previous step, or zero.
         after: u64,
         /// The events, in ascending order.
+        #[serde(with = "crate::stored")]
         batches: Vec<EventBatch>,
     },
 }

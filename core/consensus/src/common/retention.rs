@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use smalti_base::time::Duration;
 
 use super::entry::{CommandKind, Commands, CommandsBuilder};
+use crate::stored::Stored;
 
 /// The default of [`Retention::producer_expiry`].
 const PRODUCER_EXPIRY: Duration = Duration::from_secs(3_600);
@@ -90,6 +91,6 @@ impl Retention {
     #[doc(hidden)]
     #[must_use]
     pub fn command(&self) -> Commands {
-        CommandsBuilder::single(CommandKind::Retention, self)
+        CommandsBuilder::single(CommandKind::Retention, &self.to_record())
     }
 }

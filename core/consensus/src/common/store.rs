@@ -18,7 +18,7 @@ use super::types::{Generation, Index, Member, Position, Runs, Term};
 use crate::events::EventRange;
 
 /// The state that must be durable before a member sends a vote or an acknowledgement.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HardState {
     /// The node's incarnation, which a durable member retains across restarts. A member that leaves
     /// or discards its generation generates a new incarnation in the same write that deletes the

@@ -10,6 +10,7 @@ use smalti_base::time::WallTime;
 use smalti_base::wire;
 
 use super::rules::Rules;
+use crate::stored::Stored;
 
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident) => {
@@ -178,7 +179,7 @@ const RUNS: usize = 8;
 /// hide it. The ids still reveal the rollback. If another member has seen a recent run that is
 /// missing from this list, the store was rolled back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Runs([u64; RUNS]);
+pub struct Runs(pub(crate) [u64; RUNS]);
 
 // A derived implementation would hash the array's memory, and simulation traces would then depend
 // on the byte order of the machine.
@@ -282,7 +283,7 @@ impl Genesis {
         if self.nonce == [0; 32] {
             return Generation(Digest::of("smalti generation", &[self.group.as_bytes()]));
         }
-        let encoded = wire::encode(self).expect("numbers and ids can be encoded");
+        let encoded = wire::encode(&self.to_record()).expect("numbers and ids can be encoded");
         Generation(Digest::of("smalti generation", &[&encoded]))
     }
 }

@@ -21,6 +21,7 @@ pub struct RegistrarReply(pub(super) ToClient);
 pub struct StoredTable {
     /// Whether the registrar has completed its first sync and its cold wait.
     pub(super) is_serving: bool,
+    #[serde(with = "crate::stored")]
     pub(super) groups: Vec<(GroupId, Export)>,
 }
 

@@ -31,6 +31,7 @@ mod messages;
 mod peers;
 mod proof;
 mod registrar;
+mod stored;
 mod table;
 #[cfg(feature = "testing")]
 pub mod testing;

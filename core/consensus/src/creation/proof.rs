@@ -5,6 +5,7 @@ use smalti_base::id::{Digest, GroupId, Incarnation, PeerId, SecretKey, Signature
 use smalti_base::wire;
 
 use crate::keys::{GroupKey, PublicKey, WriteAccess};
+use crate::stored::Stored;
 use crate::{Deletions, Generation};
 
 /// The maximum number of generations in a registration or an obstacle.
@@ -20,18 +21,18 @@ pub struct Prover {
 /// A proof that one run of one node may write to a group. Another node cannot replay it, because
 /// the link authenticates the sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Credential(PublicKey, Signature);
+pub(super) struct Credential(pub(super) PublicKey, pub(super) Signature);
 
 /// A writer's statement that generations of a group are deleted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Tombstone {
     pub(super) deletions: Deletions,
-    proof: Credential,
+    pub(super) proof: Credential,
     /// The node that has deleted the group. Registrars cannot validate this node's tickets, so they
     /// only store and forward a tombstone. Each node that receives it validates the tickets.
-    author: PeerId,
+    pub(super) author: PeerId,
     /// The author's signature. Without it, a holder of the group's keys could name any author.
-    signature: Signature,
+    pub(super) signature: Signature,
 }
 
 impl Prover {
@@ -93,7 +94,7 @@ impl Tombstone {
 
 /// The tombstones of a group's most recent deletions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Tombstones(Vec<Tombstone>);
+pub(super) struct Tombstones(pub(super) Vec<Tombstone>);
 
 impl Tombstones {
     const MAX: usize = 8;
@@ -147,7 +148,8 @@ fn sender(node: PeerId, run: Incarnation) -> Digest {
 }
 
 fn deletion(author: PeerId, deletions: &Deletions) -> Digest {
-    let deletions = wire::encode(deletions).expect("numbers and digests can be encoded");
+    let deletions =
+        wire::encode(&deletions.to_record()).expect("numbers and digests can be encoded");
     Digest::of("smalti tombstone", &[&deletions, author.as_bytes()])
 }
 

@@ -245,9 +245,9 @@ impl GroupKey {
 /// the id can verify signatures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PublicKey {
-    key: [u8; 32],
+    pub(crate) key: [u8; 32],
     /// Distinguishes groups that share a write key.
-    salt: Digest,
+    pub(crate) salt: Digest,
 }
 
 impl PublicKey {

@@ -737,7 +737,7 @@ fn backup(
 fn set_retention(effects: &Effects, index: Index, commands: &mut CommandsIter<'_>) -> Outputs {
     let mut outputs = OutputsBuilder::default();
     for command in commands {
-        match command.and_then(|bytes| smalti_base::wire::decode(bytes).ok()) {
+        match command.and_then(|bytes| crate::stored::decode(bytes).ok()) {
             Some(retention) => {
                 effects.set_retention(retention);
                 outputs.push(&[]);

@@ -20,22 +20,28 @@ const ANCESTORS_MAX: usize = 16;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ConflictState {
     /// Set while the members switch to another generation.
+    #[serde(with = "crate::stored")]
     seal: Option<Seal>,
     /// Set while the generation has durable writes that the winner of a conflict lacks. It stays
     /// set while the generation is sealed, so that the generation does not reopen if the switch
     /// fails.
+    #[serde(with = "crate::stored")]
     winner: Option<Winner>,
     epoch: u32,
     created_at: WallTime,
     is_confirmed: bool,
     is_established: bool,
+    #[serde(with = "crate::stored")]
     last_write: Position,
     /// The last write of an earlier term than `last_write`.
+    #[serde(with = "crate::stored")]
     earlier_write: Position,
+    #[serde(with = "crate::stored")]
     inherited: Option<LastWrite>,
     overrules: Option<Generation>,
     shared_names: SharedNames,
     /// The generations from which this one was recovered, the latest last.
+    #[serde(with = "crate::stored")]
     ancestors: Vec<Ancestor>,
 }
 

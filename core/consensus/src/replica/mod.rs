@@ -24,4 +24,6 @@ pub(crate) use self::apply::testing;
 pub(crate) use self::apply::{RecoveryStart, Replica};
 pub(crate) use self::calls::SessionClient;
 pub(crate) use self::conflict_state::ConflictState;
+#[cfg(feature = "testing")]
+pub(crate) use self::sessions::EncodedSession;
 pub(crate) use self::snapshot::{Frozen, SnapshotHeader};

@@ -252,7 +252,8 @@ impl RetainedOutputs {
 
 /// The encoding of a session, which is independent of how its outputs are grouped in memory.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct EncodedSession {
+pub(crate) struct EncodedSession {
+    #[serde(with = "crate::stored")]
     owner: SessionOwner,
     last: Sequence,
     used: Index,

@@ -41,15 +41,18 @@ pub(crate) struct SnapshotHeader {
     /// The number of applied client commands.
     pub(crate) commands: u64,
     pub(crate) conflict_state: ConflictState,
+    #[serde(with = "crate::stored")]
     pub(crate) rules: Rules,
     /// The total size of the applied entries. With it, a member that starts from this snapshot
     /// reaches the same snapshot points as the others.
     pub(crate) log_bytes: u64,
+    #[serde(with = "crate::stored")]
     pub(crate) time: LogTime,
     pub(crate) lineage: EventLineage,
     /// The first retained offset.
     pub(crate) first_event: u64,
     event_digest: EventDigest,
+    #[serde(with = "crate::stored")]
     pub(crate) limits: EventLimits,
     /// The backup whose events are being restored.
     restoring: Option<Digest>,

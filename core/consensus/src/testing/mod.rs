@@ -25,6 +25,7 @@
 //! | `promises` | the rules for messages that require durable state |
 //! | `calls` | the rules for the results of commands and reads |
 //! | `bonds` | a bonds state machine that checks its own events and frames |
+//! | `formats` | the encoded types, for the tests of the frozen formats |
 //!
 //! The networks for bonds and for group creation are in [`crate::bonds::testing`] and
 //! [`crate::creation::testing`].
@@ -37,6 +38,7 @@ mod calls;
 mod cluster;
 mod disk;
 mod events;
+mod formats;
 mod harness;
 mod image;
 mod jobs;
@@ -57,6 +59,7 @@ use calls::ReadFloor;
 pub use cluster::{Cluster, Hooks, Packet, node_of, peer};
 pub use disk::Disk;
 pub use events::EventDisk;
+pub use formats::{Format, FormatVisitor, visit_formats};
 pub use harness::{Harness, MemberBehavior};
 pub use image::Image;
 pub use ledger::{Ledger, LedgerOptions};

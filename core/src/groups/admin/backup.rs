@@ -40,6 +40,7 @@ pub struct BackupInfo {
     #[serde(deserialize_with = "text::deserialize")]
     name: Box<str>,
     pub(crate) machine: UniqueId,
+    #[serde(with = "smalti_consensus::stored")]
     version: Version,
     taken: WallTime,
     /// The timers and the offset of the next event.
@@ -48,10 +49,10 @@ pub struct BackupInfo {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(in crate::groups) enum BackupRecord {
+pub(crate) enum BackupRecord {
     Info(Box<BackupInfo>),
     Chunk(Bytes),
-    Events(Vec<EventBatch>),
+    Events(#[serde(with = "smalti_consensus::stored")] Vec<EventBatch>),
     End,
 }
 

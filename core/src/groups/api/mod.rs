@@ -32,4 +32,4 @@ mod readiness;
 pub(super) mod registry;
 mod reopening;
 pub(super) mod service;
-mod stored;
+pub(super) mod stored;

@@ -35,12 +35,13 @@ const DELETED_MAX: usize = 64;
 
 /// The keys and settings that a passive member requires. The store retains them with the group.
 #[derive(Serialize, Deserialize)]
-pub(super) struct GroupDescriptor {
+pub(crate) struct GroupDescriptor {
     name: String,
     key: [u8; 32],
     write_verifier: Option<[u8; 32]>,
     write_key: Option<[u8; 32]>,
     signature: UniqueId,
+    #[serde(with = "smalti_consensus::stored")]
     preference: LeadershipPreference,
     max_voters: u32,
     min_replicas: u32,

@@ -24,7 +24,7 @@ use crate::groups::error::Stopped;
 
 /// The application versions of a command or a snapshot.
 #[derive(Clone, Copy, Serialize, Deserialize)]
-struct Versions {
+pub(crate) struct Versions {
     /// The version that has encoded the data.
     writer: u32,
     /// The lowest version that may use the data.

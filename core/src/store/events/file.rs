@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex};
 
 use smalti_base::id::Digest;
 use smalti_base::sync::IgnorePoison;
-use smalti_base::wire;
 use smalti_consensus::events::{EventBatch, EventEpoch, EventRange};
+use smalti_consensus::stored;
 
 use crate::runtime::{Disk, DiskFile};
 use crate::store::files::is_only_page_lost;
@@ -174,7 +174,7 @@ impl FileCursor {
             let Some((extent, payload)) = self.records.next_record(len)? else {
                 return Ok(None);
             };
-            let batch = wire::decode::<EventBatch>(&payload).ok();
+            let batch = stored::decode::<EventBatch>(&payload).ok();
             if let Some(batch) = batch.filter(|batch| batch.epoch == file.range.epoch) {
                 file.index.insert(batch.first, extent.position);
                 self.last = Some(batch);

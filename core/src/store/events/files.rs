@@ -11,6 +11,7 @@ use smalti_base::{value, wire};
 use smalti_consensus::events::{
     EVENT_LEN_MAX, EventBatch, EventRange, EventWrite, EventsWritten, ExcessEvents, ForeignEvents,
 };
+use smalti_consensus::stored::Stored;
 use smalti_consensus::{Generation, Retention};
 
 use super::file::{EventFile, FileCursor, FileRead, READ_LEN, position_after, read_range};
@@ -301,7 +302,8 @@ impl EventFiles {
         open.info.newest = elapsed;
         self.end = self.end.max(batch.end());
         let extent = open.writer.append(|out| {
-            wire::encode_into(batch, out).expect("numbers and bytes can always be encoded");
+            wire::encode_into(&batch.to_record(), out)
+                .expect("numbers and bytes can always be encoded");
         });
         open.info.index.insert(batch.first, extent.position);
         Ok(())

@@ -40,7 +40,8 @@ enum StoredChunk {
 
 /// The record of a group's snapshot.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct StoredSnapshot {
+pub(crate) struct StoredSnapshot {
+    #[serde(with = "smalti_consensus::stored")]
     pub(super) manifest: Manifest,
     /// The number of the file, if the snapshot has one.
     pub(super) file: Option<u64>,

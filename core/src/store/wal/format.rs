@@ -7,7 +7,7 @@ use std::io;
 use bytes::{BufMut, BytesMut};
 use serde::{Deserialize, Serialize};
 use smalti_base::id::GroupId;
-use smalti_base::wire;
+use smalti_base::wire::{self, WireDecodeError};
 use smalti_consensus::{HardState, Index};
 
 use crate::runtime::DiskFile;
@@ -31,14 +31,14 @@ pub(super) const HEAD_LEN_MIN: u64 = 54;
 
 /// A position in the log. Later writes have greater positions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct WalPosition {
+pub(crate) struct WalPosition {
     pub(super) segment: u64,
     pub(super) offset: u64,
 }
 
 /// The start of a record's payload.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum WalRecord {
+pub(crate) enum WalRecord {
     /// A log entry or a manifest, which follows in the rest of the payload.
     Data {
         group: GroupId,
@@ -62,8 +62,9 @@ pub(super) enum WalRecord {
 /// A head names the origin of each live record. If such a record is damaged, an older record with
 /// the same key has another origin, and is not mistaken for it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Head {
+pub(crate) struct Head {
     /// `None` if all heads of the group were lost.
+    #[serde(with = "smalti_consensus::stored")]
     pub(super) hard_state: Option<HardState>,
     /// The first and the last index of the log.
     pub(super) log: Option<(Index, Index)>,
@@ -109,6 +110,16 @@ pub(super) fn tag(group: &GroupId) -> GroupTag {
 
 pub(super) fn encode(value: &impl Serialize, out: &mut BytesMut) {
     wire::encode_into(value, out).expect("numbers and bytes can always be encoded");
+}
+
+/// Returns the error for an intact record that cannot be decoded. Treating such a record as damage
+/// would make the node discard data that another version can read.
+pub(super) fn unknown_record(cause: WireDecodeError) -> io::Error {
+    let message = format!(
+        "the write-ahead log has a record of an unknown kind ({cause}); run the version of Smalti \
+         that has written it"
+    );
+    io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
 pub(super) const fn file_id(segment: u64) -> FileId {

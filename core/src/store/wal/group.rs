@@ -5,15 +5,16 @@ use std::ops::RangeBounds;
 
 use bytes::{BufMut, BytesMut};
 use smalti_base::id::GroupId;
-use smalti_base::wire;
+use smalti_base::wire::{self, WireDecodeError};
 use smalti_consensus::raft::LogMetadata;
+use smalti_consensus::stored::{self, Stored};
 use smalti_consensus::{
     Damage, Entry, HardState, Index, Manifest, Payload, Recovered, Snapshot, StorageError,
     Verified, VerifyCursor, Write,
 };
 
 use super::READING;
-use super::format::{Head, MANIFEST, SnapshotHead, WalPosition, WalRecord, encode};
+use super::format::{Head, MANIFEST, SnapshotHead, WalPosition, WalRecord, encode, unknown_record};
 use super::segments::{Location, ReadAhead, Segments};
 use crate::store::files::disk_error;
 use crate::store::snapshots::{SnapshotFiles, StagedSnapshot, StoredSnapshot};
@@ -173,7 +174,9 @@ impl StoredGroup {
             }
         };
         for entry in entries {
-            self.put(entry.index, origin, segments, |out| encode(entry, out));
+            self.put(entry.index, origin, segments, |out| {
+                encode(&entry.to_record(), out)
+            });
         }
     }
 
@@ -308,7 +311,8 @@ impl StoredGroup {
         if self.head.snapshot.is_none() {
             return Ok(None);
         }
-        let stored = self.read(MANIFEST, segments, |bytes| wire::decode(bytes).ok())?;
+        let stored = self.read(MANIFEST, segments, |bytes| Some(wire::decode(bytes)))?;
+        let stored = stored.transpose().map_err(undecodable)?;
         let stored = stored.ok_or_else(|| StorageError::Corrupt {
             subject: "the write-ahead log".to_owned(),
             detail: "the snapshot is lost".to_owned(),
@@ -415,7 +419,8 @@ impl StoredGroup {
         let later = self.records.range(index.next()..).map(|(_, later)| *later);
         let payload = segments.read_ahead(*location, later, ahead);
         let payload = payload.map_err(|error| disk_error(&error, READING))?;
-        let entry = payload.and_then(|payload| wire::decode::<Entry>(contents(&payload)?).ok());
+        let entry = payload.and_then(|payload| contents(&payload).map(stored::decode::<Entry>));
+        let entry = entry.transpose().map_err(undecodable)?;
         Ok(entry.filter(|entry| match &entry.payload {
             _ if entry.index != index => false,
             Payload::Commands(batch) => batch.commands.is_well_formed(),
@@ -436,6 +441,10 @@ impl StoredGroup {
         let payload = payload.map_err(|error| disk_error(&error, READING))?;
         Ok(payload.and_then(|payload| decode(contents(&payload)?)))
     }
+}
+
+fn undecodable(cause: WireDecodeError) -> StorageError {
+    disk_error(&unknown_record(cause), READING)
 }
 
 /// Returns the entry or the manifest in the payload of a record.

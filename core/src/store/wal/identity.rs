@@ -31,7 +31,7 @@ const FILE_ID: FileId = FileId {
 };
 
 #[derive(Clone, Serialize, Deserialize)]
-struct IdentityRecord {
+pub(crate) struct IdentityRecord {
     /// The number of earlier changes, which identifies the newer of two copies.
     revision: u64,
     network: NetworkId,

@@ -38,8 +38,11 @@ use smalti_consensus::{
     VerifyCursor, Write,
 };
 
-use self::format::{Head, WalRecord, number_of, tag};
+pub(crate) use self::format::WalRecord;
+use self::format::{Head, number_of, tag};
 use self::group::StoredGroup;
+#[cfg(feature = "testing")]
+pub(crate) use self::identity::IdentityRecord;
 use self::identity::StoredIdentity;
 use self::reserve::DiskReserve;
 use self::scan::WalScan;
@@ -128,7 +131,8 @@ impl Wal {
     /// # Errors
     /// - [`StorageError::Foreign`] if the directory has another owner or another format.
     /// - [`StorageError::Missing`] or [`StorageError::Corrupt`] if neither identity file is intact.
-    /// - [`StorageError::Full`] or [`StorageError::Disk`] if the disk fails.
+    /// - [`StorageError::Full`] or [`StorageError::Disk`] if the disk fails, or if an intact
+    ///   record has an unknown kind.
     ///
     /// The directory is modified only in the last case.
     pub fn open(

@@ -10,6 +10,7 @@ use smalti_consensus::Index;
 
 use super::format::{
     GroupTag, HEAD_LEN_MIN, Head, Marker, START, WalPosition, WalRecord, file_id, name_of, tag,
+    unknown_record,
 };
 use super::segments::Location;
 use crate::runtime::{Disk, DiskFile};
@@ -90,9 +91,7 @@ impl WalScan {
         let mut uncommitted = Vec::new();
         let mut gaps = Vec::new();
         while let Some((extent, payload)) = reader.next_record(segment.file_len)? {
-            let Ok(record) = wire::take::<WalRecord>(&mut &payload[..]) else {
-                continue;
-            };
+            let record = wire::take::<WalRecord>(&mut &payload[..]).map_err(unknown_record)?;
             if extent.position > end {
                 if extent.position > durable_end {
                     break;

@@ -1,0 +1,35 @@
+//! The [records](crate::stored) of a registrar's table.
+
+use smalti_base::id::{Digest, Incarnation, PeerId, Signature};
+use smalti_base::time::Duration;
+
+use super::messages::{DurableRegistration, Export, Row};
+use super::proof::{Credential, Tombstone, Tombstones};
+use crate::keys::PublicKey;
+use crate::stored::{Stored, records};
+use crate::{Claim, Deletions, Generation, StorageClass};
+
+records! {
+    struct Export {
+        record: Option<DurableRegistration>,
+        tombstones: Tombstones,
+        rows: Vec<(PeerId, Row, Duration)>,
+    }
+    struct DurableRegistration { generation: Generation, epoch: u32 }
+    struct Row {
+        incarnation: Incarnation,
+        sequence: u64,
+        name: Option<Digest>,
+        storage: StorageClass,
+        claim: Claim,
+        is_attempt: bool,
+    }
+    struct Tombstones(latest: Vec<Tombstone>)
+    struct Tombstone {
+        deletions: Deletions,
+        proof: Credential,
+        author: PeerId,
+        signature: Signature,
+    }
+    struct Credential(key: PublicKey, signature: Signature)
+}
