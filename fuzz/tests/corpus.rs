@@ -1,4 +1,6 @@
 //! Checks that the committed corpus matches the seeds that this version generates.
+//!
+//! The corpus is only the fuzzer's input. The tests in `net-sim/tests/formats` check compatibility.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -29,9 +31,8 @@ fn corpus_has_the_seeds_of_this_version() {
         let committed = read(&folder);
         assert!(
             committed == expected,
-            "{name}: the message format has changed; see docs/src/upgrades.md for the required \
-             steps. Then run {REWRITE}=1 cargo test -p smalti-fuzz corpus and commit the \
-             result. Differing seeds: {:?}",
+            "{name}: the seeds are out of date. Run {REWRITE}=1 cargo test -p smalti-fuzz corpus \
+             and commit the result. Differing seeds: {:?}",
             differing(&committed, &expected)
         );
     }
