@@ -26,8 +26,7 @@ use crate::{
     Ancestor, Batch, Claim, CommandKind, Commands, Configuration, Deletions, Entry, EventLimits,
     Generation, Genesis, HardState, Index, LastWrite, LeadershipPreference, LogTime, Manifest,
     Member, NodeName, Payload, Position, Registration, Retention, Rules, Run, Runs, Seal, Sequence,
-    SessionId, SessionOwner, StorageClass, Summary, Term, Unconfirmed, Version, VoterChange,
-    Winner,
+    SessionId, SessionOwner, Storage, Summary, Term, Unconfirmed, Version, VoterChange, Winner,
 };
 
 /// A type that is stored as a record.
@@ -269,8 +268,8 @@ records! {
 
 // The registrations of a bootstrap peer. `creation::stored` has the remaining records.
 records! {
-    enum StorageClass {
-        Volatile,
+    enum Storage {
+        InMemory,
         Durable,
     }
     enum Claim {

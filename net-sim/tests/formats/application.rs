@@ -13,7 +13,7 @@ use smalti_core::collections::{
 use smalti_core::groups::{
     ApplyContext, ConsensusConfig, Group, GroupStatus, Serialized, StateMachine, Storage,
 };
-use smalti_core::leases::{Lease, LeaseConfig, Leases};
+use smalti_core::leases::{Lease, Leases};
 use smalti_core::logs::{Appended, Log, Retention};
 use smalti_core::streams::Start;
 use smalti_core::{Consistency, Consumer, GroupKey, Network};
@@ -159,7 +159,7 @@ impl Application {
             queue: writer!(PriorityQueue<u32, u32, u32>, network, "queue"),
             cell: writer!(Cell<u32>, network, "cell"),
             once: writer!(Once<u32>, network, "once"),
-            log: log.with_retention(retention).open().await?,
+            log: log.with_retention(retention).online_writer().await?,
             emitter: join(network, "emitter").await?,
         })
     }
@@ -333,16 +333,15 @@ pub(crate) struct Extras {
 
 impl Extras {
     pub(crate) async fn open(network: &Network) -> Result<Self> {
-        let leases = LeaseConfig::default().with_time_to_live(TTL);
-        let leases = leases.with_collection_config(config());
+        let leases = Leases::<u32, String>::builder(network, "leases").with_config(config());
         Ok(Self {
-            leases: Leases::open_with_config(network, "leases", leases).await?,
+            leases: leases.with_time_to_live(TTL).online_writer().await?,
             large: join(network, "large").await?,
         })
     }
 
     /// Returns the leases that the node must hold while its files are copied.
-    pub(crate) async fn write(self, network: &Network) -> Result<(Self, Vec<Lease<u32>>)> {
+    pub(crate) async fn write(self, network: &Network) -> Result<(Self, Vec<Lease<u32, String>>)> {
         writer!(Cell<u32>, network, "deleted").delete().await?;
 
         let pad = async || self.large.execute(Command::Pad(LARGE_LEN)).await;
@@ -350,9 +349,12 @@ impl Extras {
         self.large.execute(Command::Emit(1)).await?;
 
         let mut held = Vec::new();
-        for key in 0..LEASES {
+        for key in 1..LEASES {
             held.push(self.leases.acquire(key, format!("lease {key}")).await?);
         }
+        let changed = self.leases.acquire(0, String::new()).await?;
+        assert!(changed.set_value("lease 0".to_owned()).await?);
+        held.push(changed);
         Ok((self, held))
     }
 

@@ -12,7 +12,7 @@ use bytes::BytesMut;
 use smalti_base::id::SecretKey;
 use smalti_base::wire::{self, PeerAddr};
 use smalti_consensus::creation::StoredTable;
-use smalti_consensus::{Payload, Storage, StorageError};
+use smalti_consensus::{Payload, StorageEngine, StorageError};
 use smalti_core::admin::Backup;
 use smalti_core::runtime::Disk;
 use smalti_core::testing::{FileId, FileKind, RecordReader};

@@ -7,7 +7,7 @@ use super::messages::{DurableRegistration, Export, Row};
 use super::proof::{Credential, Tombstone, Tombstones};
 use crate::keys::PublicKey;
 use crate::stored::{Stored, records};
-use crate::{Claim, Deletions, Generation, StorageClass};
+use crate::{Claim, Deletions, Generation, Storage};
 
 records! {
     struct Export {
@@ -20,7 +20,7 @@ records! {
         incarnation: Incarnation,
         sequence: u64,
         name: Option<Digest>,
-        storage: StorageClass,
+        storage: Storage,
         claim: Claim,
         is_attempt: bool,
     }
