@@ -256,6 +256,9 @@ impl OutputWorker {
                 Followed::Ended(_, FollowEnd::Differs(offset)) => {
                     return Stopped::SourcesDiffer { offset };
                 }
+                Followed::Ended(_, FollowEnd::Refused(GatewayRefusal::Deleted)) => {
+                    return Stopped::Deleted;
+                }
                 Followed::Ended(peer, end) => match end.position_error() {
                     Some(PositionError::Reused(offset)) => {
                         return Stopped::OffsetsReused { offset };

@@ -85,7 +85,7 @@ pub enum GatewayRefusal {
     #[error("the member has no write key")]
     ReadOnly,
     /// The member has stopped, is behind or sealed, has no leader, or has a stalled disk.
-    #[error("the member has no leader or has not caught up")]
+    #[error("the member has no leader or is not ready; `smalti inspect` reports the reason")]
     Unavailable,
     /// The member stores the group, but its application has not opened the group.
     #[error("the member is passive, because its application has not opened the group")]
@@ -96,6 +96,9 @@ pub enum GatewayRefusal {
     /// The start position is not part of the group's current history.
     #[error("the position is not part of the group's history")]
     Invalid(PositionError),
+    /// The group was deleted while the member was sending its events.
+    #[error("the group was deleted")]
+    Deleted,
 }
 
 impl GatewayRefusal {

@@ -550,6 +550,15 @@ impl Groups {
         Some((joined.status.get(), joined.keyring.may_write()))
     }
 
+    /// Returns the status of this node's member of `group`, which remains readable after the member
+    /// has stopped.
+    pub(in crate::groups) fn watch_status(
+        &self,
+        group: GroupId,
+    ) -> Option<watch::Receiver<GroupStatus>> {
+        Some(self.members().get(&group)?.status.subscribe())
+    }
+
     /// Returns the number of bond protocol violations by peers since the node started.
     pub(crate) fn violations(&self) -> u64 {
         self.0.multiplexer.stats().violations

@@ -311,9 +311,12 @@ impl ClientTarget {
                     false => Err(FollowEnd::Refused(GatewayRefusal::MissingTicket)),
                 }
             }
-            Ok(_) | Err(GatewayRefusal::Damaged | GatewayRefusal::Invalid(_)) => Err(
-                FollowEnd::Violation("it has not proved that it is a writer with these keys"),
-            ),
+            Ok(_)
+            | Err(GatewayRefusal::Damaged | GatewayRefusal::Invalid(_) | GatewayRefusal::Deleted) => {
+                Err(FollowEnd::Violation(
+                    "it has not proved that it is a writer with these keys",
+                ))
+            }
             Err(refusal) => Err(FollowEnd::Refused(refusal)),
         })
     }

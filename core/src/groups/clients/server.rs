@@ -19,6 +19,7 @@ use super::event_server::send_events;
 use super::gateway::{GatewayStream, check_health};
 use crate::connections::link::{Access, Link, LinkReceiver, LinkSender, Protocol};
 use crate::connections::{LinkError, Listener, Permit};
+use crate::groups::Stopped;
 use crate::groups::{Groups, Keyring};
 use crate::runtime::Connection;
 use crate::tickets::{Gate, while_admitted};
@@ -133,6 +134,7 @@ async fn respond(
                 reservation.set_cost(STREAM_OVERHEAD + bytes);
             }
         };
+        let status = groups.watch_status(group);
         let serving = async {
             match (
                 request.service,
@@ -155,6 +157,12 @@ async fn respond(
         let end = while_admitted(gate.as_ref(), &peer, serving).await;
         let refusal = end.unwrap_or(Ok(GatewayRefusal::MissingTicket))?;
         match request.service {
+            // The consumer could not distinguish a deleted group from unreachable members.
+            Service::Events(_)
+                if status.is_some_and(|it| it.borrow().stopped == Some(Stopped::Deleted)) =>
+            {
+                queue(&mut sender, &EventReply::Refused(GatewayRefusal::Deleted))?;
+            }
             Service::Events(_) => queue(&mut sender, &EventReply::Refused(refusal))?,
             Service::Gateway { .. } => queue(&mut sender, &GatewayMessage::Refused(refusal))?,
         }

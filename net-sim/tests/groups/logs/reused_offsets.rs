@@ -50,6 +50,29 @@ fn a_recovery_stops_only_the_consumers_that_have_received_lost_messages() {
 }
 
 #[test]
+fn a_deletion_stops_the_consumers_of_members_and_of_other_nodes() {
+    for config in [durable(), in_memory()] {
+        run(3, async move |cluster| {
+            let [a, b, _c] = cluster.open(MEMBERS, &config).await;
+            append(&a, 0..3).await;
+            let builders = [b.consumer(), cluster.consumer(config.clone())];
+            let mut consumers = Vec::new();
+            for builder in builders {
+                let mut consumer = builder.start(Start::Oldest).build()?;
+                receive(&mut consumer, 0..3).await;
+                consumers.push(consumer);
+            }
+            a.delete().await?;
+            for mut consumer in consumers {
+                assert_eq!(soon(consumer.recv()).await, None);
+                assert_eq!(consumer.stopped(), Some(Stopped::Deleted));
+            }
+            Ok(())
+        });
+    }
+}
+
+#[test]
 fn a_restore_stops_only_the_consumers_that_have_received_lost_messages() {
     run(1, async |cluster| {
         let (node, [log]) = (cluster.node("a"), cluster.open(["a"], &durable()).await);
