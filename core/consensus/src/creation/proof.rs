@@ -1,5 +1,7 @@
 //! Signatures that a registrar can verify without knowing any key of the group.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, GroupId, Incarnation, PeerId, SecretKey, Signature};
 use smalti_base::wire;
@@ -92,9 +94,10 @@ impl Tombstone {
     }
 }
 
-/// The tombstones of a group's most recent deletions.
+/// The tombstones of a group's most recent deletions. Clones share them, because a registrar clones
+/// its table for each save.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Tombstones(pub(super) Vec<Tombstone>);
+pub(super) struct Tombstones(pub(super) Arc<[Tombstone]>);
 
 impl Tombstones {
     const MAX: usize = 8;
@@ -110,11 +113,13 @@ impl Tombstones {
         if self.contains(tombstone) || !tombstone.is_valid(group) {
             return false;
         }
-        self.0.push(tombstone.clone());
+        let mut all = self.0.to_vec();
+        all.push(tombstone.clone());
         // The order is total, so all nodes retain the same tombstones.
         let order = |it: &Tombstone| (it.deletions, it.author);
-        self.0.sort_by_key(|it| std::cmp::Reverse(order(it)));
-        self.0.truncate(Self::MAX);
+        all.sort_by_key(|it| std::cmp::Reverse(order(it)));
+        all.truncate(Self::MAX);
+        self.0 = all.into();
         self.contains(tombstone)
     }
 

@@ -20,6 +20,10 @@ use crate::{Claim, Deletions};
 const GROUPS_PER_CLIENT_MAX: usize = 4_096;
 /// The maximum number of groups in the table, and the maximum number of rows.
 const TABLE_MAX: usize = 65_536;
+/// The number of deleted groups that a sweep retains, for the members that were down during a
+/// deletion. Each one takes a few kilobytes, and each save writes the whole table.
+const DELETED_MAX: usize = 4_096;
+
 /// The maximum number of rows in one part of the table.
 const PART_ROWS_MAX: usize = 64;
 /// The interval at which rows expire even if no client waits for their group.
@@ -272,7 +276,10 @@ impl Registrar {
         let attempt = statement.attempt.filter(|_| watch.is_writer);
 
         let entry = self.table.entry(group).or_default();
-        entry.tombstones.merge(group, &statement.tombstones);
+        if entry.tombstones.merge(group, &statement.tombstones) {
+            self.counter += 1;
+            entry.deleted_at = self.counter;
+        }
         watch.deleted = statement.deleted;
         entry.expire(now, &self.config);
         // Accept an attempt only if the version is unchanged, which proves that the registrar has
@@ -313,12 +320,20 @@ impl Registrar {
         if self.table.len() < TABLE_MAX || self.table.contains_key(&group) {
             return true;
         }
-        let deleted = self.table.iter().find(|(_, it)| it.appears_deleted());
-        let evicted = deleted.map(|(group, _)| *group);
-        self.dirty.extend(evicted);
-        evicted
-            .and_then(|group| self.table.remove(&group))
-            .is_some()
+        self.evict_deleted(|_| 1);
+        self.table.len() < TABLE_MAX
+    }
+
+    /// Evicts the groups that were deleted first. `count` receives the number of deleted groups,
+    /// and returns how many to evict.
+    fn evict_deleted(&mut self, count: impl FnOnce(usize) -> usize) {
+        let deleted = self.table.iter().filter(|(_, it)| it.appears_deleted());
+        let mut deleted = Vec::from_iter(deleted.map(|(group, it)| (it.deleted_at, *group)));
+        deleted.sort_unstable();
+        for (_, group) in deleted.iter().take(count(deleted.len())) {
+            self.table.remove(group);
+            self.dirty.insert(*group);
+        }
     }
 
     fn insert(&mut self, group: GroupId, peer: PeerId, slot: TrackedRow, deleted: &Deletions) {
@@ -346,7 +361,10 @@ impl Registrar {
         }
         let (mut part, mut rows) = (Vec::new(), 0);
         let mut parts = Vec::new();
-        for (group, entry) in &self.table {
+        let mut entries = Vec::from_iter(&self.table);
+        // The receiver takes the order of the deletions from the order of the groups.
+        entries.sort_by_key(|(_, entry)| entry.deleted_at);
+        for (group, entry) in entries {
             let mut export = entry.export(|peer, slot| self.silence(now, peer, slot));
             while export != Export::default() {
                 let rest = export.rows.split_off(export.rows.len().min(PART_ROWS_MAX));
@@ -384,7 +402,9 @@ impl Registrar {
             self.counter += 1;
             let entry = self.table.entry(group).or_default();
             entry.version = self.counter;
-            entry.tombstones.merge(group, &export.tombstones);
+            if entry.tombstones.merge(group, &export.tombstones) {
+                entry.deleted_at = self.counter;
+            }
             if let Some(record) = export.record {
                 entry.register(record, false);
             }
@@ -449,6 +469,7 @@ impl Registrar {
                 true => now + HEARTBEAT_INTERVAL,
                 false => now + SWEEP_INTERVAL,
             };
+            self.evict_deleted(|deleted| deleted.saturating_sub(DELETED_MAX));
             self.dirty.extend(self.table.keys());
             self.departed
                 .retain(|_, (_, at)| now.since(*at) < FAILURE_TIMEOUT);
@@ -477,9 +498,12 @@ impl Registrar {
         let disk = &mut self.disk;
         if disk.saving == disk.saved && disk.changes > disk.saved {
             disk.saving = disk.changes;
+            let mut groups = Vec::from_iter(disk.groups.clone());
+            // The next run takes the order of the deletions from the order of the groups.
+            groups.sort_by_cached_key(|(group, _)| self.table.get(group).map(|it| it.deleted_at));
             self.outputs.push_back(Output::Save(StoredTable {
                 is_serving: self.status.stage == RegistrarStage::Serving,
-                groups: disk.groups.clone().into_iter().collect(),
+                groups,
             }));
         }
         // Hold each reply until the changes that it acknowledges are durable. A registrar with
@@ -561,5 +585,76 @@ impl Registrar {
     fn send(&mut self, peer: PeerId, reply: ToClient) {
         self.outputs
             .push_back(Output::Reply(peer, RegistrarReply(reply)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use smalti_base::id::SecretKey;
+
+    use super::*;
+    use crate::Generation;
+    use crate::creation::Prover;
+    use crate::creation::proof::Tombstones;
+    use crate::keys::{GroupKey, WriteAccess};
+
+    const CLIENT: PeerId = PeerId::from_bytes([2; 32]);
+    const RUN: Incarnation = Incarnation::from_bytes([0; 16]);
+
+    fn start(stored: StoredTable) -> Registrar {
+        let config = Config {
+            has_disk: true,
+            ..Config::new(PeerId::from_bytes([1; 32]), RUN)
+        };
+        Registrar::new(Instant::ZERO, config, stored)
+    }
+
+    /// Deletes the groups with these numbers. Returns their ids, and the table after a sweep.
+    fn delete(
+        mut registrar: Registrar,
+        numbers: std::ops::Range<usize>,
+    ) -> (Vec<GroupId>, StoredTable) {
+        let author = SecretKey::from_bytes([3; 32]);
+        let deletions = Deletions::NONE.with(0, [Generation(Digest::from_bytes([4; 32]))]);
+        let delete_one = |number: usize| {
+            let key = GroupKey::from_bytes(*Digest::of("key", &[&number.to_le_bytes()]).as_bytes());
+            let (group, mut tombstones) = (key.group_id(None), Tombstones::default());
+            let prover = Prover::new(&key, &WriteAccess::Open, author.clone());
+            assert!(tombstones.insert(group, &prover.tombstone(deletions).unwrap()));
+            let statement = Statement {
+                sequence: 1,
+                storage: crate::StorageClass::Durable,
+                claim: Claim::None,
+                attempt: None,
+                credential: None,
+                deleted: deletions,
+                tombstones,
+            };
+            registrar.open(Instant::ZERO, CLIENT, RUN, None, Duration::ZERO);
+            registrar.state(Instant::ZERO, CLIENT, group, statement);
+            group
+        };
+        let groups = numbers.map(delete_one).collect();
+        // The first sweep removes the rows of the client, and the second one evicts groups.
+        for now in [1, 2].map(|sweep| Instant::ZERO + sweep * FAILURE_TIMEOUT) {
+            registrar.outputs.clear();
+            registrar.tick(now);
+            registrar.flush(now);
+            registrar.saved();
+        }
+        let Some(Output::Save(stored)) = registrar.outputs.pop_back() else {
+            panic!("the sweep has evicted no group");
+        };
+        assert_eq!(registrar.table.len(), stored.groups.len());
+        (groups, stored)
+    }
+
+    #[test]
+    fn only_the_latest_deletions_are_retained_even_across_a_restart() {
+        let (mut groups, stored) = delete(start(StoredTable::default()), 0..DELETED_MAX + 5);
+        let (later, stored) = delete(start(stored), DELETED_MAX + 5..DELETED_MAX + 10);
+        groups.extend(later);
+        let retained = Vec::from_iter(stored.groups.iter().map(|(group, _)| *group));
+        assert_eq!(retained, groups[10..]);
     }
 }

@@ -53,6 +53,8 @@ pub(super) struct GroupRows {
     record: Option<DurableRegistration>,
     /// The value of the registrar's counter when the group last gained a blocking row.
     pub(super) version: u64,
+    /// The value of the registrar's counter when the group last gained a tombstone.
+    pub(super) deleted_at: u64,
 }
 
 impl GroupRows {

@@ -11,6 +11,10 @@ use smalti_base::id::PeerId;
 
 use crate::VersionAnnouncement;
 
+/// The number of announcements of former members above which all of them are discarded. A recent
+/// one is still useful, because a disconnected learner may turn out to be a voter.
+const FORMER_MAX: usize = 64;
+
 /// The application version of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct MemberVersion {
@@ -133,6 +137,11 @@ impl Versions {
         let is_direct = peer == sender;
         if peer == self.me || (!is_direct && self.is_stale(announcement)) {
             return VersionResponse::default();
+        }
+        if self.known.len() > self.confirmed.len() + self.voters.len() + FORMER_MAX {
+            let is_current =
+                |peer: &PeerId| self.confirmed.contains(peer) || self.voters.contains(peer);
+            self.known.retain(|peer, _| is_current(peer));
         }
         let assumed = match self.known.insert(peer, announcement.clone()) {
             Some(previous) => previous.version,
@@ -287,6 +296,20 @@ mod tests {
         other_incarnation.of.incarnation = Incarnation::from_bytes([1; 16]);
         versions.receive(A, &other_incarnation);
         assert_eq!(versions.poll_limit(), None);
+    }
+
+    #[test]
+    fn former_members_are_forgotten() {
+        let mut versions = versions();
+        versions.set_voters([ME, A].into_iter());
+        versions.receive(B, &announcement(A, 1, NEW));
+        versions.receive(B, &announcement(B, 1, OLD));
+        for peer in (4..=u8::MAX).map(|byte| PeerId::from_bytes([byte; 32])) {
+            versions.receive(peer, &announcement(peer, 1, NEW));
+            versions.connection_changed(peer);
+        }
+        assert!(versions.known.len() < 2 * FORMER_MAX);
+        assert_eq!(obstacle(&mut versions), Some((B, Some(OLD))));
     }
 
     #[test]
