@@ -50,6 +50,9 @@ pub struct Discovery(Arc<DiscoveryParts>);
 pub(super) struct DiscoveryParts {
     pub(super) local: PeerId,
     pub(super) tasks: Tasks,
+    /// The tasks that renew tickets. They are cancelled as soon as the node has left, because
+    /// [`Discovery::leave`] waits for all tasks.
+    pub(super) renewals: Tasks,
     pub(super) connections: Connections,
     pub(super) requests: mpsc::Sender<WorkerEvent>,
     pub(super) entry: LocalEntry,
@@ -341,7 +344,7 @@ impl Discovery {
         T: Future<Output = Result<Ticket, E>> + Send + 'static,
         E: std::fmt::Display + Send + 'static,
     {
-        renewal::begin(self.clone(), self.0.tasks.clone(), fetch).await
+        renewal::begin(self.clone(), self.0.renewals.clone(), fetch).await
     }
 
     /// Removes a ticket. If the ticket is a [renewal](Self::renew_ticket), its predecessors are

@@ -127,7 +127,7 @@ pub(crate) fn start(
         ),
         connections: connections.clone(),
         events: events.clone(),
-        receiving,
+        receiving: receiving.clone(),
         replies: BTreeMap::new(),
         cli_peers: BTreeSet::new(),
         completed: Vec::new(),
@@ -142,6 +142,7 @@ pub(crate) fn start(
     let handle = Discovery::new(DiscoveryParts {
         local,
         tasks: tasks.clone(),
+        renewals: receiving,
         connections: connections.clone(),
         requests: events,
         entry: machine.local_entry(),

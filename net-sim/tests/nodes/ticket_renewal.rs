@@ -56,6 +56,20 @@ async fn renew_by_true_time(network: &Network) -> AppResult {
 }
 
 #[test]
+fn a_scheduled_renewal_does_not_delay_the_shutdown() {
+    let simulation = with_producer(1).host("consumer", |network| async move {
+        renew_by_true_time(&network).await?;
+        assert_eq!(downtime(&network, 1).await, 0);
+        let clock = network.clock();
+        let begun = clock.now();
+        network.shutdown().await;
+        assert!(clock.now().since(begun) < secs(2));
+        Ok(())
+    });
+    simulation.run().unwrap();
+}
+
+#[test]
 fn a_fetch_that_hangs_times_out_is_logged_and_is_retried() {
     let log = warnings(|| {
         let simulation = with_producer(1).host("consumer", |network| async move {
