@@ -12,6 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -351,6 +352,18 @@ where
 }
 
 impl<T: Stored> Stored for Vec<T> {
+    type Record = Vec<T::Record>;
+
+    fn to_record(&self) -> Self::Record {
+        self.iter().map(T::to_record).collect()
+    }
+
+    fn from_record(record: Self::Record) -> Self {
+        record.into_iter().map(T::from_record).collect()
+    }
+}
+
+impl<T: Stored> Stored for Arc<[T]> {
     type Record = Vec<T::Record>;
 
     fn to_record(&self) -> Self::Record {

@@ -1,5 +1,7 @@
 //! The [records](crate::stored) of a registrar's table.
 
+use std::sync::Arc;
+
 use smalti_base::id::{Digest, Incarnation, PeerId, Signature};
 use smalti_base::time::Duration;
 
@@ -24,7 +26,7 @@ records! {
         claim: Claim,
         is_attempt: bool,
     }
-    struct Tombstones(latest: Vec<Tombstone>)
+    struct Tombstones(latest: Arc<[Tombstone]>)
     struct Tombstone {
         deletions: Deletions,
         proof: Credential,
