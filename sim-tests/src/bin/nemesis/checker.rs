@@ -137,6 +137,7 @@ impl HistoryChecker {
             | Event::Intact
             | Event::Received(_)
             | Event::Application(_)
+            | Event::Completed(..)
             | Event::Processed(_) => {}
         }
     }

@@ -32,7 +32,7 @@ const OUTCOME_TIMEOUT: Duration = Duration::from_secs(35);
 /// The time limit for a graceful shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The interval between strong reads on all nodes.
+/// The default interval between strong reads on all nodes.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The interval between checks for exited processes and for Ctrl-C.
@@ -102,6 +102,7 @@ pub(crate) struct ProcessCluster<'a> {
     sender: Sender<(u32, Event)>,
     reads: u32,
     next_read: Instant,
+    pub(crate) read_interval: Duration,
     pub(crate) history: Vec<Entry>,
     /// The violations that the history does not reveal.
     pub(crate) violations: Vec<String>,
@@ -121,6 +122,7 @@ impl<'a> ProcessCluster<'a> {
             sender,
             reads: 0,
             next_read: Instant::now(),
+            read_interval: READ_INTERVAL,
             history: Vec::new(),
             violations: Vec::new(),
         }
@@ -185,7 +187,7 @@ impl<'a> ProcessCluster<'a> {
             acknowledgements: 0,
             can_read: matches!(
                 workload,
-                Workload::Map | Workload::Ledger | Workload::Stores
+                Workload::Map | Workload::Ledger | Workload::Stores | Workload::Soak
             ),
             has_settled: false,
             may_stop: false,
@@ -358,7 +360,7 @@ impl<'a> ProcessCluster<'a> {
     }
 
     /// Records a violation that the history does not reveal.
-    fn fail(&mut self, description: String) {
+    pub(crate) fn fail(&mut self, description: String) {
         if !self.violations.contains(&description) {
             self.violations.push(description.clone());
         }
@@ -421,7 +423,7 @@ impl<'a> ProcessCluster<'a> {
     }
 
     /// Waits up to `limit` until `is_reached` returns `true`. Returns `false` on timeout.
-    fn wait_until(
+    pub(crate) fn wait_until(
         &mut self,
         limit: Duration,
         mut is_reached: impl FnMut(&Self) -> bool,
@@ -433,7 +435,7 @@ impl<'a> ProcessCluster<'a> {
                 return Ok(false);
             }
             if Instant::now() >= self.next_read {
-                self.next_read = Instant::now() + READ_INTERVAL;
+                self.next_read = Instant::now() + self.read_interval;
                 let writes = |node: &RunningNode| node.acknowledged.is_some();
                 self.read(writes)?;
             }

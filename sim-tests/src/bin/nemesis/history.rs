@@ -55,6 +55,8 @@ pub(crate) enum Event {
     Application(NodeReport),
     /// A worker has processed an order.
     Processed(crate::orders::ProcessedOrder),
+    /// An operation of the schedule `soak` has succeeded after this time.
+    Completed(crate::soak::client::Feature, Duration),
     /// The client has failed with this error.
     Failed(String),
     /// The client is about to be instructed to start the strong read with this number.

@@ -7,11 +7,12 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::try_join;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize};
 use smalti::groups::{ApplyContext, ConsensusConfig, GroupKey, Serialized, StateMachine, Storage};
-use smalti::{Consistency::Strong, Network, UniqueId, unique_id};
+use smalti::{Consistency::Strong, Group, Network, UniqueId, unique_id};
 use smalti_core::internal::InternalSettings;
 
 use crate::checker::{CheckReport, check};
@@ -66,7 +67,7 @@ pub(crate) async fn client(network: &Network, first: u64, mut requests: Requests
         loop {
             while in_flight.len() < IN_FLIGHT && !is_stopped.get() {
                 emit(&Event::Write(value));
-                let pending = group.feed(value).await?;
+                let pending = group.feed((value, Bytes::new())).await?;
                 in_flight.push(async move { pending.await.map(|_| value) });
                 value += 1;
             }
@@ -77,26 +78,31 @@ pub(crate) async fn client(network: &Network, first: u64, mut requests: Requests
             emit(&Event::Acknowledged(acknowledged?));
         }
     };
-    let read = async {
+    let answer = async {
         while let Some(request) = requests.recv().await {
             if request == STOP {
                 is_stopped.set(true);
                 continue;
             }
-            let number = request.parse()?;
-            emit(&match group.query((), Strong).await {
-                Ok(ledger) => Event::Read(number, ledger.result.values()?),
-                Err(error) => Event::Unread(number, error.to_string()),
-            });
+            read(&group, request.parse()?).await?;
         }
         Ok(())
     };
-    try_join(write, read).await.map(drop)
+    try_join(write, answer).await.map(drop)
 }
 
-/// A state machine that records which values were applied.
+/// Performs the strong read with this number, and reports its result.
+pub(crate) async fn read(group: &Group<Ledger>, number: u32) -> Result<()> {
+    emit(&match group.query((), Strong).await {
+        Ok(ledger) => Event::Read(number, ledger.result.values()?),
+        Err(error) => Event::Unread(number, error.to_string()),
+    });
+    Ok(())
+}
+
+/// A state machine that records which values were applied, and emits each command as an event.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-struct Ledger {
+pub(crate) struct Ledger {
     /// The applied values of each client.
     applied: BTreeMap<u32, Ranges>,
     /// The first value that was not greater than the previous value of its client.
@@ -114,7 +120,8 @@ impl Ledger {
 }
 
 impl StateMachine for Ledger {
-    type Command = u64;
+    /// A value and its padding.
+    type Command = (u64, Bytes);
     type Output = ();
     type Query = ();
     type QueryResult = Self;
@@ -124,7 +131,9 @@ impl StateMachine for Ledger {
         unique_id!("nemesis ledger 1")
     }
 
-    fn apply(&mut self, value: u64, _context: ApplyContext) {
+    fn apply(&mut self, command: (u64, Bytes), context: ApplyContext) {
+        context.emit(&command).expect("the padding is small");
+        let value = command.0;
         let ranges = self.applied.entry(client_of(value)).or_default();
         match ranges.last_mut() {
             Some((_, last)) if value <= *last => self.misplaced = self.misplaced.or(Some(value)),
@@ -154,7 +163,7 @@ mod tests {
     fn apply(values: &[u64]) -> Result<Ranges, String> {
         let mut ledger = Ledger::default();
         for value in values {
-            ledger.apply(*value, ApplyContext::default());
+            ledger.apply((*value, Bytes::new()), ApplyContext::default());
         }
         ledger.values()
     }

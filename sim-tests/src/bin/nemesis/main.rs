@@ -14,6 +14,7 @@ mod orders;
 mod runs;
 mod schedule;
 mod settings;
+mod soak;
 mod switch;
 mod versions;
 
@@ -40,6 +41,9 @@ SMALTI_LOG sets the log filter, for example `smalti_core=debug`.
 The schedules kill-all, versions, orders and disks have their own workloads and checks, and always
 use durable storage. These and the upgrade schedules run on loopback, without network namespaces.
 
+The schedule soak runs all features together in network namespaces, and samples the resources of
+each process. It fails if a resource of a node that is never restarted keeps growing.
+
 Exit codes:
   0  all runs passed
   1  a run failed or was aborted
@@ -60,14 +64,14 @@ struct Cli {
 
 #[derive(Args)]
 struct Options {
-    /// The fault schedule; may be repeated [default: all except orders and disks]
+    /// The fault schedule; may be repeated [default: all except orders, disks and soak]
     #[arg(long, value_enum, value_name = "NAME")]
     schedule: Vec<Schedule>,
     /// The storage of the map; may be repeated [default: both]
     #[arg(long, value_enum, value_name = "KIND")]
     storage: Vec<Storage>,
     /// Keep starting runs for this many minutes, using a new seed for each pass [default: run each
-    /// schedule once with each storage]
+    /// schedule once with each storage, and `soak` for 60 minutes]
     #[arg(long, value_name = "MINUTES")]
     minutes: Option<u64>,
     /// The seed for the order of the runs, the victims and the timing
@@ -82,6 +86,9 @@ struct Options {
     /// The number of kills in the schedule `kill-all`
     #[arg(long, value_name = "NUMBER", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=900))]
     rounds: u32,
+    /// The CSV file to which the schedule `soak` writes its samples
+    #[arg(long, value_name = "FILE", default_value = "soak.csv")]
+    samples: PathBuf,
 }
 
 #[derive(Subcommand)]

@@ -16,7 +16,7 @@ use tracing_subscriber::EnvFilter;
 
 use crate::history::{Event, ranges};
 use crate::settings::Settings;
-use crate::{NodeOptions, Result, disks, kill_all, orders, versions};
+use crate::{NodeOptions, Result, disks, kill_all, orders, soak, versions};
 
 /// The interval between two writes.
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
@@ -43,6 +43,7 @@ pub(crate) enum Workload {
     Ledger,
     Stores,
     Orders,
+    Soak,
     OldVersion,
     NewVersion,
 }
@@ -70,6 +71,9 @@ pub(crate) fn run(options: &NodeOptions) -> Result<()> {
         if let Some(directory) = &options.directory {
             builder = builder.with_data_dir(directory);
         }
+        if options.workload == Workload::Soak {
+            builder = builder.with_prometheus_addr(soak::client::METRICS);
+        }
         let (first, mut requests) = (options.first, read_requests());
         if options.workload == Workload::Stores {
             // This is the request `START`.
@@ -82,6 +86,7 @@ pub(crate) fn run(options: &NodeOptions) -> Result<()> {
                 Workload::Ledger => kill_all::client(&network, first, requests).await,
                 Workload::Stores => disks::client::run(&network, options, requests).await,
                 Workload::Orders => orders::client(&network, first, requests).await,
+                Workload::Soak => soak::client::run(&network, options, requests).await,
                 Workload::OldVersion => versions::client::<Old>(&network, first, requests).await,
                 Workload::NewVersion => versions::client::<New>(&network, first, requests).await,
             }

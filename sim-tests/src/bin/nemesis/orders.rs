@@ -85,7 +85,7 @@ pub(crate) fn run(cluster: &mut ProcessCluster<'_>) -> Result<CheckReport, Failu
 }
 
 /// Waits until every order that has been acknowledged so far is processed.
-fn drain(cluster: &mut ProcessCluster<'_>) -> Result<(), Failure> {
+pub(crate) fn drain(cluster: &mut ProcessCluster<'_>) -> Result<(), Failure> {
     let acknowledged = cluster
         .history
         .iter()
@@ -210,15 +210,16 @@ async fn work(log: &Log<u64>, has_outage: &Cell<bool>) -> Result<()> {
         let _ = if has_outage.get() {
             delivery.retry().await
         } else {
-            let (at, offset) = (SystemTime::UNIX_EPOCH.elapsed()?, delivery.offset);
-            emit(&Event::Processed(ProcessedOrder {
-                at,
-                offset,
-                value: delivery.message,
-            }));
+            report_processed(delivery.offset, delivery.message)?;
             delivery.ack().await
         };
     }
+}
+
+pub(crate) fn report_processed(offset: u64, value: u64) -> Result<()> {
+    let at = SystemTime::UNIX_EPOCH.elapsed()?;
+    emit(&Event::Processed(ProcessedOrder { at, offset, value }));
+    Ok(())
 }
 
 #[cfg(test)]

@@ -109,7 +109,7 @@ fn run_all(
             };
             let mut cluster = ProcessCluster::new(env, options.nodes, storage);
             let rng = &mut Streams::new(seed).stream("strikes");
-            let mut report = match schedule.run(&mut cluster, rng, options.rounds) {
+            let mut report = match schedule.run(&mut cluster, rng, options) {
                 Err(Failure::Violation) => CheckReport::default(),
                 result => result?,
             };
@@ -139,8 +139,9 @@ fn selected(options: &Options, seed: u64) -> Vec<(Schedule, Storage)> {
     let has_other = options.other.is_some();
     let schedules = schedules.filter(|it| has_other || !it.needs_other());
     let is_named = !options.schedule.is_empty();
-    let schedules =
-        schedules.filter(|it| is_named || !matches!(it, Schedule::Orders | Schedule::Disks));
+    let schedules = schedules.filter(|it| {
+        is_named || !matches!(it, Schedule::Orders | Schedule::Disks | Schedule::Soak)
+    });
     let storages = some_or_all(&options.storage);
     let pairs = schedules.flat_map(|schedule| {
         let storages = storages.iter();

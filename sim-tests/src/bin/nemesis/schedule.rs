@@ -8,7 +8,7 @@ use smalti_sim::rng::{below, between};
 
 use crate::checker::{CheckReport, check};
 use crate::cluster::{ProcessCluster, RESUME_TIMEOUT, StartParameters};
-use crate::{Failure, disks, kill_all, orders, settings, versions};
+use crate::{Failure, Options, disks, kill_all, orders, settings, soak, versions};
 
 /// How long new faults are injected. The last fault may end later.
 const FAULT_PHASE: Duration = Duration::from_secs(20);
@@ -66,6 +66,9 @@ pub(crate) enum Schedule {
     /// Damage each kind of file of one node in each way, and make its disk fail; takes ten minutes,
     /// and requires strace and the permission to trace a process
     Disks,
+    /// Run all features under faults, and check that memory, descriptors, threads and disk usage
+    /// level off; takes an hour
+    Soak,
 }
 
 impl Schedule {
@@ -76,6 +79,11 @@ impl Schedule {
 
     /// Returns whether the schedule has its own workload. Such a schedule requires durable storage.
     pub(crate) const fn has_own_workload(self) -> bool {
+        self.runs_on_loopback() || matches!(self, Self::Soak)
+    }
+
+    /// Returns whether the schedule requires no network namespaces.
+    pub(crate) const fn runs_on_loopback(self) -> bool {
         matches!(
             self,
             Self::KillAll | Self::Versions | Self::Orders | Self::Disks
@@ -92,13 +100,14 @@ impl Schedule {
         self,
         cluster: &mut ProcessCluster<'_>,
         rng: &mut ChaCha8Rng,
-        rounds: u32,
+        options: &Options,
     ) -> Result<CheckReport, Failure> {
         match self {
-            Self::KillAll => kill_all::run(cluster, rounds),
+            Self::KillAll => kill_all::run(cluster, options.rounds),
             Self::Versions => versions::run(cluster),
             Self::Orders => orders::run(cluster),
             Self::Disks => disks::run(cluster, rng),
+            Self::Soak => soak::run(cluster, rng, options),
             _ => {
                 self.inject_faults(cluster, rng)?;
                 cluster.conclude(AFTERMATH)?;
@@ -152,7 +161,7 @@ impl Schedule {
     }
 
     /// Injects and repairs one fault, and returns whether all nodes resumed writing.
-    fn inject_fault(
+    pub(crate) fn inject_fault(
         self,
         cluster: &mut ProcessCluster<'_>,
         rng: &mut ChaCha8Rng,
