@@ -79,20 +79,15 @@ impl Schedule {
 
     /// Returns whether the schedule has its own workload. Such a schedule requires durable storage.
     pub(crate) const fn has_own_workload(self) -> bool {
-        self.runs_on_loopback() || matches!(self, Self::Soak)
-    }
-
-    /// Returns whether the schedule requires no network namespaces.
-    pub(crate) const fn runs_on_loopback(self) -> bool {
         matches!(
             self,
-            Self::KillAll | Self::Versions | Self::Orders | Self::Disks
+            Self::KillAll | Self::Versions | Self::Orders | Self::Disks | Self::Soak
         )
     }
 
     /// Returns whether the schedule runs on loopback, and therefore does not require root.
     pub(crate) const fn runs_on_loopback(self) -> bool {
-        self.has_own_workload() || self.needs_other()
+        (self.has_own_workload() && !matches!(self, Self::Soak)) || self.needs_other()
     }
 
     /// Runs the schedule and checks the result.
