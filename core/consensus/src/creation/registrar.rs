@@ -623,14 +623,16 @@ mod tests {
             assert!(tombstones.insert(group, &prover.tombstone(deletions).unwrap()));
             let statement = Statement {
                 sequence: 1,
-                storage: crate::StorageClass::Durable,
+                storage: crate::Storage::Durable,
                 claim: Claim::None,
                 attempt: None,
                 credential: None,
                 deleted: deletions,
                 tombstones,
             };
-            registrar.open(Instant::ZERO, CLIENT, RUN, None, Duration::ZERO);
+            if registrar.sessions.is_empty() || number.is_multiple_of(GROUPS_PER_CLIENT_MAX) {
+                registrar.open(Instant::ZERO, CLIENT, RUN, None, Duration::ZERO);
+            }
             registrar.state(Instant::ZERO, CLIENT, group, statement);
             group
         };
