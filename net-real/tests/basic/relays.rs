@@ -59,7 +59,7 @@ async fn nodes_use_a_relay_until_they_find_a_direct_path() {
         start_behind_nat(&relay).await,
     );
     let mut consumer = b.node.streams().consume::<u32>();
-    let mut producer = a.node.streams().produce::<u32>();
+    let producer = a.node.streams().produce::<u32>();
     let subscribed = producer.when().subscribed();
     timeout(TIMEOUT, subscribed).await.unwrap().unwrap();
     let mut numbers = 0..;

@@ -127,7 +127,7 @@ impl Tombstones {
         self.0.contains(tombstone)
     }
 
-    pub(super) const fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 

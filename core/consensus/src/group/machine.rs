@@ -350,12 +350,6 @@ impl GroupMachine {
         })
     }
 
-    /// Returns a connected writer of an existing generation whose options exclude this node.
-    #[must_use]
-    pub fn incompatible_member(&self) -> Option<(PeerId, crate::Difference)> {
-        self.group.incompatible_member()
-    }
-
     /// Returns the copies of the log that this member can reach.
     #[must_use]
     pub fn redundancy(&self) -> Redundancy {

@@ -28,7 +28,7 @@ pub(crate) fn smalti(arguments: &[&str]) -> Command {
 /// A long-running `smalti` process and the first line that it printed, such as a node's address.
 /// The process is killed on drop.
 pub(crate) struct Node {
-    process: Child,
+    pub(crate) process: Child,
     pub(crate) line: String,
 }
 
@@ -60,7 +60,7 @@ impl Node {
         self.line.parse().unwrap()
     }
 
-    fn signal(&self, signal: &str) {
+    pub(crate) fn signal(&self, signal: &str) {
         let pid = self.pid().to_string();
         let status = Command::new("kill").args([signal, &pid]).status().unwrap();
         assert!(status.success());
@@ -75,11 +75,11 @@ impl Drop for Node {
     }
 }
 
-fn inspect(arguments: &[&str]) -> Output {
+pub(crate) fn inspect(arguments: &[&str]) -> Output {
     smalti(&["inspect"]).args(arguments).output().unwrap()
 }
 
-fn text(bytes: &[u8]) -> String {
+pub(crate) fn text(bytes: &[u8]) -> String {
     String::from_utf8(bytes.to_vec()).unwrap()
 }
 
@@ -127,43 +127,6 @@ fn inspect_prints_a_table_with_reported_tag_names() {
     }
     assert_eq!(lines[2..], ["1 peer", "", "no problems"]);
     assert_eq!(text(&output.stderr), "");
-}
-
-#[test]
-fn other_commands_are_neither_peers_nor_problems() {
-    let mut command = smalti(&["node", "-n", "tools", LISTEN[0], LISTEN[1]]);
-    let mut process = command
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
-    let (mut log, mut line) = (process.stderr.take().unwrap(), String::new());
-    BufReader::new(process.stdout.take().unwrap())
-        .read_line(&mut line)
-        .unwrap();
-    let mut node = Node {
-        process,
-        line: line.trim_end().to_owned(),
-    };
-    let arguments = ["-n", "tools", "-b", &node.line, LISTEN[0], LISTEN[1]];
-    let peer = Node::start(&arguments);
-
-    // A command that is killed remains in the catalog, and never responds.
-    let mut dashboard = smalti(&["dashboard", "--http", "127.0.0.1:0"]);
-    dashboard.args(arguments);
-    drop(Node::spawn(dashboard));
-    let table = text(&inspect(&arguments).stdout);
-    assert!(table.ends_with("2 peers\n\nno problems\n"), "{table}");
-
-    node.signal("-TERM");
-    let mut logged = String::new();
-    log.read_to_string(&mut logged).unwrap();
-    node.process.wait().unwrap();
-    let about_peers: Vec<_> = logged.lines().filter(|it| it.contains("peer=")).collect();
-    assert!(
-        matches!(about_peers[..], [it] if it.contains(&peer.line[..10])),
-        "{logged}"
-    );
 }
 
 #[test]

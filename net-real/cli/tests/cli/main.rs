@@ -7,6 +7,7 @@ mod dashboard;
 mod data;
 mod flood;
 mod logs;
+mod peers;
 mod replicas;
 mod secrets;
 mod streams;

@@ -55,7 +55,7 @@ async fn every_consumer_receives_all_messages_of_every_producer_in_order() {
 async fn send_many_and_recv_many_transfer_batches() {
     const MESSAGES: u64 = 100_000;
     let (a, b) = pair("many at once").await;
-    let mut producer = a.streams().produce::<Trade>();
+    let producer = a.streams().produce::<Trade>();
     let mut consumer = b.streams().consume::<Trade>();
     soon("subscription", producer.when().subscribed())
         .await
@@ -296,7 +296,7 @@ async fn stalled_consumer_blocks_the_producer_or_is_disconnected() {
     let message = Raw::from(vec![7; 16 * 1_024]);
     let mut sent = 0;
     // Send until every queue on the path is full and backpressure blocks the producer.
-    let mut patient_sink = patient.clone();
+    let patient_sink = patient.clone();
     loop {
         match tokio::time::timeout(
             Duration::from_millis(500),
@@ -315,7 +315,7 @@ async fn stalled_consumer_blocks_the_producer_or_is_disconnected() {
     }
     // The strict producer disconnects the lagging consumer and continues.
     let lagging = async {
-        let mut strict = strict.clone();
+        let strict = strict.clone();
         let mut count = 0u64;
         let mut unsubscribed = strict.when().unsubscribed();
         while !unsubscribed.is_condition_met() {
@@ -358,7 +358,7 @@ async fn stalled_consumer_blocks_the_producer_or_is_disconnected() {
 #[tokio::test]
 async fn messages_of_many_megabytes_arrive_and_longer_ones_are_refused() {
     let (a, b) = pair("large").await;
-    let mut producer = a.streams().produce::<Raw>();
+    let producer = a.streams().produce::<Raw>();
     let mut consumer = b.streams().consume::<Raw>();
     soon("subscription", producer.when().subscribed())
         .await

@@ -75,7 +75,7 @@ async fn egress_limit_throttles_a_consumer_without_causing_lag() {
     let zero = a.streams().producer::<Raw>().with_max_egress(0).build();
     assert!(matches!(zero, Err(ProducerError::NoEgress)));
     let producer = a.streams().producer::<Raw>().with_max_egress(RATE);
-    let mut producer = producer.with_buffer_size(4).build().unwrap();
+    let producer = producer.with_buffer_size(4).build().unwrap();
     let mut consumer = b.streams().consume::<Raw>();
     soon("subscription", producer.when().subscribed())
         .await
@@ -145,7 +145,7 @@ async fn undelivered_messages_go_to_the_sink() {
 #[tokio::test]
 async fn criteria_filter_at_the_producer_and_skipped_messages_are_not_missed() {
     let (a, b) = pair("criteria").await;
-    let mut producer = a.streams().produce::<Trade>();
+    let producer = a.streams().produce::<Trade>();
     let even = Criteria::field("number").is(0)
         | Criteria::field("number").is(2)
         | Criteria::field("text").starts_with("trade 4");

@@ -17,6 +17,12 @@ use crate::{
 };
 
 impl GroupMachine {
+    /// Returns a connected writer of an existing generation whose options exclude this node.
+    #[must_use]
+    pub fn incompatible_member(&self) -> Option<(PeerId, crate::Difference)> {
+        self.group.incompatible_member()
+    }
+
     /// Returns the limit for the application version that a new command may require.
     #[must_use]
     pub fn version_limit(&self) -> VersionLimit {
