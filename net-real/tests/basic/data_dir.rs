@@ -130,7 +130,10 @@ async fn failed_start_releases_the_data_directory() {
     let taken = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let fails = scratch.node().with_addresses([taken.local_addr().unwrap()]);
     let refused = bounded(fails.build()).await.map(drop).unwrap_err();
-    assert!(refused.to_string().contains("failed to bind"), "{refused}");
+    assert!(
+        refused.to_string().contains("cannot listen on"),
+        "{refused}"
+    );
     let node = bounded(scratch.node().build()).await.unwrap();
     bounded(node.shutdown()).await;
 }

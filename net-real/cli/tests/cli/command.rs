@@ -762,22 +762,6 @@ fn tokens_are_issued_and_shown() {
     assert_eq!(printed(&["show", "nonsense"]).0, Some(1));
 }
 
-#[test]
-fn inspect_shows_the_name_of_a_node_instead_of_its_id() {
-    let mut command = smalti(&["node", "-n", "named", LISTEN[0], LISTEN[1]]);
-    command.env("SMALTI_NAME", "shop-0");
-    let node = Node::spawn(command);
-    let arguments = ["-n", "named", "-b", &node.line, LISTEN[0], LISTEN[1]];
-    let table = text(&inspect(&arguments).stdout);
-    assert!(table.contains("\nshop-0  127.0.0.1:"), "{table}");
-    let json = inspect(&[&arguments[..], &["--json"]].concat()).stdout;
-    let json: serde_json::Value = serde_json::from_slice(&json).unwrap();
-    assert_eq!(json["peers"][0]["name"], "shop-0");
-
-    let invalid = smalti(&["node", "-n", "named", "--name", "shop 0"]).output();
-    assert_eq!(invalid.unwrap().status.code(), Some(2));
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn inspect_names_the_voters_that_have_shut_down() {
     let root = std::env::temp_dir().join(format!("smalti-departed-{}", std::process::id()));

@@ -1,4 +1,4 @@
-//! How the nodes of commands appear to other nodes.
+//! How nodes and the processes of other commands appear as peers.
 
 use std::io::{BufRead, BufReader, Read};
 use std::process::Stdio;
@@ -40,4 +40,20 @@ fn other_commands_are_neither_peers_nor_problems() {
         matches!(about_peers[..], [it] if it.contains(&peer.line[..10])),
         "{logged}"
     );
+}
+
+#[test]
+fn inspect_shows_the_name_of_a_node_instead_of_its_id() {
+    let mut command = smalti(&["node", "-n", "named", LISTEN[0], LISTEN[1]]);
+    command.env("SMALTI_NAME", "shop-0");
+    let node = Node::spawn(command);
+    let arguments = ["-n", "named", "-b", &node.line, LISTEN[0], LISTEN[1]];
+    let table = text(&inspect(&arguments).stdout);
+    assert!(table.contains("\nshop-0  127.0.0.1:"), "{table}");
+    let json = inspect(&[&arguments[..], &["--json"]].concat()).stdout;
+    let json: serde_json::Value = serde_json::from_slice(&json).unwrap();
+    assert_eq!(json["peers"][0]["name"], "shop-0");
+
+    let invalid = smalti(&["node", "-n", "named", "--name", "shop 0"]).output();
+    assert_eq!(invalid.unwrap().status.code(), Some(2));
 }
