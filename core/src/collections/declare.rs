@@ -190,7 +190,7 @@ pub type ConsumerOf<D> = Consumer<<D as StreamDef>::Datum>;
 ///
 /// # Examples
 /// ```
-/// use smalti::collections::self;
+/// use smalti::collections;
 /// use smalti::declare::{CollectionReader, ReaderOf, CollectionWriter, WriterOf};
 /// use smalti::{GroupKey, Network, collection};
 ///

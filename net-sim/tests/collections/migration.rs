@@ -180,12 +180,9 @@ async fn release(network: &Network, number: u32, stored: Stored, is_complete: bo
 
 #[track_caller]
 fn assert_lacks_the_currency(error: Option<smalti_core::Error>) {
-    let Some(error) = error
-        .as_ref()
-        .and_then(|it| it.downcast_ref::<smalti_core::collections::UndecodableValue>())
-    else {
-        panic!("{error:?}");
-    };
+    let error = error.expect("the collection has opened");
+    let value = error.downcast_ref::<smalti_core::collections::UndecodableValue>();
+    assert!(value.is_some(), "{error}");
     // The field is either missing or `None`.
     let message = error.to_string();
     assert!(

@@ -54,7 +54,7 @@ const ARTICLE: before::Article = before::Article { number: 1 };
 
 #[track_caller]
 fn assert_key_conflict(error: Option<smalti_core::Error>) {
-    let error = error.unwrap();
+    let error = error.expect("the collection has opened");
     assert!(error.to_string().contains("different key type"), "{error}");
     assert!(error.to_string().contains("`Article`"), "{error}");
 }

@@ -22,9 +22,9 @@ use crate::tickets::{Gate, TicketValidator, Validators};
 /// ```
 /// use smalti::admin::Operation;
 /// use smalti::groups::{GroupCredentials, GroupKey};
-/// use smalti::{Network, PeerId};
+/// use smalti::{Error, Network, PeerId};
 ///
-/// async fn transfer(node: &Network, leader: PeerId, key: GroupKey) -> Result<(), OperationError> {
+/// async fn transfer(node: &Network, leader: PeerId, key: GroupKey) -> Result<(), Error> {
 ///     let credentials = GroupCredentials::new(key.group_id(None)).with_key(key);
 ///     node.admin().operate(leader, credentials, Operation::TransferLeadership).await
 /// }

@@ -30,7 +30,7 @@ const BATCH_LEN_MAX: usize = EVENT_LEN_MAX + (65 << 10);
 ///
 /// # Examples
 /// ```
-/// fn describe(info: &smalti::groups::BackupInfo) -> String {
+/// fn describe(info: &smalti::admin::BackupInfo) -> String {
 ///     format!("{} at {}, with the messages {:?}", info.name(), info.version(), info.events())
 /// }
 /// ```

@@ -7,7 +7,7 @@ use std::io;
 use bytes::{BufMut, BytesMut};
 use serde::{Deserialize, Serialize};
 use smalti_base::id::GroupId;
-use smalti_base::wire::{self, WireDecodeError};
+use smalti_base::wire;
 use smalti_consensus::{HardState, Index};
 
 use crate::runtime::DiskFile;
@@ -114,7 +114,7 @@ pub(super) fn encode(value: &impl Serialize, out: &mut BytesMut) {
 
 /// Returns the error for an intact record that cannot be decoded. Treating such a record as damage
 /// would make the node discard data that another version can read.
-pub(super) fn unknown_record(cause: WireDecodeError) -> io::Error {
+pub(super) fn unknown_record(cause: impl std::fmt::Display) -> io::Error {
     let message = format!(
         "the write-ahead log has a record of an unknown kind ({cause}); run the version of Smalti \
          that has written it"

@@ -175,7 +175,7 @@ impl StoredGroup {
         };
         for entry in entries {
             self.put(entry.index, origin, segments, |out| {
-                encode(&entry.to_record(), out)
+                encode(&entry.to_record(), out);
             });
         }
     }

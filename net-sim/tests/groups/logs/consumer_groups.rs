@@ -412,7 +412,7 @@ fn a_worker_is_a_stream_that_ends_when_its_consumer_group_is_deleted() {
             delivery.ack().await?;
         }
         log.delete_consumer_group(WORKERS).await?;
-        let rest: Vec<_> = soon(worker.map(|it| it.err()).collect()).await;
+        let rest: Vec<_> = soon(worker.map(Result::err).collect()).await;
         assert_eq!(rest, [Some(LogRefusal::UnknownConsumerGroup.into())]);
         Ok(())
     });

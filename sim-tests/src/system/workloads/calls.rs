@@ -136,7 +136,7 @@ impl CallWorkload {
         if function == JOB || !self.run.setup.has_shipped_settings {
             builder = builder.with_max_concurrent(2);
         }
-        Ok(builder.serve(move |Payload(id), _| {
+        builder.serve(move |Payload(id), _| {
             let client = requests.start(id);
             if function == JOB {
                 requests.lock().assignments.insert((client, worker.clone()));
@@ -149,7 +149,7 @@ impl CallWorkload {
                     _ => Ok(Payload(id)),
                 }
             }
-        })?)
+        })
     }
 
     fn caller(&self, network: &Network, function: &str) -> CallerBuilder<Payload, Payload, String> {

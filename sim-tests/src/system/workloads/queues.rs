@@ -33,7 +33,7 @@ pub(super) trait QueueKind: Collection {
 impl QueueKind for collections::Vec<Payload> {
     async fn open(network: &Network, run: &SystemRun) -> Result<Writer<Self>, smalti_core::Error> {
         let builder = Self::builder(network, QUEUE).with_config(run.setup.collection_config());
-        Ok(builder.online_writer().await?)
+        builder.online_writer().await
     }
 
     async fn put(queue: &Writer<Self>, id: u64) -> Written<()> {
@@ -53,7 +53,7 @@ impl QueueKind for collections::Vec<Payload> {
 impl QueueKind for Set<u64> {
     async fn open(network: &Network, run: &SystemRun) -> Result<Writer<Self>, smalti_core::Error> {
         let builder = Self::builder(network, QUEUE).with_config(run.setup.collection_config());
-        Ok(builder.online_writer().await?)
+        builder.online_writer().await
     }
 
     async fn put(queue: &Writer<Self>, id: u64) -> Written<()> {
@@ -75,7 +75,7 @@ impl QueueKind for Set<u64> {
 impl QueueKind for PriorityQueue<u8, u64, Payload> {
     async fn open(network: &Network, run: &SystemRun) -> Result<Writer<Self>, smalti_core::Error> {
         let builder = Self::builder(network, QUEUE).with_config(run.setup.collection_config());
-        Ok(builder.online_writer().await?)
+        builder.online_writer().await
     }
 
     async fn put(queue: &Writer<Self>, id: u64) -> Written<()> {

@@ -157,10 +157,7 @@ fn operations_fail_after_the_timeout_if_no_member_is_reachable() {
             .expect("a timeout")
             .unwrap_err();
         assert!(error.to_string().contains(MAP), "{error}");
-        assert_eq!(
-            smalti_core::Error::from(error).kind(),
-            ErrorKind::Unavailable
-        );
+        assert_eq!(error.kind(), ErrorKind::Unavailable);
 
         let _members = open_prices(cluster).await;
         let client = connect().await?;

@@ -177,7 +177,8 @@ pub(crate) async fn run(
     });
     // A watch that lags continues with the current contents.
     repeat!(Watch, |_| {
-        Ok(drop(changes.next().await.ok_or("the watch ended")?))
+        let _ = changes.next().await.ok_or("the watch ended")?;
+        Ok(())
     });
     repeat!(Leases, |value| {
         // The nodes compete for key 0, and all other keys are new.
@@ -187,7 +188,8 @@ pub(crate) async fn run(
     });
     repeat!(Produce, |value| Ok(producer.send((value, PADDING)).await?));
     repeat!(Consume, |_| {
-        Ok(drop(consumer.recv().await.ok_or("the stream ended")?))
+        let _ = consumer.recv().await.ok_or("the stream ended")?;
+        Ok(())
     });
     repeat!(Calls, |value| call(network, value).await);
     repeat!(Names, |value| use_new_names(network, value).await);
