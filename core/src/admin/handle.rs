@@ -24,7 +24,8 @@ use crate::groups::{GroupCredentials, Groups};
 ///
 /// # Examples
 /// ```no_run
-/// # async fn example(network: smalti::Network, peer: smalti::PeerId) -> Result<(), smalti::Error> {
+/// # use smalti::{Error, Network, PeerId};
+/// # async fn example(network: Network, peer: PeerId) -> Result<(), Error> {
 /// for group in network.admin().inspect(peer).await?.groups {
 ///     println!("{} has {} voters", group.name, group.voters.len());
 /// }
@@ -53,9 +54,10 @@ impl<'a> Admin<'a> {
     ///
     /// # Errors
     /// After an error, `out` may have received an incomplete backup, which cannot be restored.
-    /// - [`ErrorKind::FailedPrecondition`] if this node is not a member, or the group has stopped on it.
-    /// - [`ErrorKind::Unavailable`] if a linearizable read fails, for example without a quorum, or if this
-    ///   node cannot read some of the messages.
+    /// - [`ErrorKind::FailedPrecondition`] if this node is not a member, or the group has stopped
+    ///   on it.
+    /// - [`ErrorKind::Unavailable`] if a linearizable read fails, for example without a quorum, or
+    ///   if this node cannot read some of the messages.
     /// - [`ErrorKind::Incompatible`] if the snapshot of the state cannot be decoded again.
     /// - [`ErrorKind::Io`] if `out` fails.
     ///
@@ -102,13 +104,14 @@ impl<'a> Admin<'a> {
     ///
     /// # Errors
     /// The state is unchanged, unless the error [may have applied](Error::may_have_applied).
-    /// - [`ErrorKind::FailedPrecondition`] if this node is not a member, or if the group is a log that has had
-    ///   other messages.
+    /// - [`ErrorKind::FailedPrecondition`] if this node is not a member, or if the group is a log
+    ///   that has had other messages.
     /// - [`ErrorKind::PermissionDenied`] if this node is not a writer.
     /// - [`ErrorKind::Incompatible`] if the backup does not match the group's state machine.
-    /// - [`ErrorKind::InvalidInput`] or [`ErrorKind::Io`] if the backup is corrupt or cannot be read.
-    /// - [`ErrorKind::Unavailable`] if the group did not commit all parts of the backup, or if a voter lacks
-    ///   the version that the backup requires.
+    /// - [`ErrorKind::InvalidInput`] or [`ErrorKind::Io`] if the backup is corrupt or cannot be
+    ///   read.
+    /// - [`ErrorKind::Unavailable`] if the group did not commit all parts of the backup, or if a
+    ///   voter lacks the version that the backup requires.
     ///
     /// # Cancel safety
     /// If the future is dropped, the backup may still be restored.
@@ -140,7 +143,8 @@ impl<'a> Admin<'a> {
     /// # Errors
     /// - [`ErrorKind::AlreadyExists`] if the node belongs to a generation, or if a member was alive
     ///   in the last 60 s.
-    /// - [`ErrorKind::FailedPrecondition`] if the node has not joined the group, or is still looking for it.
+    /// - [`ErrorKind::FailedPrecondition`] if the node has not joined the group, or is still
+    ///   looking for it.
     ///
     /// # Examples
     /// ```no_run
@@ -184,8 +188,8 @@ impl<'a> Admin<'a> {
 
     /// Sends an admin command to `peer`, which must be a member of the group.
     ///
-    /// This node must be a [named operator](crate::NetworkBuilder::with_operators) of the peer. If the
-    /// peer names no operators, this node must have the [credentials](GroupCredentials) of a
+    /// This node must be a [named operator](crate::NetworkBuilder::with_operators) of the peer. If
+    /// the peer names no operators, this node must have the [credentials](GroupCredentials) of a
     /// writer. `group` is either a `GroupCredentials` or a group id. If it is an id and this node
     /// has joined that group, the node uses the keys with which it joined.
     ///
@@ -193,8 +197,9 @@ impl<'a> Admin<'a> {
     /// to observe the result.
     ///
     /// # Errors
-    /// - [`ErrorKind::PermissionDenied`] if a credential is missing, or if the peer does not prove that it is
-    ///   a writer of the group. [`Operation::Skip`] affects only the peer, and requires no proof.
+    /// - [`ErrorKind::PermissionDenied`] if a credential is missing, or if the peer does not prove
+    ///   that it is a writer of the group. [`Operation::Skip`] affects only the peer, and requires
+    ///   no proof.
     /// - [`ErrorKind::FailedPrecondition`] if the operation does not apply.
     /// - [`ErrorKind::Unavailable`] if the connection fails. The operation may have taken effect.
     ///

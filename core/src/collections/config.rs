@@ -280,8 +280,8 @@ impl CollectionConfig {
     /// Sets the verifier of the collection's [write secret](Self::with_write_secret).
     ///
     /// Without the secret itself, this node can only read, and opening a writer fails with
-    /// [`PermissionDenied`](crate::ErrorKind::PermissionDenied). By default, every node that can open
-    /// the collection can write to it.
+    /// [`PermissionDenied`](crate::ErrorKind::PermissionDenied). By default, every node that can
+    /// open the collection can write to it.
     ///
     /// # Examples
     /// ```
@@ -321,7 +321,8 @@ impl CollectionConfig {
     /// Returns the credentials for admin commands on the collection `id`, whose group is `group`.
     ///
     /// The credentials contain the secrets and ticket validators of this configuration, and apply
-    /// to any kind of collection. An [inspection](crate::admin::Admin::inspect) reports the group id.
+    /// to any kind of collection. An [inspection](crate::admin::Admin::inspect) reports the group
+    /// id.
     ///
     /// # Examples
     /// ```

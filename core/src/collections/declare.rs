@@ -208,7 +208,9 @@ pub type ConsumerOf<D> = Consumer<<D as StreamDef>::Datum>;
 ///     GroupKey::from_secret(&std::env::var("PAYROLL_SECRET").unwrap_or_default())
 /// }
 ///
-/// async fn open(network: &Network) -> Result<(WriterOf<Prices>, ReaderOf<Visitors>), smalti::Error> {
+/// async fn open(
+///     network: &Network,
+/// ) -> Result<(WriterOf<Prices>, ReaderOf<Visitors>), smalti::Error> {
 ///     let prices = Prices::online_writer(network).await?;
 ///     let visitors = Visitors::reader(network).await?;
 ///     let _audit = Audit::writer(network).await?;

@@ -50,7 +50,8 @@ impl<K: Key, V: Value, A> Writer<Map<K, V>, A> {
     ///
     /// # Errors
     /// The update may have been applied unless the error
-    /// [is a rejection](CommandError::may_have_applied). Updates that were combined have the same error.
+    /// [is a rejection](CommandError::may_have_applied). Updates that were combined have the same
+    /// error.
     /// - [`CommandError::TimedOut`] or [`CommandError::Unknown`] after the command timeout, also if
     ///   other writes keep changing the value.
     /// - [`CommandError::TooLong`] if the old and the new value together exceed 8 MiB.

@@ -23,7 +23,7 @@ use super::renewal;
 use super::shared::LocalEntry;
 use super::ticket_store::{self, AddTicketError, Audience, TicketStore};
 use super::worker::Event as WorkerEvent;
-use crate::connections::{Connections, LinkError};
+use crate::connections::Connections;
 use crate::runtime::{Endpoint, oneshot};
 use crate::task::Tasks;
 use crate::task::events::Events;
@@ -163,8 +163,8 @@ impl Discovery {
     /// method does not wait for the connections. A failed connection is attempted up to 8 times.
     ///
     /// # Errors
-    /// Returns [`ErrorKind::Unavailable`] for the first peer that has no known address. The other peers
-    /// are still dialled. Returns [`ErrorKind::Stopped`] if the node is shutting down.
+    /// Returns [`ErrorKind::Unavailable`] for the first peer that has no known address. The other
+    /// peers are still dialled. Returns [`ErrorKind::Stopped`] if the node is shutting down.
     ///
     /// # Cancel safety
     /// If the future is dropped, the peers may still be dialled.
@@ -270,8 +270,8 @@ impl Discovery {
     /// such a ticket with [`add_ticket_for`](Self::add_ticket_for), which restricts the recipients.
     ///
     /// # Errors
-    /// Fails without effect with [`ErrorKind::LimitExceeded`] if the ticket exceeds a limit, and with
-    /// [`ErrorKind::Stopped`] if the node has left the network.
+    /// Fails without effect with [`ErrorKind::LimitExceeded`] if the ticket exceeds a limit, and
+    /// with [`ErrorKind::Stopped`] if the node has left the network.
     ///
     /// # Examples
     /// ```no_run
@@ -289,8 +289,8 @@ impl Discovery {
     /// Adds a ticket, which this node presents only to the peers that `is_shown_to` accepts.
     ///
     /// # Errors
-    /// Fails without effect with [`ErrorKind::LimitExceeded`] if the ticket exceeds a limit, and with
-    /// [`ErrorKind::Stopped`] if the node has left the network.
+    /// Fails without effect with [`ErrorKind::LimitExceeded`] if the ticket exceeds a limit, and
+    /// with [`ErrorKind::Stopped`] if the node has left the network.
     ///
     /// # Examples
     /// ```no_run
@@ -386,8 +386,7 @@ impl Discovery {
     /// validated.
     ///
     /// # Errors
-    /// Returns a [`LinkError`] if the peer is unreachable or closes the link without a valid
-    /// response.
+    /// Fails if the peer is unreachable or closes the link without a valid response.
     ///
     /// # Cancel safety
     /// This method is cancel safe.
@@ -403,18 +402,14 @@ impl Discovery {
     /// }
     /// # Ok(()) }
     /// ```
-    pub async fn tickets_of(
-        &self,
-        peer: PeerId,
-        class: TicketClass,
-    ) -> Result<Vec<Bytes>, LinkError> {
-        ticket_store::fetch(&self.0.connections, peer, class).await
+    pub async fn tickets_of(&self, peer: PeerId, class: TicketClass) -> Result<Vec<Bytes>, Error> {
+        Ok(ticket_store::fetch(&self.0.connections, peer, class).await?)
     }
 
     /// Adds a signed entry that was obtained out of band to the catalog, and gossips it.
     ///
     /// # Errors
-    /// Returns [`ErrorKind::InvalidInput`] if the entry or its signature is invalid, and also if
+    /// Fails if the entry or its signature is invalid, or if
     /// the entry is outdated, belongs to another network or does not fit into the catalog. The
     /// catalog is unchanged in these cases. Returns [`ErrorKind::Stopped`] if the node is shutting
     /// down.

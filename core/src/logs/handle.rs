@@ -240,8 +240,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, A> Log<T, A> {
     /// 8,191 KiB, if a voter lacks this node's
     /// [version](crate::collections::CollectionConfig::with_version), or if no quorum commits the
     /// message in time. Unless the error
-    /// [is a rejection](crate::groups::CommandError::may_have_applied), the message may be in the log.
-    /// Use [`append_once`](Self::append_once) to retry safely.
+    /// [is a rejection](crate::groups::CommandError::may_have_applied), the message may be in the
+    /// log. Use [`append_once`](Self::append_once) to retry safely.
     ///
     /// # Cancel safety
     /// If the future is dropped, the message may still be appended.

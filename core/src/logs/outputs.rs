@@ -145,7 +145,7 @@ impl<E: Datum> OutputConsumerBuilder<E> {
     /// Creates the consumer, which waits for a member of the group in the background.
     ///
     /// # Errors
-    /// - [`LogError::Join`] if a key is empty or does not match the write verifier, or if the node
+    /// - [`LogError::Open`] if a key is empty or does not match the write verifier, or if the node
     ///   is shutting down.
     /// - [`LogError::ForeignPosition`] if the start position belongs to another log.
     ///

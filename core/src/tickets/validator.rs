@@ -4,12 +4,11 @@ use std::borrow::Cow;
 use std::fmt;
 use std::ops::Deref;
 
+use futures_util::stream::BoxStream;
 use smalti_base::text;
 use smalti_base::time::WallTime;
 use smalti_discovery::PeerEntry;
 use smalti_discovery::tickets::{Expiration, TicketClass};
-
-use crate::watch;
 
 /// A validator that decides whether a ticket admits its holder.
 ///
@@ -58,11 +57,11 @@ pub trait TicketValidator: Send + Sync + 'static {
     /// [event](crate::discovery::Event::TicketRejected), but is not sent to the holder.
     fn validate(&self, ticket: &[u8], holder: &Holder<'_>) -> Result<Expiration, InvalidTicket>;
 
-    /// Returns a watch that changes whenever tickets must be validated again, for example after a
+    /// Returns a stream that yields whenever tickets must be validated again, for example after a
     /// key rotation.
     ///
     /// The default is `None`, for validators whose keys never change.
-    fn key_changes(&self) -> Option<watch::Receiver<u64>> {
+    fn key_changes(&self) -> Option<BoxStream<'static, ()>> {
         None
     }
 }

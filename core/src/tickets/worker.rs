@@ -6,6 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::StreamExt;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::PeerId;
@@ -290,8 +291,8 @@ impl TicketWorker {
             loop {
                 crate::select! {
                     () = closed.cancelled() => return,
-                    changed = changes.changed() => {
-                        if changed.is_err() || events.send(Event::KeysChanged(gate)).is_err() {
+                    changed = changes.next() => {
+                        if changed.is_none() || events.send(Event::KeysChanged(gate)).is_err() {
                             return;
                         }
                     },

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
+use futures_util::stream::{self, BoxStream};
 use serde_json::Value;
 use smalti_base::id::PeerId;
 use smalti_base::time::Duration;
 use smalti_base::unique_id;
 use smalti_core::tickets::{Expiration, Holder, InvalidTicket, TicketClass, TicketValidator};
-use smalti_core::watch;
 
 use super::keys::{KeySet, VerifyingKey};
 use super::token::{Claims, Token, time};
@@ -346,8 +346,12 @@ impl TicketValidator for Jwt {
         self.validate_token(&Token::parse(ticket)?, holder)
     }
 
-    fn key_changes(&self) -> Option<watch::Receiver<u64>> {
-        Some(self.keys.changes())
+    fn key_changes(&self) -> Option<BoxStream<'static, ()>> {
+        let changes = stream::unfold(self.keys.changes(), |mut changes| async move {
+            changes.changed().await.ok()?;
+            Some(((), changes))
+        });
+        Some(Box::pin(changes))
     }
 }
 

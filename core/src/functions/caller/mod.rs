@@ -216,7 +216,7 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
     /// # -> Result<(), Box<dyn std::error::Error>> {
     /// match caller.call("bread".to_owned()).await {
     ///     Ok(price) => println!("bread costs {price}"),
-    ///     Err(error) if error.may_have_applied() => println!("the function may have run: {error}"),
+    ///     Err(error) if error.may_have_applied() => println!("may have run: {error}"),
     ///     Err(error) => println!("safe to retry: {error}"),
     /// }
     /// # Ok(()) }

@@ -5,7 +5,8 @@ use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteAccess, WriteKey};
 
 use crate::tickets::{Gate, TicketValidator, Validators};
 
-/// A group id with the keys that authorize [admin commands](crate::admin::Admin::operate) on the group.
+/// A group id with the keys that authorize [admin commands](crate::admin::Admin::operate) on the
+/// group.
 ///
 /// A node that [names no operators](crate::NetworkBuilder::with_operators) requires the same proofs
 /// from an operator as from a writer: the group key, the write key if the group has one, and the

@@ -329,9 +329,10 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// Prevents this node from creating the group. By default, a node creates the group if a quorum
     /// of its bootstrap peers confirms that the group does not exist.
     ///
-    /// The node waits until the group is created by another node, or by [`Admin::create`](crate::admin::Admin::create) or
-    /// [`Admin::restore`](crate::admin::Admin::restore). Set this option on all nodes before you restore a backup into a new
-    /// cluster, so that the application never sees an empty group.
+    /// The node waits until the group is created by another node, or by
+    /// [`Admin::create`](crate::admin::Admin::create) or
+    /// [`Admin::restore`](crate::admin::Admin::restore). Set this option on all nodes before you
+    /// restore a backup into a new cluster, so that the application never sees an empty group.
     pub const fn join_only(mut self) -> Self {
         self.options.join_only = true;
         self
@@ -379,8 +380,8 @@ impl<M: StateMachine> GroupBuilder<M> {
     ///
     /// # Errors
     /// The node has not joined after an error, which has one of these kinds:
-    /// - [`AlreadyExists`](crate::ErrorKind::AlreadyExists) if the group is running on this node and a
-    ///   handle of it exists, or if another join is in progress.
+    /// - [`AlreadyExists`](crate::ErrorKind::AlreadyExists) if the group is running on this node
+    ///   and a handle of it exists, or if another join is in progress.
     /// - [`InvalidInput`](crate::ErrorKind::InvalidInput) if a setting or a key is invalid, or if
     ///   the storage does not match the data directory.
     /// - [`Incompatible`](crate::ErrorKind::Incompatible) if the state machine cannot restore the
