@@ -1,5 +1,6 @@
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use futures_util::{FutureExt, StreamExt};
 use smalti_base::id::{NetworkId, PeerId, SecretKey};
 use smalti_base::time::WallTime;
 use smalti_core::discovery::{PeerAddr, PeerEntry};
@@ -167,15 +168,18 @@ fn key_rotation_has_no_downtime() {
     });
     let keys = KeySet::from(old.verifying_key());
     let jwt = Jwt::with_keys(&keys).allow_audience("shop");
-    let changes = jwt.key_changes().unwrap();
+    let mut changes = jwt.key_changes().unwrap();
+    let mut has_changed = || changes.next().now_or_never() == Some(Some(()));
     let [before, after] = [&old, &new].map(|key| builder(key).build(&node()));
     let check = |ticket: &Ticket| validate(&jwt, &ticket.data, node(), at(1_001)).is_ok();
     assert_eq!((check(&before), check(&after)), (true, false));
+    assert!(!has_changed());
     keys.add(new.verifying_key());
     assert_eq!((check(&before), check(&after)), (true, true));
+    assert!(has_changed());
     keys.replace([new.verifying_key()]);
     assert_eq!((check(&before), check(&after)), (false, true));
-    assert_eq!(*changes.borrow(), 2);
+    assert!(has_changed());
 }
 
 fn hex(text: &str) -> Vec<u8> {
