@@ -246,7 +246,7 @@ macro_rules! classify {
     )*};
 }
 
-/// Implements `Debug` as `Display` for each listed error, because `main` and `unwrap` print `Debug`.
+/// Implements `Debug` as `Display` for each listed error, because `main` prints `Debug`.
 #[macro_export]
 macro_rules! debug_as_display {
     ($($(for<$generic:ident $(: $bound:path)?>)? type $error:ty;)*) => {$(
