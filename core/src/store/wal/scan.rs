@@ -14,6 +14,7 @@ use super::format::{
 };
 use super::segments::Location;
 use crate::runtime::{Disk, DiskFile};
+use crate::store::files::is_only_page_lost;
 use crate::store::records::RecordReader;
 
 /// The latest intact records of one group.
@@ -56,14 +57,19 @@ impl WalScan {
         must_have_commit: bool,
     ) -> io::Result<ScannedSegment> {
         let file = disk.open(&name_of(number))?;
-        let marker = Marker::read(&*file, number)?;
+        // A segment without records has only one page, whose loss must not prevent the start.
+        let is_lost = is_only_page_lost(disk, &*file)?;
+        let marker = match is_lost {
+            true => Marker::NONE,
+            false => Marker::read(&*file, number)?,
+        };
         let mut segment = ScannedSegment {
             number,
             file_len: file.len()?,
             file,
             marker,
             end: START,
-            is_damaged: false,
+            is_damaged: is_lost,
         };
         let end = self.read_records(&mut segment)?;
         if marker == Marker::NONE && must_have_commit {

@@ -97,6 +97,20 @@ fn a_restarted_node_repairs_each_kind_of_damage_to_each_kind_of_file() {
 }
 
 #[test]
+fn a_node_starts_after_each_kind_of_damage_to_its_empty_log() {
+    for kind in FileDamage::ALL {
+        run_with(1, ConsensusConfig::default(), async move |cluster| {
+            damage(cluster, "a", "wal-", kind);
+            cluster.reboot(&["a"]).await;
+            let ([log], [map]) = open(cluster, ["a"]).await;
+            fill(&log, &map).await;
+            assert_eq!(audit(cluster, "a"), Ok(()));
+            Ok(())
+        });
+    }
+}
+
+#[test]
 fn running_members_repair_their_logs_and_snapshots_even_if_all_copies_are_gone() {
     run_with(3, compacting(ConsensusConfig::default()), async |cluster| {
         let (logs, maps) = open(cluster, MEMBERS).await;
