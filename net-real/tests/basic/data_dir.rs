@@ -70,7 +70,7 @@ async fn data_directory_is_used_by_one_node_at_a_time() {
     let scratch = NodeScratchDir::new("in-use");
     let first = bounded(scratch.node().build()).await.unwrap();
     let refused = bounded(scratch.node().build()).await.map(drop).unwrap_err();
-    let is_in_use = refused.to_string().contains("is in use by another process");
+    let is_in_use = refused.to_string().contains("is in use by another node");
     assert!(is_in_use, "{refused}");
     bounded(first.shutdown()).await;
     let second = bounded(scratch.node().build()).await.unwrap();

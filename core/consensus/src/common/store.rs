@@ -468,9 +468,9 @@ pub enum StorageError {
         /// The remaining data that shows that the file existed.
         existing: String,
     },
-    /// Another process has the data directory open.
+    /// Another node, in this or another process, has the data directory open.
     #[error(
-        "{subject} is in use by another process; stop that process or use a different data directory"
+        "{subject} is in use by another node; stop that node or use a different data directory"
     )]
     InUse {
         /// The directory.

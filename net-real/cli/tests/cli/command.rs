@@ -527,7 +527,7 @@ fn data_directory_preserves_the_id_and_belongs_to_one_node_and_network() {
         );
         assert_eq!(text(&output.stdout), "");
     };
-    refused(&durable_args, "is in use by another process");
+    refused(&durable_args, "is in use by another node");
     first.signal("-TERM");
     assert_eq!(first.process.wait().unwrap().code(), Some(0));
 

@@ -287,7 +287,7 @@ fn node_uses_the_key_in_its_data_directory() {
                 twice
                     .unwrap_err()
                     .to_string()
-                    .contains("is in use by another process")
+                    .contains("is in use by another node")
             );
             first.shutdown().await;
             let foreign = node(&runtime, Some("another")).await.map(drop);
