@@ -31,7 +31,7 @@ use super::files::read_salvaging;
 use crate::runtime::DiskFile;
 
 /// The version of the files in a data directory, and of backups.
-pub const FORMAT_VERSION: u16 = 16;
+pub const FORMAT_VERSION: u16 = 17;
 
 /// The length of a file's header in bytes.
 pub(crate) const HEADER_LEN: u64 = 20;

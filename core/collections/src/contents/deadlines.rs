@@ -4,20 +4,17 @@ use smalti_base::time::Duration;
 
 use crate::element::AnyKey;
 
-/// The deadline of a key on the group's monotonic clock, and the TTL that it was computed from.
-/// Snapshots contain both.
-pub(crate) type KeyExpiry = (Duration, Duration);
-
-/// The keys that have a TTL. Keys without a TTL use no memory here.
+/// The keys that have a TTL, with their deadlines on the group's monotonic clock. Keys without a
+/// TTL use no memory here.
 #[derive(Clone, Default)]
 pub(super) struct Deadlines {
-    by_key: im::OrdMap<AnyKey, KeyExpiry>,
+    by_key: im::OrdMap<AnyKey, Duration>,
     /// The keys in the order in which they expire.
     queue: im::OrdSet<(Duration, AnyKey)>,
 }
 
 impl Deadlines {
-    pub(super) fn get(&self, key: &AnyKey) -> Option<KeyExpiry> {
+    pub(super) fn get(&self, key: &AnyKey) -> Option<Duration> {
         self.by_key.get(key).copied()
     }
 
@@ -27,13 +24,13 @@ impl Deadlines {
     }
 
     /// Replaces or removes the deadline of `key`.
-    pub(super) fn set(&mut self, key: &AnyKey, expiry: Option<KeyExpiry>) {
-        if let Some((deadline, _)) = self.by_key.remove(key) {
-            self.queue.remove(&(deadline, key.clone()));
+    pub(super) fn set(&mut self, key: &AnyKey, deadline: Option<Duration>) {
+        if let Some(previous) = self.by_key.remove(key) {
+            self.queue.remove(&(previous, key.clone()));
         }
-        if let Some(expiry) = expiry {
-            self.by_key.insert(key.clone(), expiry);
-            self.queue.insert((expiry.0, key.clone()));
+        if let Some(deadline) = deadline {
+            self.by_key.insert(key.clone(), deadline);
+            self.queue.insert((deadline, key.clone()));
         }
     }
 }

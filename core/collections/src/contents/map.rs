@@ -4,7 +4,7 @@ use std::ops::Bound;
 
 use smalti_base::time::Duration;
 
-use super::deadlines::{Deadlines, KeyExpiry};
+use super::deadlines::Deadlines;
 use super::kind::ContentsKind;
 use super::shape::MapShape;
 use super::{AnyChange, Probe};
@@ -164,10 +164,10 @@ impl Map {
         &mut self,
         key: AnyKey,
         value: AnyValue,
-        expiry: Option<KeyExpiry>,
+        deadline: Option<Duration>,
         changes: &mut MapChanges,
     ) -> Option<AnyValue> {
-        self.deadlines.set(&key, expiry);
+        self.deadlines.set(&key, deadline);
         // Inserting an existing item does not change a set.
         if self.shape != MapShape::Set || !self.entries.contains_key(&key) {
             changes.push(|| {
@@ -193,7 +193,7 @@ impl Map {
         &mut self,
         key: AnyKey,
         expected: Option<&ExpectedValue>,
-        (new, expiry): (Option<AnyValue>, Option<KeyExpiry>),
+        (new, deadline): (Option<AnyValue>, Option<Duration>),
         caller: &mut CommandCaller<'_>,
         changes: &mut MapChanges,
     ) -> Result<Option<AnyValue>, Option<AnyValue>> {
@@ -202,7 +202,7 @@ impl Map {
             return Err(present.cloned());
         }
         Ok(match new {
-            Some(new) => self.insert(key, new, expiry, changes),
+            Some(new) => self.insert(key, new, deadline, changes),
             None => self.remove(key, changes),
         })
     }
@@ -327,11 +327,11 @@ impl Decode for MapOperation {
 
 impl ContentsKind for Map {
     type Operation = MapOperation;
-    type Item = (AnyKey, AnyValue, Option<KeyExpiry>);
+    type Item = (AnyKey, AnyValue, Option<Duration>);
 
     fn types(&self) -> ((MapShape, MapTypes), <Self::Item as Decode>::Types) {
         let (key, value) = self.types;
-        ((self.shape, self.types), (key, value, ((), ())))
+        ((self.shape, self.types), (key, value, ()))
     }
 
     fn ordered_types(&self) -> Vec<KeyType> {
@@ -353,23 +353,23 @@ impl ContentsKind for Map {
         changes: &mut MapChanges,
     ) -> Result<Reply, OperationFailure> {
         let now = caller.now;
-        let expiry = |ttl: Duration| (now.saturating_add(ttl), ttl);
+        let deadline = |ttl: Duration| now.saturating_add(ttl);
         Ok(match operation {
             MapOperation::Insert(key, value) => encoded(&self.insert(key, value, None, changes)),
             MapOperation::InsertWithTtl(key, value, ttl) => {
-                encoded(&self.insert(key, value, Some(expiry(ttl)), changes))
+                encoded(&self.insert(key, value, Some(deadline(ttl)), changes))
             }
             MapOperation::InsertIfAbsent(key, value, ttl) => {
                 let present = self.entries.get(&key).cloned();
                 if present.is_none() {
-                    self.insert(key, value, ttl.map(expiry), changes);
+                    self.insert(key, value, ttl.map(deadline), changes);
                 }
                 encoded(&present.map_or(Ok(()), Err))
             }
             MapOperation::SetTtl(key, ttl) => {
                 let is_present = self.entries.contains_key(&key);
                 if is_present {
-                    self.deadlines.set(&key, ttl.map(expiry));
+                    self.deadlines.set(&key, ttl.map(deadline));
                 }
                 encoded(&is_present)
             }
@@ -422,21 +422,24 @@ impl ContentsKind for Map {
     fn into_items(self) -> impl Iterator<Item = impl Encode> + Send + 'static {
         let deadlines = self.deadlines;
         self.entries.into_iter().map(move |(key, value)| {
-            let expiry = deadlines.get(&key);
-            (key, value, expiry)
+            let deadline = deadlines.get(&key);
+            (key, value, deadline)
         })
     }
 
-    fn restore_item(&mut self, (key, value, expiry): Self::Item) -> Result<(), ElementDecodeError> {
+    fn restore_item(
+        &mut self,
+        (key, value, deadline): Self::Item,
+    ) -> Result<(), ElementDecodeError> {
         if (self.entries.get_max()).is_some_and(|(last, _)| *last >= key) {
             return Err(ElementDecodeError::Malformed(
                 "the keys do not ascend in the order of the local type",
             ));
         }
-        if expiry.is_some() && self.shape != MapShape::Map {
+        if deadline.is_some() && self.shape != MapShape::Map {
             return Err(ElementDecodeError::Malformed("a set or a cell has a TTL"));
         }
-        self.deadlines.set(&key, expiry);
+        self.deadlines.set(&key, deadline);
         self.undecodable += value.undecodable_count();
         self.entries.insert(key, value);
         Ok(())
