@@ -277,7 +277,8 @@ impl GroupHost {
 
     /// Learns the names of this node's own groups, and forgets the groups that have disappeared.
     fn learn_local_names(&mut self, local: PeerId, members: &BTreeMap<GroupId, Vec<PeerId>>) {
-        let own: BTreeMap<_, _> = self.groups.names().into_iter().collect();
+        let mut own = self.groups.dormant_groups();
+        own.extend(self.groups.names());
         let exists = |group: &GroupId| own.contains_key(group) || members.contains_key(group);
         self.hosted.retain(|group, _| exists(group));
         self.refutations.retain(|group, _| exists(group));
@@ -332,9 +333,13 @@ impl GroupHost {
     /// join has failed.
     async fn join_all(&self, members: &BTreeMap<GroupId, Vec<PeerId>>) -> bool {
         let mut has_succeeded = true;
+        // After a restart of all nodes, no member announces a group that requires tickets. Unless
+        // its hosts resume it, new nodes never receive it, and it is lost with the old disks.
+        let dormant = self.groups.dormant_groups();
         for (group, id) in &self.hosted {
             // A passive member that is not announced may store only the record of a deletion.
-            if !self.groups.keep_hosted(*group) || !members.contains_key(group) {
+            let exists = members.contains_key(group) || dormant.contains_key(group);
+            if !self.groups.keep_hosted(*group) || !exists {
                 continue;
             }
             match self.join(*id).await {

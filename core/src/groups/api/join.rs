@@ -167,7 +167,7 @@ impl JoinOptions {
         multiplexer.join(group, key, access.clone(), gate.clone(), is_leaf, mailbox);
 
         if let Some(store) = store.as_ref().filter(|_| self.joiner != Joiner::Store) {
-            self.groups.remember(store, group, descriptor.as_ref());
+            self.groups.remember(store, group, &descriptor);
         }
         let event_disk = disk.clone().filter(|_| self.storage == Storage::Durable);
         let name = (group, registration.name.clone());
@@ -234,13 +234,14 @@ impl JoinOptions {
         if self.key.is_empty() || self.write_key.as_ref().is_some_and(WriteKey::is_empty) {
             return Err(empty_key());
         }
-        if self.storage == Storage::Durable && self.groups.0.resources.store.is_none() {
-            return Err(invalid_input(
-                "durable storage requires a data directory; set one with \
-                 NetworkBuilder::with_data_dir, or use Storage::InMemory",
-            ));
-        }
         let access = WriteAccess::new(self.write_key.take(), self.write_verifier)?;
+        if self.storage == Storage::Durable && self.groups.0.resources.store.is_none() {
+            let name = self.name_of(self.key.group_id(access.verifier().as_ref()));
+            return Err(invalid_input(format!(
+                "group '{name}' is durable, which requires a data directory; set one with \
+                 NetworkBuilder::with_data_dir, or use Storage::InMemory"
+            )));
+        }
         Ok(access)
     }
 

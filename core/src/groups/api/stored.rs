@@ -4,7 +4,7 @@
 //! of the application that lacks the group would cost the group its quorum.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -45,24 +45,25 @@ pub(crate) struct GroupDescriptor {
     preference: LeadershipPreference,
     max_voters: u32,
     min_replicas: u32,
+    /// Whether the group requires tickets. It then has no passive member, because only the
+    /// application can validate them, and a member must not serve peers without that check.
+    requires_tickets: bool,
     /// Whether the store holds only the record of a deletion.
     is_deleted: bool,
 }
 
 impl GroupDescriptor {
-    /// Returns the descriptor of a member, or `None` if the group requires tickets. Only the
-    /// application can validate them, and a member must not serve peers without that check.
     pub(super) fn new(
         options: &JoinOptions,
         name: &str,
         access: &WriteAccess,
         replica: &LocalReplica,
-    ) -> Option<Self> {
+    ) -> Self {
         let write_key = match access {
             WriteAccess::Writer(key) if options.persists_write_key => Some(*key.as_bytes()),
             _ => None,
         };
-        (options.validators == Validators::default()).then(|| Self {
+        Self {
             name: name.to_owned(),
             key: *options.key.as_bytes(),
             write_verifier: access.verifier().map(|it| *it.as_bytes()),
@@ -71,8 +72,9 @@ impl GroupDescriptor {
             preference: replica.preference,
             max_voters: options.config.max_voters,
             min_replicas: options.config.min_replicas,
+            requires_tickets: options.validators != Validators::default(),
             is_deleted: false,
-        })
+        }
     }
 
     async fn join(self, groups: &Groups) -> Result<(), Error> {
@@ -120,7 +122,8 @@ impl GroupDescriptor {
 
 /// The groups in the node's store.
 pub(super) struct StoredGroups {
-    /// The encoded descriptors of the groups that must have a running member.
+    /// The encoded descriptors. Each of these groups must have a running member, unless it requires
+    /// tickets.
     descriptors: Mutex<BTreeMap<GroupId, Bytes>>,
     /// The groups that the store held when the node started, by name and signature.
     by_name: BTreeMap<(String, UniqueId), Vec<GroupId>>,
@@ -181,23 +184,39 @@ impl Groups {
         &self,
         store: &GroupStore,
         group: GroupId,
-        descriptor: Option<&GroupDescriptor>,
+        descriptor: &GroupDescriptor,
     ) {
-        let encoded = descriptor.map(GroupDescriptor::encode);
-        store.set_descriptor(encoded.clone().unwrap_or_default());
+        let encoded = descriptor.encode();
+        store.set_descriptor(encoded.clone());
         let mut descriptors = self.0.stored.descriptors.lock().ignore_poison();
-        match encoded {
-            Some(encoded) => descriptors.insert(group, encoded),
-            None => descriptors.remove(&group),
-        };
+        descriptors.insert(group, encoded);
     }
 
-    /// Returns the stored groups that have no member yet.
-    pub(super) fn groups_to_resume(&self) -> Vec<(GroupId, Bytes)> {
+    /// Returns the stored groups that have no member.
+    fn idle_groups(&self) -> BTreeMap<GroupId, Bytes> {
         let mut stored = self.0.stored.descriptors.lock().ignore_poison().clone();
         let members = self.members();
         stored.retain(|group, _| !members.contains_key(group));
-        stored.into_iter().collect()
+        stored
+    }
+
+    /// Returns the stored groups whose passive member has yet to start.
+    pub(super) fn groups_to_resume(&self) -> Vec<(GroupId, Bytes)> {
+        let requires_tickets = |encoded: &Bytes| {
+            wire::decode::<GroupDescriptor>(encoded).is_ok_and(|it| it.requires_tickets)
+        };
+        let idle = self.idle_groups().into_iter();
+        idle.filter(|(_, it)| !requires_tickets(it)).collect()
+    }
+
+    /// Returns the names of the stored groups that have no member because they require tickets.
+    pub(crate) fn dormant_groups(&self) -> BTreeMap<GroupId, Arc<str>> {
+        let name = |(group, encoded): (GroupId, Bytes)| {
+            let descriptor = wire::decode::<GroupDescriptor>(&encoded).ok()?;
+            let is_dormant = descriptor.requires_tickets && !descriptor.is_deleted;
+            is_dormant.then(|| (group, descriptor.name.into()))
+        };
+        self.idle_groups().into_iter().filter_map(name).collect()
     }
 
     /// Starts a passive member for each stored group that has no member. Apart from the start of

@@ -3,8 +3,9 @@
 use smalti_core::collections::{CollectionConfig, Set};
 use smalti_core::groups::{GroupKey, Retention, Stopped};
 use smalti_core::logs::Log;
+use smalti_core::tickets::{Ticket, TicketValidator};
 
-use super::{HOSTS, Numbers, ORDERS, SHOP, ShopSetup, durable, run};
+use super::{AnyTicket, HOSTS, Numbers, ORDERS, SHOP, ShopSetup, durable, run};
 
 const ACME: &str = "tenant/acme";
 
@@ -54,6 +55,31 @@ fn unopened_collections_and_logs_survive_the_replacement_of_all_machines() {
             assert_eq!(shop.open("shop-4", name, config).await.get(&1), Some(1));
         }
         assert_eq!(audit("shop-5").await.read(0).await.unwrap(), 7);
+    });
+}
+
+#[test]
+fn a_collection_that_requires_tickets_survives_a_full_restart_and_new_machines() {
+    fn guarded() -> CollectionConfig {
+        durable().require_ticket(AnyTicket)
+    }
+    let setup = ShopSetup {
+        on_start: |network, _| {
+            let ticket = Ticket::new(AnyTicket.class(), vec![1]);
+            network.discovery().add_ticket(ticket).unwrap();
+            network.host::<Numbers>("tenant/", guarded()).unwrap();
+            None
+        },
+        ..HOSTING
+    };
+    run(setup, async |shop| {
+        let map = shop.open("shop-0", ACME, guarded()).await;
+        map.insert(1, 1).await.unwrap();
+        shop.sleep(5).await;
+        shop.pods.full_restart(super::seconds(1)).await;
+        shop.pods.ready().await.unwrap();
+        shop.pods.surge_update().await.unwrap();
+        assert_eq!(shop.open("shop-4", ACME, guarded()).await.get(&1), Some(1));
     });
 }
 
