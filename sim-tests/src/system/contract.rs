@@ -109,6 +109,12 @@ pub(super) struct Contract {
     links: LinkFaults,
     /// The latest time at which a server was paused, slow, partitioned or had crashed.
     disturbed_at: Option<Duration>,
+    /// The latest time of any fault that affected any host, apart from a graceful restart.
+    faulted_at: Duration,
+    /// The hosts whose CPU is slow, including the reader.
+    slow_hosts: BTreeSet<NodeIndex>,
+    /// Whether the nodes produce rare outcomes deliberately, such as the loss of a lease.
+    is_buggified: bool,
     /// The sum of the steps of all wall clocks.
     clock_steps: Duration,
     /// The latest time at which the network or the disks were slow.
@@ -121,6 +127,8 @@ pub(super) struct Contract {
     may_need_operator: bool,
     /// Whether a majority of the voters may have been damaged or lost at the same time.
     was_majority_damaged: bool,
+    /// Whether the groups may have five voters, which four remaining servers do not reduce.
+    may_have_five_voters: bool,
     /// The latest time at which writes were allowed to fail.
     excused_at: Duration,
     /// The time of the latest acknowledged write to each group.
@@ -139,12 +147,16 @@ impl Contract {
             links: LinkFaults::default(),
             disturbed_at: None,
             degraded_at: None,
+            faulted_at: Duration::ZERO,
+            slow_hosts: BTreeSet::new(),
+            is_buggified: false,
             clock_steps: Duration::ZERO,
             unhealthy_at: Duration::ZERO,
             losses: 0,
             is_loss_permitted: false,
             may_need_operator: false,
             was_majority_damaged: false,
+            may_have_five_voters: false,
             excused_at: Duration::ZERO,
             progress: BTreeMap::new(),
         }
@@ -189,6 +201,18 @@ impl Contract {
         servers.any(|server| server.has_lost_copy || server.is_damaged || is_leaving(server))
     }
 
+    /// Returns whether `host` has lost its copy or has damaged files.
+    pub(super) fn lacks_copy_on(&self, host: NodeIndex) -> bool {
+        let server = self.servers.get(&host);
+        server.is_some_and(|server| server.has_lost_copy || server.is_damaged)
+    }
+
+    /// Returns whether all servers have been healthy and connected for [`SETTLING`].
+    pub(super) fn is_stable(&self) -> bool {
+        let since = self.now.saturating_sub(SETTLING);
+        self.unhealthy_at < since && self.is_calm_since(since)
+    }
+
     /// Returns whether `host` is ready and has not failed.
     pub(super) fn can_write(&self, host: NodeIndex) -> bool {
         let server = self.servers.get(&host);
@@ -200,7 +224,8 @@ impl Contract {
         self.now > self.unhealthy_at && !self.is_loss_permitted
     }
 
-    /// Requires writes to `group` to succeed from now on, unless the faults excuse an outage.
+    /// Requires the operations of `group` to succeed from now on, unless the faults excuse an
+    /// outage. The calls and the streams also count as groups.
     pub(super) fn require_progress(&mut self, group: &'static str) {
         self.progress.insert(group, self.now);
     }
@@ -217,8 +242,14 @@ impl Contract {
     }
 
     pub(super) fn record_fault(&mut self, fault: &Fault) {
+        if !matches!(fault, Fault::Terminate(_) | Fault::Restart(_)) {
+            self.faulted_at = self.now;
+        }
         match fault {
             Fault::Links(links) => self.links = *links,
+            Fault::Buggify(is_on) => self.is_buggified = *is_on,
+            Fault::SlowNode(host, cost) if cost.is_zero() => _ = self.slow_hosts.remove(host),
+            Fault::SlowNode(host, _) => _ = self.slow_hosts.insert(*host),
             Fault::Jump(_, micros) => {
                 self.clock_steps += Duration::from_micros(micros.unsigned_abs());
             }
@@ -289,6 +320,9 @@ impl Contract {
         if self.is_degraded() {
             self.degraded_at = Some(now);
         }
+        if self.is_buggified || !self.partitions.is_empty() || !self.slow_hosts.is_empty() {
+            self.faulted_at = now;
+        }
         self.update_servers(current);
         self.retire_servers(current);
         let count = |is_counted: fn(&Server) -> bool| {
@@ -300,6 +334,7 @@ impl Contract {
         let damaged = count(|server| server.is_damaged && !server.has_lost_copy);
         let faulty = count(|server| server.has_failed() && !server.has_retired_cleanly());
         let abruptly_lost = count(|server| server.has_lost_copy && !server.has_retired_cleanly());
+        self.may_have_five_voters = members > 4 || (members == 4 && self.may_have_five_voters);
         let is_exceeded = faulty > 0 && self.exceeds_tolerance();
         // One or two members have a single voter. Otherwise, a majority has at least two voters.
         let majority = if members < 3 { 1 } else { 2 };
@@ -343,6 +378,7 @@ impl Contract {
         if self.disturbed_at == Some(now) {
             for server in self.servers.values_mut().filter(|it| it.is_stopping) {
                 server.failed_until = server.failed_until.max(Some(now));
+                server.has_lost_copy |= !self.is_durable;
             }
         }
     }
@@ -401,7 +437,9 @@ impl Contract {
         // A zone may fail if the voters can be chosen so that no zone has a majority of them.
         let seats: usize = members.iter().map(|count| tolerated.min(*count)).sum();
         let failed_zones = failed.iter().filter(|count| **count > 0).count();
-        let is_tolerated = self.has_zones && failed_zones == 1 && seats > 2 * tolerated;
+        let has_absent_voter = self.may_have_five_voters && members.iter().sum::<usize>() == 4;
+        let is_tolerated =
+            self.has_zones && failed_zones == 1 && seats > 2 * tolerated && !has_absent_voter;
         if is_tolerated {
             reached(ZONE_TOLERATED);
         }
@@ -455,14 +493,21 @@ impl Contract {
             < Some(since)
     }
 
+    /// Returns whether the last `period` was [calm](Self::is_calm_since), and had no fault that
+    /// affects only the reader or a clock either.
+    pub(super) fn is_faultless_for(&self, period: Duration) -> bool {
+        let since = self.now.saturating_sub(period);
+        self.is_calm_since(since) && self.faulted_at < since
+    }
+
     fn check_progress(&self) -> Result<(), String> {
         let limit = self.outage_max();
         for (group, latest) in &self.progress {
             let since = self.excused_at.max(*latest);
             if self.now > since + limit {
                 return Err(format!(
-                    "no ready server has written to the {group} since {since:.1?}, although the \
-                     failures were tolerable"
+                    "no ready server has made progress with the {group} since {since:.1?}, \
+                     although the failures were tolerable"
                 ));
             }
         }
@@ -638,6 +683,21 @@ mod tests {
                 servers.contract.record_fault(&sides);
             }
             assert_eq!(servers.wait(11).is_ok(), is_partitioned);
+        }
+    }
+
+    #[test]
+    fn a_delayed_shutdown_loses_the_copy_before_the_process_exits() {
+        for (is_durable, is_permitted) in [(false, true), (true, false)] {
+            let mut servers = Servers::new(3, is_durable);
+            let sides = Fault::Partition(vec![NodeIndex(1)], vec![NodeIndex(0), NodeIndex(2)]);
+            servers.contract.record_fault(&sides);
+            for host in [0, 2] {
+                servers.contract.record_shutdown(NodeIndex(host));
+                servers.probes[host as usize].is_ready = false;
+            }
+            servers.wait(1).unwrap();
+            assert_eq!(servers.contract.epoch().is_none(), is_permitted);
         }
     }
 

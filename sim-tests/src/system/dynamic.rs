@@ -62,6 +62,9 @@ pub(super) struct DynamicGroups {
     reports: RefCell<BTreeMap<NodeIndex, Report>>,
     /// Whether a server on the bootstrap list has been removed from the deployment.
     pub(super) lacks_listed_server: Cell<bool>,
+    /// Whether the other listed servers have had the time to complete their first sync, and have
+    /// not lost their state since. The removal of a listed server then excuses nothing.
+    have_synced: Cell<bool>,
     /// Whether no group can be created until an operator has corrected the bootstrap list (W2).
     pub(super) is_creation_blocked: Cell<bool>,
 }
@@ -110,13 +113,17 @@ impl DynamicGroups {
             .map(|it| it.stage.get())
     }
 
+    fn may_block_creation(&self) -> bool {
+        self.lacks_listed_server.get() && !self.have_synced.get()
+    }
+
     pub(super) fn report(&self, host: NodeIndex, groups: &[GroupMetrics]) {
         if groups.iter().any(|it| it.status.is_passive) {
             reached(PASSIVE);
         }
         let awaits_sync =
             |it: &GroupMetrics| matches!(it.status.waiting, Some(Waiting::FirstSync { .. }));
-        if self.lacks_listed_server.get() && groups.iter().any(awaits_sync) {
+        if self.may_block_creation() && groups.iter().any(awaits_sync) {
             reached("a listed server was removed before another one's first sync");
             self.is_creation_blocked.set(true);
         }
@@ -155,6 +162,17 @@ impl DynamicGroups {
     /// Advances the stages, and excuses the outages of the groups that no server needs.
     pub(super) fn review(&self, contract: &mut Contract, current: &[Probed]) {
         let hosts = || current.iter().map(|it| it.host);
+        if [0, 1]
+            .into_iter()
+            .any(|host| contract.lacks_copy_on(NodeIndex(host)))
+        {
+            self.have_synced.set(false);
+        } else if contract.is_stable() && !self.lacks_listed_server.get() {
+            self.have_synced.set(true);
+        }
+        if !self.may_block_creation() {
+            self.is_creation_blocked.set(false);
+        }
         let mut needed = BTreeSet::new();
         for group in &*self.groups.borrow() {
             // A new server does not join a group that it neither opens nor hosts.

@@ -87,20 +87,19 @@ pub(super) struct Feed<M> {
     checkpoints: RefCell<BTreeMap<String, Checkpoint>>,
     /// The number of messages that each host has received or has reported as missed.
     progress: RefCell<BTreeMap<String, u64>>,
-    /// Whether retention may remove messages.
-    is_trimmed: bool,
 }
 
-impl<M: Copy + Ord + Debug> Feed<M> {
-    pub(super) fn new(is_trimmed: bool) -> Self {
+impl<M> Default for Feed<M> {
+    fn default() -> Self {
         Self {
             sequence: PerEpoch::default(),
             checkpoints: RefCell::default(),
             progress: RefCell::default(),
-            is_trimmed,
         }
     }
+}
 
+impl<M: Copy + Ord + Debug> Feed<M> {
     /// Requires the consumers of all hosts to read again from the first offset up to `end`.
     ///
     /// Meanwhile, the reads of one server hang if the other servers are known to have all messages.
@@ -124,13 +123,15 @@ impl<M: Copy + Ord + Debug> Feed<M> {
     }
 
     /// Consumes all messages, and often replaces the consumer with one that resumes from the stored
-    /// position. `identify` checks a message and returns its identity.
+    /// position. `identify` checks a message and returns its identity. `may_be_removed` returns
+    /// whether retention may have removed the message at an offset.
     pub(super) async fn consume<T: Datum>(
         &self,
         run: &SystemRun,
         replica: &Replica,
         builder: impl Fn() -> OutputConsumerBuilder<T>,
         identify: impl Fn(T) -> M,
+        may_be_removed: impl Fn(u64) -> bool,
     ) -> Failure {
         let host = replica.name();
         loop {
@@ -158,8 +159,10 @@ impl<M: Copy + Ord + Debug> Feed<M> {
                 let received = select! {
                     event = unconstrained(events.recv()) => match event.transpose()? {
                         Some(ConsumerEvent::Lagged { messages, .. }) => {
-                            let is_excused = self.is_trimmed || run.epoch() != Some(0);
-                            assert!(is_excused, "{host} missed {messages} messages");
+                            // Unread messages may precede the gap, so it ends here or later.
+                            let last = progress + messages - 1;
+                            let is_excused = run.epoch() != Some(0) || may_be_removed(last);
+                            assert!(is_excused, "{host} missed {messages} messages up to {last}");
                             reached("a consumer missed messages that were no longer retained");
                             gaps.push_back(messages);
                             continue;

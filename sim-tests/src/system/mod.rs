@@ -4,6 +4,7 @@
 //! | Module | Purpose |
 //! | --- | --- |
 //! | `setup` | The cluster, the settings and the workloads that a seed selects |
+//! | `access` | The write key and the tickets that protect the groups in some runs |
 //! | `run` | The state that the workloads of a run share |
 //! | `contract` | The loss and the unavailability that the injected faults permit |
 //! | `dynamic` | The groups that are created at run time, and when the contract covers them |
@@ -16,6 +17,7 @@
 //! A workload panics if it observes a violation. It returns the errors that it does not expect,
 //! which fail the run unless the process is shutting down.
 
+mod access;
 mod contract;
 mod disks;
 mod dynamic;
@@ -43,6 +45,8 @@ use crate::{Nodes, Options, Outcome, Scenario};
 const SERVERS: &str = "server";
 /// The deployment that reads and consumes, and writes only as a client.
 const READERS: &str = "reader";
+/// The only replica of [`READERS`].
+const READER: &str = "reader-0";
 
 const SECOND: Duration = Duration::from_secs(1);
 /// The length of the fault phase, unless an operation outlasts it.
@@ -103,6 +107,9 @@ fn simulation(run: &SystemRun) -> Simulation {
     if setup.has_reader {
         simulation = simulation.deployment(deployment(run, READERS, 1).max_hosts(1));
     }
+    if let Some(nat) = setup.nat {
+        simulation = simulation.behind(READER, nat);
+    }
     if setup.has_shipped_settings {
         simulation = simulation.with_production_settings();
     }
@@ -138,6 +145,9 @@ fn deployment(run: &SystemRun, name: &str, replicas: usize) -> Deployment {
             if !setup.lists_servers {
                 builder = builder.with_bootstrap_expect(3);
             }
+            if setup.nat.is_some() && server_index(replica.name()).is_some() {
+                builder = builder.with_relaying();
+            }
             if let Some(host) = server_index(replica.name()).filter(|_| setup.has_zones) {
                 builder = builder.with_zone(format!("zone-{}", zone_of(host)));
             }
@@ -155,6 +165,7 @@ fn deployment(run: &SystemRun, name: &str, replicas: usize) -> Deployment {
 /// The `main` function of each process. The workloads run alongside it.
 async fn main(run: SystemRun, network: Network, replica: Replica) -> AppResult {
     let mut process = run.begin_process(&replica);
+    run.setup.access.present_ticket(&network).await?;
     smalti_core::select! {
         () = replica.terminated() => {},
         never = operations::run_operator(&run, &network) => match never {},

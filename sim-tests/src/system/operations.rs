@@ -19,7 +19,7 @@ use super::dynamic::Stage;
 use super::run::{SystemRun, server_index};
 use super::setup::{SystemSetup, pick};
 use super::workloads::MACHINE;
-use super::{SECOND, SERVERS, zone_of};
+use super::{READER, SECOND, SERVERS, zone_of};
 
 const OPERATIONS_MAX: u64 = 3;
 /// The time for which the operator waits for an automatic recovery. It exceeds the DNS TTL.
@@ -47,6 +47,8 @@ enum ServerOperation {
     LoseDisks(Vec<String>, Duration),
     /// Makes the reads of a server's event files hang.
     HangEventReads(String, Duration),
+    /// Restarts the router of the reader, which then has another external port.
+    ResetNat,
 }
 
 impl ServerOperation {
@@ -59,6 +61,7 @@ impl ServerOperation {
         }
         match below(rng, 20) {
             _ if chance(rng, 80_000) => Self::HangEventReads(one, 4 * downtime),
+            _ if setup.nat.is_some() && chance(rng, 250_000) => Self::ResetNat,
             _ if setup.has_zones && chance(rng, 400_000) => {
                 let zone = |name: &String| server_index(name).map(zone_of);
                 servers.retain(|name| zone(name) == zone(&one));
@@ -156,6 +159,7 @@ impl DeploymentOperations {
                 control.sleep(duration).await;
                 control.hang_event_reads(victim.as_str(), false);
             }
+            ServerOperation::ResetNat => control.reset_nat(READER),
             ServerOperation::LoseDisks(victims, downtime) => {
                 for host in victims.iter().filter_map(|name| server_index(name)) {
                     run.contract().record_disk_loss(host);
@@ -304,7 +308,7 @@ fn remedies(run: &SystemRun, network: &Network) -> impl Iterator<Item = Operator
         };
         Some(OperatorCommand(
             network.local().id(),
-            credentials,
+            run.setup.access.operator(credentials),
             operation,
         ))
     })

@@ -344,10 +344,15 @@ impl SystemRun {
 /// SIGTERM only ends the workload.
 pub(super) async fn serve(replica: &Replica, process: impl Future<Output = Failure>) -> AppResult {
     let Err(error) = process.await;
-    match unconstrained(replica.terminated()).now_or_never() {
-        Some(()) => Ok(()),
-        None => Err(error),
+    match is_terminated(replica) {
+        true => Ok(()),
+        false => Err(error),
     }
+}
+
+/// Returns whether the process has received SIGTERM.
+pub(super) fn is_terminated(replica: &Replica) -> bool {
+    unconstrained(replica.terminated()).now_or_never().is_some()
 }
 
 /// Awaits `open`, and keeps the replica unready until then.

@@ -6,10 +6,12 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::Mutant;
 use smalti_core::collections::CollectionConfig;
 use smalti_core::groups::{ConsensusConfig, Storage};
+use smalti_sim::Nat;
 use smalti_sim::faults::{Churn, FaultPlan};
 use smalti_sim::rng::{Streams, below, between, chance};
 
 use super::SECOND;
+use super::access::Access;
 use super::workloads::Feature;
 
 #[derive(Clone, Debug)]
@@ -20,6 +22,9 @@ pub(super) struct SystemSetup {
     pub(super) has_reader: bool,
     /// Whether the reader also uses the groups as a client, which each server does for the map.
     pub(super) has_clients: bool,
+    /// The NAT in front of the reader. If there is one, the servers are relays.
+    pub(super) nat: Option<Nat>,
+    pub(super) access: Access,
     /// The storage of all groups.
     pub(super) storage: Storage,
     pub(super) has_disks: bool,
@@ -65,13 +70,17 @@ impl SystemSetup {
             false => pick(rng, &[3, 3, 3, 3, 4, 5]),
         });
         let has_clients = chance(&mut Streams::new(seed).stream("clients"), 600_000);
+        let nats = [Nat::FullCone, Nat::PortRestricted, Nat::Symmetric];
+        let has_reader = chance(rng, 250_000) || has_clients;
         Self {
             seed,
+            nat: (has_reader && chance(rng, 250_000)).then(|| pick(rng, &nats)),
+            access: Access::random(seed, &FaultPlan::for_seed(seed)),
             replicas,
             has_zones,
             lists_servers,
             shares_dns_cache: chance(rng, 500_000),
-            has_reader: chance(rng, 250_000) || has_clients,
+            has_reader,
             has_clients,
             storage,
             has_disks: chance(rng, 250_000) || storage == Storage::Durable,
@@ -115,7 +124,18 @@ impl SystemSetup {
             .with_mutant(self.mutant)
     }
 
+    /// Returns the configuration of a writer.
     pub(super) fn collection_config(&self) -> CollectionConfig {
+        self.access.writer(self.open_config())
+    }
+
+    /// Returns the configuration of a node that lacks the write key.
+    pub(super) fn reader_config(&self) -> CollectionConfig {
+        self.access.reader(self.open_config())
+    }
+
+    /// Returns the configuration without any credentials.
+    pub(super) fn open_config(&self) -> CollectionConfig {
         let config = CollectionConfig::default()
             .with_consensus_config(self.consensus_config())
             .with_storage(self.storage);

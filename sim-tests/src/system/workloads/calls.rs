@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use futures_util::SinkExt;
+use futures_util::{SinkExt, StreamExt, stream};
 use smalti_base::sync::IgnorePoison;
 use smalti_core::functions::{CallError, CallerBuilder, Handler};
 use smalti_core::{Network, select};
@@ -18,6 +18,7 @@ use crate::values::Payload;
 
 const CALL: &str = "call";
 const JOB: &str = "job";
+const PROBE: &str = "probe";
 const ATTEMPTS_MAX: u32 = 3;
 
 /// A call or a job.
@@ -136,6 +137,9 @@ impl CallWorkload {
         if function == JOB || !self.run.setup.has_shipped_settings {
             builder = builder.with_max_concurrent(2);
         }
+        if let Some(validator) = self.run.setup.access.validator() {
+            builder = builder.require_ticket(validator);
+        }
         builder.serve(move |Payload(id), _| {
             let client = requests.start(id);
             if function == JOB {
@@ -188,6 +192,26 @@ impl CallWorkload {
         std::future::pending().await
     }
 
+    /// Calls another server once a second. A call to a failed server may wait until its timeout, so
+    /// the calls overlap.
+    async fn probe(&self, network: &Network, replica: &Replica) -> Failure {
+        let (functions, local) = (network.functions(), network.local().id());
+        let handler = functions.handler::<(), (), String>(PROBE);
+        let _handler = is_server(replica)
+            .then(|| handler.serve(|(), _| async { Ok(()) }))
+            .transpose()?;
+        let caller = functions.caller::<(), (), String>(PROBE);
+        let caller = caller.require(move |peer| *peer.id() != local).build();
+        let call = |()| async {
+            if caller.call(()).await.is_ok() {
+                self.run.record_progress(CALL, replica);
+            }
+        };
+        let seconds = stream::repeat(()).then(|()| sleep(SECOND));
+        seconds.for_each_concurrent(None, call).await;
+        unreachable!("the stream is endless")
+    }
+
     async fn dispatch(&self, network: &Network, host: &str) -> Failure {
         let run = &self.run;
         let (done, failed) = (self.requests.clone(), self.requests.clone());
@@ -228,9 +252,15 @@ impl Workload for CallWorkload {
             select! {
                 failure = self.call(&network, host) => failure,
                 failure = self.dispatch(&network, host) => failure,
+                failure = self.probe(&network, &replica) => failure,
             }
         })
         .await
+    }
+
+    async fn faults(&self, _: &Control, _: Duration) -> AppResult {
+        self.run.contract().require_progress(CALL);
+        Ok(())
     }
 
     async fn healed(&self, control: &Control) -> AppResult {

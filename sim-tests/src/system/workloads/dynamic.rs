@@ -60,16 +60,16 @@ struct ServerProcess<'a> {
 
 impl DynamicWorkload {
     pub(super) fn new(run: SystemRun, prefix: &'static str) -> Self {
-        let min_replicas = if prefix == TENANTS {
-            1 + run.roll(2) as u32
-        } else {
-            1
+        let setup = &run.setup;
+        let config = match prefix {
+            TENANTS => setup
+                .collection_config()
+                .with_min_replicas(1 + run.roll(2) as u32),
+            // A group that requires tickets has no passive members, which a rollback relies on.
+            _ => setup.access.without_tickets().writer(setup.open_config()),
         };
         Self {
-            config: run
-                .setup
-                .collection_config()
-                .with_min_replicas(min_replicas),
+            config,
             verified: RefCell::default(),
             run,
             prefix,

@@ -12,13 +12,20 @@ use smalti_sim::{
     AppResult, Control, Phase, Replica, Workload, phase, reached, sleep, timeout, wait_for_phase,
 };
 
-use crate::system::run::{Failure, POLL_INTERVAL, PerEpoch, SystemRun, is_server, opening, serve};
+use crate::system::run::{
+    Failure, POLL_INTERVAL, PerEpoch, SystemRun, is_server, is_terminated, opening, serve,
+};
 use crate::system::{SECOND, SERVERS};
 
 /// The key of the lock. No presence key is zero.
 const LOCK: u64 = 0;
+/// The first of the keys that are each acquired only once. All presence keys are lower.
+const PROBES: u64 = 1 << 32;
+const LEASES: &str = "leases";
 /// The TTL, unless the run uses the shipped settings.
 const TTL: Duration = Duration::from_secs(3);
+/// The time for which a fault can explain the loss of a lease. It is twice the default TTL.
+const AFTERMATH: Duration = Duration::from_secs(20);
 
 pub(super) struct LeaseWorkload {
     run: SystemRun,
@@ -63,8 +70,32 @@ impl LeaseWorkload {
             }
             let work = run.duration(SECOND / 10, SECOND);
             if timeout(work, lease.lost()).await.is_some() {
-                reached("a running holder lost its lease");
+                self.check_loss(replica);
             }
+        }
+    }
+
+    /// Checks that a fault or the shutdown of the holder explains the loss of a lease.
+    fn check_loss(&self, replica: &Replica) {
+        if !is_terminated(replica) {
+            let is_faultless = self.run.contract().is_faultless_for(AFTERMATH);
+            assert!(
+                !is_faultless,
+                "{} lost a lease without a fault",
+                replica.name()
+            );
+            reached("a running holder lost its lease");
+        }
+    }
+
+    /// Acquires free keys. Unlike the lock, these never wait for the lease of a failed holder.
+    async fn probe(&self, replica: &Replica, leases: &Leases<u64>) -> Failure {
+        wait_for_phase(Phase::Faults).await;
+        loop {
+            if leases.lock(PROBES + self.run.unique()).await.is_ok() {
+                self.run.record_progress(LEASES, replica);
+            }
+            sleep(self.run.duration(SECOND, 2 * SECOND)).await;
         }
     }
 
@@ -93,6 +124,7 @@ impl LeaseWorkload {
             loop {
                 if let Ok(lease) = leases.lock(own).await {
                     lease.lost().await;
+                    self.check_loss(replica);
                 }
                 sleep(POLL_INTERVAL).await;
             }
@@ -100,7 +132,9 @@ impl LeaseWorkload {
         let observe = async {
             loop {
                 let keys = leases.iter().map(|(key, ())| key);
-                let seen = keys.filter(|key| *key != LOCK).collect();
+                let seen = keys
+                    .filter(|key| (LOCK + 1..PROBES).contains(key))
+                    .collect();
                 self.presence
                     .borrow_mut()
                     .insert(replica.name().to_owned(), (own, seen));
@@ -142,8 +176,7 @@ impl Workload for LeaseWorkload {
     async fn process(&self, network: Network, replica: Replica) -> AppResult {
         let setup = &self.run.setup;
         let builder = || {
-            let builder =
-                Leases::builder(&network, "leases").with_config(setup.collection_config());
+            let builder = Leases::builder(&network, LEASES).with_config(setup.collection_config());
             match setup.has_shipped_settings {
                 true => builder,
                 false => builder.with_time_to_live(TTL),
@@ -162,9 +195,15 @@ impl Workload for LeaseWorkload {
             select! {
                 failure = self.take_turns(&replica, async || leases.lock(LOCK).await) => failure,
                 failure = self.announce(&replica, &leases) => failure,
+                failure = self.probe(&replica, &leases) => failure,
             }
         })
         .await
+    }
+
+    async fn faults(&self, _: &Control, _: Duration) -> AppResult {
+        self.run.contract().require_progress(LEASES);
+        Ok(())
     }
 
     async fn healed(&self, control: &Control) -> AppResult {

@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use smalti_core::logs::{Appended, ConsumerStatus, Log, LogError, LogRefusal, LogStats, Retention};
+use smalti_core::logs::{
+    Appended, ConsumerStatus, Log, LogError, LogRefusal, LogStats, OutputConsumerBuilder, Retention,
+};
 use smalti_core::{Network, select};
 use smalti_sim::{
     AppResult, Control, Phase, Replica, Workload, phase, reached, sleep, wait_for_phase,
@@ -24,6 +26,8 @@ use crate::values::Payload;
 const LOG: &str = "log";
 /// The number of unprocessed messages at which producers slow down. It exceeds the retention limit.
 const BACKLOG_MAX: usize = 40;
+/// An upper bound for the stored size of a message without its padding.
+const MESSAGE_OVERHEAD: u64 = 512;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum MessageId {
@@ -75,6 +79,8 @@ pub(super) struct LogWorkload {
     run: SystemRun,
     retention: Retention,
     appends: WriteLedger,
+    /// The messages that may be in the log, each with the time of its first append.
+    submitted: RefCell<BTreeMap<MessageId, Duration>>,
     feed: Feed<MessageId>,
     jobs: Jobs,
     /// The acknowledged appends, all of which a worker or a dead-letter handler must process.
@@ -122,7 +128,8 @@ impl LogWorkload {
             run,
             retention,
             appends: WriteLedger::default(),
-            feed: Feed::new(retention != unlimited),
+            feed: Feed::default(),
+            submitted: RefCell::default(),
             acknowledged: PerEpoch::default(),
             stopped: RefCell::default(),
             status: Cell::new(None),
@@ -139,6 +146,48 @@ impl LogWorkload {
             self.appends.observe(id);
         }
         message.id
+    }
+
+    /// Returns the message `id`, which is about to be appended.
+    fn submit(&self, id: MessageId) -> LogMessage {
+        let mut submitted = self.submitted.borrow_mut();
+        submitted.entry(id).or_insert(self.run.elapsed());
+        LogMessage::new(id)
+    }
+
+    /// Returns whether a limit may require the removal of the message at `offset`.
+    fn may_be_removed(&self, offset: u64) -> bool {
+        let Some(sequence) = self.feed.sequence.current(&self.run) else {
+            return true;
+        };
+        // Any message that is not known to be at or before the offset may follow it.
+        let mut later = self.submitted.borrow().clone();
+        let known = sequence.messages.range(..=offset);
+        let appended_after = known.filter_map(|(_, id)| later.remove(id)).max();
+        let age = self.run.elapsed() - appended_after.unwrap_or_default();
+        let size = |id: &MessageId| LogMessage::new(*id).padding.len() as u64 + MESSAGE_OVERHEAD;
+        let limits = &self.retention;
+        // A clock runs at most 1 % fast, and the time of the run lags by at most one step.
+        limits.age.is_some_and(|limit| age >= limit * 97 / 100)
+            || limits
+                .messages
+                .is_some_and(|limit| later.len() as u64 >= limit)
+            || limits
+                .bytes
+                .is_some_and(|limit| later.keys().map(size).sum::<u64>() >= limit)
+    }
+
+    /// Consumes the log with one consumer after another.
+    async fn consume(
+        &self,
+        replica: &Replica,
+        builder: impl Fn() -> OutputConsumerBuilder<LogMessage>,
+    ) -> Failure {
+        let identify = |message| self.identify(&message);
+        let may_be_removed = |offset| self.may_be_removed(offset);
+        self.feed
+            .consume(&self.run, replica, builder, identify, may_be_removed)
+            .await
     }
 
     fn record_append(&self, epoch: Option<Epoch>, offset: u64, id: MessageId) {
@@ -161,10 +210,9 @@ impl LogWorkload {
             Ok::<_, LogError>(log)
         });
         let log = log.await?;
-        let identify = |message| self.identify(&message);
         select! {
             failure = self.audit(replica, &log) => failure,
-            failure = self.feed.consume(&self.run, replica, || log.consumer(), identify) => failure,
+            failure = self.consume(replica, || log.consumer()) => failure,
             failure = self.work(replica, &log, WorkerRole::Quick) => failure,
             failure = self.work(replica, &log, WorkerRole::Slow) => failure,
             failure = self.work(replica, &log, WorkerRole::DeadLetters) => failure,
@@ -228,7 +276,7 @@ impl LogWorkload {
             let ids: Vec<_> = (0..=run.roll(5) / 3)
                 .map(|_| run.unique() * 7 + key)
                 .collect();
-            let message = |id: &u64| LogMessage::new(MessageId::Unique(*id));
+            let message = |id: &u64| self.submit(MessageId::Unique(*id));
             let log = message(&ids[0]).keyed(log);
             let results = match &ids[..] {
                 [id] => vec![log.append(message(id)).await],
@@ -273,7 +321,7 @@ impl LogWorkload {
             let mut sequence = retrying(async || log.next_sequence(&name).await).await?;
             while phase() < Phase::Check && run.is_protected(Some(epoch)) {
                 let id = MessageId::Numbered(epoch, producer, sequence);
-                let log = LogMessage::new(id).keyed(log);
+                let log = self.submit(id).keyed(log);
                 let append = async || log.append_once(&name, sequence, LogMessage::new(id)).await;
                 let appended = match retrying(append).await {
                     Err(LogError::Refused(_)) if !run.is_protected(Some(epoch)) => break,
@@ -363,11 +411,11 @@ impl Workload for LogWorkload {
         if is_server(&replica) {
             return serve(&replica, self.member(&network, &replica)).await;
         }
-        let consumer = || Log::builder(&network, LOG).consumer();
-        let identify = |message| self.identify(&message);
+        let config = || self.run.setup.reader_config();
+        let consumer = || Log::builder(&network, LOG).with_config(config()).consumer();
         serve(&replica, async {
             select! {
-                failure = self.feed.consume(&self.run, &replica, consumer, identify) => failure,
+                failure = self.consume(&replica, consumer) => failure,
                 failure = self.client(&network, &replica) => failure,
             }
         })

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::UniqueId;
 use smalti_base::unique_id;
 use smalti_core::groups::{
-    ApplyContext, CommandError, Executed, GroupKey, Queried, QueryError, Serialized, StateMachine,
+    ApplyContext, CommandError, Executed, GroupBuilder, GroupKey, NoOp, Queried, QueryError,
+    Serialized, StateMachine,
 };
 use smalti_core::{Consistency, Network, select};
 use smalti_sim::time::SimTime;
@@ -126,10 +127,15 @@ impl MachineWorkload {
             commands: WriteLedger::default(),
             deadlines: RefCell::default(),
             timers: TimerLedger::default(),
-            feed: Feed::new(false),
+            feed: Feed::default(),
             finals: RefCell::default(),
             run,
         }
+    }
+
+    fn builder(&self, network: &Network) -> GroupBuilder<NoOp> {
+        let builder = network.groups().with_key(GroupKey::named(MACHINE));
+        self.run.setup.access.member(builder)
     }
 
     async fn member<const V: u32>(&self, network: &Network, replica: &Replica) -> Failure {
@@ -137,9 +143,8 @@ impl MachineWorkload {
         if V > 0 {
             self.upgraded.borrow_mut().insert(replica.name().to_owned());
         }
-        let mut builder = network
-            .groups()
-            .with_key(GroupKey::named(MACHINE))
+        let mut builder = self
+            .builder(network)
             .with_state_machine(ReservationMachine::<V>::default())
             .serve_queries()
             .with_storage(setup.storage)
@@ -172,8 +177,7 @@ impl MachineWorkload {
     /// Executes commands and queries through a gateway, and is never upgraded.
     async fn client(&self, network: &Network, replica: &Replica) -> Failure {
         let connect = async || {
-            let builder = network.groups().with_key(GroupKey::named(MACHINE));
-            builder
+            self.builder(network)
                 .with_state_machine(ReservationMachine::<0>::default())
                 .client()
                 .await
@@ -328,17 +332,12 @@ impl Workload for MachineWorkload {
                 _ => self.member::<1>(&network, &replica).await,
             }
         };
-        let outputs = || {
-            network
-                .groups()
-                .with_key(GroupKey::named(MACHINE))
-                .outputs()
-        };
+        let outputs = || self.builder(&network).outputs();
         let identify = |notice| self.check_notice(notice);
         serve(&replica, async {
             select! {
                 failure = member => failure,
-                failure = self.feed.consume(&self.run, &replica, outputs, identify) => failure,
+                failure = self.feed.consume(&self.run, &replica, outputs, identify, |_| false) => failure,
             }
         })
         .await

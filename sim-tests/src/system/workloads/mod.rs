@@ -1,5 +1,6 @@
 //! One workload for each feature.
 
+mod backups;
 mod calls;
 mod dynamic;
 mod jobs;
@@ -31,10 +32,11 @@ pub(super) enum Feature {
     Streams,
     Tenants,
     Versions,
+    Backups,
 }
 
 impl Feature {
-    pub(super) const ALL: [Self; 9] = [
+    pub(super) const ALL: [Self; 10] = [
         Self::Map,
         Self::Queue,
         Self::Log,
@@ -44,6 +46,7 @@ impl Feature {
         Self::Streams,
         Self::Tenants,
         Self::Versions,
+        Self::Backups,
     ];
 
     pub(super) fn add_to(self, simulation: Simulation, run: SystemRun) -> Simulation {
@@ -63,6 +66,7 @@ impl Feature {
             Self::Streams => simulation.workload(streams::StreamWorkload::new(run)),
             Self::Tenants => simulation.workload(DynamicWorkload::new(run, TENANTS)),
             Self::Versions => simulation.workload(DynamicWorkload::new(run, SEGMENTS)),
+            Self::Backups => simulation.workload(backups::BackupWorkload::new(run)),
         }
     }
 }

@@ -16,6 +16,7 @@ use crate::system::run::{Failure, SystemRun, is_server, serve};
 use crate::system::{SECOND, SERVERS};
 use crate::values::Payload;
 
+const STREAM: &str = "stream";
 const TOPICS: u64 = 4;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -53,6 +54,9 @@ impl StreamWorkload {
         if self.has_history {
             builder = builder.with_history(Retention::default().max_messages(100_000));
         }
+        if let Some(validator) = run.setup.access.validator() {
+            builder = builder.require_ticket(validator);
+        }
         let producer = builder.build()?;
         let (process, mut number) = (run.unique(), 0);
         while phase() < Phase::Check {
@@ -75,8 +79,8 @@ impl StreamWorkload {
         std::future::pending().await
     }
 
-    async fn consume(&self, network: &Network, host: &str) -> Failure {
-        let run = &self.run;
+    async fn consume(&self, network: &Network, replica: &Replica) -> Failure {
+        let (run, host) = (&self.run, replica.name());
         self.received
             .borrow_mut()
             .insert(host.to_owned(), BTreeMap::new());
@@ -110,6 +114,9 @@ impl StreamWorkload {
                     received = consumer.recv_with_meta() => received.ok_or("the consumer has stopped")?,
                 };
                 self.record(host, &sample, reported.entry(meta.producer).or_default());
+                if meta.producer != network.local().id() {
+                    run.record_progress(STREAM, replica);
+                }
                 if phase() == Phase::Faults && run.roll(200) == 0 {
                     // A slow consumer fills its buffer and the queue of the producer.
                     sleep(run.duration(Duration::ZERO, 5 * SECOND)).await;
@@ -232,13 +239,18 @@ impl Workload for StreamWorkload {
         };
         serve(&replica, async {
             select! {
-                failure = self.consume(&network, host) => failure,
+                failure = self.consume(&network, &replica) => failure,
                 failure = self.consume_topics(&network, host) => failure,
                 failure = self.consume_topics(&network, host) => failure,
                 failure = produce => failure,
             }
         })
         .await
+    }
+
+    async fn faults(&self, _: &Control, _: Duration) -> AppResult {
+        self.run.contract().require_progress(STREAM);
+        Ok(())
     }
 
     async fn healed(&self, control: &Control) -> AppResult {
