@@ -591,12 +591,17 @@ fn write(sim: &mut RaftSim, survivor: &LiveGeneration, rng: &mut ChaCha8Rng) -> 
         .write(node, 0, &mut environment.harness, ctx)
 }
 
-/// A time limit that restarts whenever the members have fewer events to copy than ever before. A
-/// copy takes a round trip for every few events, so its duration has no fixed limit.
+/// A time limit that restarts whenever the members have fewer events to copy than before. A copy
+/// takes a round trip for every few events, so its duration has no fixed limit.
 struct Deadline {
     limit: Duration,
     at: SimTime,
     least_to_copy: u64,
+    /// The events to copy at the previous check.
+    to_copy: u64,
+    /// The number of further snapshots that may add events to copy. The limit exposes a member that
+    /// downloads one snapshot after another.
+    snapshots_left: u32,
 }
 
 impl Deadline {
@@ -605,13 +610,19 @@ impl Deadline {
             limit,
             at: sim.now() + limit,
             least_to_copy: u64::MAX,
+            to_copy: 0,
+            snapshots_left: 8,
         }
     }
 
     fn has_passed(&mut self, sim: &RaftSim) -> bool {
         let nodes = sim.environment().live(sim.context()).into_iter();
         let to_copy = nodes.filter_map(|node| Some(sim.machine(node)?.status().events_to_copy));
-        let to_copy = to_copy.sum();
+        let to_copy: u64 = to_copy.sum();
+        if to_copy > std::mem::replace(&mut self.to_copy, to_copy) && self.snapshots_left > 0 {
+            self.snapshots_left -= 1;
+            self.least_to_copy = u64::MAX;
+        }
         if (1..self.least_to_copy).contains(&to_copy) {
             (self.least_to_copy, self.at) = (to_copy, sim.now() + self.limit);
         }
