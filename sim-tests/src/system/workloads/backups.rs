@@ -20,7 +20,7 @@ use crate::values::Payload;
 const ORIGINAL: &str = "original";
 const COPY: &str = "copy";
 
-type Entries = Map<u64, Payload>;
+type Archive = Map<u64, Payload>;
 
 pub(super) struct BackupWorkload {
     run: SystemRun,
@@ -51,7 +51,7 @@ impl BackupWorkload {
         }
     }
 
-    async fn write(&self, replica: &Replica, original: &Writer<Entries>) -> Failure {
+    async fn write(&self, replica: &Replica, original: &Writer<Archive>) -> Failure {
         let run = &self.run;
         while phase() < Phase::Check {
             let (id, epoch) = (run.unique(), run.epoch());
@@ -74,8 +74,8 @@ impl BackupWorkload {
     async fn restore(
         &self,
         network: &Network,
-        original: &Writer<Entries>,
-        copy: &Writer<Entries>,
+        original: &Writer<Archive>,
+        copy: &Writer<Archive>,
     ) -> Option<()> {
         let read = StrongRead::begin(&self.run);
         let (info, bytes) = back_up(network, original.group_id()).await?;
@@ -96,8 +96,8 @@ impl BackupWorkload {
         &self,
         network: &Network,
         replica: &Replica,
-        original: &Writer<Entries>,
-        copy: &Writer<Entries>,
+        original: &Writer<Archive>,
+        copy: &Writer<Archive>,
     ) -> Failure {
         let run = &self.run;
         loop {
@@ -129,7 +129,7 @@ impl Workload for BackupWorkload {
         }
         let open = |name| {
             let config = self.run.setup.collection_config();
-            Entries::builder(&network, name)
+            Archive::builder(&network, name)
                 .with_config(config)
                 .online_writer()
         };
