@@ -122,11 +122,16 @@ impl FileState {
         before - whole
     }
 
+    /// Returns whether a read fails. A read beyond the end of the file does not access the disk.
     pub(super) fn has_bad_block(&self, offset: u64, len: usize) -> bool {
-        self.bad_blocks
-            .range(blocks_of(offset, len))
-            .next()
-            .is_some()
+        let available = (self.visible.len() as u64).saturating_sub(offset);
+        let len = (len as u64).min(available) as usize;
+        len > 0
+            && self
+                .bad_blocks
+                .range(blocks_of(offset, len))
+                .next()
+                .is_some()
     }
 
     /// Damages the contents at a random byte that is not zero, because a file may end with

@@ -14,7 +14,6 @@ use super::format::{
 };
 use super::segments::Location;
 use crate::runtime::{Disk, DiskFile};
-use crate::store::files::is_only_page_lost;
 use crate::store::records::RecordReader;
 
 /// The latest intact records of one group.
@@ -57,19 +56,14 @@ impl WalScan {
         must_have_commit: bool,
     ) -> io::Result<ScannedSegment> {
         let file = disk.open(&name_of(number))?;
-        // A segment without records has only one page, whose loss must not prevent the start.
-        let is_lost = is_only_page_lost(disk, &*file)?;
-        let marker = match is_lost {
-            true => Marker::NONE,
-            false => Marker::read(&*file, number)?,
-        };
+        let marker = Marker::read(&*file, number)?;
         let mut segment = ScannedSegment {
             number,
             file_len: file.len()?,
             file,
             marker,
             end: START,
-            is_damaged: is_lost,
+            is_damaged: false,
         };
         let end = self.read_records(&mut segment)?;
         if marker == Marker::NONE && must_have_commit {
