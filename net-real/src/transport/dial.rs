@@ -129,8 +129,10 @@ fn dial_error(
     match Alert::of(&error) {
         // Only this node's verifier sends these alerts. The peer presented another key, or failed
         // to prove that it holds the key.
-        Some(Alert::Sent(Alert::ACCESS_DENIED | Alert::DECRYPT_ERROR)) if let Some(peer) = peer => {
-            return Some(DialError::WrongPeer { peer, address });
+        Some(Alert::Sent(Alert::ACCESS_DENIED | Alert::DECRYPT_ERROR)) => {
+            if let Some(peer) = peer {
+                return Some(DialError::WrongPeer { peer, address });
+            }
         }
         Some(
             Alert::Sent(Alert::NO_APPLICATION_PROTOCOL)
