@@ -23,6 +23,8 @@ thread_local! {
     static WATCHED: RefCell<Option<Option<PanicReport>>> = const { RefCell::new(None) };
     /// Whether panics in runs are recorded without being printed.
     static IS_QUIET: Cell<bool> = const { Cell::new(false) };
+    /// The first panic of the current run that was not printed.
+    static UNPRINTED: Cell<Option<String>> = const { Cell::new(None) };
 }
 
 /// Calls `body` without printing the panics of its runs. The errors of the runs still include
@@ -67,11 +69,14 @@ impl PanicWatch {
             let previous = std::panic::take_hook();
             std::panic::set_hook(Box::new(move |info| {
                 let is_in_run = record_panic(info);
-                if !(is_in_run && IS_QUIET.get()) {
+                if is_in_run && IS_QUIET.get() {
+                    print_only_on_abort(info);
+                } else {
                     previous(info);
                 }
             }));
         });
+        UNPRINTED.set(None);
         Self {
             outer: WATCHED.with(|watched| watched.replace(Some(None))),
         }
@@ -108,6 +113,18 @@ pub(super) fn with_advice(message: String) -> String {
         return message;
     };
     advice.to_owned()
+}
+
+/// Prints the first panic of a quiet run if a destructor panics during unwinding. The process then
+/// aborts, so no error can report the cause.
+fn print_only_on_abort(info: &PanicHookInfo<'_>) {
+    let _ = UNPRINTED.try_with(|unprinted| {
+        let first = unprinted.take().unwrap_or_else(|| info.to_string());
+        if info.payload().downcast_ref() == Some(&"panic in a destructor during cleanup") {
+            eprintln!("the process aborts because a simulation {first}");
+        }
+        unprinted.set(Some(first));
+    });
 }
 
 /// Records the panic if it is the first of the current run. Returns whether the panic occurred in a
@@ -160,5 +177,31 @@ mod tests {
             panic!("without")
         });
         assert!(inner.unwrap_err().ends_with(": without"));
+    }
+
+    #[test]
+    fn first_panic_is_printed_if_a_destructor_aborts_the_process() {
+        const CHILD: &str = "SMALTI_SIM_TEST_CHILD";
+        struct PanicOnDrop;
+        impl Drop for PanicOnDrop {
+            fn drop(&mut self) {
+                panic!("the consequence");
+            }
+        }
+        if std::env::var_os(CHILD).is_some() {
+            let _ = catch(|| {
+                let _guard = PanicOnDrop;
+                panic!("the cause")
+            });
+            return;
+        }
+        let name = "cluster::panics::tests::first_panic_is_printed";
+        let child = std::process::Command::new(std::env::current_exe().unwrap())
+            .args([name, "--nocapture"])
+            .env(CHILD, "1")
+            .output()
+            .unwrap();
+        let output = String::from_utf8_lossy(&child.stderr);
+        assert!(output.contains("the cause"), "{output}");
     }
 }
