@@ -257,6 +257,19 @@ impl GenerationHistory {
         true
     }
 
+    /// Returns the observed entries of the log that ends at `end`, the last one first.
+    pub(super) fn log_ending_at(&self, end: Position) -> impl Iterator<Item = &Entry> {
+        let find = move |index: Index, term: Term| {
+            let slot = (index.0 as usize).checked_sub(1)?;
+            let first = self.appended.get(slot)?.as_ref();
+            first
+                .filter(|it| it.entry.term == term)
+                .or_else(|| self.appended_in_other_terms.get(&(index, term)))
+        };
+        let previous = move |it: &&AppendedEntry| find(Index(it.entry.index.0 - 1), it.previous?);
+        std::iter::successors(find(end.index, end.term), previous).map(|it| &it.entry)
+    }
+
     /// Checks that a committed configuration follows from the previous one by joint consensus.
     fn record_configuration(
         &mut self,

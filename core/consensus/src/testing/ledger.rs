@@ -76,6 +76,7 @@ impl Ledger {
             parent,
             at: recovery.at,
         });
+        self.inherit_resolutions(recovery);
     }
 
     /// Records the proof that a generation can never have a leader again.

@@ -7,7 +7,8 @@ use super::ledger::Ledger;
 use super::record::MemberState;
 use super::seen::LastStatus;
 use super::{
-    Config, Discarded, Entry, Generation, GenerationPhase, Index, Payload, Position, Seal, Summary,
+    Config, Discarded, Entry, Generation, GenerationPhase, Index, Payload, Position, Recovery,
+    Seal, Summary,
 };
 use crate::ConflictDecision;
 
@@ -165,6 +166,21 @@ impl Ledger {
             }
             chain.push(next);
         }
+    }
+
+    /// Records the decisions of operators in the log from which a generation was recovered. The
+    /// recovery applies them even if the parent has never committed them.
+    pub(super) fn inherit_resolutions(&mut self, recovery: &Recovery) {
+        let log = self
+            .agreed(recovery.parent.generation)
+            .log_ending_at(recovery.at);
+        let discarded = log.filter_map(|entry| match entry.payload {
+            Payload::Resolved { discard, .. } => Some(discard),
+            _ => None,
+        });
+        let discarded: Vec<_> = discarded.collect();
+        let history = &mut self.agreed(recovery.generation).merging;
+        history.overruled.extend(discarded);
     }
 
     fn is_overruled(&self, generation: &Generation) -> bool {
