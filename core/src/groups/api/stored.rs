@@ -143,9 +143,8 @@ impl StoredGroups {
                 by_name.entry(name).or_default().push(*group);
             }
         }
-        let usable = descriptors.into_iter().filter(|(_, it)| !it.is_empty());
         Self {
-            descriptors: Mutex::new(usable.collect()),
+            descriptors: Mutex::new(descriptors.into_iter().collect()),
             by_name,
             deleted: Mutex::default(),
         }
