@@ -7,16 +7,14 @@ use smalti_sim::Control;
 
 use crate::groups::many::{HOSTS, Hosts, SECOND, with_groups};
 
-/// Returns the number of groups. Set `SMALTI_OVERLOAD_GROUPS` to override the default of 60.
-fn groups() -> usize {
-    let count = std::env::var("SMALTI_OVERLOAD_GROUPS");
-    count.map_or(60, |it| it.parse().expect("the count should be a number"))
-}
+/// A number of groups whose heartbeats and votes fit through the links of overloaded hosts. Quinn's
+/// pacing limits a connection to about ten packets each time that its driver is polled.
+const GROUPS: usize = 60;
 
 /// Slows all hosts down, and makes all groups lose their leader simultaneously. A host needs 500
 /// ms to poll each group once, regardless of the number of groups.
-async fn start_storm(control: &Control) {
-    control.slow_node(HOSTS, Duration::from_millis(500) / groups() as u32);
+async fn start_storm(control: &Control, groups: usize) {
+    control.slow_node(HOSTS, Duration::from_millis(500) / groups as u32);
     control.pause("a");
     control.sleep(3 * SECOND).await;
     control.resume("a");
@@ -25,7 +23,8 @@ async fn start_storm(control: &Control) {
 /// Returns the time until all groups have a leader among the first `count` of `c`, `b` and `a`.
 async fn time_to_elect(control: &Control, hosts: &Hosts, count: usize) -> Duration {
     let start = control.elapsed();
-    while hosts.led().iter().rev().take(count).sum::<usize>() < groups() {
+    let groups = hosts.groups("a").len();
+    while hosts.led().iter().rev().take(count).sum::<usize>() != groups {
         let is_in_time = control.elapsed() - start < 90 * SECOND;
         assert!(is_in_time, "the storm continues: {:?}", hosts.led());
         control.sleep(SECOND / 10).await;
@@ -33,17 +32,22 @@ async fn time_to_elect(control: &Control, hosts: &Hosts, count: usize) -> Durati
     control.elapsed() - start
 }
 
+async fn assert_leaders_last(control: &Control, hosts: &Hosts) {
+    let took = time_to_elect(control, hosts, 3).await;
+    let elections = hosts.elections();
+    println!("all groups had a leader after {took:?}, and {elections} elections in total");
+    control.sleep(30 * SECOND).await;
+    println!("leaders per node: {:?}", hosts.led());
+    assert_eq!(hosts.elections(), elections, "the storm continues");
+    let led: usize = hosts.led().iter().sum();
+    assert_eq!(led, hosts.groups("a").len(), "the storm continues");
+}
+
 fn assert_storm_ends(config: &ConsensusConfig) {
-    with_groups(groups(), config, |control, hosts| async move {
-        let start = control.elapsed();
-        start_storm(&control).await;
+    with_groups(GROUPS, config, |control, hosts| async move {
+        start_storm(&control, GROUPS).await;
         control.sleep(5 * SECOND).await;
-        time_to_elect(&control, &hosts, 3).await;
-        let (took, elections) = (control.elapsed() - start, hosts.elections());
-        println!("all groups had a leader {took:?} and {elections} elections after the pause");
-        control.sleep(30 * SECOND).await;
-        println!("leaders per node: {:?}", hosts.led());
-        assert_eq!(hosts.elections(), elections, "the storm continues");
+        assert_leaders_last(&control, &hosts).await;
     });
 }
 
@@ -61,11 +65,30 @@ fn an_election_storm_continues_without_the_backoff() {
     assert_storm_ends(&config.with_mutant(Some(smalti_base::Mutant::ElectionBackoffSkipped)));
 }
 
+/// Set `SMALTI_OVERLOAD_GROUPS` to override the number of groups. With 500, the links are
+/// saturated, and no group keeps a leader until the overload ends.
+#[test]
+fn all_groups_recover_when_a_long_overload_ends() {
+    let count = std::env::var("SMALTI_OVERLOAD_GROUPS");
+    let groups = count.map_or(GROUPS, |it| {
+        it.parse().expect("the count should be a number")
+    });
+    let config = ConsensusConfig::default().with_auto_leader_placement(false);
+    with_groups(groups, &config, move |control, hosts| async move {
+        start_storm(&control, groups).await;
+        control.sleep(75 * SECOND).await;
+        println!("leaders per node during the overload: {:?}", hosts.led());
+        control.slow_node(HOSTS, Duration::ZERO);
+        control.sleep(5 * SECOND).await;
+        assert_leaders_last(&control, &hosts).await;
+    });
+}
+
 #[test]
 fn elections_after_a_partition_or_a_failure_do_not_wait_for_the_backoff() {
     let config = ConsensusConfig::default();
-    with_groups(groups(), &config, |control, hosts| async move {
-        start_storm(&control).await;
+    with_groups(GROUPS, &config, |control, hosts| async move {
+        start_storm(&control, GROUPS).await;
         control.sleep(25 * SECOND).await;
         control.slow_node(HOSTS, Duration::ZERO);
         control.partition("a", ["b", "c"]);
