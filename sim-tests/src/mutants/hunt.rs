@@ -254,6 +254,11 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::SharedNameNotLogged
         | Mutant::SuccessorOfReachableMember
         | Mutant::DurableSuccessorByName
+        // A member starts a new incarnation when it switches, which already invalidates the
+        // messages between two generations.
+        | Mutant::GenerationIgnored
+        // The sans-IO campaigns damage no data of a running member.
+        | Mutant::DamageNotRepaired
         // An append must be delayed until its sender leads a later term.
         | Mutant::StaleRoundEchoed
         // The fuzz target `catalog_merge` detects these.

@@ -374,6 +374,32 @@ fn idle_heartbeats_can_wait_and_the_round_of_a_strong_read_cannot() {
 }
 
 #[test]
+fn a_message_of_another_generation_is_ignored() {
+    assert_other_generation_is_ignored(Config::default());
+}
+
+#[cfg(feature = "testing")]
+#[test]
+#[should_panic(expected = "another generation has changed the term")]
+fn a_processed_message_of_another_generation_is_detected() {
+    let mutant = Some(smalti_base::Mutant::GenerationIgnored);
+    assert_other_generation_is_ignored(Config::default().with_mutant(mutant));
+}
+
+fn assert_other_generation_is_ignored(config: Config) {
+    let (mut subject, _) = follower_with(config);
+    let heartbeat = Message::Heartbeat {
+        term: Term(3),
+        round: 7,
+    };
+    let mut foreign = envelope(&subject, A, heartbeat);
+    foreign.generation = Some(Generation(Digest::from_bytes([8; 32])));
+    subject.input(Input::Message(A, foreign));
+    let term = subject.machine.status().term;
+    assert_eq!(term, Term(1), "another generation has changed the term");
+}
+
+#[test]
 fn a_round_of_an_earlier_term_is_not_echoed() {
     assert_stale_round_is_not_echoed(Config::default());
 }
