@@ -233,8 +233,15 @@ impl Catalogs {
                     removal: Removal::No,
                 };
                 let before = observed.insert((observer, *entry.id()), present);
+                // A node remembers a departure for twice `purge_after`. An earlier entry can
+                // outlive that after a long transit, because its age excludes the time in transit.
+                let is_remembered = |before: &ObservedEntry| {
+                    (EPOCH + now).since(before.created_at) + CLOCK_SKEW_MAX < 2 * *purge_after
+                };
                 match before.filter(|before| before.incarnation == incarnation) {
-                    Some(before) if before.removal == Removal::Departed => {
+                    Some(before)
+                        if before.removal == Removal::Departed && is_remembered(&before) =>
+                    {
                         let (host, id) = (name(*host), entry.id());
                         return Err(format!(
                             "{host} rediscovered {id} after receiving its departure"
