@@ -78,6 +78,7 @@ mutants! {
     JointElectionByNewVoters: "an election in a joint configuration needs both majorities",
     JointReadByNewVoters: "a strong read in a joint configuration needs both majorities",
     TargetUnconfirmed: "the target voters reply before the leader proposes them",
+    ChangeWithoutQuorum: "a majority of the current voters replies before the voters change",
     VoteNotTransferredAtShutdown: "a durable voter that shuts down transfers its vote to a learner",
     ReadyBeforeVoting: "a member whose vote is needed is not ready before it votes",
     LastCopyDeleted: "a durable member deletes its data only after a leader has cleared it",

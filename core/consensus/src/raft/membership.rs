@@ -189,13 +189,16 @@ impl Raft {
         false
     }
 
-    /// Returns whether all incoming voters and a majority of `target` have replied since the leader
-    /// chose that target. The replies show that these members are alive. A joint entry cannot be
-    /// withdrawn, so the group would become unavailable if the new quorum needed a member that has
-    /// crashed unnoticed.
+    /// Returns whether all incoming voters, a majority of `target` and a majority of the current
+    /// voters have replied since the leader chose that target.
+    ///
+    /// A joint entry cannot be withdrawn, so the group would become unavailable if the new quorum
+    /// needed a member that has crashed unnoticed. The same would happen if a leader that no longer
+    /// hears the current majority sent it an entry that requires the leader's own minority.
     fn confirm_target(&mut self, target: Option<&BTreeSet<Member>>) -> bool {
         let (me, current) = (self.me, self.log.configuration().clone());
         let is_unchecked = mutant!(self.config, TargetUnconfirmed);
+        let skips_current = mutant!(self.config, ChangeWithoutQuorum);
         let Some(leading) = self.leader_state_mut() else {
             return false;
         };
@@ -207,11 +210,16 @@ impl Raft {
         let (target, round) = proposal.unwrap_or_else(|| (target.clone(), leading.next_round()));
         let has_replied = |member: &Member| {
             let progress = leading.progress.get(member);
-            *member == me || progress.is_some_and(|it| it.round >= round && it.is_caught_up())
+            *member == me || progress.is_some_and(|it| it.round >= round)
+        };
+        let is_caught_up = |member: &Member| {
+            let progress = leading.progress.get(member);
+            *member == me || (has_replied(member) && progress.is_some_and(Progress::is_caught_up))
         };
         let is_confirmed = is_unchecked
-            || (is_majority(target.iter(), has_replied)
-                && target.difference(&current.voters).all(has_replied));
+            || ((skips_current || current.is_quorum(has_replied))
+                && is_majority(target.iter(), is_caught_up)
+                && target.difference(&current.voters).all(is_caught_up));
         leading.proposal = (!is_confirmed).then_some((target, round));
         is_confirmed
     }

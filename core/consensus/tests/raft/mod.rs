@@ -176,6 +176,7 @@ scripts! {
         the_last_durable_copy_cannot_leave
         the_last_member_ends_the_group
         the_target_voters_reply_before_they_are_proposed
+        a_leader_without_a_quorum_changes_no_voters
         three_become_five
         three_with_an_unreachable_voter_stay_three
         two_in_a_crash_loop_do_not_vote

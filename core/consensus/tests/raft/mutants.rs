@@ -359,6 +359,10 @@ const CAUGHT: &[(Mutant, &str)] = &[
         "membership/a_joint_configuration_needs_both_majorities",
     ),
     (
+        Mutant::ChangeWithoutQuorum,
+        "membership/a_leader_without_a_quorum_changes_no_voters",
+    ),
+    (
         Mutant::TargetUnconfirmed,
         "membership/the_target_voters_reply_before_they_are_proposed",
     ),
