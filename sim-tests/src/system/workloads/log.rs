@@ -364,7 +364,10 @@ impl LogWorkload {
                 error,
                 LogError::Refused(LogRefusal::UnknownConsumerGroup) | LogError::Missed { .. }
             );
-            if !is_loss || self.run.is_protected(epoch) {
+            // A worker receives this error while no member can read the message from its disk.
+            let is_unreadable = matches!(error, LogError::Damaged { .. })
+                && self.run.contract().may_be_unreadable();
+            if !is_unreadable && (!is_loss || self.run.is_protected(epoch)) {
                 return Err(error.into());
             }
             sleep(POLL_INTERVAL).await;
