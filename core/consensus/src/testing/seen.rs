@@ -141,7 +141,8 @@ impl LastStatus {
         self.last = status.last;
         self.commit = status.commit;
         self.applied = status.applied;
-        self.stays_sealed = status.phase.seal().and(self.phase.seal());
+        // One step can lift a seal, apply commands and then apply another seal.
+        self.stays_sealed = (self.phase.seal()).filter(|seal| status.phase.seal() == Some(*seal));
         self.phase = status.phase;
         if self.configuration != *status.configuration {
             self.configuration = status.configuration.clone();
