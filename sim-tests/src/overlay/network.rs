@@ -84,7 +84,7 @@ impl OverlayEnvironment {
 
     /// Enables checking of the peer events that each node emits.
     pub(super) fn with_view_checks(mut self, nodes: u32) -> Self {
-        self.views = Some(PeerViews::new(nodes));
+        self.views = Some(PeerViews::new(nodes, self.config.purge_after));
         self
     }
 
@@ -255,8 +255,7 @@ impl Environment<Node> for OverlayEnvironment {
         if let (Some(views), Input::Message { message, .. }) = (&mut self.views, &input)
             && !ctx.is_paused(node)
         {
-            let purge_after = self.config.purge_after;
-            views.message(ctx.now(), node, message, purge_after);
+            views.message(ctx.now(), node, message);
         }
         ctx.deliver(node, input);
     }
@@ -266,6 +265,11 @@ impl Environment<Node> for OverlayEnvironment {
         self.sessions.links.fault(fault, ctx);
         match fault {
             Fault::Crash(node) => self.crashed(*node),
+            Fault::Pause(_) => {
+                if let Some(views) = &mut self.views {
+                    views.has_paused = true;
+                }
+            }
             Fault::Jump(node, _) if ctx.is_up(*node) => {
                 let wall = ctx.wall(*node);
                 ctx.deliver(*node, Input::Wall(wall));

@@ -17,29 +17,37 @@ use crate::Coverage;
 ///
 /// A purged peer may reappear only with a newer entry. Once a node has learned that a peer has
 /// departed, the peer must not reappear there with an entry that is older than the departure.
+///
+/// The age of an entry excludes its time in transit, which only a paused receiver can extend beyond
+/// `purge_after`. After a pause, a stale entry may thus reappear at a node that has forgotten it.
 pub(super) struct PeerViews {
     /// For each node, the last reported entry of each peer, and whether the peer has since been
     /// removed.
     nodes: Vec<BTreeMap<PeerId, LastEntry>>,
     /// For each node, the departures that it has received by gossip, with their expiry times.
     departures: Vec<BTreeMap<PeerId, (EntryVersion, SimTime)>>,
+    purge_after: Duration,
+    /// Whether any node has been paused.
+    pub(super) has_paused: bool,
 }
 
 #[derive(Clone, Copy)]
 struct LastEntry {
     incarnation: Incarnation,
     version: EntryVersion,
-    is_removed: bool,
+    removed_at: Option<SimTime>,
 }
 
 /// The time in which a departure reaches every node if there are no faults.
 const DEPARTURE_PROPAGATION_TIME: Duration = Duration::from_secs(5);
 
 impl PeerViews {
-    pub(super) fn new(nodes: u32) -> Self {
+    pub(super) fn new(nodes: u32, purge_after: Duration) -> Self {
         Self {
             nodes: vec![BTreeMap::new(); nodes as usize],
             departures: vec![BTreeMap::new(); nodes as usize],
+            purge_after,
+            has_paused: false,
         }
     }
 
@@ -50,17 +58,11 @@ impl PeerViews {
 
     /// Records the departures in a `message` that `node` receives. Like the node, this ignores a
     /// departure whose age has reached `purge_after`.
-    pub(super) fn message(
-        &mut self,
-        now: SimTime,
-        node: NodeIndex,
-        message: &Message,
-        purge_after: Duration,
-    ) {
+    pub(super) fn message(&mut self, now: SimTime, node: NodeIndex, message: &Message) {
         let Message::Gossip { records } = message else {
             return;
         };
-        let departures = &mut self.departures[node.0 as usize];
+        let (departures, purge_after) = (&mut self.departures[node.0 as usize], self.purge_after);
         for record in records {
             let (entry, age) = (&record.entry, Duration::from_millis(record.age_ms.into()));
             if entry.is_departed() && age < purge_after {
@@ -105,10 +107,13 @@ impl PeerViews {
             entry.id(),
         );
         if let Some(last) = view.get(entry.id())
-            && last.is_removed
+            && let Some(removed_at) = last.removed_at
         {
+            // The node remembers the entry for `purge_after`, by a clock that may run fast.
+            let is_forgotten = now.since(removed_at) > self.purge_after * 9 / 10;
+            let is_stale = last.incarnation == incarnation && version <= last.version;
             assert!(
-                last.incarnation != incarnation || version > last.version,
+                !is_stale || (is_forgotten && self.has_paused),
                 "{node} rediscovered the purged peer {} from a stale entry: {entry:?}",
                 entry.id(),
             );
@@ -117,7 +122,7 @@ impl PeerViews {
         let last = LastEntry {
             incarnation,
             version,
-            is_removed: false,
+            removed_at: None,
         };
         view.insert(*entry.id(), last);
     }
@@ -133,7 +138,7 @@ impl PeerViews {
         let last = self.nodes[node.0 as usize].get_mut(peer);
         let last =
             last.unwrap_or_else(|| panic!("{node} removed {peer}, which it never discovered"));
-        last.is_removed = true;
+        last.removed_at = Some(now);
         let member = members.node(peer).map(|peer| members.member(peer));
         match member.and_then(|member| member.left.get(&last.incarnation)) {
             Some(left) if now.since(*left) > DEPARTURE_PROPAGATION_TIME => {
