@@ -93,11 +93,11 @@ pub(super) fn start(
                 let current = BTreeSet::clone(&suspects.borrow_and_update());
                 let _ = events.send(Event::Suspects(current)).await;
                 crate::select! {
-                                   () = events.closed() => return,
-                                   changed = suspects.changed() => if changed.is_err() {
-                return;
-                },
-                               }
+                    () = events.closed() => return,
+                    changed = suspects.changed() => if changed.is_err() {
+                        return;
+                    },
+                }
             }
         });
     }
@@ -230,6 +230,11 @@ impl MachineHost for ConsumerWorker {
                 })
             }
             Event::Missing { attempt, messages } => Some(Input::Missing { attempt, messages }),
+            Event::Flush(done) => {
+                // Sending fails only if the subscription has ended.
+                let _ = done.send(());
+                None
+            }
             Event::Close => {
                 self.closed = true;
                 Some(Input::Close)

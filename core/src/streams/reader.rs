@@ -14,7 +14,7 @@ use smalti_messaging::streams::sharing::ChannelFrame;
 use smalti_messaging::streams::{
     Marker, ProducerPosition, Reply, StartAt, Subscribe, SubscribeFrom, SubscriptionRefusal,
 };
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 use super::folding::STATE_LEN_MAX;
 use super::inbox::{ConsumerInbox, Delivery};
@@ -120,7 +120,7 @@ impl SubscriptionReader {
             self.inbox.end(self.subscription.attempt);
             return Ok(());
         }
-        self.emit(Event::Accepted {
+        self.emit_and_flush(Event::Accepted {
             attempt: self.subscription.attempt,
             accepted,
         })
@@ -224,7 +224,8 @@ impl SubscriptionReader {
     async fn report_missing(&self, messages: u64) -> Result<(), SubscriptionEnd> {
         if messages > 0 {
             let attempt = self.subscription.attempt;
-            self.emit(Event::Missing { attempt, messages }).await;
+            self.emit_and_flush(Event::Missing { attempt, messages })
+                .await;
             if matches!(self.start_at, StartAt::State(_)) {
                 return Err(SubscriptionEnd::Code(CloseCode::STREAM_TOO_SLOW));
             }
@@ -283,6 +284,16 @@ impl SubscriptionReader {
     async fn emit(&self, event: Event) {
         // Sending fails only if the consumer has ended.
         let _ = self.events.send(event).await;
+    }
+
+    /// Emits an event that can reveal a gap, and waits until the worker has handled it. Messages
+    /// bypass the worker, so they could otherwise reach the application before the gap's report.
+    async fn emit_and_flush(&self, event: Event) {
+        let (done, handled) = oneshot::channel();
+        self.emit(event).await;
+        self.emit(Event::Flush(done)).await;
+        // Receiving fails only if the consumer has ended.
+        let _ = handled.await;
     }
 }
 

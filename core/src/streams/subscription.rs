@@ -12,6 +12,7 @@ use smalti_discovery::Catalog;
 use smalti_messaging::datum::{Datum, DecodeError};
 use smalti_messaging::streams::consumer::AttemptId;
 use smalti_messaging::streams::{ProducerInstance, ProducerPosition, SubscriptionRefusal};
+use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use super::json::{Json, wrap_opaque};
@@ -148,5 +149,7 @@ pub(super) enum Event {
         attempt: AttemptId,
         messages: u64,
     },
+    /// Notifies the sender once the worker has handled all earlier events.
+    Flush(oneshot::Sender<()>),
     Close,
 }

@@ -251,6 +251,8 @@ pub enum Event {
     /// The consumer has missed messages, because it was not subscribed, was too slow, or could not
     /// decode them.
     ///
+    /// The event is emitted before the consumer returns the message that follows the gap.
+    ///
     /// If the producer has restarted, the count includes the messages sent since the restart, but
     /// not those missed at the end of the previous run.
     ///
