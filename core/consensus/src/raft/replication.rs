@@ -115,11 +115,8 @@ impl Raft {
             if !is_connected {
                 continue;
             }
+            let (was_congested, first_output) = (progress.may_be_congested(), ctx.outputs.len());
             if is_heartbeat {
-                if progress.may_be_congested() {
-                    ctx.outputs
-                        .push_back(send(member, Message::Heartbeat { term, round }));
-                }
                 progress.heartbeat(round);
             }
             let can_wait = can_wait(progress);
@@ -145,6 +142,12 @@ impl Raft {
                 progress.sent_commit = commit;
                 ctx.outputs
                     .push_back(append(member, previous, entries, progress.state, can_wait));
+            }
+            // A backlog that begins in this turn also delays the reply, for example if a large
+            // command wakes a quiescent group. The heartbeat must then precede the appends.
+            if is_heartbeat && (was_congested || progress.has_backlog()) {
+                let heartbeat = send(member, Message::Heartbeat { term, round });
+                ctx.outputs.insert(first_output, heartbeat);
             }
             let has_new_commit = progress.sent_commit < commit;
             if !is_sent && (is_heartbeat || is_round || has_new_commit) {
