@@ -278,8 +278,9 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::SyncOmitsTombstones
         // No campaign overloads its nodes with many groups.
         | Mutant::ElectionBackoffSkipped
-        // Only one in 15,000 runs reaches this case.
+        // At most one in 15,000 runs reaches these cases.
         | Mutant::ChangeWithoutQuorum
+        | Mutant::UnknownLeaderIgnored
         // Only two in 20,000 runs reach this case.
         | Mutant::LearnerNeverStartsElection
         // The disabled rule matters only if the leader is the only member that can detect a

@@ -33,7 +33,8 @@ pub struct HardState {
     pub generation: Option<Generation>,
     /// The current term.
     pub term: Term,
-    /// The candidate that received this member's vote in the current term.
+    /// The candidate that received this member's vote in the current term. A member that has not
+    /// voted stores the term's leader here, if its log does not list that leader as a voter.
     pub vote: Option<Member>,
     /// The seals of the most recently discarded generations, the latest first. Other members may
     /// not have learned of them yet.

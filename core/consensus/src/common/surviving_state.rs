@@ -60,7 +60,8 @@ pub struct SurvivingLog {
     pub voters: Vec<Member>,
     /// The change in progress, if that configuration is joint.
     pub change: VoterChange,
-    /// The voters of the last known committed configuration and of all later configurations.
+    /// The voters of the last known committed configuration and of all later configurations, and
+    /// the leader or candidate of a term that the log has not reached.
     pub named: Vec<Member>,
     /// Whether the member leads only as a last resort, is passive, or is about to leave.
     pub is_observer: bool,

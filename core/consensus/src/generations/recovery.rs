@@ -460,7 +460,12 @@ impl Group {
             .log()
             .term_at(self.raft.commit())
             .unwrap_or_default();
-        let named = self.raft.log().voters_since(self.raft.commit());
+        let mut named = self.raft.log().voters_since(self.raft.commit());
+        // Safety: a member that is catching up may know only of voters that were replaced long ago.
+        // Their end would then count as proof, although the member has seen a later leader.
+        if !mutant!(self.config, UnknownLeaderIgnored) {
+            named.extend(self.raft.newer_voter());
+        }
         SurvivingLog {
             last: self.raft.last(),
             commit: Position {

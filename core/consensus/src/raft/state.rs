@@ -594,9 +594,17 @@ impl Raft {
             // Quiescent followers would not notice that the leader has stepped down.
             self.resign(ctx);
         }
+        let before = (self.term, self.vote);
         if term > self.term {
             self.term = term;
             self.vote = None;
+        }
+        // Store an unknown leader as the vote, for `newer_voter`. The leader has won the term, so
+        // the vote decides nothing. A suspended member must not overwrite its damaged files yet.
+        if self.vote.is_none() && !self.is_suspended {
+            self.vote = leader.filter(|it| !self.configuration().voters.contains(it));
+        }
+        if (self.term, self.vote) != before {
             self.persist_hard_state(ctx);
         }
         if leader.is_some() || matches!(self.state, RoleState::Leader(_)) {
@@ -607,6 +615,12 @@ impl Raft {
             self.reset_election_timer(ctx, now);
         }
         self.set_leader(ctx, leader);
+    }
+
+    /// Returns the leader or candidate of the current term, if this member has voted for it and has
+    /// no entry of that term. It may be a voter in a configuration that this member still lacks.
+    pub(crate) fn newer_voter(&self) -> Option<Member> {
+        self.vote.filter(|_| self.last().term < self.term)
     }
 
     /// Records that the generation has a leader, or had one until now.

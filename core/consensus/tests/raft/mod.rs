@@ -248,6 +248,7 @@ scripts! {
         a_leaving_creator_waits_for_the_other_survivors
         recovery_does_not_wait_for_an_unelectable_learner
         the_only_member_that_knows_of_a_change_waits
+        a_member_that_is_catching_up_waits_for_its_leader
         a_member_with_a_stale_configuration_waits
         a_promise_fences_the_old_generation
         a_promise_to_a_failed_creator

@@ -359,6 +359,10 @@ const CAUGHT: &[(Mutant, &str)] = &[
         "membership/a_joint_configuration_needs_both_majorities",
     ),
     (
+        Mutant::UnknownLeaderIgnored,
+        "recovery/a_member_that_is_catching_up_waits_for_its_leader",
+    ),
+    (
         Mutant::ChangeWithoutQuorum,
         "membership/a_leader_without_a_quorum_changes_no_voters",
     ),
