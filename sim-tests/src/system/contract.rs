@@ -471,7 +471,7 @@ impl Contract {
         self.may_need_operator |= self.is_durable || self.servers.values().any(is_retired);
     }
 
-    fn is_degraded(&self) -> bool {
+    pub(super) fn is_degraded(&self) -> bool {
         let links = &self.links;
         links.loss_ppm + links.corrupt_ppm > 20_000
             || self.disk_slowdown > 100

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::rc::Rc;
 
-use smalti_core::groups::Waiting;
+use smalti_core::groups::{Unavailable, Waiting};
 use smalti_core::monitoring::GroupMetrics;
 use smalti_sim::{NodeIndex, reached};
 
@@ -157,6 +157,17 @@ impl DynamicGroups {
             |it: &Rc<DynamicGroup>| it.is(Stage::Established) && !self.serves(host, &it.name);
         self.reports.borrow().get(&host).is_some_and(is_intact)
             && !self.groups.borrow().iter().any(is_missing)
+    }
+
+    /// Returns whether one server is catching up, and nothing else keeps any group from serving.
+    pub(super) fn has_one_lagging(&self) -> bool {
+        let (reports, lagging) = (self.reports.borrow(), Unavailable::CatchingUp.to_string());
+        let mut unhealthy = reports.iter().filter(|(host, _)| !self.serves_all(**host));
+        let only_lags = |report: &Report| report.values().flatten().all(|it| *it == lagging);
+        unhealthy
+            .next()
+            .is_some_and(|(_, it)| it.values().any(Option::is_some) && only_lags(it))
+            && unhealthy.next().is_none()
     }
 
     /// Advances the stages, and excuses the outages of the groups that no server needs.
