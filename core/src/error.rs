@@ -154,6 +154,7 @@ classify! {
         | Self::NotWaiting => FailedPrecondition,
         Self::Exists => AlreadyExists,
         Self::NotStored => Io,
+        Self::NotDeleted => Unavailable,
         Self::Unconfirmed | Self::NotCommitted => TimedOut,
     } applied if |error| matches!(error, Self::Unconfirmed | Self::NotCommitted);
 

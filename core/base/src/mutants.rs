@@ -272,6 +272,7 @@ mutants! {
     DeletedBeforeCommit: "a member erases its data only for a committed deletion",
     DeletionNotRecorded: "a member records a deletion, and reports it to members that missed it",
     DeletionLostInRecovery: "a recovery does not undo a deletion",
+    TombstoneSentWithoutQuorum: "a deletion has no effect if no bootstrap quorum replies",
     TombstoneEndsRegistration: "an unverified tombstone ends no registration",
     PassiveRecovers: "a passive member neither recovers a group nor switches generations",
     PassiveCompactsWithoutEvents: "a passive member stores a snapshot's events before it compacts",

@@ -14,14 +14,14 @@ use smalti_messaging::streams::sharing::ChannelFrame;
 use smalti_messaging::streams::{
     Marker, ProducerPosition, Reply, StartAt, Subscribe, SubscribeFrom, SubscriptionRefusal,
 };
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 use super::folding::STATE_LEN_MAX;
 use super::inbox::{ConsumerInbox, Delivery};
 use super::shared_receiver::{RecvChannel, SharedReceivers};
 use super::subscription::{Event, Subscription};
 use crate::connections::{ConnectionGuard, LinkError};
-use crate::runtime::StreamError;
+use crate::runtime::{StreamError, oneshot};
 use crate::task::Tasks;
 
 /// The time within which a connected producer must reply or send other frames.

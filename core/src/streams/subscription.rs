@@ -12,12 +12,12 @@ use smalti_discovery::Catalog;
 use smalti_messaging::datum::{Datum, DecodeError};
 use smalti_messaging::streams::consumer::AttemptId;
 use smalti_messaging::streams::{ProducerInstance, ProducerPosition, SubscriptionRefusal};
-use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use super::json::{Json, wrap_opaque};
 use super::subscription_table::SubscriptionCounters;
 use crate::connections::ConnectionGuard;
+use crate::runtime::oneshot;
 use crate::tickets::Decisions;
 
 /// The state that a subscription's reader shares with the worker and the application.

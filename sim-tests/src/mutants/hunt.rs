@@ -207,6 +207,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::DeletionNotRecorded
         | Mutant::DeletionLostInRecovery
         | Mutant::TombstoneEndsRegistration
+        | Mutant::TombstoneSentWithoutQuorum
         | Mutant::PassiveRecovers
         | Mutant::PassiveCompactsWithoutEvents
         | Mutant::MinReplicasIgnored

@@ -26,6 +26,8 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 const ADVERTISED_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a recovered generation waits for the bootstrap quorum.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long an operator's deletion waits for the bootstrap quorum.
+const DELETION_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug)]
 enum CreatorPhase {
@@ -50,7 +52,9 @@ enum ForcedCreation {
 /// An operator's deletion, which needs no quorum of the voters.
 #[derive(Debug)]
 enum Deletion {
+    /// The node waits for replies from a quorum, and can still abandon the deletion.
     Requested(Option<Generation>),
+    /// A registrar may have stored the tombstone, so the deletion is irrevocable.
     Sent(Box<Tombstone>),
 }
 
@@ -80,6 +84,7 @@ pub(super) struct Creator {
     is_confirmed: bool,
     forced: Option<ForcedCreation>,
     deletion: Option<Deletion>,
+    deletion_deadline: Instant,
     waiting: Option<Waiting>,
     pub(super) outputs: VecDeque<GroupOutput>,
 }
@@ -110,6 +115,7 @@ impl Creator {
             is_confirmed: false,
             forced: None,
             deletion: None,
+            deletion_deadline: now,
             waiting: None,
             outputs: VecDeque::new(),
         }
@@ -183,9 +189,13 @@ impl Creator {
             }
             GroupInput::Force { .. } => {}
             GroupInput::Restored => self.forced = self.forced.map(|_| ForcedCreation::Complete),
-            GroupInput::ForceDelete(own) => {
-                self.deletion.get_or_insert(Deletion::Requested(own));
+            GroupInput::ForceDelete(own) if self.deletion.is_none() => {
+                self.deletion = Some(Deletion::Requested(own));
+                self.deletion_deadline = now + DELETION_TIMEOUT;
+                // Only new replies show that the registrars are still alive.
+                self.restate(CreatorPhase::Idle(now));
             }
+            GroupInput::ForceDelete(_) => {}
             GroupInput::Deleted(deletions) => self.publish(now, &deletions),
             GroupInput::Verified(deletions) => self.accept(now, &deletions),
         }
@@ -215,18 +225,20 @@ impl Creator {
     /// Continues the work of the `earlier` creator of the same group on this node.
     pub(super) fn succeed(&mut self, now: Instant, earlier: Self) {
         (self.tombstones, self.unpublished) = (earlier.tombstones, earlier.unpublished);
+        (self.deletion, self.deletion_deadline) = (earlier.deletion, earlier.deletion_deadline);
         self.accept(now, &earlier.deleted);
     }
 
-    /// Withdraws the node's claim, because the node has left the group.
+    /// Withdraws the node's claim, because the node has left the group. A pending deletion
+    /// continues, because it may be the reason: another member can receive the tombstone first.
     pub(super) fn leave(&mut self, now: Instant) {
-        (self.has_left, self.deletion) = (true, None);
+        self.has_left = true;
         self.handle(now, GroupInput::Claim(Claim::None));
     }
 
     /// Returns whether the creator has no work left.
     pub(super) const fn has_ended(&self) -> bool {
-        self.has_left && self.unpublished.is_none()
+        self.has_left && self.unpublished.is_none() && self.deletion.is_none()
     }
 
     pub(super) fn receive(&mut self, now: Instant, config: &Config, registrar: PeerId, view: View) {
@@ -275,7 +287,13 @@ impl Creator {
         }
     }
 
-    pub(super) fn update(&mut self, now: Instant, peers: &Peers, rng: &mut ChaCha8Rng) {
+    pub(super) fn update(
+        &mut self,
+        now: Instant,
+        config: &Config,
+        peers: &Peers,
+        rng: &mut ChaCha8Rng,
+    ) {
         if let Some(own) = self.unpublished {
             // Other members publish the same deletion, and their tombstones may evict this one.
             let is_named = |view: &View| own.generations().all(|it| view.tombstones.name(&it));
@@ -285,7 +303,7 @@ impl Creator {
         }
         let waiting = match self.claim.clone() {
             _ if !self.is_busy() => None,
-            _ if self.deletion.is_some() => self.delete(now, peers),
+            _ if self.deletion.is_some() => self.delete(now, config, peers),
             Claim::Candidate => self.create(now, peers, rng),
             Claim::Member(own) => self.confirm(now, peers, &own),
             Claim::None => None,
@@ -406,9 +424,24 @@ impl Creator {
         }
     }
 
-    fn delete(&mut self, now: Instant, peers: &Peers) -> Option<Waiting> {
+    fn delete(&mut self, now: Instant, config: &Config, peers: &Peers) -> Option<Waiting> {
+        let is_late = now >= self.deletion_deadline;
         let agreeing = match &self.deletion {
             Some(Deletion::Sent(it)) => self.agreeing(|view| view.tombstones.contains(it)),
+            // Safety: the operator takes a failed deletion as having no effect, and may recover the
+            // group instead. If the request remained, it would delete the later writes too.
+            Some(Deletion::Requested(own)) if is_late || self.has_switched_from(*own) => {
+                self.deletion = None;
+                self.outputs.push_back(GroupOutput::DeleteAbandoned);
+                self.restate(CreatorPhase::Idle(now));
+                return None;
+            }
+            // A single stored tombstone deletes the group, so none is sent without a quorum.
+            _ if !self.has_quorum(now, peers, self.agreeing(|_| true))
+                && !mutant!(config, TombstoneSentWithoutQuorum) =>
+            {
+                return self.missing_quorum(now, peers);
+            }
             _ => match self.tombstone() {
                 Some(tombstone) => {
                     self.deletion = Some(Deletion::Sent(Box::new(tombstone)));
@@ -419,15 +452,28 @@ impl Creator {
                 None => self.agreeing(|view| view.version.is_some()),
             },
         };
-        if !self.has_quorum(now, peers, agreeing) {
+        let is_committed = self.has_quorum(now, peers, agreeing);
+        if is_committed {
+            self.outputs.push_back(GroupOutput::DeleteCommitted);
+        } else if !is_late {
             return self.missing_quorum(now, peers);
         }
-        self.outputs.push_back(GroupOutput::DeleteCommitted);
+        // A tombstone that was sent takes effect even without a quorum. The member would otherwise
+        // continue to accept writes that the tombstone destroys later.
         if let Some(Deletion::Sent(tombstone)) = self.deletion.take() {
             self.tombstones.insert(self.group, &tombstone);
             self.accept(now, &tombstone.deletions);
+            if !is_committed {
+                self.unpublished = Some(tombstone.deletions);
+            }
         }
         None
+    }
+
+    /// Returns whether the node was a member of `generation`, and is now a member of another one.
+    fn has_switched_from(&self, generation: Option<Generation>) -> bool {
+        let is_other = |own: &Registration| generation.is_some_and(|it| it != own.generation);
+        matches!(&self.claim, Claim::Member(own) if is_other(own))
     }
 
     fn tombstone(&self) -> Option<Tombstone> {

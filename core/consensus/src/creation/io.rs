@@ -210,6 +210,9 @@ pub enum GroupOutput {
     Deleted(Box<Deletions>),
     /// A quorum has stored the result of [`GroupInput::ForceDelete`].
     DeleteCommitted,
+    /// [`GroupInput::ForceDelete`] has no effect, because no quorum has replied in time or the node
+    /// has switched to another generation.
+    DeleteAbandoned,
     /// The reason why the group is not created or confirmed has changed.
     Waiting(Option<Waiting>),
 }

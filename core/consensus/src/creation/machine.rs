@@ -235,7 +235,7 @@ impl Bootstrap {
     fn update_groups(&mut self, now: Instant) {
         let (mut changed, mut ended) = (Vec::new(), Vec::new());
         for (group, creator) in &mut self.groups {
-            creator.update(now, &self.peers, &mut self.rng);
+            creator.update(now, &self.config, &self.peers, &mut self.rng);
             let outputs = creator.outputs.drain(..);
             self.pending
                 .extend(outputs.map(|output| Output::Group(*group, output)));

@@ -469,8 +469,10 @@ impl CreationCluster {
                     self.group_input(node, GroupInput::Verified(Box::new(*deletions)));
                 }
             }
-            GroupOutput::Tombstones(_) | GroupOutput::Deleted(_) | GroupOutput::DeleteCommitted => {
-            }
+            GroupOutput::Tombstones(_)
+            | GroupOutput::Deleted(_)
+            | GroupOutput::DeleteCommitted
+            | GroupOutput::DeleteAbandoned => {}
         }
         self.nodes[node].outputs.push(output);
     }

@@ -139,9 +139,11 @@ pub enum OperationRefused {
         "the node is not waiting to create the group; retry, or use a node that may vote and has a valid ticket"
     )]
     NotWaiting,
-    /// The deletion was not stored on a quorum of the bootstrap peers within 30 s.
+    /// The bootstrap quorum failed after the deletion had begun. The node deletes its own data, and
+    /// the other members delete theirs when they learn of the deletion.
     #[error(
-        "no quorum of the bootstrap peers has confirmed the deletion in time; the group may still be deleted"
+        "the deletion has begun and cannot be stopped, but no quorum of the bootstrap peers has \
+         confirmed it in time"
     )]
     Unconfirmed,
     /// The command requires the state machine, and the node is a
@@ -157,4 +159,8 @@ pub enum OperationRefused {
     /// No quorum of the voters has committed the command in time.
     #[error("no quorum has committed the command in time; it may still take effect")]
     NotCommitted,
+    /// The deletion has no effect, because no quorum of the bootstrap peers replied within 20 s, or
+    /// because the group started a new generation in that time.
+    #[error("nothing was deleted, because no quorum of the bootstrap peers has replied in time")]
+    NotDeleted,
 }

@@ -446,9 +446,11 @@ impl Groups {
                 .tasks
                 .timeout(COMMAND_TIMEOUT, "delete group", stored)
                 .await;
-            return stored
-                .and_then(Result::ok)
-                .ok_or(OperationRefused::Unconfirmed);
+            return match stored {
+                Some(Ok(true)) => Ok(()),
+                Some(Ok(false)) => Err(OperationRefused::NotDeleted),
+                _ => Err(OperationRefused::Unconfirmed),
+            };
         }
         match skips {
             Some((of, entry)) if !self.0.skipped.add(group, of, entry).await => {

@@ -28,7 +28,7 @@ use crate::tickets::Gate;
 pub(super) enum Event {
     Input(Input),
     Join(GroupId, Box<GroupSettings>, Option<Gate>, OutputSink),
-    Delete(GroupId, AfterDelete, oneshot::Sender<()>),
+    Delete(GroupId, AfterDelete, oneshot::Sender<bool>),
     Opened(Box<Link<Registrations>>, LinkRole),
     Message(
         RegistrationLinkId,
@@ -42,7 +42,6 @@ pub(super) enum Event {
 
 struct CreationGroup {
     worker: OutputSink,
-    deletions: Vec<oneshot::Sender<()>>,
     /// Whether a pending deletion requires the worker to stop.
     stops: bool,
     gate: Option<Gate>,
@@ -58,6 +57,8 @@ pub(super) struct CreationHost {
     disk: Option<Arc<dyn Disk>>,
     creation: Creation,
     groups: BTreeMap<GroupId, CreationGroup>,
+    /// The callers that wait for a deletion, which can stop the group before it is confirmed.
+    deletions: Vec<(GroupId, oneshot::Sender<bool>)>,
     links: BTreeMap<(PeerId, LinkRole), RegistrationLink>,
     links_opened: u64,
     /// Dropping a guard cancels the attempt to connect.
@@ -84,6 +85,7 @@ impl CreationHost {
             disk,
             creation,
             groups: BTreeMap::new(),
+            deletions: Vec::new(),
             links: BTreeMap::new(),
             links_opened: 0,
             connecting: BTreeMap::new(),
@@ -181,6 +183,14 @@ impl CreationHost {
     }
 
     fn notify(&mut self, id: GroupId, output: GroupOutput) {
+        let is_committed = output == GroupOutput::DeleteCommitted;
+        let ends_deletion = is_committed || output == GroupOutput::DeleteAbandoned;
+        if ends_deletion {
+            for (_, done) in self.deletions.extract_if(.., |(of, _)| *of == id) {
+                // Sending fails only if the receiver is no longer interested.
+                let _ = done.send(is_committed);
+            }
+        }
         let Some(group) = self.groups.get_mut(&id) else {
             return;
         };
@@ -202,14 +212,8 @@ impl CreationHost {
             });
             return;
         }
-        // Sending fails only if the receiver is no longer interested.
-        if output == GroupOutput::DeleteCommitted {
-            for done in group.deletions.drain(..) {
-                let _ = done.send(());
-            }
-            if !group.stops {
-                return;
-            }
+        if ends_deletion && !std::mem::take(&mut group.stops) {
+            return;
         }
         (group.worker)(output);
     }
@@ -254,7 +258,6 @@ impl driver::MachineHost for CreationHost {
             Event::Join(group, settings, gate, worker) => {
                 let joined = CreationGroup {
                     worker,
-                    deletions: Vec::new(),
                     stops: false,
                     gate,
                     checking: None,
@@ -269,8 +272,8 @@ impl driver::MachineHost for CreationHost {
                     AfterDelete::KeepWaiting => None,
                 };
                 joined.stops |= after != AfterDelete::KeepWaiting;
-                joined.deletions.retain(|it| !it.is_closed());
-                joined.deletions.push(done);
+                self.deletions.retain(|(_, it)| !it.is_closed());
+                self.deletions.push((group, done));
                 Some(Input::Group(group, GroupInput::ForceDelete(generation)))
             }
             Event::Opened(link, role) => self.opened(*link, role),

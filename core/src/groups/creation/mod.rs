@@ -166,9 +166,13 @@ impl Creation {
         self.input(Input::Leave(group));
     }
 
-    /// Deletes a group without a quorum of its voters. The receiver completes when a quorum of the
-    /// bootstrap peers has stored the tombstone, and fails if the node leaves the group first.
-    pub(super) fn delete(&self, group: GroupId, after: AfterDelete) -> oneshot::ReplyReceiver<()> {
+    /// Deletes a group without a quorum of its voters. The receiver yields `true` once a quorum of
+    /// the bootstrap peers has stored the tombstone, and `false` if the node has sent none.
+    pub(super) fn delete(
+        &self,
+        group: GroupId,
+        after: AfterDelete,
+    ) -> oneshot::ReplyReceiver<bool> {
         let (done, receiver) = oneshot::channel();
         self.push(Event::Delete(group, after, done));
         receiver

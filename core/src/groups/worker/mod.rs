@@ -391,7 +391,7 @@ impl GroupWorker {
             Event::Creation(GroupOutput::Confirm(generation)) => Input::Confirm(generation),
             Event::Creation(GroupOutput::Deleted(deletions)) => Input::Deleted(deletions),
             // The host of group creation verifies tombstones itself.
-            Event::Creation(GroupOutput::Tombstones(_)) => return,
+            Event::Creation(GroupOutput::Tombstones(_) | GroupOutput::DeleteAbandoned) => return,
             Event::Creation(GroupOutput::Waiting(reason)) => return self.wait.reported = reason,
             Event::Creation(GroupOutput::DeleteCommitted) => Input::ForceDelete,
             Event::Delete => Input::DeleteBy(now + self.parts.command_timeout),

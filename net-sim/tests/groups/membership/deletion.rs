@@ -52,6 +52,39 @@ fn only_an_operator_can_delete_a_collection_without_a_quorum() {
 }
 
 #[test]
+fn a_deletion_that_fails_for_lack_of_bootstrap_peers_has_no_later_effect() {
+    run(
+        ShopSetup {
+            replicas: 4,
+            ..SHOP
+        },
+        async |shop| {
+            let maps = join_all(HOSTS.map(|host| shop.open(host, "tenant", durable()))).await;
+            maps[0].insert(1, 1).await.unwrap();
+            shop.sleep(5).await;
+            shop.pods.kill(["shop-1", "shop-2"]);
+
+            let group = shop.group("shop-0", "tenant").unwrap().group;
+            let credentials = durable().credentials("tenant", group);
+            let (operator, member) = (shop.node("shop-3"), shop.node("shop-0").local().id());
+            let delete = async move {
+                let admin = operator.admin();
+                admin.operate(member, &credentials, Operation::Delete).await
+            };
+            let error = shop.on("shop-3", delete).await.unwrap_err();
+            assert!(error.to_string().contains("nothing was deleted"), "{error}");
+
+            shop.pods.start(["shop-1", "shop-2"]);
+            shop.sleep(10).await;
+            let returned = shop.open("shop-1", "tenant", durable()).await;
+            maps[0].insert(2, 2).await.unwrap();
+            shop.sleep(10).await;
+            assert_eq!((maps[0].len(), returned.len()), (2, 2));
+        },
+    );
+}
+
+#[test]
 fn a_writer_without_a_ticket_cannot_make_a_later_node_replace_the_collection() {
     run(
         ShopSetup {
