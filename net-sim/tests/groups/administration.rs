@@ -73,6 +73,70 @@ fn leases_are_recovered_after_losing_their_quorum() {
         .unwrap();
 }
 
+/// The TTL is so long that the client's session survives the recovery.
+#[test]
+fn a_release_that_a_recovery_has_lost_does_not_block_its_key() {
+    const TTL: Duration = Duration::from_secs(120);
+    let stage = Rc::new(Cell::new(0));
+    let member = |network: Network| async move {
+        let _locks = open_locks(&network).await?;
+        pending().await
+    };
+    let reached = stage.clone();
+    let client = move |network: Network| {
+        let stage = reached.clone();
+        async move {
+            sleep(Duration::from_secs(30)).await;
+            let durable = CollectionConfig::default().with_storage(Storage::Durable);
+            let builder = Leases::<u8>::builder(&network, "locks").with_config(durable);
+            let locks = builder.with_time_to_live(TTL).client().await?;
+            let (released, retained) = (locks.lock(0).await?, locks.lock(1).await?);
+            sleep(Duration::from_secs(1)).await;
+            stage.set(1);
+            sleep(Duration::from_secs(10)).await;
+            drop(released);
+            drop(locks.lock(2).await?);
+            stage.set(2);
+            retained.lost().await;
+            Ok(())
+        }
+    };
+    let reached = stage.clone();
+    let survivor = move |network: Network| {
+        let stage = reached.clone();
+        async move {
+            let locks = open_locks(&network).await?;
+            while stage.get() < 2 {
+                sleep(Duration::from_secs(1)).await;
+            }
+            locks.when().quorum_lost().await?;
+            locks.recover()?;
+            locks.when().online().await?;
+            assert!(locks.try_lock(0).await?.is_none());
+            drop(locks.lock(0).await?);
+            Ok(())
+        }
+    };
+    Simulation::new(1)
+        .duration(3 * TTL)
+        .host_with("a", with_disk, survivor)
+        .service_with("b", with_disk, member)
+        .service_with("c", with_disk, member)
+        .host("client", client)
+        .script(move |control| {
+            let stage = stage.clone();
+            async move {
+                control.wait_until(|| stage.get() == 1).await;
+                control.partition("a", ["b", "c", "client"]);
+                control.wait_until(|| stage.get() == 2).await;
+                control.repair_all();
+                control.crash(["b", "c"]);
+            }
+        })
+        .run()
+        .unwrap();
+}
+
 #[test]
 fn deleting_leases_ends_the_held_ones() {
     Simulation::new(1)
