@@ -91,7 +91,10 @@ impl Names {
         let known = self.remove(&peer).filter(|(known, _)| *known == name);
         let started_at = known.map_or(started_at, |(_, it)| it.started_at.min(started_at));
         let holders = self.holders.entry(name).or_default();
-        let position = holders.partition_point(|it| it.started_at <= started_at);
+        // All starts before that of the local process saturate to the same instant. The last
+        // contact then orders them, so that a failed holder does not appear to be a later one.
+        let position = holders
+            .partition_point(|it| (it.started_at, it.last_contact) <= (started_at, last_contact));
         let holder = Holder {
             peer,
             started_at,
@@ -226,5 +229,29 @@ impl Context {
         let mut later = holders.iter().rev().take_while(|it| it.peer != *peer);
         let found = later.find(|it| it.is_local() || self.peers.contains_key(&it.peer));
         found.map(|it| it.peer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn holders_that_started_before_this_process_are_ordered_by_their_last_contact() {
+        let [failed, running] = [1, 2].map(|byte| PeerId::from_bytes([byte; 32]));
+        let (name, now) = (
+            NodeName::of("server"),
+            Instant::ZERO + Duration::from_secs(5),
+        );
+        let mut names = Names::default();
+        names.insert(running, name, now - Duration::from_secs(8), now);
+        let reported = NamedVoter {
+            peer: failed,
+            name,
+            uptime: Duration::from_secs(60),
+            silence: Duration::from_secs(10),
+        };
+        names.insert_reported(now, &[reported]);
+        assert_eq!(Vec::from_iter(names.predecessors(running)), [failed]);
     }
 }
