@@ -137,7 +137,7 @@ impl Interpreter {
                 Ok(())
             }
             "stall" | "unstall" | "persist" | "failwrite" => self.disk(name, &words),
-            "defer" | "finish" | "failjob" => self.jobs(name, &words),
+            "defer" | "finish" | "failjob" | "failafter" => self.jobs(name, &words),
             "damage" | "lose" | "events" => self.events(name, &words),
             "corrupt" | "space" | "damaged" => self.storage(name, &words),
             "settle" => self.settle(),

@@ -15,6 +15,7 @@
 //! | `defer KIND NODES` | Holds back the jobs of one kind |
 //! | `finish KIND NODES` | Runs the deferred jobs |
 //! | `failjob KIND NODES` | Fails the oldest deferred job |
+//! | `failafter KIND NODES` | Runs the oldest deferred job, and fails the disk in that step |
 //! | `damage NODE OFFSET [unnoticed]` | Damages a stored event |
 //! | `lose NODE OFFSET` | Declares an event lost |
 //! | `events NODES` | Prints the intact events |
@@ -134,6 +135,7 @@ scripts! {
         a_member_acknowledges_entries_while_a_restore_is_deferred
         a_member_votes_and_replicates_while_apply_is_deferred
         a_recovering_member_ignores_its_old_generation
+        a_restore_reports_its_calls_before_the_member_stops
         a_switch_waits_for_its_backup
     }
     membership {
@@ -285,6 +287,7 @@ scripts! {
     replication {
         commands_wait_for_the_minimum_of_replicas
         a_flapping_bond_loses_nothing
+        a_heartbeat_precedes_a_large_command_that_wakes_the_group
         an_acknowledgement_is_durable
         an_acknowledgement_of_an_earlier_incarnation_is_not_counted
         an_append_that_conflicts_with_the_snapshot_is_rejected

@@ -68,6 +68,7 @@ impl GroupMachine {
                 break;
             };
             if let Some(difference) = self.group.capabilities.difference_from(entry) {
+                self.complete_calls();
                 self.group.stop(StopReason::Differs(difference));
                 return;
             }

@@ -290,6 +290,7 @@ impl GroupMachine {
         self.group.event(Event::Restored(manifest.position.index));
         let sessions = self.replica.sessions();
         self.client.restored(now, manifest.generation, sessions);
+        self.complete_calls();
     }
 
     // ---- Generation changes ----

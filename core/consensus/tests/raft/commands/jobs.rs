@@ -3,7 +3,7 @@
 use smalti_base::value;
 use smalti_consensus::events::EventBatch;
 use smalti_consensus::testing::peer;
-use smalti_consensus::{Damage, DiskLevel, Input, Job, NodeLimits};
+use smalti_consensus::{Damage, DiskLevel, Input, Job, NodeLimits, StorageError};
 
 use super::trace::Detail;
 use super::{CommandResult, Interpreter};
@@ -30,7 +30,8 @@ pub(super) fn kind_of(job: &Job) -> String {
 
 impl Interpreter {
     /// `defer KIND NODES` holds back the jobs of one kind until `finish KIND NODES`.
-    /// `failjob KIND NODES` fails the oldest of those jobs.
+    /// `failjob KIND NODES` fails the oldest of those jobs. `failafter KIND NODES` finishes that
+    /// job, and reports a failure of the disk in the same step.
     pub(super) fn jobs(&mut self, command: &str, words: &[&str]) -> CommandResult {
         let Some((kind, nodes)) = words.split_first().filter(|(kind, _)| KINDS.contains(kind))
         else {
@@ -52,6 +53,12 @@ impl Interpreter {
             if command == "failjob" {
                 let failure = oldest.and_then(|id| cluster.harness.fail_job(&peer(node), id));
                 cluster.input(node, failure.ok_or("no such job is deferred")?);
+            }
+            if command == "failafter" {
+                let result = oldest.and_then(|id| cluster.harness.run_job(&peer(node), id));
+                let result = result.ok_or("no such job is deferred")?;
+                let failure = cluster.node_mut(node).disk.fail(0, StorageError::Closed);
+                cluster.inputs(node, [result, failure]);
             }
             cluster.run_jobs(node);
             Ok(())
