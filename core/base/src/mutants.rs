@@ -221,6 +221,7 @@ mutants! {
     SuspendIgnored: "a lease also ends if the wall clock passes its deadline",
     ReleasedWhileHeld: "a closing node reports its leases as lost before it releases them",
     FailedReleaseForgotten: "a release is retried until the group has applied it",
+    LeaseOutlivesGeneration: "a lease session ends when its group starts a new generation",
     LeaseCommandUnbounded: "the size of a lease command is bounded",
     ReceivedMessagesRequestedAgain:
         "a consumer resumes after the last message that it has received",

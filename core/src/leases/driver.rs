@@ -20,7 +20,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::buggify::BuggifyPoint;
 use crate::collections::kinds::TypedLeases;
 use crate::collections::{Batch, CollectionAccess, QueryReplies};
-use crate::groups::{CommandError, Condition, Executed, Generation, QueryError, ReadMode, Stopped};
+use crate::groups::{CommandError, Condition, Executed, QueryError, ReadMode, Stopped};
 use crate::observer::{Activity, Outcome, Span};
 use crate::runtime::{BoxFuture, Runtime, oneshot};
 use crate::task::timer::Timer;
@@ -53,7 +53,6 @@ impl SessionTasks {
             table,
             grants: GrantWatch::default(),
             client: Client::new(settings, u64::from_le_bytes(random)),
-            renewed_in: None,
             ttl: settings.ttl,
             deadline: task.deadline.clone(),
             requests: BTreeMap::new(),
@@ -269,8 +268,6 @@ struct LeaseDriver {
     table: Arc<CollectionAccess>,
     grants: GrantWatch,
     client: Client,
-    /// The session of the last successful update, and the generation that applied the update.
-    renewed_in: Option<(SessionId, Generation)>,
     ttl: Duration,
     deadline: Arc<Mutex<Moment>>,
     requests: BTreeMap<ClaimId, AcquireReply>,
@@ -318,7 +315,7 @@ impl LeaseDriver {
                 result = optional(command.as_mut()) => {
                     command = None;
                     let reply = result.map_err(|error| self.failed(&error)).ok();
-                    let reply = reply.map(|executed| self.check_generation(executed));
+                    let reply = reply.map(|it| (it.version.generation, it.output));
                     self.client.completed(now(&*runtime), reply);
                     None
                 },
@@ -377,19 +374,6 @@ impl LeaseDriver {
                 self.client.release(claim);
             }
             Input::Close(waiter) => self.close_waiters.push(waiter),
-        }
-    }
-
-    /// Returns the reply to an update, or reports the session as ended if its generation has
-    /// changed. The client then queues its requests in a new session, and the old one expires.
-    ///
-    /// The new generation may lack acknowledged updates of the session. If the client kept renewing
-    /// it, a lost release would block its key forever, and a lost request would never be granted.
-    fn check_generation(&mut self, executed: Executed<UpdateReply>) -> UpdateReply {
-        let (session, generation) = (self.client.session(), executed.version.generation);
-        match self.renewed_in.replace((session, generation)) {
-            Some((of, before)) if of == session && before != generation => None,
-            _ => executed.output,
         }
     }
 

@@ -134,6 +134,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::SuspendIgnored
         | Mutant::ReleasedWhileHeld
         | Mutant::FailedReleaseForgotten
+        | Mutant::LeaseOutlivesGeneration
         | Mutant::LeaseCommandUnbounded
         | Mutant::ReceivedMessagesRequestedAgain
         | Mutant::PendingSubscriptionCancelled

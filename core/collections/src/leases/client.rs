@@ -7,6 +7,7 @@ use smalti_base::Mutant;
 use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
+use smalti_consensus::Generation;
 
 use super::table::{ClaimId, Header, LeaseOperation, LeaseRequest, Update, UpdateReply};
 use crate::sessions::{Moment, SessionId, SessionKeeper};
@@ -59,6 +60,8 @@ type SizedRequest = (LeaseRequest, usize);
 pub struct Client {
     min_token: u64,
     session: SessionKeeper,
+    /// The generation that has opened the session.
+    generation: Option<Generation>,
     unsent: BTreeMap<ClaimId, SizedRequest>,
     /// The requests that are in flight or queued in the table.
     waiting: BTreeMap<ClaimId, SizedRequest>,
@@ -89,6 +92,7 @@ impl Client {
         Self {
             min_token: settings.min_token,
             session: SessionKeeper::new(settings.local, settings.ttl, random),
+            generation: None,
             unsent: BTreeMap::new(),
             waiting: BTreeMap::new(),
             held: BTreeSet::new(),
@@ -205,9 +209,9 @@ impl Client {
         times.into_iter().flatten().filter(|at| *at > now).min()
     }
 
-    /// Handles the reply to the command in flight. `None` means that the command has failed, and
-    /// may or may not have been applied.
-    pub fn completed(&mut self, now: Moment, reply: Option<UpdateReply>) {
+    /// Handles the reply to the command in flight, with the generation that has applied the
+    /// command. `None` means that the command has failed, and may or may not have been applied.
+    pub fn completed(&mut self, now: Moment, reply: Option<(Generation, UpdateReply)>) {
         let Some(InFlight {
             sent,
             header,
@@ -223,9 +227,17 @@ impl Client {
         self.events
             .extend(header.releases.iter().copied().map(Event::Released));
         self.has_failed = reply.is_none();
-        let Some(reply) = reply else {
+        let Some((generation, reply)) = reply else {
             return self.failed(now.monotonic, header, requests);
         };
+        // Liveness: a new generation may lack acknowledged updates of the session. If the client
+        // kept renewing it, a lost release would block its key forever, and a lost request would
+        // never be granted. The abandoned session expires.
+        if *self.generation.get_or_insert(generation) != generation
+            && !mutant!(self, LeaseOutlivesGeneration)
+        {
+            return self.end_session();
+        }
         let (is_open, denied) = reply.unwrap_or_default();
         for id in denied {
             self.events
@@ -294,6 +306,7 @@ impl Client {
         );
         self.unsent.append(&mut self.waiting);
         self.session.end();
+        self.generation = None;
     }
 
     fn next_update(&mut self, now: Moment) -> Update {

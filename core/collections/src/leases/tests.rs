@@ -1,8 +1,9 @@
 //! Runs clients against one table, with a deliberate bug for each rule.
 
-use smalti_base::id::PeerId;
+use smalti_base::id::{Digest, PeerId};
 use smalti_base::time::Duration;
 use smalti_base::{Mutant, MutantTest, assert_noticed};
+use smalti_consensus::Generation;
 
 use super::client::REQUEST_BYTES_MAX;
 use super::*;
@@ -16,6 +17,7 @@ const TTL: Duration = Duration::from_secs(12);
 
 struct Cluster {
     table: LeaseTable,
+    generation: Generation,
     clients: Vec<Client>,
     expiry: [SessionExpiry; 3],
     now: Moment,
@@ -37,6 +39,7 @@ impl Cluster {
         };
         Self {
             table,
+            generation: Generation(Digest::from_bytes([1; 32])),
             clients: (0..3).map(client).collect(),
             expiry: Default::default(),
             now: Moment::default(),
@@ -93,7 +96,7 @@ impl Cluster {
     fn run(&mut self, node: usize) -> Vec<Event> {
         while let Some(operation) = self.command(node) {
             let reply = self.apply(operation);
-            self.clients[node].completed(self.now, Some(reply));
+            self.clients[node].completed(self.now, Some((self.generation, reply)));
         }
         self.events(node)
     }
@@ -140,7 +143,7 @@ fn expires_only_without_a_renewal(mut it: Cluster) {
     let delayed = it.command(1).unwrap();
     it.lock(0, 1).unwrap();
     it.apply(delayed);
-    it.clients[1].completed(it.now, Some(None));
+    it.clients[1].completed(it.now, Some((it.generation, None)));
     assert_eq!(it.lock(1, 0), None);
     it.advance(TTL * 5 / 4);
     assert!(token(&it.run(1)).is_some());
@@ -167,12 +170,30 @@ fn a_failed_release_is_retried(mut it: Cluster) {
     assert!(it.table.queues.is_empty());
 }
 
+fn a_release_that_a_recovery_has_lost_frees_its_key(mut it: Cluster) {
+    it.lock(0, 0).unwrap();
+    it.request(0, 1, 1, 1);
+    it.run(0);
+    let survivor = it.table.clone();
+    it.clients[0].release(0);
+    it.run(0);
+    (it.table, it.generation) = (survivor, Generation(Digest::from_bytes([2; 32])));
+
+    assert_eq!(it.lock(1, 0), None);
+    let mut events = Vec::new();
+    for _ in 0..6 {
+        it.advance(TTL / 3);
+        events.extend([it.run(0), it.run(1)].concat());
+    }
+    assert!(events.contains(&Event::Lost(1)) && token(&events).is_some());
+}
+
 fn a_slow_reply_does_not_extend_a_lease(mut it: Cluster) {
     it.request(0, 0, 0, 1);
     let command = it.command(0).unwrap();
     let reply = it.apply(command);
     it.advance(TTL);
-    it.clients[0].completed(it.now, Some(reply));
+    it.clients[0].completed(it.now, Some((it.generation, reply)));
     assert_eq!(it.events(0), []);
     assert!(
         token(&it.run(0)).is_some(),
@@ -214,11 +235,11 @@ fn commands_are_bounded(mut it: Cluster) {
     let first = it.command(0).unwrap();
     let reply = it.apply(first);
     assert_eq!(it.table.queues.len(), 2);
-    it.clients[0].completed(it.now, Some(reply));
+    it.clients[0].completed(it.now, Some((it.generation, reply)));
     assert_eq!(it.run(0).len(), 8);
 }
 
-const RULES: [MutantTest<Cluster>; 9] = [
+const RULES: [MutantTest<Cluster>; 10] = [
     (
         Mutant::WaiterOvertakes,
         grants_in_order_and_forgets_free_keys,
@@ -232,6 +253,10 @@ const RULES: [MutantTest<Cluster>; 9] = [
         a_failed_request_never_holds_a_key,
     ),
     (Mutant::FailedReleaseForgotten, a_failed_release_is_retried),
+    (
+        Mutant::LeaseOutlivesGeneration,
+        a_release_that_a_recovery_has_lost_frees_its_key,
+    ),
     (
         Mutant::LeaseTimedFromReply,
         a_slow_reply_does_not_extend_a_lease,
