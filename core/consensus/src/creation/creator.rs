@@ -51,7 +51,14 @@ enum ForcedCreation {
 
 /// An operator's deletion, which needs no quorum of the voters.
 #[derive(Debug)]
-enum Deletion {
+struct Deletion {
+    stage: DeletionStage,
+    /// The time at which the node stops waiting for the bootstrap quorum.
+    deadline: Instant,
+}
+
+#[derive(Debug)]
+enum DeletionStage {
     /// The node waits for replies from a quorum, and can still abandon the deletion.
     Requested(Option<Generation>),
     /// A registrar may have stored the tombstone, so the deletion is irrevocable.
@@ -84,7 +91,6 @@ pub(super) struct Creator {
     is_confirmed: bool,
     forced: Option<ForcedCreation>,
     deletion: Option<Deletion>,
-    deletion_deadline: Instant,
     waiting: Option<Waiting>,
     pub(super) outputs: VecDeque<GroupOutput>,
 }
@@ -115,7 +121,6 @@ impl Creator {
             is_confirmed: false,
             forced: None,
             deletion: None,
-            deletion_deadline: now,
             waiting: None,
             outputs: VecDeque::new(),
         }
@@ -129,7 +134,7 @@ impl Creator {
             CreatorPhase::Creating(_) => Some(None),
         };
         let mut tombstones = self.tombstones.clone();
-        if let Some(Deletion::Sent(tombstone)) = &self.deletion {
+        if let Some(DeletionStage::Sent(tombstone)) = self.deletion_stage() {
             tombstones.insert(self.group, tombstone);
         }
         Some(Statement {
@@ -190,8 +195,10 @@ impl Creator {
             GroupInput::Force { .. } => {}
             GroupInput::Restored => self.forced = self.forced.map(|_| ForcedCreation::Complete),
             GroupInput::ForceDelete(own) if self.deletion.is_none() => {
-                self.deletion = Some(Deletion::Requested(own));
-                self.deletion_deadline = now + DELETION_TIMEOUT;
+                self.deletion = Some(Deletion {
+                    stage: DeletionStage::Requested(own),
+                    deadline: now + DELETION_TIMEOUT,
+                });
                 // Only new replies show that the registrars are still alive.
                 self.restate(CreatorPhase::Idle(now));
             }
@@ -225,7 +232,7 @@ impl Creator {
     /// Continues the work of the `earlier` creator of the same group on this node.
     pub(super) fn succeed(&mut self, now: Instant, earlier: Self) {
         (self.tombstones, self.unpublished) = (earlier.tombstones, earlier.unpublished);
-        (self.deletion, self.deletion_deadline) = (earlier.deletion, earlier.deletion_deadline);
+        self.deletion = earlier.deletion;
         self.accept(now, &earlier.deleted);
     }
 
@@ -425,12 +432,16 @@ impl Creator {
     }
 
     fn delete(&mut self, now: Instant, config: &Config, peers: &Peers) -> Option<Waiting> {
-        let is_late = now >= self.deletion_deadline;
-        let agreeing = match &self.deletion {
-            Some(Deletion::Sent(it)) => self.agreeing(|view| view.tombstones.contains(it)),
+        let &Deletion {
+            ref stage,
+            deadline,
+        } = self.deletion.as_ref()?;
+        let is_late = now >= deadline;
+        let agreeing = match stage {
+            DeletionStage::Sent(it) => self.agreeing(|view| view.tombstones.contains(it)),
             // Safety: the operator takes a failed deletion as having no effect, and may recover the
             // group instead. If the request remained, it would delete the later writes too.
-            Some(Deletion::Requested(own)) if is_late || self.has_switched_from(*own) => {
+            DeletionStage::Requested(own) if is_late || self.has_switched_from(*own) => {
                 self.deletion = None;
                 self.outputs.push_back(GroupOutput::DeleteAbandoned);
                 self.restate(CreatorPhase::Idle(now));
@@ -444,7 +455,8 @@ impl Creator {
             }
             _ => match self.tombstone() {
                 Some(tombstone) => {
-                    self.deletion = Some(Deletion::Sent(Box::new(tombstone)));
+                    let stage = DeletionStage::Sent(Box::new(tombstone));
+                    self.deletion = Some(Deletion { stage, deadline });
                     self.restate(CreatorPhase::Idle(now));
                     return None;
                 }
@@ -460,7 +472,7 @@ impl Creator {
         }
         // A tombstone that was sent takes effect even without a quorum. The member would otherwise
         // continue to accept writes that the tombstone destroys later.
-        if let Some(Deletion::Sent(tombstone)) = self.deletion.take() {
+        if let DeletionStage::Sent(tombstone) = self.deletion.take()?.stage {
             self.tombstones.insert(self.group, &tombstone);
             self.accept(now, &tombstone.deletions);
             if !is_committed {
@@ -470,6 +482,10 @@ impl Creator {
         None
     }
 
+    fn deletion_stage(&self) -> Option<&DeletionStage> {
+        self.deletion.as_ref().map(|it| &it.stage)
+    }
+
     /// Returns whether the node was a member of `generation`, and is now a member of another one.
     fn has_switched_from(&self, generation: Option<Generation>) -> bool {
         let is_other = |own: &Registration| generation.is_some_and(|it| it != own.generation);
@@ -477,9 +493,9 @@ impl Creator {
     }
 
     fn tombstone(&self) -> Option<Tombstone> {
-        let (epoch, generations) = match (&self.claim, &self.deletion) {
+        let (epoch, generations) = match (&self.claim, self.deletion_stage()) {
             (Claim::Member(own), _) => (own.epoch, [&[own.generation], &own.replaces[..]].concat()),
-            (Claim::None, Some(Deletion::Requested(Some(own)))) => (0, vec![*own]),
+            (Claim::None, Some(DeletionStage::Requested(Some(own)))) => (0, vec![*own]),
             _ => self
                 .registered()
                 .map(|(epoch, generations)| (epoch, generations.to_vec()))?,

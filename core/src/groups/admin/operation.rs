@@ -161,6 +161,9 @@ pub enum OperationRefused {
     NotCommitted,
     /// The deletion has no effect, because no quorum of the bootstrap peers replied within 20 s, or
     /// because the group started a new generation in that time.
-    #[error("nothing was deleted, because no quorum of the bootstrap peers has replied in time")]
+    #[error(
+        "nothing was deleted, because no quorum of the bootstrap peers has replied in time, or the \
+         group has started a new generation"
+    )]
     NotDeleted,
 }

@@ -77,7 +77,8 @@ impl ClientState {
             (_, false) => failures.join("; "),
             (Some((peer, _)), true) => format!("peer {} has not answered", peer.short()),
             (None, true) => "no member was found; check the network, the name, the kind and the \
-                             secret, and that a node has opened the group"
+                             secret, and that a node has opened the group and has had a leader \
+                             since its last crash"
                 .to_owned(),
         }
     }
