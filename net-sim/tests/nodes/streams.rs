@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures_util::SinkExt;
+use futures_util::{FutureExt, SinkExt};
 use smalti_base::id::{PeerId, StreamId};
 use smalti_core::Network;
 use smalti_core::streams::{ConsumerEvent, Raw};
@@ -78,24 +78,21 @@ async fn consume(network: Network, producers: Vec<PeerId>) -> AppResult {
             None => {}
         }
         next_sequence.insert(meta.producer, meta.sequence + 1);
+        // A gap must have been reported before the message that follows it.
+        while let Some(Some(Ok(event))) = tokio::task::unconstrained(events.recv()).now_or_never() {
+            if let ConsumerEvent::Lagged { peer, messages } = event {
+                *announced.entry(peer).or_default() += messages;
+            }
+        }
+        let [missing, announced] =
+            [&missing, &announced].map(|it| it.get(&meta.producer).copied().unwrap_or(0));
+        if announced < missing {
+            return Err(
+                format!("{missing} messages are missing, but {announced} were reported").into(),
+            );
+        }
         if number == LAST {
             done.insert(meta.producer);
-        }
-    }
-    // Every gap in the sequence numbers must have been reported.
-    while let Ok(Some(Ok(event))) = tokio::time::timeout(Duration::ZERO, events.recv()).await {
-        if let ConsumerEvent::Lagged { peer, messages } = event {
-            *announced.entry(peer).or_default() += messages;
-        }
-    }
-    for (producer, missing) in missing {
-        let announced = announced.get(&producer).copied().unwrap_or(0);
-        if announced < missing {
-            return Err(format!(
-                "{missing} messages of {producer:?} are missing, but only {announced} were \
-                     reported"
-            )
-            .into());
         }
     }
     Ok(())
