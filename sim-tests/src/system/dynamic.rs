@@ -54,7 +54,7 @@ impl DynamicGroup {
 }
 
 /// The reason why each group of a server cannot serve, if it cannot.
-type Report = BTreeMap<String, Option<String>>;
+type Report = BTreeMap<String, Option<Unavailable>>;
 
 #[derive(Default)]
 pub(super) struct DynamicGroups {
@@ -127,8 +127,9 @@ impl DynamicGroups {
             reached("a listed server was removed before another one's first sync");
             self.is_creation_blocked.set(true);
         }
-        let reason = |it: &GroupMetrics| it.unavailable.as_ref().map(ToString::to_string);
-        let report = groups.iter().map(|it| (it.name.to_string(), reason(it)));
+        let report = groups
+            .iter()
+            .map(|it| (it.name.to_string(), it.unavailable.clone()));
         self.reports.borrow_mut().insert(host, report.collect());
     }
 
@@ -161,9 +162,14 @@ impl DynamicGroups {
 
     /// Returns whether one server is catching up, and nothing else keeps any group from serving.
     pub(super) fn has_one_lagging(&self) -> bool {
-        let (reports, lagging) = (self.reports.borrow(), Unavailable::CatchingUp.to_string());
+        let reports = self.reports.borrow();
         let mut unhealthy = reports.iter().filter(|(host, _)| !self.serves_all(**host));
-        let only_lags = |report: &Report| report.values().flatten().all(|it| *it == lagging);
+        let only_lags = |report: &Report| {
+            report
+                .values()
+                .flatten()
+                .all(|it| *it == Unavailable::CatchingUp)
+        };
         unhealthy
             .next()
             .is_some_and(|(_, it)| it.values().any(Option::is_some) && only_lags(it))

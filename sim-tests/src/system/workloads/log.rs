@@ -360,9 +360,12 @@ impl LogWorkload {
         loop {
             let epoch = self.run.epoch();
             let Err(error) = self.jobs.work(replica, log, role, observe).await;
+            // A lost message counts as damaged until an operator declares it lost.
             let is_loss = matches!(
                 error,
-                LogError::Refused(LogRefusal::UnknownConsumerGroup) | LogError::Missed { .. }
+                LogError::Refused(LogRefusal::UnknownConsumerGroup)
+                    | LogError::Missed { .. }
+                    | LogError::Damaged { .. }
             );
             // A worker receives this error while no member can read the message from its disk.
             let is_unreadable = matches!(error, LogError::Damaged { .. })
