@@ -109,6 +109,7 @@ pub(super) async fn run_chore(
 ) -> Result<Result<(), LogError>, FetchError> {
     let (mut fetcher, mut len) = (MessageFetcher::default(), 0);
     let generation = commands.status.borrow().generation;
+    let mut lost = None;
     let control = match chore {
         LogChore::Admit(offsets) => {
             let mut keys = Vec::new();
@@ -141,8 +142,11 @@ pub(super) async fn run_chore(
                     Err(error) => failure = Some(error),
                 }
             }
-            if let Some(error) = failure.filter(|_| copies.is_empty()) {
-                return Err(error);
+            match failure.filter(|_| copies.is_empty()) {
+                // Even without copies, the command stops the wait for lost messages.
+                Some(error @ FetchError::NotRetained { .. }) => lost = Some(error),
+                Some(error) => return Err(error),
+                None => {}
             }
             LogControl::Store(copies)
         }
@@ -151,9 +155,6 @@ pub(super) async fn run_chore(
     if commands.status.borrow().generation != generation {
         return Ok(Ok(()));
     }
-    Ok(
-        execute(commands, LogOperation::Control(name.to_owned(), control))
-            .await
-            .map(drop),
-    )
+    let executed = execute(commands, LogOperation::Control(name.to_owned(), control)).await;
+    lost.map_or(Ok(executed.map(drop)), Err)
 }

@@ -82,7 +82,7 @@ pub enum LogControl {
     Extend(Claimed),
     /// Provides the keys of the messages from this offset on.
     Admit(u64, Vec<Option<MessageKey>>),
-    /// Provides the payloads of dead letters.
+    /// Provides the payloads of dead letters, and stops waiting for those that are lost.
     Store(Vec<(u64, StoredMessage)>),
     /// Returns the dead letters at these offsets to the workers.
     RequeueDeadLetters(Range<u64>),

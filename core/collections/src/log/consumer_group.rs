@@ -490,6 +490,15 @@ impl ConsumerGroup {
         is_needed
     }
 
+    /// Stops waiting for a copy of those of the first `limit` uncopied dead letters whose message
+    /// is lost. They remain dead letters, so that a later claim reports them as missed.
+    pub(super) fn release_lost(&mut self, limit: usize, context: ApplyContext) {
+        let uncopied = self.uncopied().take(limit);
+        for offset in Vec::from_iter(uncopied.filter(|it| !self.is_readable(*it, context))) {
+            self.held.remove(&offset);
+        }
+    }
+
     /// Returns a dead letter to the workers, with all of its attempts.
     pub(super) fn requeue(&mut self, offset: u64) {
         if self.dead_letters.remove(&offset)

@@ -229,6 +229,8 @@ impl LogState {
                 );
             }
             (LogControl::Store(copies), Some(group)) => {
+                // Liveness: a dead letter that can never be copied would retain all later messages.
+                group.release_lost(CHORE_LEN_MAX, context);
                 for (offset, copy) in copies {
                     let len = copy.event.len();
                     if let Some(total) = copies_len.as_mut().filter(|it| **it < COPIES_LEN_MAX) {

@@ -6,12 +6,12 @@ use futures_util::future::join_all;
 use futures_util::{FutureExt, StreamExt};
 use smalti_core::admin::Backup;
 use smalti_core::groups::ConsensusConfig;
-use smalti_core::logs::{GroupConsumer, Log, LogDelivery, LogRefusal, Retention};
+use smalti_core::logs::{GroupConsumer, Log, LogDelivery, LogError, LogRefusal, Retention};
 use smalti_core::streams::Start;
 use smalti_sim::{sleep, timeout};
 
 use super::cluster::{LOG, MEMBERS, run, run_with};
-use super::{SECOND, append, compacting, durable, in_memory, soon, until};
+use super::{SECOND, append, compacting, durable, in_memory, is_compacted, soon, until};
 use crate::cancel::at_every_poll;
 
 const WORKERS: &str = "workers";
@@ -113,6 +113,49 @@ fn a_message_becomes_a_dead_letter_after_its_last_delivery() {
         drop(next(&mut handler, 0, 3).await);
         next(&mut handler, 0, 4).await.ack().await?;
         assert_eq!(progress(&log).await, (2, 0, 0));
+        Ok(())
+    });
+}
+
+#[test]
+fn a_dead_letter_that_was_declared_lost_retains_no_later_message() {
+    run_with(1, compacting(ConsensusConfig::default()), async |cluster| {
+        let retention = Retention::default().max_messages(3);
+        let [log] = cluster.open_with(["a"], &durable(), retention).await;
+        let builder = log.consumer_group(WORKERS).with_max_deliveries(1);
+        let mut worker = builder.with_ack_timeout(ACK_TIMEOUT).join().await?;
+        append(&log, 0..2).await;
+        // The first dead letter has a copy, so no claim reaches the second one.
+        drop(next(&mut worker, 0, 1).await);
+        sleep(2 * ACK_TIMEOUT).await;
+        let _unacknowledged = next(&mut worker, 1, 1).await;
+        // The member would otherwise emit the messages again from its Raft log.
+        while !is_compacted(&log.status()) {
+            join(&log).await;
+        }
+        sleep(SECOND).await;
+        cluster
+            .reboot_with_damage("a", |disk, files| disk.remove(&files[0]))
+            .await;
+        let [log] = cluster.open_with(["a"], &durable(), retention).await;
+        log.declare_events_lost(log.status().missing_events[0].clone())?;
+        until(|| log.status().is_online).await;
+        sleep(2 * ACK_TIMEOUT).await;
+        assert_eq!(progress(&log).await, (2, 0, 2));
+
+        let mut worker = join(&log).await;
+        append(&log, 2..10).await;
+        for offset in 2..10 {
+            next(&mut worker, offset, 1).await.ack().await?;
+        }
+        sleep(SECOND).await;
+        assert_eq!(log.offsets().await?, 7..10);
+
+        // The handler of dead letters still learns of the loss.
+        let mut handler = log.consumer_group(WORKERS).dead_letters().await?;
+        next(&mut handler, 0, 2).await.ack().await?;
+        let error = soon(handler.recv()).await.unwrap_err();
+        assert_eq!(error, LogError::Missed { messages: 1 });
         Ok(())
     });
 }
