@@ -587,6 +587,8 @@ impl<T: DeserializeOwned> DeliveryReceiver<T> {
             })?;
             match failure {
                 None if count == 0 => {}
+                // In a new generation, the offset denotes another message or none.
+                Some(_) if generation != self.generation => {}
                 // The delivery has timed out, and another member has completed the message.
                 Some(LogError::NotRetained { .. }) => {}
                 Some(error) => {

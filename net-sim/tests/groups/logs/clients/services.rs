@@ -1,9 +1,10 @@
 //! The clients of logs, leases and state machines.
 
+use futures_util::FutureExt;
 use futures_util::future::join;
 use smalti_core::groups::{ApplyContext, QueryError, Serialized, StateMachine, Storage};
 use smalti_core::leases::Leases;
-use smalti_core::logs::{Log, Retention};
+use smalti_core::logs::{Log, LogRefusal, Retention};
 use smalti_core::streams::Start;
 use smalti_core::{Consistency, Network, UniqueId};
 use smalti_sim::faults::LinkFaults;
@@ -11,7 +12,7 @@ use smalti_sim::{sleep, timeout};
 
 use super::super::cluster::{LOG, LogCluster, MEMBERS, OUTSIDER, run};
 use super::super::sequencer::{KEY, Sequencer, SequencerCommand};
-use super::super::{SECOND, durable, receive, soon, until};
+use super::super::{SECOND, append, durable, in_memory, receive, soon, until};
 
 #[test]
 fn a_worker_keeps_its_deliveries_after_its_gateway_has_crashed() {
@@ -71,6 +72,30 @@ fn the_members_return_the_deliveries_of_a_crashed_client() {
             cluster.now() - began < 25 * SECOND,
             "the delivery has timed out instead"
         );
+        Ok(())
+    });
+}
+
+#[test]
+fn a_worker_ignores_a_claimed_offset_once_its_log_is_created_again() {
+    run(1, async |cluster| {
+        let [member] = cluster.open(["a"], &in_memory()).await;
+        append(&member, 0..2).await;
+        let node = cluster.node(OUTSIDER);
+        let log = Log::<u64>::builder(&node, LOG).client().await?;
+        let mut worker = log.consumer_group("workers").join().await?;
+        worker.recv().await?.ack().await?;
+        // The worker claims offset 1, but reads the message only when it is polled again.
+        let mut next = std::pin::pin!(worker.recv());
+        assert!(next.as_mut().now_or_never().is_none());
+        sleep(SECOND / 2).await;
+
+        let recreate = async {
+            cluster.reboot(&["a"]).await;
+            cluster.open(["a"], &in_memory()).await
+        };
+        let (_member, result) = soon(join(recreate, next)).await;
+        assert_eq!(result.unwrap_err(), LogRefusal::UnknownConsumerGroup.into());
         Ok(())
     });
 }
