@@ -103,6 +103,8 @@ pub struct Detector {
     suspects: BTreeSet<PeerId>,
     /// The last time at which the process ran, unless the detector is idle.
     ran_at: Option<Instant>,
+    /// The time of the last tick, unless the detector is idle.
+    ticked_at: Option<Instant>,
     last_pause: Option<Range<Instant>>,
     #[cfg(feature = "testing")]
     mutant: Option<Mutant>,
@@ -117,6 +119,7 @@ impl Detector {
             peers: BTreeMap::new(),
             suspects: BTreeSet::new(),
             ran_at: None,
+            ticked_at: None,
             last_pause: None,
             #[cfg(feature = "testing")]
             mutant: None,
@@ -141,15 +144,20 @@ impl Detector {
         &self.suspects
     }
 
-    /// Returns the latest period in which the process did not run, according to a late tick.
+    /// Returns the latest period in which the process did not run, or ran too slowly to tick.
     pub fn last_pause(&mut self, now: Instant) -> Option<Range<Instant>> {
-        if let Some(ran_at) = self.ran_at
-            && now.since(ran_at) > self.period + PAUSE_MIN
-        {
-            self.last_pause = Some(ran_at..now);
-        }
+        self.record_delay(self.ran_at, now);
         self.ran_at = (!self.is_idle()).then_some(now);
         self.last_pause.clone()
+    }
+
+    /// Records the time from `since` until `now` as a pause, if a tick is long overdue. Consecutive
+    /// pauses are merged, because a slow caller could miss one of them.
+    fn record_delay(&mut self, since: Option<Instant>, now: Instant) {
+        if let Some(since) = since.filter(|at| now.since(*at) > self.period + PAUSE_MIN) {
+            let previous = self.last_pause.take().filter(|it| it.end >= since);
+            self.last_pause = Some(previous.map_or(since, |it| it.start.min(since))..now);
+        }
     }
 
     /// Starts to watch `peer`, whose connections are in the state `sample`.
@@ -189,6 +197,9 @@ impl Detector {
             .retain(|_, it| it.is_watched() || now.since(it.unwatched_at) < RETENTION);
         self.suspects.retain(|peer| self.peers.contains_key(peer));
         self.last_pause(now);
+        // A process that is starved of CPU time never stops, but notices failures just as late.
+        self.record_delay(self.ticked_at, now);
+        self.ticked_at = self.ran_at;
         let mut probes = Vec::new();
         for (peer, state) in &mut self.peers {
             if !state.is_watched() && !self.suspects.contains(peer) {
@@ -281,6 +292,24 @@ mod tests {
             it.receive();
         }
         assert_eq!(it.ticks_until_suspected(), 5);
+    }
+
+    #[test]
+    fn late_ticks_count_as_one_pause_although_other_tasks_run() {
+        let mut it = Harness::new(detector(), Traffic::Heartbeats);
+        it.wait(4);
+        assert_eq!(it.detector.last_pause(it.now), None);
+        let start = it.now;
+        for _ in 0..3 {
+            for _ in 0..10 {
+                it.now += Duration::from_millis(200);
+                it.detector.last_pause(it.now);
+            }
+            it.wait(1);
+        }
+        let end = it.now;
+        it.wait(4);
+        assert_eq!(it.detector.last_pause(it.now), Some(start..end));
     }
 
     #[test]

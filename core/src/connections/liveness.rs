@@ -68,7 +68,7 @@ impl Liveness {
         self.0.period
     }
 
-    /// Returns the latest period in which this process did not run.
+    /// Returns the latest period in which this process did not run, or ran too slowly.
     pub(crate) fn last_pause(&self) -> Option<std::ops::Range<smalti_base::time::Instant>> {
         let mut state = self.0.state.lock().ignore_poison();
         state.detector.last_pause(self.0.runtime.now())
