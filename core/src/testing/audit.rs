@@ -31,12 +31,18 @@ pub fn audit_store(
     })?;
     for group in wal.groups().copied().collect::<Vec<_>>() {
         let is_running = running.iter().any(|(id, _)| *id == group);
-        // Only the record remains of a deleted group.
-        if !is_running
-            && wal
-                .load(&group)?
-                .is_some_and(|it| it.hard_state.generation.is_some())
-        {
+        if is_running {
+            continue;
+        }
+        let Some(stored) = wal.load(&group)? else {
+            continue;
+        };
+        // Only the record remains of a deleted group. If the group requires tickets, no member
+        // starts to rewrite a damaged record, which can therefore still name a generation.
+        let is_empty = stored.entries.is_empty() && stored.snapshot.is_none();
+        let is_deleted = stored.hard_state.generation.is_none()
+            || (is_empty && network.groups().is_dormant_deletion(&group));
+        if !is_deleted {
             return Err("a stored group is not running".into());
         }
     }

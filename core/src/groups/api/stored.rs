@@ -218,6 +218,15 @@ impl Groups {
         self.idle_groups().into_iter().filter_map(name).collect()
     }
 
+    /// Returns whether `group` is recorded as deleted, and has no member because it requires
+    /// tickets.
+    #[cfg(feature = "testing")]
+    pub(crate) fn is_dormant_deletion(&self, group: &GroupId) -> bool {
+        let encoded = self.idle_groups().remove(group);
+        let descriptor = encoded.and_then(|it| wire::decode::<GroupDescriptor>(&it).ok());
+        descriptor.is_some_and(|it| it.requires_tickets && it.is_deleted)
+    }
+
     /// Starts a passive member for each stored group that has no member. Apart from the start of
     /// the node, this is necessary if a join has stopped a member and has then failed.
     pub(super) async fn resume_stored_groups(self) {
