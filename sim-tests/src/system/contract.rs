@@ -239,6 +239,11 @@ impl Contract {
         self.progress.insert(group, self.now);
     }
 
+    /// Permits an outage of all groups until now.
+    pub(super) const fn excuse_outage(&mut self) {
+        self.excused_at = self.now;
+    }
+
     /// Records an acknowledged write. Requests reach only ready servers, so no other server counts.
     pub(super) fn record_progress(&mut self, group: &'static str, host: NodeIndex) {
         let is_ready = self

@@ -176,6 +176,13 @@ impl DynamicGroups {
             && unhealthy.next().is_none()
     }
 
+    /// Returns whether `host` is waiting for the creation of the only group that it has opened.
+    fn awaits_first_group(&self, host: NodeIndex) -> bool {
+        let is_forming = |it: &Option<_>| matches!(it, Some(Unavailable::Forming(_)));
+        let reports = self.reports.borrow();
+        (reports.get(&host)).is_some_and(|it| it.len() == 1 && it.values().all(is_forming))
+    }
+
     /// Advances the stages, and excuses the outages of the groups that no server needs.
     pub(super) fn review(&self, contract: &mut Contract, current: &[Probed]) {
         let hosts = || current.iter().map(|it| it.host);
@@ -189,6 +196,11 @@ impl DynamicGroups {
         }
         if !self.may_block_creation() {
             self.is_creation_blocked.set(false);
+        }
+        // The first group belongs to a node's startup. After the loss of all state, its creation
+        // takes `bootstrap_wait`, and no server is ready in that time.
+        if hosts().all(|host| self.awaits_first_group(host)) && !current.is_empty() {
+            contract.excuse_outage();
         }
         let mut needed = BTreeSet::new();
         for group in &*self.groups.borrow() {
