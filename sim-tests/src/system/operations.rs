@@ -292,7 +292,9 @@ fn remedies(run: &SystemRun, network: &Network) -> impl Iterator<Item = Operator
         let operation = match group.unavailable? {
             _ if stage == Some(Stage::Abandoned) => Operation::Delete,
             // Damaged data may belong to a later generation, so a node never discards it itself.
-            Unavailable::Suspended if stage == Some(Stage::Deleted) => Operation::Delete,
+            Unavailable::Suspended if matches!(stage, Some(Stage::Deleting | Stage::Deleted)) => {
+                Operation::Delete
+            }
             _ if stage.is_some_and(|it| it != Stage::Established) => return None,
             Unavailable::QuorumLost(_) => Operation::Recover,
             Unavailable::Conflict(conflict) => Operation::Resolve(conflict.active),
