@@ -15,6 +15,8 @@
 //!   may require an operator, but only the operator's command permits a loss.
 //! - Writes must succeed while no more servers have failed than the table tolerates, or while all
 //!   failed servers are in one of three zones.
+//! - A server that shuts down may keep voting, but it refuses calls and ends its streams first.
+//!   Calls and streams between servers therefore also require two servers that are not stopping.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -135,6 +137,8 @@ pub(super) struct Contract {
     excused_at: Duration,
     /// The time of the latest acknowledged write to each group.
     progress: BTreeMap<&'static str, Duration>,
+    /// The keys of `progress` that stand for traffic from one server to another.
+    exchanges: BTreeSet<&'static str>,
 }
 
 impl Contract {
@@ -162,6 +166,7 @@ impl Contract {
             may_have_five_voters: false,
             excused_at: Duration::ZERO,
             progress: BTreeMap::new(),
+            exchanges: BTreeSet::new(),
         }
     }
 
@@ -234,9 +239,16 @@ impl Contract {
     }
 
     /// Requires the operations of `group` to succeed from now on, unless the faults excuse an
-    /// outage. The calls and the streams also count as groups.
+    /// outage.
     pub(super) fn require_progress(&mut self, group: &'static str) {
         self.progress.insert(group, self.now);
+    }
+
+    /// Like [`require_progress`](Self::require_progress), but for calls or messages that one server
+    /// sends to another.
+    pub(super) fn require_exchange(&mut self, name: &'static str) {
+        self.require_progress(name);
+        self.exchanges.insert(name);
     }
 
     /// Permits an outage of all groups until now.
@@ -369,6 +381,11 @@ impl Contract {
             self.excused_at = now;
         } else if faulty > 0 && now > self.excused_at + OUTAGE_MAX {
             reached(FAILURE_TOLERATED);
+        }
+        let is_working = |it: &&Server| it.is_running && !it.is_stopping && !it.has_failed();
+        if self.servers.values().filter(is_working).count() < 2 {
+            let excused = self.exchanges.iter().map(|name| (*name, now));
+            self.progress.extend(excused);
         }
         self.check_progress()
     }
@@ -701,6 +718,24 @@ mod tests {
                 servers.contract.record_fault(&sides);
             }
             assert_eq!(servers.wait(11).is_ok(), is_partitioned);
+        }
+    }
+
+    #[test]
+    fn only_exchanges_are_excused_if_a_shutdown_leaves_one_working_server() {
+        for (count, is_exchange, is_excused) in
+            [(3, true, true), (3, false, false), (4, true, false)]
+        {
+            let mut servers = Servers::new(count, true);
+            match is_exchange {
+                true => servers.contract.require_exchange("call"),
+                false => servers.contract.require_progress("map"),
+            }
+            servers.crash(1);
+            servers.wait(1).unwrap();
+            servers.contract.record_shutdown(NodeIndex(2));
+            servers.probes[2].is_ready = false;
+            assert_eq!(servers.wait(11).is_ok(), is_excused, "{count} servers");
         }
     }
 

@@ -259,7 +259,7 @@ impl Workload for CallWorkload {
     }
 
     async fn faults(&self, _: &Control, _: Duration) -> AppResult {
-        self.run.contract().require_progress(CALL);
+        self.run.contract().require_exchange(CALL);
         Ok(())
     }
 

@@ -258,7 +258,7 @@ impl Workload for StreamWorkload {
     }
 
     async fn faults(&self, _: &Control, _: Duration) -> AppResult {
-        self.run.contract().require_progress(STREAM);
+        self.run.contract().require_exchange(STREAM);
         Ok(())
     }
 
