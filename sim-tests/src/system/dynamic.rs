@@ -160,22 +160,6 @@ impl DynamicGroups {
             && !self.groups.borrow().iter().any(is_missing)
     }
 
-    /// Returns whether one server is catching up, and nothing else keeps any group from serving.
-    pub(super) fn has_one_lagging(&self) -> bool {
-        let reports = self.reports.borrow();
-        let mut unhealthy = reports.iter().filter(|(host, _)| !self.serves_all(**host));
-        let only_lags = |report: &Report| {
-            report
-                .values()
-                .flatten()
-                .all(|it| *it == Unavailable::CatchingUp)
-        };
-        unhealthy
-            .next()
-            .is_some_and(|(_, it)| it.values().any(Option::is_some) && only_lags(it))
-            && unhealthy.next().is_none()
-    }
-
     /// Returns whether `host` is waiting for the creation of the only group that it has opened.
     fn awaits_first_group(&self, host: NodeIndex) -> bool {
         let is_forming = |it: &Option<_>| matches!(it, Some(Unavailable::Forming(_)));

@@ -232,10 +232,7 @@ impl Workload for DeploymentOperations {
         let deadline = control.elapsed() + if is_slow { 240 } else { 60 } * SECOND;
         let is_over = || run.contract().is_settled() || control.elapsed() >= deadline;
         control.wait_until(is_over).await;
-        // The simulator's log window can be shorter than one round trip of a slow network. A member
-        // then lags for as long as writes continue. The check phase requires it to catch up.
-        let may_lag = !run.setup.has_shipped_settings && run.contract().is_degraded();
-        match run.contract().is_settled() || (may_lag && run.dynamic.has_one_lagging()) {
+        match run.contract().is_settled() {
             true => Ok(()),
             false => Err(format!("the servers do not stay healthy: {:?}", run.dynamic).into()),
         }
