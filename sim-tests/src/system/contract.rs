@@ -493,6 +493,11 @@ impl Contract {
         self.may_need_operator |= self.is_durable || self.servers.values().any(is_retired);
     }
 
+    /// Returns the mean one-way latency of the links.
+    pub(super) const fn mean_latency(&self) -> Duration {
+        self.links.latency.mean
+    }
+
     pub(super) fn is_degraded(&self) -> bool {
         let links = &self.links;
         links.loss_ppm + links.corrupt_ppm > 20_000

@@ -26,6 +26,9 @@ const LEASES: &str = "leases";
 const TTL: Duration = Duration::from_secs(3);
 /// The time for which a fault can explain the loss of a lease. It is twice the default TTL.
 const AFTERMATH: Duration = Duration::from_secs(20);
+/// The highest mean latency for which the book recommends [`TTL`], which is then 25 round trips.
+/// The default TTL suffices for every network that the contract does not count as slow.
+const LATENCY_MAX: Duration = Duration::from_millis(60);
 
 pub(super) struct LeaseWorkload {
     run: SystemRun,
@@ -78,9 +81,11 @@ impl LeaseWorkload {
     /// Checks that a fault or the shutdown of the holder explains the loss of a lease.
     fn check_loss(&self, replica: &Replica) {
         if !is_terminated(replica) {
-            let is_faultless = self.run.contract().is_faultless_for(AFTERMATH);
+            let contract = self.run.contract();
+            let is_ttl_too_short =
+                !self.run.setup.has_shipped_settings && contract.mean_latency() > LATENCY_MAX;
             assert!(
-                !is_faultless,
+                is_ttl_too_short || !contract.is_faultless_for(AFTERMATH),
                 "{} lost a lease without a fault",
                 replica.name()
             );
@@ -92,7 +97,9 @@ impl LeaseWorkload {
     async fn probe(&self, replica: &Replica, leases: &Leases<u64>) -> Failure {
         wait_for_phase(Phase::Faults).await;
         loop {
+            let began = self.run.elapsed();
             if leases.lock(PROBES + self.run.unique()).await.is_ok() {
+                tracing::debug!(?began, "free key acquired");
                 self.run.record_progress(LEASES, replica);
             }
             sleep(self.run.duration(SECOND, 2 * SECOND)).await;
