@@ -126,6 +126,10 @@ impl DynamicGroups {
         if self.may_block_creation() && groups.iter().any(awaits_sync) {
             reached("a listed server was removed before another one's first sync");
             self.is_creation_blocked.set(true);
+            // This cannot be left to `review`, which does not run in the final phase.
+            for group in self.groups.borrow().iter().filter(|it| it.is(Stage::New)) {
+                group.stage.set(Stage::Abandoned);
+            }
         }
         let report = groups
             .iter()
@@ -196,9 +200,7 @@ impl DynamicGroups {
             let is_everywhere = || hosts().all(|host| self.serves(host, &group.name));
             let stage = match group.stage.get() {
                 _ if contract.epoch().is_none() => Stage::Abandoned,
-                Stage::New if contract.lacks_copy() || self.is_creation_blocked.get() => {
-                    Stage::Abandoned
-                }
+                Stage::New if contract.lacks_copy() => Stage::Abandoned,
                 Stage::New if contract.is_settled() && is_everywhere() => {
                     group.replicas.replace(hosts().collect());
                     Stage::Established
