@@ -38,10 +38,9 @@ pub fn audit_store(
             continue;
         };
         // Only the record remains of a deleted group. If the group requires tickets, no member
-        // starts to rewrite a damaged record, which can therefore still name a generation.
-        let is_empty = stored.entries.is_empty() && stored.snapshot.is_none();
-        let is_deleted = stored.hard_state.generation.is_none()
-            || (is_empty && network.groups().is_dormant_deletion(&group));
+        // starts to rewrite a damaged record, so the files can still hold the earlier generation.
+        let is_deleted =
+            stored.hard_state.generation.is_none() || network.groups().is_dormant_deletion(&group);
         if !is_deleted {
             return Err("a stored group is not running".into());
         }

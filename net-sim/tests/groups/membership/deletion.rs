@@ -4,6 +4,7 @@ use futures_util::future::join_all;
 use smalti_core::ErrorKind;
 use smalti_core::admin::Operation;
 use smalti_core::groups::Stopped;
+use smalti_core::tickets::{Ticket, TicketValidator};
 
 use super::{AnyTicket, HOSTS, Numbers, SHOP, Shop, ShopSetup, durable, run};
 
@@ -123,4 +124,56 @@ fn a_writer_without_a_ticket_cannot_make_a_later_node_replace_the_collection() {
             assert!(maps.iter().chain([&late]).all(|map| map.len() == 1));
         },
     );
+}
+
+#[test]
+fn damaged_files_do_not_revive_a_deleted_collection_that_requires_tickets() {
+    const WAL: &str = "data/wal-0000000001";
+    let setup = ShopSetup {
+        replicas: 4,
+        on_start: |network, _| {
+            let ticket = Ticket::new(AnyTicket.class(), vec![1]);
+            network.discovery().add_ticket(ticket).unwrap();
+            None
+        },
+        ..SHOP
+    };
+    run(setup, async |shop| {
+        let config = || durable().require_ticket(AnyTicket);
+        let members = ["shop-0", "shop-1", "shop-3"];
+        let maps = join_all(members.map(|host| shop.open(host, "tenant", config()))).await;
+        maps[0].insert(1, 1).await.unwrap();
+        shop.sleep(5).await;
+        let wal = |host| shop.control.disk(host).contents(WAL).unwrap();
+        // The unused end of the file contains only zeros.
+        let lengths = members.map(|host| wal(host).iter().rposition(|it| *it != 0).unwrap() + 1);
+        shop.delete("shop-0", &maps[0]).await.unwrap();
+        shop.sleep(5).await;
+
+        // Every member loses the end of its log, which contains the deletion.
+        shop.pods.kill(members);
+        for (host, len) in members.into_iter().zip(lengths) {
+            shop.control.disk(host).put(WAL, wal(host)[..len].to_vec());
+        }
+        shop.pods.start(members);
+        shop.sleep(10).await;
+        let reopen = async |host| {
+            let node = shop.node(host);
+            let builder = Numbers::builder(&node, "tenant").with_config(config());
+            builder.writer().await.unwrap()
+        };
+        let maps = join_all(members.map(reopen)).await;
+        shop.sleep(60).await;
+        for map in &maps {
+            assert_eq!((map.status().generation, map.len()), (None, 0));
+        }
+
+        // The lost writes may have belonged to a later generation, so an operator must decide.
+        let group = shop.group("shop-0", "tenant").unwrap().group;
+        shop.node("shop-0").admin().create(group).unwrap();
+        for map in &maps {
+            map.online().await.unwrap();
+            assert!(map.is_empty());
+        }
+    });
 }
