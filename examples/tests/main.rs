@@ -2,6 +2,4 @@
 
 mod dependencies;
 mod mosaik;
-mod programs;
-#[cfg(unix)]
-mod terminal;
+mod telemetry;

@@ -16,6 +16,8 @@ pub mod sync;
 pub mod testing;
 pub mod text;
 pub mod tie_break;
+#[cfg(feature = "testing")]
+mod tiers;
 pub mod time;
 pub mod value;
 pub mod wire;
@@ -24,3 +26,5 @@ pub use error::{Error, ErrorKind};
 pub use machine::Machine;
 #[cfg(feature = "testing")]
 pub use mutants::{Mutant, MutantTest, assert_noticed};
+#[cfg(feature = "testing")]
+pub use tiers::by_tier;

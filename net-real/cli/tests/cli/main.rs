@@ -11,6 +11,6 @@ mod peers;
 mod replicas;
 mod secrets;
 mod streams;
-#[path = "../../../../examples/tests/terminal/mod.rs"]
+#[path = "../../../../examples/programs/tests/terminal/mod.rs"]
 mod terminal;
 mod top;

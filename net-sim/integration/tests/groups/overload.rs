@@ -56,7 +56,6 @@ fn an_election_storm_ends_although_the_overload_continues() {
     assert_storm_ends(&ConsensusConfig::default());
 }
 
-#[cfg(feature = "testing")]
 #[test]
 #[should_panic(expected = "the storm continues")]
 fn an_election_storm_continues_without_the_backoff() {

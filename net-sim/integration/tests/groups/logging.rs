@@ -101,7 +101,7 @@ fn the_book_shows_the_log_of_a_failover() {
         control.restart("a");
         control.sleep(5 * SECOND).await;
     });
-    let page = include_str!("../../../docs/src/monitoring.md");
+    let page = include_str!("../../../../docs/src/monitoring.md");
     let (_, section) = page
         .split_once("log of a failover")
         .expect("the section exists");

@@ -316,7 +316,6 @@ fn state_is_not_replaced_if_the_backup_fails() {
     assert!(keeps_its_state_if_the_backup_fails(config));
 }
 
-#[cfg(feature = "testing")]
 #[test]
 fn a_backup_that_is_not_awaited_is_detected() {
     assert!(!keeps_its_state_if_the_backup_fails(

@@ -23,7 +23,7 @@ use smalti_core::{GroupKey, Network, NetworkBuilder, StreamConsumer, StreamProdu
 use smalti_discovery::paths::Reachability;
 use smalti_sim::{AppResult, Nat, Simulation, sleep, timeout};
 
-const DOCUMENT: &str = include_str!("../../../SECURITY.md");
+const DOCUMENT: &str = include_str!("../../../../SECURITY.md");
 
 const SECRET: &str = "the secret of the threat model's network";
 const GROUP_KEY: GroupKey = GroupKey::from_bytes([1; 32]);

@@ -12,7 +12,6 @@ mod consumer_groups;
 mod event_digests;
 mod failover;
 mod full_disks;
-#[cfg(feature = "testing")]
 mod mutants;
 mod repair;
 mod retention;
