@@ -79,12 +79,18 @@ const LOG: &str = "debug";
 /// seeds.
 #[track_caller]
 pub fn check(count: u64, simulation: impl Fn(u64) -> Simulation + Sync) {
+    check_seeds(count, &simulation);
+}
+
+/// Implements [`check`]. It is not generic, so that it is not compiled again for each test.
+#[track_caller]
+fn check_seeds(count: u64, simulation: &(dyn Fn(u64) -> Simulation + Sync)) {
     assert!(count > 0, "`check` requires at least one seed");
     let thread = std::thread::current();
     let name = thread.name().filter(|name| *name != "main");
     let variable = |name: &str| std::env::var(name).ok();
     let plan = CheckPlan::read(name.unwrap_or("simulation"), count, variable);
-    let result = plan.and_then(|plan| run_plan(&plan, count, &Test::current(name), &simulation));
+    let result = plan.and_then(|plan| run_plan(&plan, count, &Test::current(name), simulation));
     if let Err(report) = result {
         panic!("{report}");
     }
@@ -95,7 +101,7 @@ fn run_plan(
     plan: &CheckPlan,
     count: u64,
     test: &Test,
-    simulation: &(impl Fn(u64) -> Simulation + Sync),
+    simulation: &(dyn Fn(u64) -> Simulation + Sync),
 ) -> Result<(), String> {
     let errors = Mutex::new(Vec::new());
     let run = |seed| match run_checked(plan, seed, || simulation(seed)) {

@@ -47,6 +47,8 @@ pub(super) type LocalFuture<T> = Pin<Box<dyn Future<Output = T>>>;
 /// The application that a host runs on each start.
 pub(super) type App = Rc<dyn Fn(Arc<dyn Backend>, StartKey) -> LocalFuture<AppResult>>;
 pub(super) type Script = Rc<dyn Fn(Control) -> LocalFuture<()>>;
+type BoxedApp<A, T = AppResult> = Box<dyn Fn(A) -> LocalFuture<T>>;
+type Configure = Box<dyn Fn(NetworkBuilder) -> NetworkBuilder>;
 
 /// The key with which the node of a host starts.
 #[derive(Clone, Copy)]
@@ -318,7 +320,7 @@ impl Simulation {
     where
         F: Future<Output = AppResult> + 'static,
     {
-        self.host_with(name, |builder| builder, app)
+        self.add_node(name, true, None, box_app(app))
     }
 
     /// Adds a [host](Self::host) whose node is configured by `configure`.
@@ -345,8 +347,7 @@ impl Simulation {
     where
         F: Future<Output = AppResult> + 'static,
     {
-        let app = require_node(app);
-        self.add_network_host(name, true, configure, app)
+        self.add_node(name, true, Some(Box::new(configure)), box_app(app))
     }
 
     /// Adds a [host](Self::host) whose application does not have to return, because the run does
@@ -365,7 +366,7 @@ impl Simulation {
     where
         F: Future<Output = AppResult> + 'static,
     {
-        self.service_with(name, |builder| builder, app)
+        self.add_node(name, false, None, box_app(app))
     }
 
     /// Adds a [service](Self::service) whose node is configured by `configure`.
@@ -389,8 +390,7 @@ impl Simulation {
     where
         F: Future<Output = AppResult> + 'static,
     {
-        let app = require_node(app);
-        self.add_network_host(name, false, configure, app)
+        self.add_node(name, false, Some(Box::new(configure)), box_app(app))
     }
 
     /// Adds a [service](Self::service_with) that handles startup errors. If the node fails to
@@ -419,7 +419,7 @@ impl Simulation {
     where
         F: Future<Output = AppResult> + 'static,
     {
-        self.add_network_host(name, false, configure, app)
+        self.add_network_host(name, false, Some(Box::new(configure)), box_app(app))
     }
 
     /// Adds a host without a Smalti node, which reaches services through [sockets](crate::net).
@@ -438,19 +438,11 @@ impl Simulation {
     /// });
     /// ```
     #[must_use]
-    pub fn client<F>(mut self, name: &str, app: impl Fn() -> F + 'static) -> Self
+    pub fn client<F>(self, name: &str, app: impl Fn() -> F + 'static) -> Self
     where
         F: Future<Output = AppResult> + 'static,
     {
-        self.hosts.push(HostSpec {
-            name: name.into(),
-            awaited: true,
-            is_listed: false,
-            is_client: true,
-            deployment: None,
-            app: Rc::new(move |_, _| Box::pin(app())),
-        });
-        self
+        self.add_plain_host(name, true, box_app(move |_| app()))
     }
 
     /// Adds a host without a node. `app` receives the raw runtime, which allows testing code that
@@ -467,23 +459,14 @@ impl Simulation {
     /// ```
     #[must_use]
     pub fn host_on_runtime<F>(
-        mut self,
+        self,
         name: &str,
         app: impl Fn(Arc<dyn Backend>) -> F + 'static,
     ) -> Self
     where
         F: Future<Output = AppResult> + 'static,
     {
-        let app: App = Rc::new(move |runtime, _| Box::pin(app(runtime)));
-        self.hosts.push(HostSpec {
-            name: name.into(),
-            awaited: true,
-            is_listed: false,
-            is_client: false,
-            deployment: None,
-            app,
-        });
-        self
+        self.add_plain_host(name, false, box_app(app))
     }
 
     /// Sets the plan from which the seed generates the faults of the run.
@@ -589,15 +572,19 @@ impl Simulation {
     ///     });
     /// ```
     #[must_use]
-    pub fn script<F>(mut self, script: impl Fn(Control) -> F + 'static) -> Self
+    pub fn script<F>(self, script: impl Fn(Control) -> F + 'static) -> Self
     where
         F: Future<Output = ()> + 'static,
     {
+        self.add_script(box_app(script))
+    }
+
+    fn add_script(mut self, script: BoxedApp<Control, ()>) -> Self {
         let earlier = self.script.take();
         self.script = Some(Rc::new(move |control| {
             let earlier = earlier.iter().map(|earlier| earlier(control.clone()));
             let mut scripts: Vec<_> = earlier.collect();
-            scripts.push(Box::pin(script(control)));
+            scripts.push(script(control));
             Box::pin(std::future::poll_fn(move |context| {
                 scripts.retain_mut(|script| script.as_mut().poll(context).is_pending());
                 if scripts.is_empty() {
@@ -792,16 +779,46 @@ impl Simulation {
         determinism::run_twice(self, || self)
     }
 
-    fn add_network_host<F>(
+    /// Adds a host for which the simulator starts no node.
+    fn add_plain_host(
+        mut self,
+        name: &str,
+        is_client: bool,
+        app: BoxedApp<Arc<dyn Backend>>,
+    ) -> Self {
+        self.hosts.push(HostSpec {
+            name: name.into(),
+            awaited: true,
+            is_listed: false,
+            is_client,
+            deployment: None,
+            app: Rc::new(move |runtime, _| app(runtime)),
+        });
+        self
+    }
+
+    /// Adds a host whose application fails if its node fails to start.
+    fn add_node(
+        self,
+        name: &str,
+        awaited: bool,
+        configure: Option<Configure>,
+        app: BoxedApp<Network>,
+    ) -> Self {
+        let app = box_app(move |network: Result<Network, smalti_core::Error>| {
+            let running = network.map(&app);
+            async move { running?.await }
+        });
+        self.add_network_host(name, awaited, configure, app)
+    }
+
+    fn add_network_host(
         mut self,
         name: &str,
         awaited: bool,
-        configure: impl Fn(NetworkBuilder) -> NetworkBuilder + 'static,
-        app: impl Fn(Result<Network, smalti_core::Error>) -> F + 'static,
-    ) -> Self
-    where
-        F: Future<Output = AppResult> + 'static,
-    {
+        configure: Option<Configure>,
+        app: BoxedApp<Result<Network, smalti_core::Error>>,
+    ) -> Self {
         let key = self.secret_key(name);
         let index = u32::try_from(self.hosts.len()).expect("there are fewer hosts than addresses");
         let is_node = |host: &&mut HostSpec| host.deployment.is_none() && !host.is_client;
@@ -814,7 +831,6 @@ impl Simulation {
             first.map(|first| PeerAddr::new(self.peer_id(&first), self.address(&first)));
         let network = self.network;
         let app = Rc::new(app);
-        let configure = Rc::new(configure);
         let app: App = Rc::new(move |runtime, start| {
             let builder = NetworkBuilder::new(network);
             let builder = match start {
@@ -825,7 +841,11 @@ impl Simulation {
             let builder = builder
                 .with_addresses([socket_address(index)])
                 .with_bootstrap(bootstrap.clone());
-            let (builder, app) = (configure(builder), app.clone());
+            let builder = match &configure {
+                Some(configure) => configure(builder),
+                None => builder,
+            };
+            let app = app.clone();
             Box::pin(async move {
                 let network = builder.build_on(runtime.clone()).await;
                 if let Ok(stored) = network.clone() {
@@ -885,17 +905,15 @@ impl Simulation {
     }
 }
 
-/// Wraps `app` so that a failure to start the node fails the application.
-fn require_node<F>(
-    app: impl Fn(Network) -> F + 'static,
-) -> impl Fn(Result<Network, smalti_core::Error>) -> LocalFuture<AppResult> + 'static
+/// Erases the types of `app` and its future.
+///
+/// A generic function is compiled again for each closure of a test, so the public methods call
+/// this function first and do their work in functions that are not generic.
+fn box_app<A, F>(app: impl Fn(A) -> F + 'static) -> BoxedApp<A, F::Output>
 where
-    F: Future<Output = AppResult> + 'static,
+    F: Future + 'static,
 {
-    move |network| match network {
-        Ok(network) => Box::pin(app(network)),
-        Err(error) => Box::pin(std::future::ready(Err(error.into()))),
-    }
+    Box::new(move |argument| Box::pin(app(argument)))
 }
 
 fn socket_address(index: u32) -> SocketAddr {
