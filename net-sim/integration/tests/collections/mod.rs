@@ -21,6 +21,7 @@ mod split_brain;
 mod ttl;
 mod types;
 mod undecodable;
+#[cfg(feature = "long")]
 mod values;
 mod warm_start;
 

@@ -33,6 +33,7 @@ mod slow_links;
 mod split_brain;
 mod successors;
 mod upgrades;
+#[cfg(feature = "long")]
 mod values;
 mod voters;
 mod wide_area;

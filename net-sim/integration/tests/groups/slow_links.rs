@@ -104,7 +104,7 @@ async fn write([busy, other]: &Maps, count: u64, len: usize, hops: u32) -> AppRe
         }
         AppResult::Ok(())
     };
-    let (took, others) = futures_util::join!(writes, others);
+    let (took, others) = futures_util::future::join(writes, others).await;
     let (took, transmission) = (
         took?,
         SECOND * (count as usize * len) as u32 / BANDWIDTH as u32,
@@ -146,7 +146,8 @@ fn strong_read_does_not_wait_for_a_large_write() {
             sleep(SECOND / 2).await;
             busy.strong().await.map(|view| view.len())
         };
-        let (write, read) = futures_util::join!(busy.insert(0, "x".repeat(4_000_000)), read);
+        let (write, read) =
+            futures_util::future::join(busy.insert(0, "x".repeat(4_000_000)), read).await;
         write?;
         assert_eq!(read?, 0);
         Ok(())

@@ -4,6 +4,7 @@ mod cancellation;
 mod churn;
 mod concurrency;
 mod declarations;
+#[cfg(feature = "long")]
 mod encodings;
 mod failover;
 mod first_contact;

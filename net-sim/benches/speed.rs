@@ -1,7 +1,7 @@
 //! Benchmarks the simulator.
 //!
 //! ```text
-//! cargo run --release -p smalti-sim --example speed -- [BENCHMARK]
+//! cargo bench -p smalti-sim --bench speed -- [BENCHMARK]
 //! ```
 //!
 //! `BENCHMARK` is `sans_io`, `discovery`, `group` or `warm-start`. By default, all of them run.
@@ -111,7 +111,8 @@ impl Environment<Echo> for Net {
 type Configure = fn(Simulation) -> Simulation;
 
 fn main() {
-    let selected = std::env::args().nth(1);
+    // `cargo bench` adds the option `--bench`.
+    let selected = std::env::args().skip(1).find(|it| it != "--bench");
     let is_selected = |label| selected.as_deref().is_none_or(|selected| selected == label);
     if is_selected("sans_io") {
         sans_io();
