@@ -30,10 +30,14 @@ async fn overloaded_function_does_not_block_other_functions() {
     )
     .await
     .unwrap();
-    // The number of calls exceeds the stream limit of one connection.
+    // Connect first, so that the flood requests its streams before the later calls do.
+    assert_eq!(soon("a reply", double.call(1)).await, Ok(2));
+    // The number of calls exceeds the stream limit of one connection, which is 4,096.
     let wait = wait.with_timeout(Duration::from_secs(3_600));
-    let flood = tokio::spawn(async move { join_all((0..5_000).map(|it| wait.call(it))).await });
-    for number in 0..200 {
+    let flood = tokio::spawn(async move { join_all((0..4_200).map(|it| wait.call(it))).await });
+    // The stream limit starts at 16 and doubles with each round trip, so the flood could occupy all
+    // streams well before the last of these calls.
+    for number in 0..20 {
         let reply: Result<u64, CallError<_>> = soon("a reply", double.call(number)).await;
         assert_eq!(reply, Ok(2 * number));
     }

@@ -1,4 +1,7 @@
-//! A large state with the default settings, which is never encoded or decoded on the executor.
+//! A large state, which is never encoded or decoded on the executor.
+//!
+//! A state is large if it exceeds 1 MiB. The states in these tests are only slightly larger,
+//! because unoptimised builds process bytes slowly.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +14,7 @@ use smalti::groups::{ChunkReader, RestoreError, Snapshot, Stopped, WriteKey};
 use super::*;
 
 /// The number of chunks in the state, each of 64 KiB.
-const CHUNKS: usize = 64;
+const CHUNKS: usize = 24;
 
 /// The threads that have encoded or decoded a complete large state.
 static THREADS: Mutex<Vec<ThreadId>> = Mutex::new(Vec::new());
@@ -19,6 +22,12 @@ static THREADS: Mutex<Vec<ThreadId>> = Mutex::new(Vec::new());
 /// The count of a state that was decoded from too few chunks.
 const INCOMPLETE: u8 = u8::MAX;
 static HAS_RESTORED_INCOMPLETE: AtomicBool = AtomicBool::new(false);
+
+/// Returns the builder of a node that takes a snapshot after every 2 MiB of commands, which is a
+/// quarter of its memory budget.
+fn small_node(bootstrap: Option<&Network>) -> NetworkBuilder {
+    builder(bootstrap).with_cache_bytes(8 << 20)
+}
 
 fn record_thread() {
     THREADS
@@ -103,21 +112,17 @@ async fn wait_for_count(group: &Group<Padded>, count: u8) {
 async fn a_reader_discards_a_large_state_without_blocking_the_executor() {
     bounded(async {
         let key = WriteKey::from_bytes([7; 32]);
-        let node = builder(None).build().await.unwrap();
+        let node = small_node(None).build().await.unwrap();
         let reader = padded(&node).with_write_verifier(key.verifier());
         let reader = reader.join().await.unwrap();
-        let first = builder(Some(&node)).build().await.unwrap();
+        let first = small_node(Some(&node)).build().await.unwrap();
         let writer = padded(&first).with_write_key(key.clone());
         let writer = writer.join().await.unwrap();
         reader.when().online().await.unwrap();
-        // The log passes two snapshot points, and is compacted.
-        for _ in 0..20 {
-            writer.execute("x".repeat(7 << 20)).await.unwrap();
-        }
-        wait_for_count(&reader, 20).await;
+        compact(&writer, &reader).await;
         first.shutdown().await;
 
-        let second = builder(Some(&node)).build().await.unwrap();
+        let second = small_node(Some(&node)).build().await.unwrap();
         let writer = padded(&second).with_write_key(key).join().await.unwrap();
         writer.execute(String::new()).await.unwrap();
         assert_eq!(writer.query((), Strong).await.unwrap().result, 1);
@@ -129,15 +134,15 @@ async fn a_reader_discards_a_large_state_without_blocking_the_executor() {
     assert!(!threads.contains(&thread::current().id()));
 }
 
-/// Writes until the log has been compacted, and returns the number of commands.
-async fn compact(group: &Group<Padded>) -> u8 {
+/// Writes until `member` has compacted its log, and returns the number of commands.
+async fn compact(writer: &Group<Padded>, member: &Group<Padded>) -> u8 {
     let mut count = 0;
-    while group.status().first_retained.0 <= 1 {
-        group
-            .execute("x".repeat(7 << 20))
-            .await
-            .expect("still running");
+    while member.status().first_retained.0 <= 1 {
+        let command = "x".repeat(512 << 10);
+        writer.execute(command).await.expect("still running");
         count += 1;
+        // A writer that ran ahead of a slow member would add unnecessary work.
+        wait_for_count(member, count).await;
     }
     count
 }
@@ -145,8 +150,9 @@ async fn compact(group: &Group<Padded>) -> u8 {
 #[tokio::test]
 async fn a_large_state_in_memory_is_not_encoded_on_the_executor() {
     bounded(async {
-        let node = builder(None).build().await.unwrap();
-        compact(&padded(&node).join().await.unwrap()).await;
+        let node = small_node(None).build().await.unwrap();
+        let group = padded(&node).join().await.unwrap();
+        compact(&group, &group).await;
     })
     .await;
     assert!(!THREADS.lock().unwrap().contains(&thread::current().id()));
@@ -157,13 +163,14 @@ async fn a_downloaded_snapshot_is_restored_after_a_restart_or_repaired_if_it_is_
     let scratch = GroupScratchDir::new("download");
     bounded(async {
         let start = async |bootstrap: Option<&Network>, name: &str| {
-            let node = builder(bootstrap).with_data_dir(scratch.0.join(name));
+            let node = small_node(bootstrap).with_data_dir(scratch.0.join(name));
             let node = node.build().await.unwrap();
             let group = padded(&node).with_storage(Storage::Durable).join().await;
             (node, group)
         };
         let (first, leader) = start(None, "first").await;
-        let count = compact(leader.as_ref().unwrap()).await;
+        let leader = leader.unwrap();
+        let count = compact(&leader, &leader).await;
         for _ in 0..2 {
             let (second, group) = start(Some(&first), "second").await;
             wait_for_count(group.as_ref().unwrap(), count).await;
@@ -171,7 +178,8 @@ async fn a_downloaded_snapshot_is_restored_after_a_restart_or_repaired_if_it_is_
         }
         for file in snapshot_files(&scratch.0.join("second")) {
             let mut bytes = std::fs::read(&file).unwrap();
-            bytes[2 << 20] ^= 1;
+            let middle = bytes.len() / 2;
+            bytes[middle] ^= 1;
             std::fs::write(file, bytes).unwrap();
         }
         let (second, group) = start(Some(&first), "second").await;
@@ -193,7 +201,7 @@ async fn deleting_most_entries_replaces_the_snapshot_of_an_idle_map() {
         files.flat_map(|it| it.metadata()).map(|it| it.len()).sum()
     };
     bounded(async {
-        let node = builder(None)
+        let node = small_node(None)
             .with_data_dir(&scratch.0)
             .build()
             .await
@@ -202,13 +210,13 @@ async fn deleting_most_entries_replaces_the_snapshot_of_an_idle_map() {
         let map = Map::<u32, String>::builder(&node, "map").with_config(config);
         let map = map.online_writer().await.unwrap();
         for key in 0..70 {
-            map.insert(key, "x".repeat(1_000_000)).await.unwrap();
+            map.insert(key, "x".repeat(32_000)).await.unwrap();
         }
-        while snapshot_bytes() < 60_000_000 {
+        while snapshot_bytes() < 2_000_000 {
             tokio::task::yield_now().await;
         }
         map.remove_many(3..70).await.unwrap();
-        while snapshot_bytes() > 4_000_000 {
+        while snapshot_bytes() > 128_000 {
             tokio::task::yield_now().await;
         }
         node.shutdown().await;
@@ -248,7 +256,7 @@ async fn a_disk_failure_while_a_map_is_decoded_is_reported_as_a_storage_error() 
     let scratch = GroupScratchDir::new("truncated");
     bounded(async {
         let start = async |bootstrap: Option<&Network>, name: &str| {
-            let node = builder(bootstrap).with_data_dir(scratch.0.join(name));
+            let node = small_node(bootstrap).with_data_dir(scratch.0.join(name));
             let node = node.build().await.unwrap();
             let config = CollectionConfig::default().with_storage(Storage::Durable);
             let map = Map::<u32, Truncating>::builder(&node, "map").with_config(config);
@@ -261,7 +269,7 @@ async fn a_disk_failure_while_a_map_is_decoded_is_reported_as_a_storage_error() 
             .cycle()
             .take_while(|_| map.status().first_retained.0 <= 1)
         {
-            map.insert(key, "x".repeat(1_000_000).into()).await.unwrap();
+            map.insert(key, "x".repeat(250_000).into()).await.unwrap();
         }
         DIRECTORY.set(scratch.0.join("second")).unwrap();
         let (second, joined) = start(Some(&first), "second").await;

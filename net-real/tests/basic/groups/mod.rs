@@ -31,7 +31,8 @@ struct Sum(u64);
 enum Command {
     Add(u64),
     Panic,
-    Blob(Vec<u8>),
+    /// A string is encoded in one piece, whereas serde visits each byte of a `Vec<u8>`.
+    Text(String),
 }
 
 impl StateMachine for Sum {
@@ -49,7 +50,7 @@ impl StateMachine for Sum {
         match command {
             Command::Add(n) => self.0 += n,
             Command::Panic => panic!("deliberate panic in a command"),
-            Command::Blob(bytes) => self.0 += bytes.len() as u64,
+            Command::Text(text) => self.0 += text.len() as u64,
         }
         self.0
     }
@@ -184,9 +185,9 @@ async fn large_commands_are_applied_and_oversized_ones_are_returned() {
     let members = bounded(three()).await;
     let follower = members.iter().find(|(_, group)| !group.is_leader());
     let (_, group) = follower.unwrap();
-    let large = Command::Blob(vec![7; 4 << 20]);
+    let large = Command::Text("x".repeat(4 << 20));
     assert_eq!(*bounded(group.execute(large)).await.unwrap(), 4 << 20);
-    let too_large = Command::Blob(vec![7; 9 << 20]);
+    let too_large = Command::Text("x".repeat(9 << 20));
     let error = bounded(group.execute(too_large.clone())).await.unwrap_err();
     assert!(matches!(error, CommandError::TooLong { .. }), "{error}");
     assert_eq!(error.into_command(), Some(too_large));
