@@ -1,5 +1,6 @@
-//! Runs the `campaign` binary with a few seeds per scenario, and checks that traces are
-//! deterministic.
+//! Tests the `campaign` binary, and the guarantees that the book attributes to `system`.
+//!
+//! The steps `campaign` and `determinism` of `.ci/run` run the other scenarios.
 
 use std::process::{Command, Output};
 
@@ -19,36 +20,10 @@ fn text(output: &Output) -> String {
     )
 }
 
-/// Runs a scenario for `seeds` with few nodes, and asserts that all seeds pass.
-fn assert_passes(scenario: &str, nodes: &str, seeds: &str) {
-    let output = campaign(&["run", scenario, "--nodes", nodes, "--seeds", seeds]);
-    assert!(output.status.success(), "{}", text(&output));
-}
-
-/// Replays a seed in two processes, and asserts that the outputs are identical.
-fn assert_deterministic(scenario: &str, nodes: &str) {
-    let arguments = [
-        "replay", scenario, "--seed", "5", "--nodes", nodes, "--faults",
-    ];
-    let (first, second) = (campaign(&arguments), campaign(&arguments));
-    assert!(first.status.success(), "{}", text(&first));
-    assert!(text(&first).contains("trace hash: "), "{}", text(&first));
-    assert_eq!(text(&first), text(&second));
-}
-
-#[test]
-fn hosts_discover_each_other_and_survive_churn() {
-    assert_passes("discovery-churn", "6", "0..6");
-}
-
 #[test]
 fn the_system_meets_its_guarantees() {
-    assert_passes("system", "3", "0..4");
-}
-
-#[test]
-fn leadership_settles() {
-    assert_passes("groups-placement", "3", "0..1");
+    let output = campaign(&["run", "system", "--nodes", "3", "--seeds", "0..4"]);
+    assert!(output.status.success(), "{}", text(&output));
 }
 
 #[test]
@@ -64,41 +39,14 @@ fn leadership_does_not_settle_without_hysteresis() {
 }
 
 #[test]
-fn overlay_converges_at_scale() {
-    assert_passes("overlay-scale", "60", "0..3");
-}
-
-#[test]
-fn overlay_survives_churn() {
-    assert_passes("overlay-churn", "16", "0..6");
-}
-
-#[test]
-fn overlay_stays_converged_for_an_hour() {
-    assert_passes("overlay-steady", "4", "0..3");
-}
-
-#[test]
-fn groups_survive_chaos() {
-    assert_passes("raft-chaos", "5", "0..2");
-    assert_passes("raft-rolled-back", "3", "0..2");
-    assert_passes("raft-meetings", "5", "0..2");
-    assert_passes("raft-small", "3", "0..12");
-}
-
-#[test]
-fn raft_is_deterministic_across_processes() {
-    assert_deterministic("raft-chaos", "5");
-}
-
-#[test]
 fn full_nodes_are_deterministic_across_processes() {
-    assert_deterministic("system", "3");
-}
-
-#[test]
-fn overlay_is_deterministic_across_processes() {
-    assert_deterministic("overlay-churn", "12");
+    let arguments = [
+        "replay", "system", "--seed", "5", "--nodes", "3", "--faults",
+    ];
+    let (first, second) = (campaign(&arguments), campaign(&arguments));
+    assert!(first.status.success(), "{}", text(&first));
+    assert!(text(&first).contains("trace hash: "), "{}", text(&first));
+    assert_eq!(text(&first), text(&second));
 }
 
 #[test]

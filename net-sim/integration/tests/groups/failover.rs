@@ -1,4 +1,6 @@
-//! Measures the leader failover time of a group of three.
+//! Measures the failover time of a group of three whose leader can send but cannot receive.
+//!
+//! `nodes::failover` measures the failover time after a crash.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -15,14 +17,6 @@ const HOSTS: [&str; 3] = ["a", "b", "c"];
 
 /// An odd number, so that the median is one of the samples.
 const SEEDS: u64 = 11;
-
-#[derive(Clone, Copy, Debug)]
-enum LeaderFault {
-    /// The leader crashes.
-    Crash,
-    /// The leader can send but cannot receive.
-    InboundPartition,
-}
 
 /// Writes continuously. Records the acknowledged lines, and whether this host leads a group in
 /// which all hosts are voters.
@@ -46,7 +40,7 @@ async fn work(network: Network, name: &'static str, notes: Observations) -> AppR
 
 /// Returns the time from the fault until a host other than the old leader gets a write
 /// acknowledged.
-fn pause(seed: u64, fault: LeaderFault) -> Duration {
+fn pause(seed: u64) -> Duration {
     let notes = Observations::default();
     let mut simulation = Simulation::new(seed).duration(Duration::from_secs(60));
     for name in HOSTS {
@@ -67,10 +61,7 @@ fn pause(seed: u64, fault: LeaderFault) -> Duration {
             control.sleep(Duration::from_secs(1)).await;
             let leader = leader().expect("the leader is stable before the fault");
             let others: Vec<&str> = HOSTS.into_iter().filter(|host| *host != leader).collect();
-            match fault {
-                LeaderFault::Crash => control.crash([leader]),
-                LeaderFault::InboundPartition => control.partition_oneway(others, [leader]),
-            }
+            control.partition_oneway(others, [leader]);
             let begun = control.elapsed();
             // Writes that were in flight may still be acknowledged.
             control.sleep(Duration::from_millis(300)).await;
@@ -88,16 +79,11 @@ fn pause(seed: u64, fault: LeaderFault) -> Duration {
 }
 
 #[test]
-fn crashed_or_isolated_leader_is_replaced_in_about_one_election_timeout() {
+fn isolated_leader_is_replaced_in_about_one_election_timeout() {
     let timeout = ConsensusConfig::default().election_timeout;
-    for fault in [LeaderFault::Crash, LeaderFault::InboundPartition] {
-        let mut pauses: Vec<Duration> = (0..SEEDS).map(|seed| pause(seed, fault)).collect();
-        pauses.sort();
-        let median = pauses[pauses.len() / 2];
-        println!(
-            "{fault:?}: median {median:?}, longest {:?}",
-            pauses[pauses.len() - 1]
-        );
-        assert!(median <= timeout * 6 / 5, "{fault:?}: {pauses:?}");
-    }
+    let mut pauses: Vec<Duration> = (0..SEEDS).map(pause).collect();
+    pauses.sort();
+    let median = pauses[pauses.len() / 2];
+    println!("median {median:?}, longest {:?}", pauses[pauses.len() - 1]);
+    assert!(median <= timeout * 6 / 5, "{pauses:?}");
 }

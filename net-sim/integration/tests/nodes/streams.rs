@@ -1,4 +1,4 @@
-//! Tests streams between simulated nodes under faults.
+//! Tests streams between simulated nodes. The `system` scenario tests them under random faults.
 
 #![expect(
     clippy::disallowed_methods,
@@ -111,21 +111,6 @@ fn simulation(seed: u64) -> Simulation {
 #[test]
 fn all_messages_are_delivered_deterministically_without_faults() {
     simulation(1).run_twice().expect("all is delivered");
-}
-
-#[test]
-fn order_is_preserved_and_gaps_are_reported_under_faults() {
-    for seed in 0..4 {
-        let mut plan = FaultPlan::for_seed(seed);
-        plan.crashes = None;
-        let run = simulation(seed)
-            .faults(plan)
-            .faults_until(Duration::from_secs(30))
-            .run();
-        if let Err(error) = run {
-            panic!("seed {seed}: {error}");
-        }
-    }
 }
 
 #[test]
