@@ -343,7 +343,7 @@ mod tests {
         assert_eq!((it.wait(1), it.wait(1)), (0, 1));
         it.detector
             .watch(it.now, PEER, Traffic::Heartbeats, it.sample);
-        assert_eq!(it.wait(10), 0);
+        assert_eq!(it.wait(10), 0, "heartbeats replace probes");
         it.detector.unwatch(it.now, PEER, Traffic::Heartbeats);
         it.detector.unwatch(it.now, PEER, Traffic::Probes);
         assert_eq!(it.wait(240), 0);
@@ -358,6 +358,7 @@ mod tests {
             &[(
                 Mutant::ProbesDespiteHeartbeats,
                 probes_only_without_other_traffic,
+                "heartbeats replace probes",
             )],
             |mutant| Detector {
                 mutant: Some(mutant),

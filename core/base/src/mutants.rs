@@ -337,16 +337,63 @@ mutants! {
     SyncOmitsTombstones: "a catalog sync includes tombstones",
 }
 
-/// A deliberate bug, and a test that must detect it when it runs with a configuration of type `C`.
+/// A deliberate bug, a test that must detect it when it runs with a configuration of type `C`, and
+/// a part of the message of the assertion that must fail.
 #[cfg(feature = "testing")]
-pub type MutantTest<C> = (Mutant, fn(C));
+pub type MutantTest<C> = (Mutant, fn(C), &'static str);
 
-/// Asserts that each test fails if its bug is enabled. `breaking` creates the configuration.
+/// Asserts that each test fails with the expected message if its bug is enabled. `breaking` creates
+/// the configuration.
+///
+/// Any other panic, such as a failed setup, does not prove that the test checks the rule.
 #[cfg(feature = "testing")]
 pub fn assert_noticed<C>(noticed_by: &[MutantTest<C>], breaking: impl Fn(Mutant) -> C) {
-    for (mutant, test) in noticed_by {
+    for (mutant, test, expected) in noticed_by {
+        assert!(!expected.is_empty(), "{mutant:?} has no expected message");
         let config = breaking(*mutant);
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| test(config)));
-        assert!(result.is_err(), "{mutant:?} was not detected");
+        let Err(panic) = result else {
+            panic!("{mutant:?} was not detected; expected a failure with {expected:?}");
+        };
+        let message = panic.downcast_ref::<String>().map(String::as_str);
+        let message = message.or_else(|| panic.downcast_ref::<&str>().copied());
+        let message = message.unwrap_or_default();
+        assert!(
+            message.contains(expected),
+            "{mutant:?} must fail with {expected:?}, but failed with: {message}"
+        );
+    }
+}
+
+#[cfg(all(test, feature = "testing"))]
+mod tests {
+    use super::*;
+
+    fn check(test: fn(Mutant), expected: &'static str) {
+        assert_noticed(&[(Mutant::AppliedTwice, test, expected)], |mutant| mutant);
+    }
+
+    #[test]
+    fn the_expected_panic_is_a_detection() {
+        check(|_| panic!("the rule is violated"), "rule");
+        check(|mutant| panic!("{mutant:?} violates the rule"), "rule");
+    }
+
+    #[test]
+    #[should_panic(expected = "AppliedTwice was not detected")]
+    fn a_passing_test_is_rejected() {
+        check(|_| {}, "rule");
+    }
+
+    #[test]
+    #[should_panic(expected = "AppliedTwice must fail with \"rule\", but failed with: overflow")]
+    fn another_panic_is_rejected() {
+        check(|_| panic!("overflow"), "rule");
+    }
+
+    #[test]
+    #[should_panic(expected = "AppliedTwice has no expected message")]
+    fn an_empty_expectation_is_rejected() {
+        check(|_| panic!("overflow"), "");
     }
 }

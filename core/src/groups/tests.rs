@@ -141,7 +141,8 @@ fn query_sees_earlier_commands(config: Config) {
     let executed = runtime.run(second).unwrap();
     assert_eq!(
         (queried.result, queried.version),
-        (3, Some(executed.version))
+        (3, Some(executed.version)),
+        "a query sees earlier commands"
     );
 }
 
@@ -236,7 +237,8 @@ fn torn_state_is_not_reported(config: Config) {
     let results = runtime.run(group.execute_many([1, 13]));
     assert_eq!(
         results,
-        [Err(CommandError::Unknown), Err(CommandError::Unknown)]
+        [Err(CommandError::Unknown), Err(CommandError::Unknown)],
+        "a torn state produces no output"
     );
     let stopped = group.status().stopped.unwrap();
     let Stopped::Poisoned { reason, .. } = &stopped else {
@@ -356,7 +358,11 @@ fn generation_is_reported_once_durable(config: Config) {
     let mut events = group.events();
     let mut joined =
         pin!(async { while !matches!(events.recv().await, Some(Ok(GroupEvent::Joined(_)))) {} });
-    assert_eq!(runtime.run_without("store", joined.as_mut()), None);
+    assert_eq!(
+        runtime.run_without("store", joined.as_mut()),
+        None,
+        "a generation is reported only once it is durable"
+    );
     assert!(
         group.status().generation.is_some(),
         "the node must have created the group"
@@ -380,7 +386,8 @@ fn last_durable_copy_cannot_leave(config: Config) {
     };
     let group = join(config).unwrap();
     let before = runtime.run(group.execute(5)).unwrap().version;
-    let refused = runtime.run(group.leave()).unwrap_err().to_string();
+    let left = runtime.run(group.leave());
+    let refused = left.expect_err("the last copy cannot leave").to_string();
     assert!(refused.contains("last durable copy"), "{refused}");
     assert_eq!(*runtime.run(group.execute(1)).unwrap(), 6);
     assert_eq!(group.status().generation, Some(before.generation));
@@ -420,7 +427,11 @@ fn restarted_member_is_online_with_all_that_was_acknowledged(config: Config) {
         runtime.run(group.when().online()).expect("still running");
         // Read the published value directly. A query would wait until the node has applied the
         // remaining entries, and so could not detect that it came online too early.
-        assert_eq!(published.load(Ordering::Relaxed), acknowledged);
+        assert_eq!(
+            published.load(Ordering::Relaxed),
+            acknowledged,
+            "an online member has caught up"
+        );
     }
 }
 
@@ -433,21 +444,36 @@ fn restarted_member_applies_entries_after_its_snapshot_before_it_is_online() {
 #[test]
 fn deliberate_bugs_are_detected() {
     use smalti_base::{Mutant, assert_noticed};
-    let detected_by: [(Mutant, fn(Config)); 6] = [
-        (Mutant::QueryWithinTurn, query_sees_earlier_commands),
-        (Mutant::TornStateReported, torn_state_is_not_reported),
+    let detected_by: [smalti_base::MutantTest<Config>; 6] = [
+        (
+            Mutant::QueryWithinTurn,
+            query_sees_earlier_commands,
+            "a query sees earlier commands",
+        ),
+        (
+            Mutant::TornStateReported,
+            torn_state_is_not_reported,
+            "a torn state produces no output",
+        ),
         (
             Mutant::OutcomeBeforeEffect,
             outcome_is_reported_after_publish,
+            "the result was delivered before the state was published",
         ),
         (
             Mutant::GenerationReportedBeforeDurable,
             generation_is_reported_once_durable,
+            "a generation is reported only once it is durable",
         ),
-        (Mutant::LastCopyDeleted, last_durable_copy_cannot_leave),
+        (
+            Mutant::LastCopyDeleted,
+            last_durable_copy_cannot_leave,
+            "the last copy cannot leave",
+        ),
         (
             Mutant::OnlineBeforeCaughtUp,
             restarted_member_is_online_with_all_that_was_acknowledged,
+            "an online member has caught up",
         ),
     ];
     assert_noticed(&detected_by, |mutant| {

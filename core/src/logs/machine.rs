@@ -334,7 +334,7 @@ mod tests {
             let command = wire::encode(&LogOperation::Control("workers".into(), control)).unwrap();
             machine.adds_data()(&command)
         };
-        assert!(adds_data(LogControl::Store(Vec::new())));
+        assert!(adds_data(LogControl::Store(Vec::new())), "a copy adds data");
         assert!(!adds_data(LogControl::Acknowledge(Vec::new())));
     }
 
@@ -345,6 +345,7 @@ mod tests {
             &[(
                 smalti_base::Mutant::DeadLetterUsesReserve,
                 assert_only_copies_add_data,
+                "a copy adds data",
             )],
             |mutant| ConsensusConfig::default().with_mutant(Some(mutant)),
         );

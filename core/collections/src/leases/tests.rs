@@ -123,7 +123,7 @@ fn grants_in_order_and_forgets_free_keys(mut it: Cluster) {
         it.clients[node].release(id);
         assert_eq!(it.lock(node, id + 3), None);
         let next = token(&it.run((node + 1) % 3));
-        assert!(next > last);
+        assert!(next > last, "the first waiter is next");
         last = next;
     }
     for id in 9..12 {
@@ -144,7 +144,7 @@ fn expires_only_without_a_renewal(mut it: Cluster) {
     it.lock(0, 1).unwrap();
     it.apply(delayed);
     it.clients[1].completed(it.now, Some((it.generation, None)));
-    assert_eq!(it.lock(1, 0), None);
+    assert_eq!(it.lock(1, 0), None, "a renewed session survives");
     it.advance(TTL * 5 / 4);
     assert!(token(&it.run(1)).is_some());
 }
@@ -157,7 +157,7 @@ fn a_failed_request_never_holds_a_key(mut it: Cluster) {
     it.advance(TTL / 4);
     assert_eq!(it.run(0), [Event::Failed(1), Event::Released(1)]);
     it.apply(delayed);
-    assert_eq!(it.table.queues.len(), 1);
+    assert_eq!(it.table.queues.len(), 1, "a stale update is ignored");
 }
 
 fn a_failed_release_is_retried(mut it: Cluster) {
@@ -167,7 +167,7 @@ fn a_failed_release_is_retried(mut it: Cluster) {
     it.clients[0].completed(it.now, None);
     it.advance(TTL / 2);
     it.run(0);
-    assert!(it.table.queues.is_empty());
+    assert!(it.table.queues.is_empty(), "the release is retried");
 }
 
 fn a_release_that_a_recovery_has_lost_frees_its_key(mut it: Cluster) {
@@ -185,7 +185,10 @@ fn a_release_that_a_recovery_has_lost_frees_its_key(mut it: Cluster) {
         it.advance(TTL / 3);
         events.extend([it.run(0), it.run(1)].concat());
     }
-    assert!(events.contains(&Event::Lost(1)) && token(&events).is_some());
+    assert!(
+        events.contains(&Event::Lost(1)) && token(&events).is_some(),
+        "a lease ends with its generation"
+    );
 }
 
 fn a_slow_reply_does_not_extend_a_lease(mut it: Cluster) {
@@ -194,7 +197,7 @@ fn a_slow_reply_does_not_extend_a_lease(mut it: Cluster) {
     let reply = it.apply(command);
     it.advance(TTL);
     it.clients[0].completed(it.now, Some((it.generation, reply)));
-    assert_eq!(it.events(0), []);
+    assert_eq!(it.events(0), [], "a late reply grants no lease");
     assert!(
         token(&it.run(0)).is_some(),
         "a renewal with a fast reply grants the lease"
@@ -204,14 +207,14 @@ fn a_slow_reply_does_not_extend_a_lease(mut it: Cluster) {
 fn a_suspend_ends_a_lease(mut it: Cluster) {
     it.lock(0, 0).unwrap();
     it.now.wall = it.now.wall + TTL;
-    assert_eq!(it.events(0), [Event::Lost(0)]);
+    assert_eq!(it.events(0), [Event::Lost(0)], "a suspend ends the lease");
 }
 
 fn closing_reports_the_loss_first(mut it: Cluster) {
     it.lock(0, 0).unwrap();
     it.lock(1, 0);
     it.clients[0].close();
-    assert_eq!(it.events(0), [Event::Lost(0)]);
+    assert_eq!(it.events(0), [Event::Lost(0)], "the loss is reported first");
     it.run(0);
     assert!(it.clients[0].is_finished() && token(&it.run(1)).is_some());
 }
@@ -225,7 +228,7 @@ fn a_restore_keeps_holders_and_tokens(mut it: Cluster) {
     assert_eq!(it.lock(1, 0), None);
     it.clients[0].release(0);
     it.run(0);
-    assert!(token(&it.run(1)) > first);
+    assert!(token(&it.run(1)) > first, "tokens increase after a restore");
 }
 
 fn commands_are_bounded(mut it: Cluster) {
@@ -234,7 +237,7 @@ fn commands_are_bounded(mut it: Cluster) {
     }
     let first = it.command(0).unwrap();
     let reply = it.apply(first);
-    assert_eq!(it.table.queues.len(), 2);
+    assert_eq!(it.table.queues.len(), 2, "a command is bounded");
     it.clients[0].completed(it.now, Some((it.generation, reply)));
     assert_eq!(it.run(0).len(), 8);
 }
@@ -243,36 +246,58 @@ const RULES: [MutantTest<Cluster>; 10] = [
     (
         Mutant::WaiterOvertakes,
         grants_in_order_and_forgets_free_keys,
+        "the first waiter is next",
     ),
     (
         Mutant::RenewedSessionExpired,
         expires_only_without_a_renewal,
+        "a renewed session survives",
     ),
     (
         Mutant::StaleUpdateApplied,
         a_failed_request_never_holds_a_key,
+        "a stale update is ignored",
     ),
-    (Mutant::FailedReleaseForgotten, a_failed_release_is_retried),
+    (
+        Mutant::FailedReleaseForgotten,
+        a_failed_release_is_retried,
+        "the release is retried",
+    ),
     (
         Mutant::LeaseOutlivesGeneration,
         a_release_that_a_recovery_has_lost_frees_its_key,
+        "a lease ends with its generation",
     ),
     (
         Mutant::LeaseTimedFromReply,
         a_slow_reply_does_not_extend_a_lease,
+        "a late reply grants no lease",
     ),
-    (Mutant::SuspendIgnored, a_suspend_ends_a_lease),
-    (Mutant::ReleasedWhileHeld, closing_reports_the_loss_first),
+    (
+        Mutant::SuspendIgnored,
+        a_suspend_ends_a_lease,
+        "a suspend ends the lease",
+    ),
+    (
+        Mutant::ReleasedWhileHeld,
+        closing_reports_the_loss_first,
+        "the loss is reported first",
+    ),
     (
         Mutant::RestoreLowersToken,
         a_restore_keeps_holders_and_tokens,
+        "tokens increase after a restore",
     ),
-    (Mutant::LeaseCommandUnbounded, commands_are_bounded),
+    (
+        Mutant::LeaseCommandUnbounded,
+        commands_are_bounded,
+        "a command is bounded",
+    ),
 ];
 
 #[test]
 fn all_rules_hold() {
-    for (_, test) in RULES {
+    for (_, test, _) in RULES {
         test(Cluster::new(None));
     }
 }

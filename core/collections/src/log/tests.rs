@@ -207,7 +207,13 @@ fn a_cancelled_request_returns_its_messages(mut log: TestLog) {
     log.settle();
     log.nodes[0].cancel(log.now, cancelled.1);
     log.run(SECOND / 2);
-    assert_eq!(log.offsets(other, 2), [(0, 1), (1, 1)]);
+    let returned = log.offsets(other, 2);
+    assert_eq!(returned.len(), 2, "cancelled messages return");
+    assert_eq!(
+        returned,
+        [(0, 1), (1, 1)],
+        "an unreceived delivery is no attempt"
+    );
 }
 
 #[test]
@@ -238,7 +244,11 @@ fn a_shutdown_counts_no_attempt(mut log: TestLog) {
     log.nodes[0].close(log.now, ());
     log.settle();
     assert!(log.nodes[0].is_finished());
-    assert_eq!(log.offsets(other, 2), [(0, 1), (1, 1)]);
+    assert_eq!(
+        log.offsets(other, 2),
+        [(0, 1), (1, 1)],
+        "a shutdown counts no attempt"
+    );
 }
 
 #[test]
@@ -278,7 +288,8 @@ fn only_the_message_that_crashes_workers_dies(mut log: TestLog) {
     let (offset, attempts) = (2, 3);
     assert_eq!(
         log.state.dead_letters(GROUP).unwrap(),
-        [DeadLetter { offset, attempts }]
+        [DeadLetter { offset, attempts }],
+        "only the poison message dies"
     );
 }
 
@@ -310,7 +321,8 @@ fn the_defaults_survive_an_outage_of_a_minute(mut log: TestLog) {
     }
     assert_eq!(
         (seconds, log.status().dead_letters),
-        (vec![0, 1, 3, 7, 15, 31, 63], 0)
+        (vec![0, 1, 3, 7, 15, 31, 63], 0),
+        "retries back off"
     );
 }
 
@@ -329,7 +341,7 @@ fn a_failing_worker_receives_less_work(mut log: TestLog) {
             log.run(STEP);
         }
     }
-    assert!(failed < 5, "{failed}");
+    assert!(failed < 5, "a failing worker is slowed: {failed}");
 }
 
 /// The only worker polls with a timeout, and always fails on the first 20 messages.
@@ -355,7 +367,11 @@ fn an_unreadable_message_returns_without_an_attempt(mut log: TestLog) {
     log.append(".");
     log.nodes[0].request(hanging.1, 1);
     log.run(40 * SECOND);
-    assert_eq!(log.offsets(other, 1), [(0, 1)]);
+    assert_eq!(
+        log.offsets(other, 1),
+        [(0, 1)],
+        "an unread message is no attempt"
+    );
 }
 
 /// No node reaches a quorum for 11 s, so the session survives although its node cannot know that.
@@ -369,7 +385,11 @@ fn a_lapsed_delivery_returns_once_it_is_dropped(mut log: TestLog) {
     assert_eq!(log.nodes[0].valid_until(log.moment(), &mut held), None);
     log.nodes[0].dropped(&mut held);
     log.settle();
-    assert_eq!(log.offsets(other, 1), [(0, 1)]);
+    assert_eq!(
+        log.offsets(other, 1),
+        [(0, 1)],
+        "the lapsed delivery returns"
+    );
 }
 
 fn a_paused_worker_receives_nothing(mut log: TestLog) {
@@ -380,7 +400,8 @@ fn a_paused_worker_receives_nothing(mut log: TestLog) {
     assert_eq!(log.nodes[0].granted(log.now, worker).unwrap().len(), 1);
     assert_eq!(
         log.nodes[0].granted(log.now + 13 * SECOND, worker),
-        Ok(Vec::new())
+        Ok(Vec::new()),
+        "a paused worker receives nothing"
     );
 }
 
@@ -417,7 +438,10 @@ fn the_copy_of_the_largest_message_fits_into_a_command(mut log: TestLog) {
     let timestamp = WallTime::from_micros(u64::MAX);
     let copy = LogControl::Store(vec![(u64::MAX, StoredMessage { event, timestamp })]);
     let command = smalti_base::wire::encode(&("n".repeat(NAME_LEN_MAX), copy)).unwrap();
-    assert!(command.len() < COMMAND_LEN_MAX);
+    assert!(
+        command.len() < COMMAND_LEN_MAX,
+        "the copy fits into a command"
+    );
 }
 
 #[test]
@@ -449,7 +473,8 @@ fn a_retry_blocks_only_its_own_key(mut log: TestLog) {
     let first = log.recv(worker, 9);
     assert_eq!(
         Vec::from_iter(first.iter().map(|it| it.claimed.offset)),
-        [0, 1, 2]
+        [0, 1, 2],
+        "one message per key is in flight"
     );
     log.retry(first[0]);
     log.ack(first[1]);
@@ -493,7 +518,7 @@ fn a_late_acknowledgement_does_not_free_the_key(mut log: TestLog) {
     log.run(31 * SECOND);
     let current = log.recv(second, 1)[0];
     log.ack(late);
-    assert_eq!(log.offsets(third, 1), []);
+    assert_eq!(log.offsets(third, 1), [], "the key stays blocked");
     log.retry(current);
     assert_eq!(log.offsets(third, 1), [(1, 1)]);
 }
@@ -510,11 +535,20 @@ fn a_dead_letter_survives_without_later_messages(mut log: TestLog) {
     log.append("aa.");
     let first = log.recv(worker, 1)[0];
     log.retry(first);
+    assert_eq!(
+        context(&log.effects).first_retained(0),
+        0,
+        "an uncopied dead letter is retained"
+    );
     log.recv(worker, 2).into_iter().for_each(|it| log.ack(it));
     assert_eq!(context(&log.effects).first_retained(0), 0);
     let (_, chore) = log.state.uncopied().unwrap();
     log.do_chore(chore);
-    assert_eq!(context(&log.effects).first_retained(0), 2);
+    assert_eq!(
+        context(&log.effects).first_retained(0),
+        2,
+        "a copied dead letter retains nothing"
+    );
 
     assert_eq!(
         log.control(LogControl::RequeueDeadLetters(0..u64::MAX)),
@@ -539,7 +573,8 @@ fn a_producer_expires_with_its_messages(mut log: TestLog) {
     log.append_once("other", 1).unwrap_err();
     assert_eq!(
         log.append_once("retained", 0),
-        Ok(Appended::Duplicate(Some(1)))
+        Ok(Appended::Duplicate(Some(1))),
+        "a producer with a retained message is remembered"
     );
     assert_eq!(log.append_once("old", 1), Err(LogRefusal::ProducerExpired));
     assert_eq!(Vec::from_iter(log.state.producers()), [("retained", 1)]);
@@ -549,70 +584,93 @@ const RULES: [MutantTest<TestLog>; 17] = [
     (
         Mutant::LapsedDeliveryKept,
         a_lapsed_delivery_returns_once_it_is_dropped,
+        "the lapsed delivery returns",
     ),
     (
         Mutant::UnreadableMessageKept,
         an_unreadable_message_returns_without_an_attempt,
+        "an unread message is no attempt",
     ),
     (
         Mutant::PausedWorkerReceives,
         a_paused_worker_receives_nothing,
+        "a paused worker receives nothing",
     ),
     (
         Mutant::UncopyableMessageAccepted,
         the_copy_of_the_largest_message_fits_into_a_command,
+        "the copy fits into a command",
     ),
     (
         Mutant::RetriesStarveNewMessages,
         failing_messages_do_not_starve_others,
+        "the healthy message was not delivered",
     ),
     (
         Mutant::CancelledDeliveryKept,
         a_cancelled_request_returns_its_messages,
+        "cancelled messages return",
     ),
     (
         Mutant::UnreceivedDeliveryCounted,
         a_cancelled_request_returns_its_messages,
+        "an unreceived delivery is no attempt",
     ),
-    (Mutant::ShutdownCountsAttempt, a_shutdown_counts_no_attempt),
+    (
+        Mutant::ShutdownCountsAttempt,
+        a_shutdown_counts_no_attempt,
+        "a shutdown counts no attempt",
+    ),
     (
         Mutant::DeliveryOutlivesSession,
         only_the_message_that_crashes_workers_dies,
+        "the session has not expired",
     ),
     (
         Mutant::SuspectsDeliveredTogether,
         only_the_message_that_crashes_workers_dies,
+        "only the poison message dies",
     ),
     (
         Mutant::RetryWithoutBackoff,
         the_defaults_survive_an_outage_of_a_minute,
+        "retries back off",
     ),
     (
         Mutant::FailingWorkerNotSlowed,
         a_failing_worker_receives_less_work,
+        "a failing worker is slowed",
     ),
-    (Mutant::KeyOrderIgnored, a_retry_blocks_only_its_own_key),
+    (
+        Mutant::KeyOrderIgnored,
+        a_retry_blocks_only_its_own_key,
+        "one message per key is in flight",
+    ),
     (
         Mutant::LateAckReleasesKey,
         a_late_acknowledgement_does_not_free_the_key,
+        "the key stays blocked",
     ),
     (
         Mutant::DeadLetterHoldsLog,
         a_dead_letter_survives_without_later_messages,
+        "a copied dead letter retains nothing",
     ),
     (
         Mutant::DeadLetterNotHeld,
         a_dead_letter_survives_without_later_messages,
+        "an uncopied dead letter is retained",
     ),
     (
         Mutant::RetainedProducerExpires,
         a_producer_expires_with_its_messages,
+        "a producer with a retained message is remembered",
     ),
 ];
 
 #[test]
 fn all_rules_hold() {
-    for (_, test) in RULES {
+    for (_, test, _) in RULES {
         test(TestLog::new(None));
     }
 }

@@ -132,7 +132,7 @@ fn assert_lagging_gateway_waits(config: Config) {
     let mut next = TestGateway::new(config, true);
     next.committed = 1;
     next.serve(&mut log, &mut client);
-    assert_eq!(client.status(), None);
+    assert_eq!(client.status(), None, "a lagging gateway waits");
 
     next.committed = usize::MAX;
     next.serve(&mut log, &mut client);
@@ -158,7 +158,11 @@ fn assert_commands_end_with_generation(config: Config) {
     status
         .into_iter()
         .for_each(|reply| client.receive(NOW, reply));
-    assert_eq!(client.poll_ended(), Some((CallId(1), Outcome::Unknown)));
+    assert_eq!(
+        client.poll_ended(),
+        Some((CallId(1), Outcome::Unknown)),
+        "a command ends with its generation"
+    );
     next.serve(&mut log, &mut client);
     assert_eq!(log.len(), entries);
 
@@ -187,16 +191,18 @@ fn forwards(config: &Config, owner: SessionOwner, may_write: bool) -> bool {
 fn assert_only_the_owner_submits(config: Config) {
     let config = &{ config };
     assert!(forwards(config, SessionOwner::client(CLIENT, 0), true));
-    assert!(!forwards(
-        config,
-        SessionOwner::client(owner(2).member.peer, 0),
-        true
-    ));
+    assert!(
+        !forwards(config, SessionOwner::client(owner(2).member.peer, 0), true),
+        "a foreign session is refused"
+    );
     assert!(
         !forwards(config, owner(9), true),
         "the node's session as a member is separate"
     );
-    assert!(!forwards(config, SessionOwner::client(CLIENT, 0), false));
+    assert!(
+        !forwards(config, SessionOwner::client(CLIENT, 0), false),
+        "a read-only client cannot write"
+    );
 }
 
 #[test]
@@ -216,7 +222,10 @@ fn assert_clients_evict_only_clients(config: Config) {
     }
     let mut next = TestGateway::new(&config, true);
     next.serve(&mut log, &mut client);
-    assert!(next.replica.sessions().of(owner(2)).is_some());
+    assert!(
+        next.replica.sessions().of(owner(2)).is_some(),
+        "a member's session is not evicted"
+    );
 
     // The record of the command was evicted, so the client must not send it again.
     assert_eq!(client.poll_ended(), Some((CallId(1), Outcome::Unknown)));
@@ -234,19 +243,30 @@ fn an_evicted_client_reports_an_unknown_outcome_and_opens_another_session() {
 fn the_tests_detect_the_mutants() {
     assert_noticed(
         &[
-            (Mutant::LaggingGatewayServes, assert_lagging_gateway_waits),
+            (
+                Mutant::LaggingGatewayServes,
+                assert_lagging_gateway_waits,
+                "a lagging gateway waits",
+            ),
             (
                 Mutant::SessionOutlivesGeneration,
                 assert_commands_end_with_generation,
+                "a command ends with its generation",
             ),
             (
                 Mutant::ForeignSessionAccepted,
                 assert_only_the_owner_submits,
+                "a foreign session is refused",
             ),
-            (Mutant::ReadOnlyClientWrites, assert_only_the_owner_submits),
+            (
+                Mutant::ReadOnlyClientWrites,
+                assert_only_the_owner_submits,
+                "a read-only client cannot write",
+            ),
             (
                 Mutant::ClientEvictsMember,
                 assert_clients_evict_only_clients,
+                "a member's session is not evicted",
             ),
         ],
         |mutant| Config::default().with_mutant(Some(mutant)),

@@ -21,7 +21,7 @@ fn create(cluster: &mut CreationCluster, node: usize) {
     cluster.run(1.0);
     assert!(
         cluster.is_serving(node),
-        "{:?}",
+        "the creation is blocked: {:?}",
         cluster.nodes[node].waiting
     );
 }
@@ -79,7 +79,7 @@ fn a_sync_invalidates_versions(mutant: Option<Mutant>) {
     cluster.partition(&[3], &[0]);
     cluster.open(4, Claim::Candidate);
     cluster.run(15.0);
-    assert_eq!(cluster.created, [(4, false)]);
+    assert_eq!(cluster.created, [(4, false)], "a second generation exists");
 }
 
 fn a_peer_replies_after_its_table_is_durable(mutant: Option<Mutant>) {
@@ -94,7 +94,7 @@ fn a_peer_replies_after_its_table_is_durable(mutant: Option<Mutant>) {
     cluster.start(&[0]);
     cluster.nodes[0].is_disk_stalled = false;
     create(&mut cluster, 2);
-    assert_eq!(cluster.created, [(2, false)]);
+    assert_eq!(cluster.created, [(2, false)], "a second generation exists");
 }
 
 fn a_dns_name_requires_all_addresses(mutant: Option<Mutant>) {
@@ -145,7 +145,12 @@ fn orphaned(count: usize, active: &[usize], mutant: Option<Mutant>) -> CreationC
 
 /// Asserts that exactly one generation was created, and that it is confirmed.
 fn assert_created_once(cluster: &CreationCluster) {
-    assert_eq!(cluster.created.len(), 1, "{:?}", cluster.created);
+    assert_eq!(
+        cluster.created.len(),
+        1,
+        "exactly one generation is created: {:?}",
+        cluster.created
+    );
     assert!(cluster.is_serving(cluster.created[0].0));
 }
 
@@ -231,52 +236,78 @@ const RULES: &[MutantTest<Option<Mutant>>] = &[
     (
         Mutant::FirstSyncSkipped,
         a_wiped_peer_reads_all_other_tables_first,
+        "a second generation exists",
     ),
-    (Mutant::ColdWaitSkipped, a_cold_peer_waits_for_members),
-    (Mutant::VersionNotCompared, a_sync_invalidates_versions),
-    (Mutant::VersionSurvivesSync, a_sync_invalidates_versions),
+    (
+        Mutant::ColdWaitSkipped,
+        a_cold_peer_waits_for_members,
+        "a second generation exists",
+    ),
+    (
+        Mutant::VersionNotCompared,
+        a_sync_invalidates_versions,
+        "a second generation exists",
+    ),
+    (
+        Mutant::VersionSurvivesSync,
+        a_sync_invalidates_versions,
+        "a second generation exists",
+    ),
     (
         Mutant::ReplyBeforeSave,
         a_peer_replies_after_its_table_is_durable,
+        "a second generation exists",
     ),
     (
         Mutant::MajorityOfAddresses,
         a_dns_name_requires_all_addresses,
+        "a second generation exists",
     ),
     (
         Mutant::PeerListQuorumSkipped,
         the_list_of_a_peer_needs_a_quorum_too,
+        "a second generation exists",
     ),
     (
         Mutant::FallbackOmitsEligible,
         nodes_that_fall_back_together_create_one_generation,
+        "exactly one generation is created",
     ),
     (
         Mutant::FallbackOmitsUnlisted,
         the_fallback_requires_a_node_without_a_list,
+        "exactly one generation is created",
     ),
     (
         Mutant::MajorityOfFallback,
         the_fallback_requires_a_node_without_a_list,
+        "exactly one generation is created",
     ),
     (
         Mutant::FallbackRightAfterJoin,
         a_node_that_has_just_joined_does_not_fall_back,
+        "exactly one generation is created",
     ),
     (
         Mutant::DurableRegistrationExpires,
         a_durable_registration_ends_only_by_command,
+        "a second generation exists",
     ),
     (
         Mutant::SuccessorUptimeNotChecked,
         a_duplicate_name_proves_nothing,
+        "a second generation exists",
     ),
-    (Mutant::ClaimNotVerified, a_reader_cannot_register_a_group),
+    (
+        Mutant::ClaimNotVerified,
+        a_reader_cannot_register_a_group,
+        "the creation is blocked",
+    ),
 ];
 
 #[test]
 fn the_safety_rules_hold() {
-    for (_, test) in RULES {
+    for (_, test, _) in RULES {
         test(None);
     }
 }

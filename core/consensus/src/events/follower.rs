@@ -189,7 +189,11 @@ mod tests {
     fn assert_new_source_is_verified(mut follower: EventFollower) {
         switch_source(&mut follower, EPOCH);
         let [_, different, _] = replies([7, 2, 3]);
-        assert_eq!(follower.handle(different), Err(FollowEnd::Differs(1)));
+        assert_eq!(
+            follower.handle(different),
+            Err(FollowEnd::Differs(1)),
+            "a source with other events is refused"
+        );
         let [_, equal, _] = replies([1, 2, 3]);
         assert!(follower.handle(equal).is_ok());
     }
@@ -203,8 +207,11 @@ mod tests {
     #[test]
     fn deliberate_bugs_are_detected() {
         use smalti_base::Mutant;
-        let detected_by: [(Mutant, fn(EventFollower)); 1] =
-            [(Mutant::SourceDigestIgnored, assert_new_source_is_verified)];
+        let detected_by: [smalti_base::MutantTest<EventFollower>; 1] = [(
+            Mutant::SourceDigestIgnored,
+            assert_new_source_is_verified,
+            "a source with other events is refused",
+        )];
         smalti_base::assert_noticed(&detected_by, |mutant| EventFollower {
             mutant: Some(mutant),
             ..EventFollower::new(EventStart::Oldest)

@@ -294,7 +294,8 @@ mod tests {
         }
         assert_eq!(
             late.state().downcast::<TestList>(),
-            member.replica.state().downcast::<TestList>()
+            member.replica.state().downcast::<TestList>(),
+            "a member that installed the snapshot restores the same state"
         );
         assert_eq!(late.state().downcast::<TestList>().0.len(), 2);
     }
@@ -344,8 +345,11 @@ mod tests {
     #[test]
     fn deliberate_bugs_are_detected() {
         use smalti_base::{Mutant, assert_noticed};
-        let noticed_by: [smalti_base::MutantTest<Config>; 1] =
-            [(Mutant::BackupLostInSnapshot, check_identical_restore)];
+        let noticed_by: [smalti_base::MutantTest<Config>; 1] = [(
+            Mutant::BackupLostInSnapshot,
+            check_identical_restore,
+            "a member that installed the snapshot restores the same state",
+        )];
         assert_noticed(&noticed_by, |mutant| Config {
             mutant: Some(mutant),
             ..Config::default()

@@ -72,7 +72,7 @@ mod tests {
         assert!(!usage.link_closed(relay, CloseCode::CANCELLED));
         assert!(!usage.catalog_changed(|_| true) && !usage.has_stopped(address));
         assert!(usage.link_closed(relay, CloseCode::GRACEFUL_SHUTDOWN));
-        assert!(usage.has_stopped(address));
+        assert!(usage.has_stopped(address), "a stopped relay is avoided");
         usage.path_opened(relay, address);
         assert!(!usage.has_stopped(address));
         assert!(usage.catalog_changed(|_| false) && usage.has_stopped(address));
@@ -82,7 +82,11 @@ mod tests {
     fn a_stopped_relay_is_avoided_until_it_provides_a_path() {
         assert_stopped_relay_is_avoided(RelayUsage::default());
         assert_noticed(
-            &[(Mutant::StoppedRelayUsed, assert_stopped_relay_is_avoided)],
+            &[(
+                Mutant::StoppedRelayUsed,
+                assert_stopped_relay_is_avoided,
+                "a stopped relay is avoided",
+            )],
             |mutant| RelayUsage {
                 mutant: Some(mutant),
                 ..RelayUsage::default()

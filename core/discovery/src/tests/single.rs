@@ -467,7 +467,11 @@ fn assert_first_handshake_is_sampled(config: Config) {
     let (peer, first) = (peer(1).id, Duration::from_millis(5));
     for rtt in [first, 9 * first] {
         single.input(Input::Handshake { peer, rtt });
-        assert_eq!(single.machine.catalog().rtt(&peer), Some(first));
+        assert_eq!(
+            single.machine.catalog().rtt(&peer),
+            Some(first),
+            "the first handshake provides the RTT"
+        );
     }
 }
 
@@ -478,6 +482,7 @@ fn a_handshake_provides_only_the_first_rtt_sample() {
         &[(
             smalti_base::Mutant::HandshakeNotSampled,
             assert_first_handshake_is_sampled,
+            "the first handshake provides the RTT",
         )],
         |mutant| Config {
             mutant: Some(mutant),

@@ -171,8 +171,16 @@ mod tests {
     #[test]
     fn deliberate_bugs_are_detected() {
         let noticed_by: [smalti_base::MutantTest<Outcomes<&'static str>>; 2] = [
-            (Mutant::CallRerunAfterRestart, no_call_starts_twice),
-            (Mutant::KeyNotBoundToRequest, no_call_starts_twice),
+            (
+                Mutant::CallRerunAfterRestart,
+                no_call_starts_twice,
+                "a call does not start again after a restart",
+            ),
+            (
+                Mutant::KeyNotBoundToRequest,
+                no_call_starts_twice,
+                "a key is bound to its request",
+            ),
         ];
         smalti_base::assert_noticed(&noticed_by, |mutant| Outcomes {
             mutant: Some(mutant),
@@ -206,7 +214,8 @@ mod tests {
         let other = (Digest::from_bytes([2; 32]), "b");
         assert_eq!(
             outcomes.take(second(104), second(104), call(1), None, other),
-            CallLookup::Conflict
+            CallLookup::Conflict,
+            "a key is bound to its request"
         );
         // The first attempt never arrived.
         assert_eq!(
@@ -223,7 +232,8 @@ mod tests {
         let before = again(Incarnation::from_bytes([2; 16]), 0);
         assert_eq!(
             outcomes.take(second(104), second(104), call(3), before, (REQUEST, "d")),
-            CallLookup::Forgotten
+            CallLookup::Forgotten,
+            "a call does not start again after a restart"
         );
         // The retry arrived in time, but was queued until the first outcome had been evicted.
         assert_eq!(

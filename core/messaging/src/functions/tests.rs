@@ -65,7 +65,10 @@ fn queues_only_if_all_are_full(mut pool: Pool) {
     let mut tried = BTreeSet::new();
     for may_wait in [false, false, false, true, true, true] {
         let attempt = send(router.next(NOW, &mut pool, &healthy(&PEERS)));
-        assert!(attempt.may_wait == may_wait && tried.insert((attempt.peer, may_wait)));
+        assert!(
+            attempt.may_wait == may_wait && tried.insert((attempt.peer, may_wait)),
+            "a call queues only if all handlers are full"
+        );
         router.report(NOW, &mut pool, &attempt, BUSY);
     }
     assert!(matches!(
@@ -94,7 +97,10 @@ fn shares(pool: &mut Pool, fails: impl Fn(PeerId, u64) -> bool) -> [usize; 3] {
 
 fn ejects_an_outlier(mut pool: Pool) {
     let [failing, ..] = shares(&mut pool, |peer, _| peer == PEERS[0]);
-    assert!((6..20).contains(&failing), "{failing}");
+    assert!(
+        (6..20).contains(&failing),
+        "the outlier is ejected: {failing}"
+    );
 }
 
 #[test]
@@ -107,7 +113,11 @@ fn a_handler_that_fails_half_of_its_calls_is_ejected() {
 
 fn tolerates_errors_of_all_handlers(mut pool: Pool) {
     shares(&mut pool, |_, _| true);
-    assert_eq!(pool.next_return(Instant::from_nanos(10_000 * MS)), None);
+    assert_eq!(
+        pool.next_return(Instant::from_nanos(10_000 * MS)),
+        None,
+        "a shared failure ejects no handler"
+    );
 }
 
 fn a_key_stays_with_its_handler(mut pool: Pool) {
@@ -118,7 +128,7 @@ fn a_key_stays_with_its_handler(mut pool: Pool) {
         };
         first_attempt(&mut pool, options, &PEERS[..1]);
         let (mut router, attempt) = first_attempt(&mut pool, options, &PEERS);
-        assert_eq!(attempt.peer, PEERS[0]);
+        assert_eq!(attempt.peer, PEERS[0], "a key stays with its handler");
         router.report(NOW, &mut pool, &attempt, AttemptError::Unreachable);
         assert_ne!(
             send(router.next(NOW, &mut pool, &healthy(&PEERS))).peer,
@@ -139,7 +149,11 @@ fn a_suspicion_moves_only_safe_work(mut pool: Pool) {
         );
         let (one, all) = (BTreeSet::from([attempt.peer]), BTreeSet::from(PEERS));
         assert!(attempt.should_move(false, &suspecting(&one)));
-        assert_eq!(attempt.should_move(true, &suspecting(&one)), is_idempotent);
+        assert_eq!(
+            attempt.should_move(true, &suspecting(&one)),
+            is_idempotent,
+            "only an idempotent call is repeated"
+        );
         assert!(!attempt.should_move(false, &suspecting(&all)));
     }
 }
@@ -154,7 +168,7 @@ fn a_lost_call_is_retried_only_if_safe(mut pool: Pool) {
             _ => None,
         }
     };
-    assert_eq!(after_loss(PLAIN), None);
+    assert_eq!(after_loss(PLAIN), None, "a lost call is not retried");
     assert_eq!(
         after_loss(CallOptions {
             key: Some([0; 16]),
@@ -204,7 +218,10 @@ fn jobs_wait_at_the_dispatcher(mut pool: Pool) {
     );
     jobs.reserved(NOW, PEERS[1], Ok(0));
     let actions = jobs.schedule(NOW, &mut pool, &workers);
-    assert!(matches!(actions[0], Action::Start(_, it) if it.peer == PEERS[1] && !it.may_wait));
+    assert!(
+        matches!(actions[0], Action::Start(_, it) if it.peer == PEERS[1] && !it.may_wait),
+        "the job starts in the reserved slot"
+    );
     jobs.reserved(NOW, PEERS[0], Ok(0));
     assert_eq!(
         jobs.schedule(NOW, &mut pool, &workers),
@@ -253,7 +270,8 @@ fn cancelling_fails_waiting_jobs(mut pool: Pool) {
     jobs.cancel(Failure::Cancelled);
     assert_eq!(
         jobs.schedule(NOW, &mut pool, &healthy(&PEERS)),
-        [Action::Fail(waiting, Failure::Cancelled)]
+        [Action::Fail(waiting, Failure::Cancelled)],
+        "a cancelled job does not start"
     );
     jobs.report(NOW, &pool, (running, worker), LOST);
     assert_eq!(
@@ -298,7 +316,8 @@ fn a_suspected_call_continues(mut pool: Pool) {
     );
     assert_eq!(
         router.next(NOW, &mut pool, &suspecting(&suspects)),
-        RouterAction::Await
+        RouterAction::Await,
+        "the first attempt of the call continues"
     );
 }
 
@@ -313,9 +332,17 @@ fn a_suspected_job_continues(mut pool: Pool) {
     };
     assert!(second.peer != first && second.number == 1);
     let actions = jobs.schedule(NOW, &mut pool, &healthy(&PEERS));
-    assert_eq!(actions, [Action::Cancel(job, second.peer)]);
+    assert_eq!(
+        actions,
+        [Action::Cancel(job, second.peer)],
+        "the duplicate is cancelled"
+    );
     jobs.report(NOW, &pool, (job, second.peer), LOST);
-    assert_eq!(run(&mut jobs, &mut pool, &PEERS, 0), []);
+    assert_eq!(
+        run(&mut jobs, &mut pool, &PEERS, 0),
+        [],
+        "the first attempt of the job continues"
+    );
     jobs.finished(job, first);
     assert!(jobs.is_idle());
 }
@@ -326,7 +353,10 @@ fn an_ejected_handler_takes_the_overflow(mut pool: Pool) {
     let mut router = Router::new(PLAIN, &mut pool);
     for is_ejected in [false, false, true] {
         let attempt = send(router.next(NOW, &mut pool, &healthy(&PEERS)));
-        assert!((attempt.peer == PEERS[0]) == is_ejected && !attempt.may_wait);
+        assert!(
+            (attempt.peer == PEERS[0]) == is_ejected && !attempt.may_wait,
+            "the ejected handler takes the overflow"
+        );
         router.report(NOW, &mut pool, &attempt, BUSY);
     }
 }
@@ -341,50 +371,100 @@ fn a_call_that_never_started_is_busy(mut pool: Pool) {
     );
     assert_eq!(
         router.next(NOW, &mut pool, &healthy(&PEERS[..1])),
-        RouterAction::Fail(Failure::Busy)
+        RouterAction::Fail(Failure::Busy),
+        "a queue timeout is not retried"
     );
 }
 
 const RULES: [MutantTest<Pool>; 15] = [
-    (Mutant::FirstAttemptAbandoned, a_suspected_call_continues),
-    (Mutant::FirstAttemptAbandoned, a_suspected_job_continues),
-    (Mutant::DuplicateJobKept, a_suspected_job_continues),
+    (
+        Mutant::FirstAttemptAbandoned,
+        a_suspected_call_continues,
+        "the first attempt of the call continues",
+    ),
+    (
+        Mutant::FirstAttemptAbandoned,
+        a_suspected_job_continues,
+        "the first attempt of the job continues",
+    ),
+    (
+        Mutant::DuplicateJobKept,
+        a_suspected_job_continues,
+        "the duplicate is cancelled",
+    ),
     (
         Mutant::EjectedHandlerUnused,
         an_ejected_handler_takes_the_overflow,
+        "the ejected handler takes the overflow",
     ),
     (
         Mutant::QueueTimeoutRetried,
         a_call_that_never_started_is_busy,
+        "a queue timeout is not retried",
     ),
     (
         Mutant::QueuedDespiteIdleHandler,
         queues_only_if_all_are_full,
+        "a call queues only if all handlers are full",
     ),
-    (Mutant::OutlierNotEjected, ejects_an_outlier),
+    (
+        Mutant::OutlierNotEjected,
+        ejects_an_outlier,
+        "the outlier is ejected",
+    ),
     (
         Mutant::SharedFailureEjects,
         tolerates_errors_of_all_handlers,
+        "a shared failure ejects no handler",
     ),
-    (Mutant::KeyNotPinned, a_key_stays_with_its_handler),
+    (
+        Mutant::KeyNotPinned,
+        a_key_stays_with_its_handler,
+        "a key stays with its handler",
+    ),
     (
         Mutant::SuspicionRepeatsCall,
         a_suspicion_moves_only_safe_work,
+        "only an idempotent call is repeated",
     ),
-    (Mutant::LostCallRetried, a_lost_call_is_retried_only_if_safe),
-    (Mutant::JobSentToFullWorker, jobs_wait_at_the_dispatcher),
-    (Mutant::JobRetriedWithoutLimit, |pool| {
-        assert_eq!(starts_of_a_poison_job(pool, true), 3);
-    }),
-    (Mutant::LostJobRetried, |pool| {
-        assert_eq!(starts_of_a_poison_job(pool, false), 1);
-    }),
-    (Mutant::CancelledJobStarted, cancelling_fails_waiting_jobs),
+    (
+        Mutant::LostCallRetried,
+        a_lost_call_is_retried_only_if_safe,
+        "a lost call is not retried",
+    ),
+    (
+        Mutant::JobSentToFullWorker,
+        jobs_wait_at_the_dispatcher,
+        "the job starts in the reserved slot",
+    ),
+    (
+        Mutant::JobRetriedWithoutLimit,
+        |pool| {
+            assert_eq!(starts_of_a_poison_job(pool, true), 3, "retries are limited");
+        },
+        "retries are limited",
+    ),
+    (
+        Mutant::LostJobRetried,
+        |pool| {
+            assert_eq!(
+                starts_of_a_poison_job(pool, false),
+                1,
+                "a lost job is not retried"
+            );
+        },
+        "a lost job is not retried",
+    ),
+    (
+        Mutant::CancelledJobStarted,
+        cancelling_fails_waiting_jobs,
+        "a cancelled job does not start",
+    ),
 ];
 
 #[test]
 fn all_rules_hold() {
-    for (_, test) in RULES {
+    for (_, test, _) in RULES {
         test(pool(None));
     }
 }

@@ -167,8 +167,11 @@ fn assert_recovers_from_the_best_reader(config: ConsensusConfig) {
         assert_eq!(stale.status().replicas, 1);
         sleep(20 * SECOND).await;
         for _ in 0..100 {
-            assert!(cluster.all_have(1));
-            assert!(cluster.readers().iter().all(|it| it.status().is_online));
+            assert!(cluster.all_have(1), "the write survives the recovery");
+            assert!(
+                cluster.readers().iter().all(|it| it.status().is_online),
+                "the readers stay online"
+            );
             sleep(SECOND / 10).await;
         }
         // The readers become leaves again once the writers have replaced the voter.
@@ -199,7 +202,8 @@ fn assert_recovers_once_after_the_last_writer(config: ConsensusConfig) {
             assert!(status.is_online, "{status:?}");
             assert_eq!(
                 (status.generation, status.generation_changes),
-                (generation, 1)
+                (generation, 1),
+                "the readers recover once"
             );
         }
         assert!(cluster.all_have(1));
@@ -220,7 +224,7 @@ fn assert_reader_relays(config: ConsensusConfig) {
         for key in 0..20 {
             cluster.writer("w0").insert(key, 1).await?;
             sleep(SECOND).await;
-            assert!(cluster.all_have(key));
+            assert!(cluster.all_have(key), "a reader relays the writes");
         }
         control.repair_all();
         sleep(20 * SECOND).await;
@@ -242,7 +246,10 @@ fn assert_readers_count_as_replicas(config: ConsensusConfig) {
         let status = cluster.writer("w0").status();
         assert_eq!((status.voters.len(), status.has_lost_replica), (3, false));
         let readers = cluster.readers();
-        assert!(readers.iter().all(|it| !it.status().has_lost_replica));
+        assert!(
+            readers.iter().all(|it| !it.status().has_lost_replica),
+            "the readers count as replicas"
+        );
         assert_eq!(cluster.replicas(), [4; 2]);
         Ok(())
     });
@@ -258,7 +265,8 @@ fn assert_shared_member_writes(config: ConsensusConfig) {
     run((1, &config), (2, &config), |_, cluster| async move {
         cluster.opens_writer.set(true);
         sleep(2 * SECOND).await;
-        cluster.writer("r0").insert(1, 1).await?;
+        let written = cluster.writer("r0").insert(1, 1).await;
+        written.expect("a member that was a leaf can write");
         assert_eq!(cluster.replicas(), [3; 2]);
         Ok(())
     });
@@ -276,15 +284,33 @@ fn deliberate_bugs_are_detected() {
             (
                 Mutant::LeafWithoutLeader,
                 assert_recovers_from_the_best_reader,
+                "the write survives the recovery",
             ),
-            (Mutant::LeafLeads, assert_recovers_from_the_best_reader),
+            (
+                Mutant::LeafLeads,
+                assert_recovers_from_the_best_reader,
+                "the readers stay online",
+            ),
             (
                 Mutant::LeafRecoversAlone,
                 assert_recovers_once_after_the_last_writer,
+                "the readers recover once",
             ),
-            (Mutant::LeafDropsRelay, assert_reader_relays),
-            (Mutant::LeafMissesReplicas, assert_readers_count_as_replicas),
-            (Mutant::LeafWrites, assert_shared_member_writes),
+            (
+                Mutant::LeafDropsRelay,
+                assert_reader_relays,
+                "a reader relays the writes",
+            ),
+            (
+                Mutant::LeafMissesReplicas,
+                assert_readers_count_as_replicas,
+                "the readers count as replicas",
+            ),
+            (
+                Mutant::LeafWrites,
+                assert_shared_member_writes,
+                "a member that was a leaf can write",
+            ),
         ],
         |mutant| ConsensusConfig::default().with_mutant(Some(mutant)),
     );

@@ -23,7 +23,11 @@ fn offer_to(case: &mut BondFixture, peer: PeerId) -> Vec<Item> {
 /// Asserts that the state machine refuses `offer` because of an invalid proof.
 fn assert_refused(mut case: BondFixture, offer: &[Item]) {
     case.receive(offer);
-    assert_eq!(case.sent_items(), [refuse(1, NOT_PROVED)]);
+    assert_eq!(
+        case.sent_items(),
+        [refuse(1, NOT_PROVED)],
+        "the proof is refused"
+    );
     assert_eq!(case.driver.machine.stats().wrong_proofs, 1);
 }
 
@@ -64,10 +68,15 @@ fn proof_replayed_on_another_connection_is_refused() {
 fn deliberate_bugs_are_detected() {
     use smalti_base::{Mutant, assert_noticed};
     let noticed_by: [smalti_base::MutantTest<Config>; 2] = [
-        (Mutant::ProofOfEitherEnd, own_proof_is_refused),
+        (
+            Mutant::ProofOfEitherEnd,
+            own_proof_is_refused,
+            "the proof is refused",
+        ),
         (
             Mutant::ProofOfAnyLink,
             proof_of_another_connection_is_refused,
+            "the proof is refused",
         ),
     ];
     assert_noticed(&noticed_by, |mutant| Config {

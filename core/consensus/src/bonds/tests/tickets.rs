@@ -158,8 +158,11 @@ fn peer_with_the_key_but_no_ticket_is_rejected() {
 #[test]
 fn deliberate_bugs_are_detected() {
     use smalti_base::{Mutant, assert_noticed};
-    let noticed_by: [smalti_base::MutantTest<Config>; 1] =
-        [(Mutant::TicketNotRequired, assert_ticket_is_required)];
+    let noticed_by: [smalti_base::MutantTest<Config>; 1] = [(
+        Mutant::TicketNotRequired,
+        assert_ticket_is_required,
+        "the ticket has not been validated yet",
+    )];
     assert_noticed(&noticed_by, |mutant| Config {
         mutant: Some(mutant),
         ..Config::default()

@@ -156,7 +156,11 @@ fn pending_requests_survive_catalog_removal(config: Config) {
         max: 1,
     };
     handle(&mut machine, now, waiting);
-    assert_eq!(listed(&mut machine, now, &[]), []);
+    assert_eq!(
+        listed(&mut machine, now, &[]),
+        [],
+        "pending requests are not cancelled"
+    );
     for (attempt, n) in [(0, 1), (1, 2)] {
         assert_eq!(
             handle(&mut machine, now, subscribed(attempt, RUN, 0)),
@@ -359,7 +363,8 @@ fn received_messages_are_not_requested_again(config: Config) {
     handle(&mut machine, now, lost(0, span(RUN, 80, 95)));
     assert_eq!(
         wait(&mut machine, &mut now),
-        [subscribe_at(1, 1, StartAt::At(position(95)))]
+        [subscribe_at(1, 1, StartAt::At(position(95)))],
+        "the consumer resumes after its last message"
     );
 }
 
@@ -367,14 +372,16 @@ fn received_messages_are_not_requested_again(config: Config) {
 #[test]
 fn deliberate_bugs_are_detected() {
     use smalti_base::Mutant;
-    let detected_by: [(Mutant, fn(Config)); 2] = [
+    let detected_by: [smalti_base::MutantTest<Config>; 2] = [
         (
             Mutant::ReceivedMessagesRequestedAgain,
             received_messages_are_not_requested_again,
+            "the consumer resumes after its last message",
         ),
         (
             Mutant::PendingSubscriptionCancelled,
             pending_requests_survive_catalog_removal,
+            "pending requests are not cancelled",
         ),
     ];
     smalti_base::assert_noticed(&detected_by, |mutant| Config {

@@ -400,14 +400,21 @@ mod tests {
         insert(&mut index, is(1) | is(2));
         insert(&mut index, is(1) | Criteria::field("").above(5));
         let found = [1, 2, 6].map(|message: u64| selected(&index, &message));
-        assert_eq!(found, [vec![0, 1], vec![0], vec![1]]);
+        assert_eq!(
+            found,
+            [vec![0, 1], vec![0], vec![1]],
+            "each alternative is found"
+        );
     }
 
     #[test]
     fn a_missing_alternative_is_detected() {
         each_alternative_is_found(CriteriaIndex::default());
-        let detected_by: [MutantTest<CriteriaIndex<()>>; 1] =
-            [(Mutant::AlternativeNotIndexed, each_alternative_is_found)];
+        let detected_by: [MutantTest<CriteriaIndex<()>>; 1] = [(
+            Mutant::AlternativeNotIndexed,
+            each_alternative_is_found,
+            "each alternative is found",
+        )];
         smalti_base::assert_noticed(&detected_by, |mutant| CriteriaIndex {
             mutant: Some(mutant),
             ..CriteriaIndex::default()

@@ -145,7 +145,8 @@ fn a_late_consumer_reads_the_whole_history(mut buffer: Buffer) {
     while read_one(&mut cursor, &buffer, &mut frames) == CatchUp::Behind {}
     assert_eq!(
         observe(frames, 5, false),
-        [messages(5..10), messages(10..20), messages(20..30)]
+        [messages(5..10), messages(10..20), messages(20..30)],
+        "the whole history is replayed"
     );
 }
 
@@ -158,9 +159,10 @@ fn a_late_consumer_joins_the_live_queue_after_the_last_retained_message() {
 #[test]
 fn deliberate_bugs_are_detected() {
     use smalti_base::Mutant;
-    let detected_by: [(Mutant, fn(Buffer)); 1] = [(
+    let detected_by: [smalti_base::MutantTest<Buffer>; 1] = [(
         Mutant::JoinsQueueBeforeCaughtUp,
         a_late_consumer_reads_the_whole_history,
+        "the whole history is replayed",
     )];
     smalti_base::assert_noticed(&detected_by, |mutant| {
         let mut buffer = Buffer::new(HistoryLimits::last(100), 0);

@@ -89,7 +89,11 @@ fn equal_batches_are_written_once(mut ends: Ends) {
     assert!(!ends.is_ready(one));
     ends.exchange();
     assert!(ends.is_ready(one));
-    assert_eq!(ends.written / SEGMENT_LEN, 4);
+    assert_eq!(
+        ends.written / SEGMENT_LEN,
+        4,
+        "only equal batches are merged"
+    );
     let read = [one, same, longer, other].map(|id| ends.read(id));
     assert_eq!(read, [vec![0], vec![0], vec![0, 1], vec![2]]);
 }
@@ -108,7 +112,10 @@ fn a_slow_channel_is_paused_and_reports_progress(mut ends: Ends) {
         let before = ends.producer.state(slow).unwrap().progress;
         ends.consumers.take(slow).unwrap();
         ends.exchange();
-        assert!(ends.producer.state(slow).unwrap().progress > before);
+        assert!(
+            ends.producer.state(slow).unwrap().progress > before,
+            "a paused channel reports progress"
+        );
     }
     assert_eq!(ends.read(slow).last(), Some(&(sent - 1)));
 }
@@ -119,7 +126,11 @@ fn a_complete_stream_is_delivered_before_a_reset(mut ends: Ends) {
     ends.producer.push(slow, [segment(0)]);
     ends.producer.end(complete, CloseCode::STREAM_ENDED);
     ends.producer.end(slow, CloseCode::STREAM_TOO_SLOW);
-    assert_eq!(ends.producer.reset_code(), None);
+    assert_eq!(
+        ends.producer.reset_code(),
+        None,
+        "a complete stream delays the reset"
+    );
     ends.exchange();
     let (first, end) = (ends.consumers.take(complete), ends.consumers.take(slow));
     assert!(matches!(first, Some(ChannelFrame::Segment(_))));
@@ -134,24 +145,28 @@ const DETECTED_BY: [MutantTest<Ends>; 4] = [
     (
         Mutant::DifferentBatchesMerged,
         equal_batches_are_written_once,
+        "only equal batches are merged",
     ),
     (
         Mutant::SlowChannelNotPaused,
         a_slow_channel_is_paused_and_reports_progress,
+        "the other channel is blocked",
     ),
     (
         Mutant::PausedProgressNotReported,
         a_slow_channel_is_paused_and_reports_progress,
+        "a paused channel reports progress",
     ),
     (
         Mutant::FinishedChannelReset,
         a_complete_stream_is_delivered_before_a_reset,
+        "a complete stream delays the reset",
     ),
 ];
 
 #[test]
 fn the_scripts_pass_without_mutants() {
-    for (_, script) in DETECTED_BY {
+    for (_, script, _) in DETECTED_BY {
         script(Ends::default());
     }
 }

@@ -555,7 +555,8 @@ fn unknown_fields_survive_on_an_older_member(mutant: Option<Mutant>) {
     members.restore(1, 0, 64);
     assert_eq!(
         members.write(1, |batch: &mut NewBatch| batch.remove(1)),
-        Some(order(1, Some("soon")))
+        Some(order(1, Some("soon"))),
+        "unknown fields survive"
     );
 }
 
@@ -571,7 +572,11 @@ fn undecodable_value_hides_the_contents_until_it_is_removed(mutant: Option<Mutan
     for (key, value) in [(1, order(1, None)), (2, stop_order()), (3, order(3, None))] {
         members.write(1, |batch: &mut NewBatch| batch.insert(key, value));
     }
-    assert_eq!(keys(&members), [1]);
+    assert_eq!(
+        keys(&members),
+        [1],
+        "an undecodable value hides later changes"
+    );
     members.assert_identical();
     members.restore(0, 1, 64);
     assert_eq!(keys(&members), [1]);
@@ -596,25 +601,30 @@ fn each_rule_holds_and_its_deliberate_bug_is_detected() {
         (
             Mutant::ValueEncodedAgain,
             unknown_fields_survive_on_an_older_member,
+            "unknown fields survive",
         ),
         (
             Mutant::UndecodableValueShown,
             undecodable_value_hides_the_contents_until_it_is_removed,
+            "an undecodable value hides later changes",
         ),
         (
             Mutant::MismatchNotReported,
             conditions::reordered_value_matches,
+            "a reordered value matches",
         ),
         (
             Mutant::KeyEncodingUnchecked,
             keys::member_that_would_change_a_key_stops,
+            "a member that would change a key stops",
         ),
         (
             Mutant::UnverifiedKeysAccepted,
             keys::only_one_of_two_concurrent_key_types_is_accepted,
+            "unverified keys are not decoded",
         ),
     ];
-    rules.iter().for_each(|(_, test)| test(None));
+    rules.iter().for_each(|(_, test, _)| test(None));
     assert_noticed(&rules, Some);
 }
 

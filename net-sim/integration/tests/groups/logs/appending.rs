@@ -25,7 +25,11 @@ pub(super) fn assert_retries_are_deduplicated(config: ConsensusConfig) {
         assert_eq!(log.next_sequence("importer").await?, 20);
         for sequence in [0, 19] {
             let appended = log.append_once("importer", sequence, 0).await?;
-            assert_eq!(appended, Duplicate(Some(sequence + 3)));
+            assert_eq!(
+                appended,
+                Duplicate(Some(sequence + 3)),
+                "a retry is a duplicate"
+            );
         }
         let skips = LogRefusal::OutOfSequence { expected: 20 };
         assert_eq!(log.append_once("importer", 21, 0).await, Err(skips.into()));

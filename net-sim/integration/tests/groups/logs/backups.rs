@@ -88,7 +88,11 @@ pub(super) fn assert_other_messages_prevent_a_restore(config: ConsensusConfig) {
         let [log, ..] = &recreate(cluster, logs, 100).await;
         log.append("new".to_owned()).await?;
         let refused = restore(cluster, log, &backup).await;
-        assert_eq!(refused, Err(BackupError::HasMessages.into()));
+        assert_eq!(
+            refused,
+            Err(BackupError::HasMessages.into()),
+            "other messages prevent a restore"
+        );
         assert_eq!(log.offsets().await?, 0..1);
         append_texts(log, 1..2).await;
         Ok(())
@@ -114,7 +118,11 @@ pub(super) fn assert_interrupted_restore_continues(config: ConsensusConfig) {
         cluster.reboot(&MEMBERS).await;
         let logs = cluster.open_texts(MEMBERS, Retention::default()).await;
         let rejected = logs[1].append(String::new()).await;
-        assert_eq!(rejected, Err(LogError::Command(CommandError::Busy(()))));
+        assert_eq!(
+            rejected,
+            Err(LogError::Command(CommandError::Busy(()))),
+            "a restore blocks commands"
+        );
         let reason = cluster.node("b").metrics().read().groups[0]
             .unavailable
             .clone();

@@ -166,7 +166,11 @@ pub(super) fn assert_unacknowledged_messages_are_retained(config: ConsensusConfi
         let [log] = cluster.open_with(["a"], &in_memory(), retention).await;
         let mut worker = join(&log).await;
         append(&log, 0..20).await;
-        assert_eq!(log.offsets().await?, 0..20);
+        assert_eq!(
+            log.offsets().await?,
+            0..20,
+            "unacknowledged messages are retained"
+        );
         let mut batch = soon(worker.recv_many(20)).await?;
         assert_eq!(batch.len(), 20);
         batch.retain(|it| it.offset != 7);
@@ -210,7 +214,11 @@ pub(super) fn assert_stale_delivery_is_refused(config: ConsensusConfig) {
         let mut worker = join(&log).await;
         let stale = next(&mut worker, 0, 1).await;
         drop(next(&mut worker, 0, 2).await);
-        assert_eq!(stale.retry().await, Err(LogRefusal::DeliveryEnded.into()));
+        assert_eq!(
+            stale.retry().await,
+            Err(LogRefusal::DeliveryEnded.into()),
+            "a stale retry is refused"
+        );
         assert_eq!(stale.extend().await, Err(LogRefusal::DeliveryEnded.into()));
         assert!(is_idle_for(&mut worker, ACK_TIMEOUT - SECOND).await);
         // The slow worker has processed the message, so its acknowledgement still counts.

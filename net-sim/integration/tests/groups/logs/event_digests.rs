@@ -10,7 +10,7 @@ use smalti_sim::sleep;
 
 use super::cluster::{LogCluster, MEMBERS, OUTSIDER, run, run_with};
 use super::sequencer::KEY;
-use super::{SECOND, compacting, is_compacted, soon, until};
+use super::{SECOND, compacting, in_time, is_compacted, soon, until};
 
 #[derive(Clone, Copy, PartialEq)]
 enum Till {
@@ -113,7 +113,7 @@ pub(super) fn assert_upgraded_minority_stops(config: ConsensusConfig) {
         pay(&a, 20..28).await;
         assert!(
             matches!(differs_at(&c), Some(16..=20)),
-            "{:?}",
+            "the member with other events stops: {:?}",
             differs_at(&c)
         );
         assert_eq!([&a, &b].map(differs_at), [None; 2]);
@@ -148,7 +148,11 @@ pub(super) fn assert_difference_is_found_while_idle(config: ConsensusConfig) {
         // Each attempt must fail, although the voters already know the node the second time.
         for _ in 0..2 {
             let upgraded = join(&cluster.node("d"), Till::Changed(0)).await;
-            until(|| differs_at(&upgraded).is_some()).await;
+            in_time(
+                "the difference is found while idle",
+                until(|| differs_at(&upgraded).is_some()),
+            )
+            .await;
             cluster.reboot(&["d"]).await;
         }
         assert_eq!([&a, &b, &c].map(differs_at), [None; 3]);

@@ -14,7 +14,9 @@ use smalti_sim::{sleep, timeout};
 use super::cluster::{LOG, MEMBERS, OUTSIDER, run, run_with};
 use super::sequencer::KEY;
 use super::sequencer::SequencerCommand::Block;
-use super::{SECOND, append, compacting, durable, in_memory, is_compacted, receive, soon, until};
+use super::{
+    SECOND, append, compacting, durable, in_memory, in_time, is_compacted, receive, soon, until,
+};
 
 #[test]
 fn a_consumer_resumes_without_a_gap_or_duplicate_soon_after_its_source_is_killed() {
@@ -75,7 +77,11 @@ pub(super) fn assert_partitioned_source_is_replaced(config: ConsensusConfig) {
         control.partition(MEMBERS[source], others.map(|other| MEMBERS[other]));
         sleep(SECOND / 10).await;
         append(&logs[others[0]], 5..10).await;
-        receive(&mut consumer, 5..10).await;
+        in_time(
+            "the partitioned source is replaced",
+            receive(&mut consumer, 5..10),
+        )
+        .await;
         Ok(())
     });
 }
@@ -109,7 +115,11 @@ pub(super) fn assert_hanging_source_is_replaced(config: ConsensusConfig) {
         for limit in [6 * SECOND, SECOND] {
             let started = cluster.now();
             let mut consumer = log.consumer().start(Start::Offset(0)).build()?;
-            receive(&mut consumer, 0..40).await;
+            in_time(
+                "the hanging source is replaced",
+                receive(&mut consumer, 0..40),
+            )
+            .await;
             assert!(cluster.now() - started < limit);
             assert!(matches!(unavailable(), Some(Unavailable::DiskStalled(_))));
         }
@@ -200,7 +210,9 @@ pub(super) fn assert_sealed_members_serve_no_consumers(config: ConsensusConfig) 
         until(|| a.status().is_sealed()).await;
         // A consumer prefers its own node.
         let mut consumer = a.consumer().start(Start::Oldest).build()?;
-        receive(&mut consumer, 0..3).await;
+        let first = soon(consumer.recv()).await;
+        assert_eq!(first, Some(0), "a sealed member serves no events");
+        receive(&mut consumer, 1..3).await;
         Ok(())
     });
 }

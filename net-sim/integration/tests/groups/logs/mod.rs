@@ -63,6 +63,14 @@ fn soon<F: Future>(future: F) -> impl Future<Output = F::Output> {
     }
 }
 
+/// Waits for `future`, and fails with the message `rule` before a nested [`soon`] would time out.
+async fn in_time(rule: &str, future: impl Future<Output = ()>) {
+    assert!(
+        timeout(50 * SECOND, future).await.is_some(),
+        "timeout: {rule}"
+    );
+}
+
 #[track_caller]
 fn until(mut holds: impl FnMut() -> bool) -> impl Future<Output = ()> {
     soon(async move {

@@ -8,8 +8,8 @@ use super::{
     reused_offsets, storage, timers,
 };
 
-fn assert_detected(mutant: Mutant, test: fn(ConsensusConfig)) {
-    assert_noticed(&[(mutant, test)], |mutant| {
+fn assert_detected(mutant: Mutant, test: fn(ConsensusConfig), expected: &'static str) {
+    assert_noticed(&[(mutant, test, expected)], |mutant| {
         ConsensusConfig::default().with_mutant(Some(mutant))
     });
 }
@@ -19,6 +19,7 @@ fn timestamp_decreases() {
     assert_detected(
         Mutant::TimestampDecreases,
         timers::assert_tolerates_backward_jump,
+        "a small skew is absorbed",
     );
 }
 
@@ -27,6 +28,7 @@ fn timers_follow_wall_clock() {
     assert_detected(
         Mutant::TimersFollowWallClock,
         timers::assert_tolerates_forward_jump,
+        "the timer has fired early",
     );
 }
 
@@ -35,6 +37,7 @@ fn time_not_checkpointed() {
     assert_detected(
         Mutant::TimeNotCheckpointed,
         timers::assert_restarts_do_not_stop_timers,
+        "restarts do not stop the timer",
     );
 }
 
@@ -43,6 +46,7 @@ fn timers_lost_in_snapshot() {
     assert_detected(
         Mutant::TimersLostInSnapshot,
         timers::assert_snapshot_includes_timers,
+        "have different states of a group",
     );
 }
 
@@ -51,6 +55,7 @@ fn event_epoch_ignored() {
     assert_detected(
         Mutant::EventEpochIgnored,
         reused_offsets::assert_recovery_is_reported,
+        "a consumer stops at reused offsets",
     );
 }
 
@@ -59,6 +64,7 @@ fn stale_source_retained() {
     assert_detected(
         Mutant::StaleSourceRetained,
         failover::assert_partitioned_source_is_replaced,
+        "the partitioned source is replaced",
     );
 }
 
@@ -67,6 +73,7 @@ fn retention_ignores_hold() {
     assert_detected(
         Mutant::RetentionIgnoresHold,
         consumer_groups::assert_unacknowledged_messages_are_retained,
+        "unacknowledged messages are retained",
     );
 }
 
@@ -75,6 +82,7 @@ fn producer_sequence_ignored() {
     assert_detected(
         Mutant::ProducerSequenceIgnored,
         appending::assert_retries_are_deduplicated,
+        "a retry is a duplicate",
     );
 }
 
@@ -83,6 +91,7 @@ fn stale_retry_accepted() {
     assert_detected(
         Mutant::StaleRetryAccepted,
         consumer_groups::assert_stale_delivery_is_refused,
+        "a stale retry is refused",
     );
 }
 
@@ -91,6 +100,7 @@ fn read_error_is_damage() {
     assert_detected(
         Mutant::ReadErrorIsDamage,
         storage::assert_read_errors_are_retried,
+        "the copy continues after a read error",
     );
 }
 
@@ -99,6 +109,7 @@ fn hanging_source_retained() {
     assert_detected(
         Mutant::HangingSourceRetained,
         failover::assert_hanging_source_is_replaced,
+        "the hanging source is replaced",
     );
 }
 
@@ -107,6 +118,7 @@ fn sealed_member_serves_events() {
     assert_detected(
         Mutant::SealedMemberServesEvents,
         failover::assert_sealed_members_serve_no_consumers,
+        "a sealed member serves no events",
     );
 }
 
@@ -115,6 +127,7 @@ fn event_digests_ignored() {
     assert_detected(
         Mutant::EventDigestsIgnored,
         event_digests::assert_upgraded_minority_stops,
+        "the member with other events stops",
     );
 }
 
@@ -123,6 +136,7 @@ fn event_digests_not_exchanged() {
     assert_detected(
         Mutant::EventDigestsNotExchanged,
         event_digests::assert_difference_is_found_while_idle,
+        "the difference is found while idle",
     );
 }
 
@@ -131,6 +145,7 @@ fn event_digest_lost_in_snapshot() {
     assert_detected(
         Mutant::EventDigestLostInSnapshot,
         event_digests::assert_equivalent_events_are_accepted,
+        "events differ from those of the group",
     );
 }
 
@@ -139,6 +154,7 @@ fn restore_into_messages() {
     assert_detected(
         Mutant::RestoreIntoMessages,
         backups::assert_other_messages_prevent_a_restore,
+        "other messages prevent a restore",
     );
 }
 
@@ -147,6 +163,7 @@ fn commands_during_restore() {
     assert_detected(
         Mutant::CommandsDuringRestore,
         backups::assert_interrupted_restore_continues,
+        "a restore blocks commands",
     );
 }
 
@@ -155,6 +172,7 @@ fn timestamp_freezes() {
     assert_detected(
         Mutant::TimestampFreezes,
         timers::assert_tolerates_backward_jump,
+        "a wrong clock does not freeze the timestamp",
     );
 }
 
@@ -163,6 +181,7 @@ fn restart_loses_time() {
     assert_detected(
         Mutant::RestartLosesTime,
         timers::assert_rolling_restarts_do_not_delay_timers,
+        "the timer has not fired once on time",
     );
 }
 
@@ -171,6 +190,7 @@ fn downtime_of_one_clock() {
     assert_detected(
         Mutant::DowntimeOfOneClock,
         timers::assert_downtime_counts_on_request,
+        "the shortest downtime counts",
     );
 }
 
@@ -179,6 +199,7 @@ fn downtime_counted_twice() {
     assert_detected(
         Mutant::DowntimeCountedTwice,
         timers::assert_downtime_of_one_member_does_not_count,
+        "the downtime of one member does not count",
     );
 }
 
@@ -187,6 +208,7 @@ fn outdated_retention_applied() {
     assert_detected(
         Mutant::OutdatedRetentionApplied,
         retention::assert_lifted_limit_removes_nothing,
+        "a lifted limit removes nothing",
     );
 }
 
@@ -195,6 +217,7 @@ fn invalid_command_forwarded() {
     assert_detected(
         Mutant::InvalidCommandForwarded,
         clients::assert_wrong_keys_are_rejected,
+        "the gateway rejects the command",
     );
 }
 
@@ -203,5 +226,6 @@ fn updates_never_yield() {
     assert_detected(
         Mutant::UpdatesNeverYield,
         clients::updates::assert_distant_node_gets_turns,
+        "the client gets a turn",
     );
 }

@@ -159,7 +159,11 @@ pub(super) fn assert_lifted_limit_removes_nothing(config: ConsensusConfig) {
         sleep(due + SECOND / 20 - cluster.now()).await;
         leader.set_retention(Retention::default()).await?;
         sleep(SECOND).await;
-        assert_eq!(leader.offsets().await?, 0..1);
+        assert_eq!(
+            leader.offsets().await?,
+            0..1,
+            "a lifted limit removes nothing"
+        );
         Ok(())
     });
 }

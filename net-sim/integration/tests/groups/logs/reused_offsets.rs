@@ -9,7 +9,11 @@ use super::cluster::{MEMBERS, run, run_with};
 use super::{append, durable, in_memory, missed, receive, soon, until};
 
 async fn assert_stops_at(mut consumer: Consumer<u64>, offset: u64) {
-    assert_eq!(soon(consumer.recv()).await, None);
+    assert_eq!(
+        soon(consumer.recv()).await,
+        None,
+        "a consumer stops at reused offsets"
+    );
     assert_eq!(consumer.stopped(), Some(Stopped::OffsetsReused { offset }));
 }
 

@@ -15,7 +15,9 @@ use smalti_sim::{sleep, timeout};
 
 use super::cluster::{FileDamage, MEMBERS, OUTSIDER, run, run_with};
 use super::sequencer::KEY;
-use super::{SECOND, append, compacting, durable, in_memory, is_compacted, missed, receive, until};
+use super::{
+    SECOND, append, compacting, durable, in_memory, in_time, is_compacted, missed, receive, until,
+};
 
 /// Checks that this member has exactly the messages at `offsets`, without help from other members.
 async fn assert_stores(log: &Log<u64>, offsets: Range<u64>) {
@@ -277,7 +279,11 @@ pub(super) fn assert_read_errors_are_retried(config: ConsensusConfig) {
         let damage: FileDamage = |disk, files| disk.remove(&files[0]);
         cluster.reboot_with_damage("b", damage).await;
         let [successor] = cluster.open(["b"], &durable()).await;
-        until(|| successor.status().is_online).await;
+        in_time(
+            "the copy continues after a read error",
+            until(|| successor.status().is_online),
+        )
+        .await;
         assert_eq!(cluster.control().disk_failures("a"), 1);
         founder.leave().await?;
         assert_stores(&successor, 0..40).await;

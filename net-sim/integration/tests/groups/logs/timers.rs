@@ -33,7 +33,11 @@ async fn assert_fires_at(cluster: &LogCluster, group: &Group<Sequencer>, due: Du
     sleep((due - SECOND / 2).saturating_sub(cluster.now())).await;
     assert!(fired(group).await.is_empty(), "the timer has fired early");
     sleep(SECOND * 3 / 2).await;
-    assert_eq!(fired(group).await, [1]);
+    assert_eq!(
+        fired(group).await,
+        [1],
+        "the timer has not fired once on time"
+    );
 }
 
 #[test]
@@ -104,7 +108,7 @@ pub(super) fn assert_restarts_do_not_stop_timers(config: ConsensusConfig) {
             [group] = cluster.join(["a"], Storage::Durable).await;
         }
         sleep(SECOND).await;
-        assert_eq!(fired(&group).await, [1]);
+        assert_eq!(fired(&group).await, [1], "restarts do not stop the timer");
         Ok(())
     });
 }
@@ -167,7 +171,8 @@ pub(super) fn assert_downtime_counts_on_request(config: ConsensusConfig) {
             sleep(SECOND).await;
             assert_eq!(
                 (map.contains_key(&1), map.contains_key(&2)),
-                (!counts, true)
+                (!counts, true),
+                "the shortest downtime counts"
             );
             Ok(())
         });
@@ -202,7 +207,10 @@ pub(super) fn assert_downtime_of_one_member_does_not_count(config: ConsensusConf
         cluster.reboot(&["a", "c"]).await;
         let _others = cluster.on_each(["a", "c"], open).await;
         until(|| !map.contains_key(&1)).await;
-        assert!(cluster.now() >= due - SECOND);
+        assert!(
+            cluster.now() >= due - SECOND,
+            "the downtime of one member does not count"
+        );
         Ok(())
     });
 }
@@ -246,8 +254,11 @@ fn assert_tolerates_jump(config: ConsensusConfig, micros: i64) {
         let after = groups[0].execute(Block).await?.output;
         match u64::try_from(micros) {
             Ok(forward) => assert!(after > before + forward),
-            Err(_) if micros == SMALL_SKEW => assert_eq!(after, before),
-            Err(_) => assert!(after < before),
+            Err(_) if micros == SMALL_SKEW => assert_eq!(after, before, "a small skew is absorbed"),
+            Err(_) => assert!(
+                after < before,
+                "a wrong clock does not freeze the timestamp"
+            ),
         }
         assert_fires_at(cluster, &groups[0], due).await;
         Ok(())

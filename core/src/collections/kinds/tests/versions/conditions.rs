@@ -45,7 +45,7 @@ pub(super) fn reordered_value_matches(mutant: Option<Mutant>) {
     let inserted = batch.insert(1, STORED);
     batch.require(1, Some(REORDERED));
     let exchanged = batch.compare_exchange(0, Some(REORDERED), None);
-    let results = members.commit(0, batch).unwrap();
+    let results = members.commit(0, batch).expect("a reordered value matches");
     assert_eq!(
         results.get(&inserted),
         Ok(None),

@@ -24,7 +24,10 @@ pub(super) fn member_that_would_change_a_key_stops(mutant: Option<Mutant>) {
             region: 2,
         })
     });
-    let message = members.all[1].conflict().unwrap().to_string();
+    let conflict = members.all[1].conflict();
+    let message = conflict
+        .expect("a member that would change a key stops")
+        .to_string();
     assert!(
         message.contains("`Partial`: the key has a different encoding"),
         "{message}"
@@ -41,7 +44,11 @@ pub(super) fn only_one_of_two_concurrent_key_types_is_accepted(mutant: Option<Mu
         .command(0, members.all[0].unverified_keys());
     let text = text.operations.command(0, members.all[1].unverified_keys());
     members.apply(&number);
-    assert_eq!(members.apply(&text).outcome, Outcome::Resubmit);
+    assert_eq!(
+        members.apply(&text).outcome,
+        Outcome::Resubmit,
+        "unverified keys are not decoded"
+    );
     assert!(matches!(
         members.apply(&number).outcome,
         Outcome::Applied(_)

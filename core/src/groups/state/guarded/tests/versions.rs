@@ -112,11 +112,17 @@ fn context_has_the_versions_of_each_command_also_after_a_restore() {
 }
 
 fn later_version_is_refused(config: Config) {
+    let novel = snapshot_after::<1>(NOVEL);
+    // This member can decode the snapshot, so only the version check can refuse it.
+    let mut same_type = guarded_with(List::<New, 0>(Vec::new()), config.clone());
+    assert!(
+        same_type.restore(ChunkReader::new(&novel)).is_err(),
+        "a later version is refused even if it can be decoded"
+    );
     let mut member = original(config);
     member
         .restore(ChunkReader::new(&snapshot_after::<1>(PLAIN)))
         .unwrap();
-    let novel = snapshot_after::<1>(NOVEL);
     let error = member.restore(ChunkReader::new(&novel)).unwrap_err();
     assert!(error.0.contains("requires version 1"), "{error}");
     assert_eq!(member.check_backup(&novel), Err(error));
@@ -140,7 +146,8 @@ fn lossy_command_is_refused(config: Config) {
     let mut member = original(config);
     assert_eq!(
         apply::<Forgotten>(&mut member, &[PLAIN, NOVEL, PLAIN]).len(),
-        1
+        1,
+        "a lossy command is refused"
     );
     let Some(Stopped::UndecodableCommand {
         entry: ENTRY,
@@ -162,7 +169,8 @@ fn lossy_snapshot_is_refused(config: Config) {
     assert!(
         member
             .restore(ChunkReader::new(&snapshot_after::<0>(NOVEL)))
-            .is_err()
+            .is_err(),
+        "a lossy snapshot is refused"
     );
     assert_eq!(query::<Original>(&member, ()), Ok(Vec::new()));
     member
@@ -224,9 +232,21 @@ fn deliberate_bugs_are_detected() {
     use smalti_base::{Mutant, MutantTest, assert_noticed};
 
     let tests: [MutantTest<Config>; 3] = [
-        (Mutant::RequiredVersionIgnored, later_version_is_refused),
-        (Mutant::LossyCommandApplied, lossy_command_is_refused),
-        (Mutant::LossySnapshotRestored, lossy_snapshot_is_refused),
+        (
+            Mutant::RequiredVersionIgnored,
+            later_version_is_refused,
+            "a later version is refused even if it can be decoded",
+        ),
+        (
+            Mutant::LossyCommandApplied,
+            lossy_command_is_refused,
+            "a lossy command is refused",
+        ),
+        (
+            Mutant::LossySnapshotRestored,
+            lossy_snapshot_is_refused,
+            "a lossy snapshot is refused",
+        ),
     ];
     assert_noticed(&tests, |mutant| {
         let mut config = Config::default();

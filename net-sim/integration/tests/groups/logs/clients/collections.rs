@@ -257,7 +257,10 @@ pub(in super::super) fn assert_wrong_keys_are_rejected(config: ConsensusConfig) 
             .insert((1, true), 1)
             .await
             .expect_err("the key is invalid");
-        assert!(!error.may_have_applied(), "{error}");
+        assert!(
+            !error.may_have_applied(),
+            "the gateway rejects the command: {error}"
+        );
         assert!(matches!(
             wrong.get(&(1, true)).await,
             Err(QueryError::Invalid(_))

@@ -81,7 +81,10 @@ pub(in super::super) fn assert_distant_node_gets_turns(config: ConsensusConfig) 
                     .expect("the client gets a turn");
             }
             is_done.set(true);
-            assert!(cluster.now() - began < 10 * SECOND);
+            assert!(
+                cluster.now() - began < 10 * SECOND,
+                "the client gets a turn within 10 s"
+            );
         };
         join(near, distant).await;
         Ok(())
