@@ -17,6 +17,8 @@
 //!   failed servers are in one of three zones.
 //! - A server that shuts down may keep voting, but it refuses calls and ends its streams first.
 //!   Calls and streams between servers therefore also require two servers that are not stopping.
+//! - A server that shuts down has failed, and has lost an in-memory copy, as soon as a fault
+//!   affects any server during that shutdown.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -327,7 +329,18 @@ impl Contract {
         server.has_lost_copy |= !self.is_durable;
         server.stopped_cleanly = has_shut_down && !is_disturbed;
         if !has_shut_down {
-            self.disturbed_at = Some(self.now);
+            self.record_disturbance();
+        }
+    }
+
+    /// Records that a server is impaired or partitioned, or has just crashed.
+    fn record_disturbance(&mut self) {
+        self.disturbed_at = Some(self.now);
+        // A stopping server may already have left some groups or stopped voting in them, and the
+        // fault can delay its exit until the shutdown times out.
+        for server in self.servers.values_mut().filter(|it| it.is_stopping) {
+            server.failed_until = server.failed_until.max(Some(self.now));
+            server.has_lost_copy |= !self.is_durable;
         }
     }
 
@@ -403,18 +416,15 @@ impl Contract {
             }
         }
         let partitioned = self.partitioned();
+        let mut is_disturbed = false;
         for (host, server) in &mut self.servers {
             if server.is_running && (server.is_impaired() || partitioned.contains(host)) {
                 server.failed_until = Some(now + PROBE_LAG);
-                self.disturbed_at = Some(now);
+                is_disturbed = true;
             }
         }
-        // A fault can delay the exit of a process long after its groups have stopped.
-        if self.disturbed_at == Some(now) {
-            for server in self.servers.values_mut().filter(|it| it.is_stopping) {
-                server.failed_until = server.failed_until.max(Some(now));
-                server.has_lost_copy |= !self.is_durable;
-            }
+        if is_disturbed {
+            self.record_disturbance();
         }
     }
 
@@ -723,6 +733,28 @@ mod tests {
                 servers.contract.record_fault(&sides);
             }
             assert_eq!(servers.wait(11).is_ok(), is_partitioned);
+        }
+    }
+
+    #[test]
+    fn a_crash_makes_a_concurrent_shutdown_count_as_a_failure() {
+        // The servers, whether they are durable, whether an outage is excused, and whether loss is
+        // permitted.
+        let cases = [
+            (3, false, true, true),
+            (3, true, true, false),
+            (5, false, false, false),
+        ];
+        for case @ (count, is_durable, is_excused, is_permitted) in cases {
+            let mut servers = Servers::new(count, is_durable);
+            servers.contract.require_progress("map");
+            servers.contract.record_shutdown(NodeIndex(1));
+            servers.probes[1].is_ready = false;
+            servers.wait(1).unwrap();
+            assert_eq!(servers.contract.epoch(), Some(0), "{case:?}");
+            servers.crash(2);
+            assert_eq!(servers.wait(11).is_ok(), is_excused, "{case:?}");
+            assert_eq!(servers.contract.epoch().is_none(), is_permitted, "{case:?}");
         }
     }
 
