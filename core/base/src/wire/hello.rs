@@ -1,5 +1,6 @@
 //! The admission handshake, which is the first frame in each direction on every connection.
 
+use argon2::{Algorithm, Argon2, Params, Version};
 use hmac::{Hmac, KeyInit, Mac};
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
@@ -156,28 +157,24 @@ impl Hello {
 /// or sent.
 ///
 /// The key is a slow hash of the secret string, which itself is not stored. An attacker who has
-/// observed a proof can test guesses of the string offline, at a cost of
-/// [`KDF_ROUNDS`](Self::KDF_ROUNDS) rounds each. The slow hash only delays this attack, so the
-/// string must be hard to guess.
+/// observed a proof can test guesses of the string offline, at a cost of one hash each. The slow
+/// hash only delays this attack, so the string must be hard to guess.
 #[derive(Clone, Zeroize, ZeroizeOnDrop)]
 pub struct NetworkSecret([u8; 32]);
 
 impl NetworkSecret {
-    /// The number of PBKDF2-HMAC-SHA256 rounds (RFC 8018, section 5.2), which take tens of
-    /// milliseconds at startup.
-    pub const KDF_ROUNDS: u32 = 100_000;
-
-    /// Derives the key of `network` from `text`. This takes tens of milliseconds of CPU time.
+    /// Derives the key of `network` from `text` with Argon2id (RFC 9106). This takes tens of
+    /// milliseconds of CPU time, and 19 MiB of memory.
     #[must_use]
     pub fn new(text: &str, network: NetworkId) -> Self {
         Self(derive_once(text, network, || {
+            // Every start of a node pays this cost, so it is the minimum that OWASP recommends.
+            let params = Params::new(19 * 1_024, 2, 1, Some(32));
+            let params = params.expect("the parameters are constants within Argon2's limits");
             let mut key = [0; 32];
-            pbkdf2::pbkdf2_hmac::<Sha256>(
-                text.as_bytes(),
-                network.as_bytes(),
-                Self::KDF_ROUNDS,
-                &mut key,
-            );
+            Argon2::new(Algorithm::Argon2id, Version::V0x13, params)
+                .hash_password_into(text.as_bytes(), network.as_bytes(), &mut key)
+                .expect("the secret, salt and output lengths are within Argon2's limits");
             key
         }))
     }
