@@ -25,4 +25,5 @@ mod nodes;
 mod relays;
 mod router;
 mod secrets;
+mod services;
 mod streams;

@@ -1,0 +1,93 @@
+//! Logs, leases, clients, backups and tickets over real QUIC, with the default settings. The
+//! simulator tests their details and their behaviour under faults.
+
+use smalti::admin::Backup;
+use smalti::collections::Map;
+use smalti::leases::Leases;
+use smalti::logs::Log;
+use smalti::prelude::*;
+use smalti::tickets::{Algorithm, Jwt, JwtTicketBuilder, SigningKey};
+
+use crate::nodes::{Trade, node, pair, soon, trade};
+
+type TestResult = Result<(), Box<dyn std::error::Error>>;
+
+collection!(Prices = Map<String, u64>, "prices");
+function!(Double = fn(u64) -> u64, "double");
+
+#[tokio::test]
+async fn a_consumer_group_receives_the_messages_that_a_client_appends() -> TestResult {
+    let (server, client) = pair("logs").await;
+    soon("the messages are delivered", async {
+        let log = Log::<Trade>::builder(&server, "trades")
+            .online_writer()
+            .await?;
+        let mut worker = log.consumer_group("workers").join().await?;
+        let remote = Log::builder(&client, "trades").client().await?;
+        for number in 0..3 {
+            remote.append(trade(number)).await?;
+            let delivery = worker.recv().await?;
+            assert_eq!(delivery.message, trade(number));
+            delivery.ack().await?;
+        }
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_lock_passes_to_another_node_with_a_higher_fencing_token() -> TestResult {
+    let (first, second) = pair("leases").await;
+    soon("both nodes have held the lock", async {
+        let first = Leases::<u8>::builder(&first, "locks");
+        let first = first.online_writer().await?;
+        let second = Leases::<u8>::builder(&second, "locks");
+        let second = second.online_writer().await?;
+
+        let lease = first.lock(1).await?;
+        let token = lease.token();
+        assert!(second.try_lock(1).await?.is_none());
+        lease.release().await;
+        assert!(second.lock(1).await?.token() > token);
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_client_reads_its_writes_and_a_restored_backup() -> TestResult {
+    let (server, client) = pair("clients").await;
+    soon("the backup is restored", async {
+        let map = Prices::online_writer(&server).await?;
+        let remote = Prices::client(&client).await?;
+        remote.insert("tea".to_owned(), 450).await?;
+        let mut file = Vec::new();
+        server.admin().backup(map.group_id(), &mut file).await?;
+        remote.insert("tea".to_owned(), 500).await?;
+        assert_eq!(remote.get("tea").await?, Some(500));
+
+        let backup = Backup::open(&file[..]).await?;
+        server.admin().restore(map.group_id(), backup).await?;
+        assert_eq!(remote.get("tea").await?, Some(450));
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
+async fn only_a_caller_with_a_ticket_is_served() -> TestResult {
+    let (server, member) = pair("tickets").await;
+    let stranger = node("tickets", &[], Some(&server)).await;
+    let key = SigningKey::generate(Algorithm::EdDsa);
+    let handler = Double::handler(&server).require_ticket(Jwt::with_key(key.verifying_key()));
+    let _handler = handler.serve(async |number, _| Ok(2 * number))?;
+    let ticket = JwtTicketBuilder::new(key).build(&member.local().id());
+    member.discovery().add_ticket(ticket)?;
+
+    let call = async |from: &Network| Double::caller(from).build().call(21).await;
+    assert_eq!(soon("the call is served", call(&member)).await?, 42);
+    let refused = soon("the call is refused", call(&stranger)).await;
+    let refused = smalti::Error::from(refused.unwrap_err());
+    assert_eq!(refused.kind(), smalti::ErrorKind::PermissionDenied);
+    Ok(())
+}
