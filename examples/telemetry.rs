@@ -2,7 +2,7 @@
 //! application's spans.
 //!
 //! ```console
-//! $ cargo run --example telemetry
+//! $ cargo run -p smalti-examples --example telemetry
 //! ```
 //!
 //! This example prints the spans. To send them to a collector, use the exporter from the

@@ -39,7 +39,7 @@ jobs:
         run: |
           first=$((GITHUB_RUN_NUMBER * 10000000))
           echo "Commit $GITHUB_SHA, seeds from $first" | tee campaign.log
-          cargo run --locked --release --bin campaign -- run ${{ matrix.scenario }} \
+          cargo run --locked --release -p smalti-sim-tests --bin campaign -- run ${{ matrix.scenario }} \
             --seeds "$first..$((first + 10000000))" --for ${{ matrix.time }} | tee -a campaign.log
       - name: List the failing seeds
         if: failure()

@@ -238,7 +238,8 @@ fn names(text: &str) -> impl Iterator<Item = &str> {
 #[test]
 fn core_touches_neither_files_nor_sockets_nor_the_process() {
     let mut core = files("core", &[".rs"]);
-    core.retain(|file| file.path.contains("/src/"));
+    // Only tests compile `tiers.rs`, which reads their tier from the environment.
+    core.retain(|file| file.path.contains("/src/") && file.path != "core/base/src/tiers.rs");
     let std = ["std::fs", "std::process", "std::env"];
     let sockets = ["TcpStream", "TcpListener", "UdpSocket"];
     let tokio = ["tokio::net", "tokio::fs", "tokio::time", "tokio::runtime"];
@@ -254,7 +255,6 @@ fn no_unfinished_work_markers() {
     let words = [
         concat!("TO", "DO"),
         concat!("FIX", "ME"),
-        concat!("#[", "ignore"),
         concat!("unimpl", "emented!("),
         concat!("to", "do!("),
         concat!("db", "g!("),
@@ -264,6 +264,17 @@ fn no_unfinished_work_markers() {
             assert!(!text.contains(word), "{path} contains {word}");
         }
     }
+}
+
+/// `.ci/run` runs all ignored tests, so the attribute cannot disable a test that fails.
+#[test]
+fn tests_are_ignored_only_because_they_are_slow() {
+    let attribute = concat!("#[", "ignore");
+    let expected = format!(r#"{attribute} = "slow; runs in the long tier"]"#);
+    let mut lines = lines_with(&files(".", &[".rs"]), &[attribute]);
+    assert!(!lines.is_empty(), "the attributes should be found");
+    lines.retain(|line| !line.ends_with(&expected));
+    assert_eq!(lines, [""; 0]);
 }
 
 #[test]

@@ -51,6 +51,7 @@ fn put(
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn put_on_the_leader() {
     let cluster = Cluster::start(3);
     let maps = [cluster.open_map("map")];
@@ -59,6 +60,7 @@ fn put_on_the_leader() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn put_and_read_of_a_client() {
     let cluster = Cluster::start(3);
     let _members = cluster.open_map("map");
@@ -81,6 +83,7 @@ fn put_and_read_of_a_client() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn append_of_a_client() {
     let cluster = Cluster::start(3);
     let _members = cluster.open_log("log");
@@ -154,6 +157,7 @@ fn concurrent_tasks_share_packets() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn call() {
     let [single, concurrent] = calls([1, 256]);
     single.assert_within(limit(85, 21_000, 3.3, 0.0, 9.0));
@@ -161,6 +165,7 @@ fn call() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn cost_is_linear_in_concurrency() {
     let cluster = Cluster::start(3);
     let maps = [cluster.open_map("map")];
@@ -171,6 +176,7 @@ fn cost_is_linear_in_concurrency() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn cost_is_linear_in_groups() {
     let [few, many] = [8, 64].map(|groups| {
         let cluster = Cluster::start(3);
@@ -183,6 +189,7 @@ fn cost_is_linear_in_groups() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn cost_is_linear_in_members() {
     let [few, many] = [3, 9].map(|members| {
         let cluster = Cluster::start(members);
@@ -193,6 +200,7 @@ fn cost_is_linear_in_members() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn memory_of_an_idle_group() {
     const GROUPS: u32 = 32;
     let cluster = Cluster::start(3);

@@ -148,7 +148,7 @@ pub fn run_with_output<A: Parser>(
     };
     let campaign = Campaign {
         scenarios,
-        program: cargo_command(&program),
+        program: command(&program, std::env::var("CARGO_PKG_NAME").ok()),
     };
     let result = carry_out(parsed, &campaign, &mut IgnoreBrokenPipe::new(out))?;
     Ok(match result {
@@ -161,13 +161,16 @@ pub fn run_with_output<A: Parser>(
     })
 }
 
-/// Returns the cargo command that runs this binary.
-fn cargo_command(program: &OsStr) -> String {
+/// Returns the command that runs this binary. `package` is known only if Cargo has started it.
+fn command(program: &OsStr, package: Option<String>) -> String {
     let program = Path::new(program);
+    let Some(package) = package else {
+        return program.display().to_string();
+    };
     let is_example = program.parent().is_some_and(|it| it.ends_with("examples"));
     let kind = if is_example { "example" } else { "bin" };
     let name = program.file_stem().unwrap_or_default().display();
-    format!("cargo run --release --{kind} {name} --")
+    format!("cargo run --release -p {package} --{kind} {name} --")
 }
 
 /// A set of scenarios, with the command that runs their binary.

@@ -160,7 +160,8 @@ fn failures_and_panics_fail_their_own_seeds_with_cause_and_replay_command() {
     assert_eq!(code, 1, "{text}");
     assert_eq!(text.lines().last(), Some("6 seeds, 2 failures"));
     let line_of = |seed: &str| text.lines().find(|line| line.contains(seed)).unwrap();
-    let replay = "replay: cargo run --release --bin campaign -- replay brittle --seed";
+    let replay =
+        "replay: cargo run --release -p smalti-sim --bin campaign -- replay brittle --seed";
     assert_eq!(
         line_of("seed 6 failed"),
         format!("brittle seed 6 failed: the seed is brittle; {replay} 6 --nodes 4")

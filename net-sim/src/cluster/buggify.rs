@@ -173,6 +173,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow; runs in the long tier"]
     fn every_outcome_occurs_until_the_faults_end_and_replays_without_the_plan() {
         let seen = Seen::default();
         let plan = FaultPlan::default().with_buggify(true);

@@ -414,6 +414,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow; runs in the long tier"]
     fn a_crash_follows_an_acknowledgement_and_replays_as_a_timed_fault() {
         let plan = FaultPlan::default().with_crashes(CHURN).with_spared(1);
         let mut aimed = 0;
@@ -477,6 +478,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow; runs in the long tier"]
     fn a_pause_outlasts_the_lease_of_its_victim() {
         async fn lock(network: Network) -> AppResult {
             let locks = Leases::<()>::builder(&network, "locks")
@@ -512,6 +514,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow; runs in the long tier"]
     fn aimed_crashes_keep_their_number_and_leave_time_to_recover() {
         let plan = FaultPlan::default().with_crashes(CHURN);
         let until = 200 * SECOND;
@@ -549,6 +552,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow; runs in the long tier"]
     fn victims_are_running_servers() {
         let often = Churn {
             every: 2 * SECOND,

@@ -48,7 +48,7 @@ pub(super) type LocalFuture<T> = Pin<Box<dyn Future<Output = T>>>;
 pub(super) type App = Rc<dyn Fn(Arc<dyn Backend>, StartKey) -> LocalFuture<AppResult>>;
 pub(super) type Script = Rc<dyn Fn(Control) -> LocalFuture<()>>;
 type BoxedApp<A, T = AppResult> = Box<dyn Fn(A) -> LocalFuture<T>>;
-type Configure = Box<dyn Fn(NetworkBuilder) -> NetworkBuilder>;
+type ConfigureNode = Box<dyn Fn(NetworkBuilder) -> NetworkBuilder>;
 
 /// The key with which the node of a host starts.
 #[derive(Clone, Copy)]
@@ -802,7 +802,7 @@ impl Simulation {
         self,
         name: &str,
         awaited: bool,
-        configure: Option<Configure>,
+        configure: Option<ConfigureNode>,
         app: BoxedApp<Network>,
     ) -> Self {
         let app = box_app(move |network: Result<Network, smalti_core::Error>| {
@@ -816,7 +816,7 @@ impl Simulation {
         mut self,
         name: &str,
         awaited: bool,
-        configure: Option<Configure>,
+        configure: Option<ConfigureNode>,
         app: BoxedApp<Result<Network, smalti_core::Error>>,
     ) -> Self {
         let key = self.secret_key(name);

@@ -341,6 +341,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow; runs in the long tier"]
     fn most_seeds_wait_for_readiness_and_all_replay_exactly() {
         let often = Churn {
             every: 4 * SECOND,

@@ -178,6 +178,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow; runs in the long tier"]
     fn missing_events_are_named_only_for_features_that_were_used() {
         let summary = summary(|_, _| (), |_, _| ());
         for event in ["failover", "quorum loss", "lease expiry", "lost lease"] {
@@ -188,6 +189,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow; runs in the long tier"]
     fn events_that_occurred_are_counted() {
         let summary = summary(|it, host| it.pause(host), |it, host| it.resume(host));
         for event in ["failover", "lease expiry", "lost lease"] {

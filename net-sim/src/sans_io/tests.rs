@@ -490,6 +490,7 @@ fn postponed_deadline_fires_once() {
 
 #[test]
 #[should_panic(expected = "without any time passing")]
+#[ignore = "slow; runs in the long tier"]
 fn livelock_without_time_passing_is_reported() {
     let mut sim = two_nodes(LinkFaults::default());
     for number in 0..2_000_000 {

@@ -137,6 +137,7 @@ fn frozen_configuration_is_accepted() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn new_fixtures_can_be_read() {
     let mut files = storage::write().unwrap();
     encodings::write(&mut files);

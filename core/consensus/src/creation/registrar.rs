@@ -652,6 +652,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow; runs in the long tier"]
     fn only_the_latest_deletions_are_retained_even_across_a_restart() {
         let (mut groups, stored) = delete(start(StoredTable::default()), 0..DELETED_MAX + 5);
         let (later, stored) = delete(start(stored), DELETED_MAX + 5..DELETED_MAX + 10);

@@ -321,7 +321,7 @@ fn each_deliberate_bug_is_detected() {
 #[test]
 fn random_restarts_and_delays_never_split_a_group() {
     let mut generations = 0;
-    for seed in 0..100 {
+    for seed in 0..smalti_base::by_tier(5, 100) {
         let rng = &mut ChaCha8Rng::seed_from_u64(seed);
         let peers = if seed % 2 == 0 {
             list(&[0, 1, 2])
@@ -375,7 +375,7 @@ fn random_restarts_and_delays_never_split_a_group() {
 /// Nodes open the group and crash at random times after their only bootstrap peer has failed.
 #[test]
 fn random_crashes_never_split_a_group_in_the_fallback() {
-    for seed in 0..30 {
+    for seed in 0..smalti_base::by_tier(2, 30) {
         let rng = &mut ChaCha8Rng::seed_from_u64(seed);
         let mut cluster = orphaned(6, &[], None);
         let mut idle = vec![1, 2, 3, 4, 5];

@@ -1700,7 +1700,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(2_000))]
+        #![proptest_config(ProptestConfig::with_cases(smalti_base::by_tier(100, 2_000)))]
         #[test]
         fn commands_are_applied_exactly_once_under_random_faults(
             steps in steps(),

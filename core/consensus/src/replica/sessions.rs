@@ -634,6 +634,8 @@ mod tests {
     const THROUGH: Index = Index(1_000);
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(smalti_base::by_tier(32, 256)))]
+
         #[test]
         fn the_latest_outputs_are_retained_until_acknowledged(steps in steps(), bytes_max in 0..500u64) {
             let mut sessions = Sessions::default();

@@ -534,6 +534,7 @@ fn failure(name: &str, mutant: Option<Mutant>) -> Option<String> {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn scripts_detect_deliberate_bugs() {
     let mut missed = Vec::new();
     for (mutant, name, expected) in CAUGHT {

@@ -100,7 +100,7 @@ impl SparseRun {
 
 #[test]
 fn all_members_make_progress_after_random_faults() {
-    for seed in 0..RUNS {
+    for seed in 0..smalti_base::by_tier(2, RUNS) {
         let mut run = SparseRun {
             cluster: Interpreter::new(Config::default()),
             rng: ChaCha8Rng::seed_from_u64(seed),

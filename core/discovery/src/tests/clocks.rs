@@ -52,6 +52,7 @@ fn assert_stable(net: &mut TestNetwork, case: &str) {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn catalogs_converge_before_and_after_clocks_are_corrected() {
     let one = 3;
     let restarts = [

@@ -29,6 +29,7 @@ fn converged(seed: u64, size: usize) -> TestNetwork {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn nodes_that_start_together_find_each_other() {
     for (size, within) in [(2, 1), (3, 1), (8, 2), (64, 4)] {
         for seed in 0..5 {
@@ -183,6 +184,7 @@ fn restarted_bootstrap_peer_is_found_within_seconds() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn network_converges_after_a_partition() {
     // The partition is either shorter than `purge_after`, or so long that each side purges the
     // other.
@@ -253,7 +255,7 @@ fn inserted_entry_is_dialled() {
 #[test]
 fn departure_immediately_after_joining_is_delivered() {
     const MILLISECOND: Duration = Duration::from_millis(1);
-    for seed in 0..600 {
+    for seed in 0..smalti_base::by_tier(14, 600) {
         let size = 2 + seed as usize % 14;
         let mut net = TestNetwork::new(seed, size + 1);
         for index in 0..size {
@@ -320,6 +322,7 @@ fn failed_links_are_replaced() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn overlay_stays_connected_after_mass_crashes() {
     for seed in 0..5 {
         let mut net = converged(seed, 40);
@@ -382,6 +385,7 @@ fn same_seed_same_run() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn announcement_cost_is_bounded_by_size_and_fan_out() {
     let mut net = converged(10, 150);
     net.check = false;
@@ -409,6 +413,7 @@ fn announcement_cost_is_bounded_by_size_and_fan_out() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn anti_entropy_traffic_is_bounded() {
     let mut net = converged(11, 100);
     net.check = false;
@@ -424,7 +429,7 @@ fn anti_entropy_traffic_is_bounded() {
 #[test]
 fn catalogs_converge_after_random_churn() {
     use rand::{RngExt, SeedableRng};
-    for seed in 0..12 {
+    for seed in 0..smalti_base::by_tier(1, 12) {
         let size = 4 + 2 * seed as usize;
         let mut net = started(seed, size);
         let mut rng = rand_chacha::ChaCha8Rng::seed_from_u64(seed);

@@ -299,6 +299,8 @@ enum FanoutStep {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(smalti_base::by_tier(32, 256)))]
+
     /// Each subscription receives, in order, every message that was sent while it was subscribed.
     /// The queue never exceeds its capacity.
     #[test]

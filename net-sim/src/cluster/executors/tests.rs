@@ -83,6 +83,7 @@ fn idle_host_runs_when_the_script_wakes_one_of_its_tasks() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn loop_of_zero_length_sleeps_is_reported_as_busy() {
     let build = || {
         Simulation::new(1).host_on_runtime("a", |_| async {
@@ -98,6 +99,7 @@ fn loop_of_zero_length_sleeps_is_reported_as_busy() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn loop_in_a_spawned_task_is_reported_as_busy() {
     let build = || {
         let simulation = Simulation::new(1).host_on_runtime("idle", |_| async { Ok(()) });
@@ -231,7 +233,7 @@ fn the_seed_determines_the_order_of_an_unbiased_select() {
 #[test]
 fn runs_without_tokio_timers_survive_faults_and_replay() {
     nodes(1, 4).without_tokio_timers().run_twice().unwrap();
-    for seed in 100..130 {
+    for seed in 100..smalti_base::by_tier(101, 130) {
         swarm(seed).without_tokio_timers().run_twice().unwrap();
     }
 }

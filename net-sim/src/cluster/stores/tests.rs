@@ -129,6 +129,7 @@ fn crashes_while_it_writes(seed: u64, unexpected: Arc<Mutex<BTreeSet<u64>>>) -> 
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn acknowledged_writes_survive_a_crash_and_others_may_be_lost() {
     let unexpected = Arc::default();
     for seed in 0..20 {

@@ -76,6 +76,7 @@ fn transports_limit_the_number_of_streams() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn transports_enforce_stream_and_connection_windows() {
     on_each(None, |_, connection| async move {
         let mut streams = Vec::new();

@@ -205,7 +205,7 @@ fn trace_is_identical_across_processes() {
 
 #[test]
 fn all_requests_complete_after_faults_end() {
-    for seed in 100..130 {
+    for seed in 100..smalti_base::by_tier(102, 130) {
         if let Err(error) = swarm(seed).run() {
             panic!("{error}");
         }
@@ -213,6 +213,7 @@ fn all_requests_complete_after_faults_end() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn recorded_faults_replay_without_the_plan() {
     let mut reports = (8..20).map(|seed| swarm(seed).run().unwrap());
     let first = reports
@@ -512,6 +513,7 @@ fn timeout_names_the_unfinished_hosts() {
     clippy::disallowed_methods,
     reason = "applications may use `tokio::spawn`"
 )]
+#[ignore = "slow; runs in the long tier"]
 fn a_panic_in_a_task_of_the_application_fails_its_run_and_no_other() {
     let run = |seed: u64| {
         Simulation::new(seed)

@@ -35,7 +35,7 @@ fn discovery_is_deterministic() {
 
 #[test]
 fn nodes_rediscover_each_other_after_faults_end() {
-    for seed in 0..12 {
+    for seed in 0..smalti_base::by_tier(1, 12) {
         let plan = FaultPlan::for_seed(seed);
         let simulation = (0..4)
             .fold(Simulation::new(seed), |simulation, number| {

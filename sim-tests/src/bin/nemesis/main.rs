@@ -1,7 +1,7 @@
 //! Fault injection for real node processes, which are killed, paused, partitioned and restarted
 //! while clients write. A black-box checker validates the clients' history.
 //!
-//! See `cargo run --release --bin nemesis -- --help` for usage.
+//! See `cargo run --release -p smalti-sim-tests --bin nemesis -- --help` for usage.
 
 mod checker;
 mod cluster;

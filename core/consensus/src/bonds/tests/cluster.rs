@@ -80,6 +80,7 @@ fn two_leaves_are_bonded_only_while_one_of_them_wants_it() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn two_hundred_groups_share_their_links_and_their_heartbeats() {
     let numbers: Vec<u8> = (0..200).collect();
     let mut net = BondNetwork::with_groups(1, 5, &numbers);
@@ -114,7 +115,7 @@ fn link_survives_different_heartbeat_intervals() {
 
 #[test]
 fn idle_nodes_synchronize_their_pings() {
-    for seed in 0..10 {
+    for seed in 0..smalti_base::by_tier(1, 10) {
         let mut net = BondNetwork::with_groups(seed, 5, &[1]);
         net.latency = Duration::from_micros(100);
         // Most seeds synchronize within a few seconds. It takes longer if the nodes form two sets

@@ -164,7 +164,7 @@ fn check(seed: u64, size: usize, ops: &[(u64, Op)]) -> Result<(), TestCaseError>
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(smalti_base::by_tier(8, 128)))]
 
     #[test]
     fn bonds_converge_at_both_ends_after_random_faults(

@@ -249,6 +249,7 @@ fn crash_of_late_joiners_does_not_break_the_quorum() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn remaining_members_stay_available_and_lose_no_writes() {
     let kinds = [
         DepartureKind::Leaves,

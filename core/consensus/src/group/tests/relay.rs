@@ -79,6 +79,7 @@ fn assert_all_available(
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn all_members_write_and_read_if_any_two_share_a_neighbor() {
     for (name, count, disconnected) in NETWORKS {
         for rotation in 0..count {

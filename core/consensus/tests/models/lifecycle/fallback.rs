@@ -184,6 +184,7 @@ impl Model for Fallback {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn the_fallback_creates_one_generation() {
     // Every pair of candidates, with up to two crashes. A third crash could remove all peers that
     // know the group, which is R1.

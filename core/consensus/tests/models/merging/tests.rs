@@ -62,6 +62,7 @@ fn check(run: Run, rules: MergingRules) -> Report {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn generations_merge() {
     let is_large = std::env::var_os("SMALTI_LARGE_MODELS").is_some();
     for &run in if is_large { &LARGE[..] } else { &SMALL } {

@@ -370,6 +370,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(smalti_base::by_tier(32, 256)))]
+
         #[test]
         fn the_index_selects_the_same_criteria_as_a_scan(
             changes in prop::collection::vec((criteria(), 0..60usize), 1..30),

@@ -74,6 +74,8 @@ fn cell_operations() -> BoxedStrategy<CellOperation<u16>> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(smalti_base::by_tier(32, 256)))]
+
     #[test]
     fn cell_matches_option_model(steps in steps::<CellModel>(cell_operations())) {
         check::<CellModel>(steps)?;

@@ -106,6 +106,8 @@ fn operations() -> BoxedStrategy<Operation<String, u16>> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(smalti_base::by_tier(32, 256)))]
+
     #[test]
     fn map_matches_btree_map(steps in steps::<MapModel>(operations())) {
         check::<MapModel>(steps)?;

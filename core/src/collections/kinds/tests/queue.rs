@@ -172,6 +172,8 @@ fn operations() -> BoxedStrategy<Operation<u8, String, u16>> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(smalti_base::by_tier(32, 256)))]
+
     #[test]
     fn queue_matches_sorted_list(steps in steps::<QueueModel>(operations())) {
         check::<QueueModel>(steps)?;

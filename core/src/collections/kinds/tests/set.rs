@@ -68,6 +68,8 @@ fn operations() -> BoxedStrategy<Operation<String>> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(smalti_base::by_tier(32, 256)))]
+
     #[test]
     fn set_matches_btree_set(steps in steps::<SetModel>(operations())) {
         check::<SetModel>(steps)?;

@@ -98,6 +98,8 @@ fn operations() -> BoxedStrategy<Operation<u16>> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(smalti_base::by_tier(32, 256)))]
+
     #[test]
     fn vec_matches_std_vec(steps in steps::<VecModel>(operations())) {
         check::<VecModel>(steps)?;

@@ -418,6 +418,8 @@ fn check<A: Collection, B: Collection, C: Collection, D: Collection, S: PartialE
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(smalti_base::by_tier(8, 256)))]
+
     #[test]
     fn members_of_all_versions_hold_the_same_map(seed: u64) {
         fn counts<V: Version>(map: &Map<String, V>) -> Vec<(String, u64)> {

@@ -72,6 +72,7 @@ fn random_world(seed: u64) -> CatchUpSim {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn catch_up_completes_under_random_faults() {
     let mut restored = 0;
     let mut without_leader = 0;
