@@ -10,7 +10,7 @@
 //!
 //! ```console
 //! $ SMALTI_LARGE_MODELS=1 cargo test --release -p smalti-consensus --test integration \
-//!     models:: -- --nocapture
+//!     models:: -- --include-ignored --nocapture
 //! ```
 
 mod conflicts;
