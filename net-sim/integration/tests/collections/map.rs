@@ -41,6 +41,7 @@ fn expected(hosts: &[&str]) -> Vec<(String, u64)> {
     all
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn readers_observe_all_writes_in_same_order() {
     let mut simulation = Simulation::new(101);
@@ -123,6 +124,7 @@ fn map_operations_return_their_results() {
     simulation.run().unwrap();
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn map_survives_leader_crash_without_losing_writes() {
     let acknowledged = Rc::new(RefCell::new(BTreeMap::new()));
@@ -179,6 +181,7 @@ fn map_survives_leader_crash_without_losing_writes() {
     simulation.run().unwrap();
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn late_joiner_receives_snapshot_while_writes_continue() {
     // Retain so little of the log that a late joiner needs a snapshot.

@@ -6,23 +6,36 @@
 )]
 
 mod changes;
-mod conditions;
-mod deleting;
 mod kinds;
-mod large_state;
-mod leaves;
 mod map;
-mod migration;
-mod online;
-mod opening;
 mod recovering;
-mod roles;
-mod split_brain;
 mod ttl;
+
+#[cfg(feature = "long")]
+mod conditions;
+#[cfg(feature = "long")]
+mod deleting;
+#[cfg(feature = "long")]
+mod large_state;
+#[cfg(feature = "long")]
+mod leaves;
+#[cfg(feature = "long")]
+mod migration;
+#[cfg(feature = "long")]
+mod online;
+#[cfg(feature = "long")]
+mod opening;
+#[cfg(feature = "long")]
+mod roles;
+#[cfg(feature = "long")]
+mod split_brain;
+#[cfg(feature = "long")]
 mod types;
+#[cfg(feature = "long")]
 mod undecodable;
 #[cfg(feature = "long")]
 mod values;
+#[cfg(feature = "long")]
 mod warm_start;
 
 use std::future::pending;

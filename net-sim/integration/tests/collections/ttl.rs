@@ -144,6 +144,7 @@ fn key_expires_at_all_members_and_never_early() {
     });
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn failover_does_not_restart_the_ttl() {
     run(CollectionConfig::default, |control, replicas| async move {
@@ -154,6 +155,7 @@ fn failover_does_not_restart_the_ttl() {
     });
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn wall_clock_of_the_leader_does_not_affect_expiry() {
     const YEAR_MICROS: i64 = 365 * 24 * 3_600 * 1_000_000;
@@ -173,6 +175,7 @@ fn wall_clock_of_the_leader_does_not_affect_expiry() {
     }
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn member_that_installs_a_snapshot_expires_the_key() {
     let config = || {
@@ -195,6 +198,7 @@ fn member_that_installs_a_snapshot_expires_the_key() {
     });
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn ttl_of_a_durable_map_pauses_while_all_members_are_down() {
     let config = || CollectionConfig::default().with_storage(Storage::Durable);
@@ -216,6 +220,7 @@ fn ttl_of_a_durable_map_pauses_while_all_members_are_down() {
     });
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn restored_key_has_the_ttl_that_remained_in_the_backup() {
     run(CollectionConfig::default, |control, replicas| async move {

@@ -89,6 +89,7 @@ async fn corrupt_and_restore(network: Network, shared: RestoreState) -> AppResul
     }
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn restore_reaches_all_members_despite_concurrent_crash() {
     check(2, |seed| {
@@ -232,6 +233,7 @@ async fn skip(network: Network, shared: PoisonedState) -> AppResult {
     std::future::pending().await
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn poisoned_group_resumes_after_all_members_skip_entry() {
     let shared = PoisonedState::default();

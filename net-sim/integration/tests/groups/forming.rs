@@ -145,6 +145,7 @@ fn group_stays_available_after_leader_crash() {
     simulation.run().unwrap();
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn a_group_without_a_state_machine_elects_a_leader() -> AppResult {
     let mut simulation = Simulation::new(5);
@@ -160,6 +161,7 @@ fn a_group_without_a_state_machine_elects_a_leader() -> AppResult {
     Ok(())
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn storage_mismatch_is_reported_on_both_sides_and_creates_no_group() {
     let mut simulation = Simulation::new(31);
@@ -214,6 +216,7 @@ async fn write_after_bootstrap_peer_has_left(network: Network, key: u64) -> AppR
     Ok(())
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn a_group_is_created_once_after_the_only_bootstrap_peer_has_left() {
     for seed in 0..3 {

@@ -101,6 +101,7 @@ fn dropping_the_last_handle_leaves() {
     simulation.run().unwrap();
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn member_partitioned_while_all_others_left_continues_alone() {
     for (seed, later) in [(24, 0), (25, 10)] {

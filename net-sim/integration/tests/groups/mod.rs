@@ -5,35 +5,59 @@
     reason = "applications use tokio's clock, which is simulated"
 )]
 
-mod administration;
-mod authorization;
 mod backups;
-mod bonds;
-mod by_address;
-mod conflicts;
-mod crash_loop;
-mod diverging;
-mod failover;
 mod forming;
-mod health;
-mod idle;
 mod journal;
-mod leadership;
 mod leaving;
-mod logging;
 mod logs;
-mod many;
 mod membership;
 mod operators;
+
+#[cfg(feature = "long")]
+mod administration;
+#[cfg(feature = "long")]
+mod authorization;
+#[cfg(feature = "long")]
+mod bonds;
+#[cfg(feature = "long")]
+mod by_address;
+#[cfg(feature = "long")]
+mod conflicts;
+#[cfg(feature = "long")]
+mod crash_loop;
+#[cfg(feature = "long")]
+mod diverging;
+#[cfg(feature = "long")]
+mod failover;
+#[cfg(feature = "long")]
+mod health;
+#[cfg(feature = "long")]
+mod idle;
+#[cfg(feature = "long")]
+mod leadership;
+#[cfg(feature = "long")]
+mod logging;
+#[cfg(feature = "long")]
+mod many;
+#[cfg(feature = "long")]
 mod overload;
+#[cfg(feature = "long")]
 mod partitions;
+#[cfg(feature = "long")]
 mod placement;
+#[cfg(feature = "long")]
 mod recovering;
+#[cfg(feature = "long")]
 mod slow_links;
+#[cfg(feature = "long")]
 mod split_brain;
+#[cfg(feature = "long")]
 mod successors;
+#[cfg(feature = "long")]
 mod upgrades;
 #[cfg(feature = "long")]
 mod values;
+#[cfg(feature = "long")]
 mod voters;
+#[cfg(feature = "long")]
 mod wide_area;

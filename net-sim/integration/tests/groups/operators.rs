@@ -123,6 +123,7 @@ fn hosts(seed: u64, names: &Names, requests: &Rc<RefCell<OperatorRequests>>) -> 
     })
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn operator_transfers_leadership_removes_dead_voter_and_forces_recovery() {
     let (names, requests) = (Names::default(), Rc::default());

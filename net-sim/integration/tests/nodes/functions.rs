@@ -128,6 +128,7 @@ fn call_returns_reply_or_specific_error() {
     });
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn queued_large_requests_do_not_block_execution() {
     const LEN: usize = 512 << 10;
@@ -238,6 +239,7 @@ fn simulation(seed: u64, runs: &ExecutionCounts) -> Simulation {
     })
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn non_idempotent_call_runs_at_most_once() {
     check(6, |seed| {
@@ -280,6 +282,7 @@ fn non_idempotent_call_runs_at_most_once() {
     });
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn no_job_is_lost_while_a_worker_is_alive() {
     const JOBS: u64 = 500;
@@ -311,6 +314,7 @@ fn no_job_is_lost_while_a_worker_is_alive() {
     });
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn keyed_call_is_retried_after_refusal_by_another_handler() {
     check(3, |seed| {

@@ -79,6 +79,7 @@ fn bootstrap_peer_is_found_by_id_alone() {
         .expect("the nodes should discover each other");
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn nodes_that_start_together_lose_no_writes() {
     check(5, |seed| {

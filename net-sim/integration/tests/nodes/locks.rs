@@ -53,6 +53,7 @@ async fn lock(locks: &Leases<u32, String>) -> Lease<u32, String> {
     locks.acquire(0, String::new()).await.unwrap()
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn competing_nodes_get_equal_turns() {
     let (simulation, turns) = cluster::<[u32; 3], _>(|_, host, locks, turns| async move {
@@ -99,6 +100,7 @@ fn a_shutdown_passes_the_lock_to_the_next_waiter_that_is_left() {
     assert!(first.lock().unwrap().1);
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn a_suspended_holder_knows_that_it_has_lost_the_lease() {
     let (simulation, taken) = cluster::<bool, _>(|_, host, locks, is_taken_over| async move {
@@ -128,6 +130,7 @@ fn a_suspended_holder_knows_that_it_has_lost_the_lease() {
     assert!(*taken.lock().unwrap());
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn more_than_8_mib_of_leases_expire_after_a_full_restart() {
     let (simulation, shared) = cluster::<(bool, usize), _>(|_, host, locks, shared| async move {

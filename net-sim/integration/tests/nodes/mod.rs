@@ -1,39 +1,62 @@
 //! Tests discovery, streams, functions, tickets and leases on whole nodes under simulated faults.
 
-mod cancellation;
-mod churn;
-mod concurrency;
-mod declarations;
-#[cfg(feature = "long")]
-mod encodings;
-mod failover;
-mod first_contact;
 mod functions;
-mod jobs;
 mod leases;
 mod local_delivery;
 mod local_discovery;
 mod locks;
-mod long_paths;
-mod own_entry;
-mod peer_selection;
-mod restarts;
-mod routing;
-mod sockets;
-mod stalled_peers;
-mod stream_close;
 mod stream_history;
-mod stream_positions;
 mod stream_sinks;
-mod stream_switch;
 mod stream_topics;
 mod stream_types;
-mod stream_violations;
 mod streams;
-mod synchronisation;
 pub(crate) mod threat_model;
-mod ticket_calls;
-mod ticket_renewal;
 mod tickets;
 mod undisturbed_calls;
+
+#[cfg(feature = "long")]
+mod cancellation;
+#[cfg(feature = "long")]
+mod churn;
+#[cfg(feature = "long")]
+mod concurrency;
+#[cfg(feature = "long")]
+mod declarations;
+#[cfg(feature = "long")]
+mod encodings;
+#[cfg(feature = "long")]
+mod failover;
+#[cfg(feature = "long")]
+mod first_contact;
+#[cfg(feature = "long")]
+mod jobs;
+#[cfg(feature = "long")]
+mod long_paths;
+#[cfg(feature = "long")]
+mod own_entry;
+#[cfg(feature = "long")]
+mod peer_selection;
+#[cfg(feature = "long")]
+mod restarts;
+#[cfg(feature = "long")]
+mod routing;
+#[cfg(feature = "long")]
+mod sockets;
+#[cfg(feature = "long")]
+mod stalled_peers;
+#[cfg(feature = "long")]
+mod stream_close;
+#[cfg(feature = "long")]
+mod stream_positions;
+#[cfg(feature = "long")]
+mod stream_switch;
+#[cfg(feature = "long")]
+mod stream_violations;
+#[cfg(feature = "long")]
+mod synchronisation;
+#[cfg(feature = "long")]
+mod ticket_calls;
+#[cfg(feature = "long")]
+mod ticket_renewal;
+#[cfg(feature = "long")]
 mod waits;

@@ -92,6 +92,7 @@ async fn take_all<F: Future<Output = ()>>(
     Ok(())
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn late_slow_and_reconnecting_consumers_receive_whole_history() {
     check(2, |seed| {
@@ -210,6 +211,7 @@ impl Fold<Order> for Book {
     }
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn view_converges_to_producer_state_under_faults() {
     check(2, |seed| {

@@ -50,6 +50,7 @@ async fn next_number(consumer: &mut Consumer<Post>) -> u64 {
     consumer.recv().await.expect("the node is running").number
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn each_of_300_rooms_receives_its_message() {
     Simulation::new(1)
@@ -75,6 +76,7 @@ fn each_of_300_rooms_receives_its_message() {
         .expect("every room receives its message");
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn three_nodes_with_10_000_topics_each_receive_their_messages_and_no_others() {
     const TOPICS: u64 = 10_000;
@@ -146,6 +148,7 @@ fn slow_consumer(network: &Network) -> Result<Consumer<Post>, smalti_core::Error
         .build()
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn large_messages_for_a_stuck_consumer_do_not_block_the_others() {
     Simulation::new(1)
@@ -170,6 +173,7 @@ fn large_messages_for_a_stuck_consumer_do_not_block_the_others() {
         .unwrap();
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn a_stuck_consumer_delays_the_others_on_its_node_only_for_the_lag_timeout() {
     for has_history in [false, true] {
@@ -208,6 +212,7 @@ fn a_stuck_consumer_delays_the_others_on_its_node_only_for_the_lag_timeout() {
     }
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn a_slow_consumer_that_shares_a_subscription_misses_nothing() {
     // The consumer either reads slowly, or stops reading while the producer allows lagging.

@@ -405,6 +405,7 @@ fn run(party: Party, operations: &[&'static str]) -> (Vec<bool>, BTreeMap<String
     (shared.results, shared.protocols)
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn permissions_of_each_party_match_threat_model() {
     let lines = DOCUMENT

@@ -93,6 +93,7 @@ fn stream_accepts_only_tickets_issued_to_their_holder() {
     });
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn renewal_keeps_subscription_and_expiry_ends_it() {
     check(2, |seed| {
@@ -135,6 +136,7 @@ fn renewal_keeps_subscription_and_expiry_ends_it() {
 /// A misconfigured member that requires no tickets is connected both to the other members and to a
 /// node without a ticket. The other members must not admit that node, even though the misconfigured
 /// member forwards information about it.
+#[cfg(feature = "long")]
 #[test]
 fn node_without_ticket_is_not_admitted_through_lax_member() {
     check(2, |seed| {
@@ -188,6 +190,7 @@ async fn open(network: &Network) -> Result<GuardedMap, smalti_core::Error> {
 
 /// The members' clocks are skewed, so a ticket can appear expired to some members, but not to
 /// others, before it is renewed.
+#[cfg(feature = "long")]
 #[test]
 fn collection_admits_only_ticket_holders_under_clock_skew() {
     check(2, |seed| {

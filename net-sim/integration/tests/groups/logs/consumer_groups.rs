@@ -43,6 +43,7 @@ async fn progress(log: &Log<u64>) -> (u64, u64, u64) {
     (status.next, status.pending, status.dead_letters)
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn concurrent_workers_receive_each_message_once() {
     run(3, async |cluster| {
@@ -251,6 +252,7 @@ fn a_cancelled_recv_loses_no_delivery() {
     });
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn only_one_idle_worker_of_a_node_claims_a_new_message() {
     const MESSAGES: u64 = 20;
@@ -299,6 +301,7 @@ fn the_delivery_of_a_cancelled_call_is_dropped_after_its_timeout() {
     });
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn a_shutdown_returns_its_deliveries_and_a_crash_after_the_session() {
     for (is_graceful, attempt, limit) in [(true, 1, SECOND), (false, 2, 15 * SECOND)] {
@@ -320,6 +323,7 @@ fn a_shutdown_returns_its_deliveries_and_a_crash_after_the_session() {
     }
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn a_partitioned_worker_learns_of_the_expiry_before_another_one_receives_its_message() {
     run(3, async |cluster| {
@@ -364,6 +368,7 @@ fn a_retry_delays_only_its_key_even_if_the_group_starts_with_a_backlog() {
     });
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn a_dead_letter_survives_retention_a_transfer_and_a_backup() {
     run_with(3, compacting(ConsensusConfig::default()), async |cluster| {
@@ -429,6 +434,7 @@ fn a_log_without_a_quorum_can_be_opened_and_recovered() {
     });
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn a_delivery_that_expires_during_an_outage_returns_once_it_is_dropped() {
     run(3, async |cluster| {

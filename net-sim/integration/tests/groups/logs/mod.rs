@@ -3,23 +3,34 @@
 //! Each test runs on a host without a node, and uses the handles of the other hosts directly. The
 //! value of a message is its offset, unless the test needs another type.
 
-mod access;
 mod appending;
-mod backups;
 mod clients;
 mod cluster;
 mod consumer_groups;
-mod event_digests;
-mod failover;
-mod full_disks;
-mod mutants;
-mod repair;
-mod retention;
-mod reused_offsets;
 mod sequencer;
-mod storage;
 mod timers;
 mod types;
+
+#[cfg(feature = "long")]
+mod access;
+#[cfg(feature = "long")]
+mod backups;
+#[cfg(feature = "long")]
+mod event_digests;
+#[cfg(feature = "long")]
+mod failover;
+#[cfg(feature = "long")]
+mod full_disks;
+#[cfg(feature = "long")]
+mod mutants;
+#[cfg(feature = "long")]
+mod repair;
+#[cfg(feature = "long")]
+mod retention;
+#[cfg(feature = "long")]
+mod reused_offsets;
+#[cfg(feature = "long")]
+mod storage;
 
 use std::ops::Range;
 use std::panic::Location;

@@ -40,6 +40,7 @@ async fn assert_fires_at(cluster: &LogCluster, group: &Group<Sequencer>, due: Du
     );
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn timers_fire_in_the_order_of_their_deadlines_unless_they_are_cancelled() {
     for is_blocking in [false, true] {
@@ -91,6 +92,7 @@ pub(super) fn assert_snapshot_includes_timers(config: ConsensusConfig) {
     });
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn a_timer_fires_on_a_member_that_has_installed_a_snapshot() {
     assert_snapshot_includes_timers(ConsensusConfig::default());
@@ -113,6 +115,7 @@ pub(super) fn assert_restarts_do_not_stop_timers(config: ConsensusConfig) {
     });
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn a_timer_fires_although_the_only_member_restarts_more_often() {
     assert_restarts_do_not_stop_timers(ConsensusConfig::default());
@@ -133,6 +136,7 @@ pub(super) fn assert_rolling_restarts_do_not_delay_timers(config: ConsensusConfi
     });
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn a_timer_fires_on_time_during_rolling_restarts() {
     assert_rolling_restarts_do_not_delay_timers(ConsensusConfig::default());
@@ -179,6 +183,7 @@ pub(super) fn assert_downtime_counts_on_request(config: ConsensusConfig) {
     }
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn the_downtime_of_all_members_counts_only_on_request() {
     assert_downtime_counts_on_request(ConsensusConfig::default());
@@ -215,6 +220,7 @@ pub(super) fn assert_downtime_of_one_member_does_not_count(config: ConsensusConf
     });
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn the_downtime_of_one_member_does_not_count() {
     assert_downtime_of_one_member_does_not_count(ConsensusConfig::default());
@@ -279,6 +285,7 @@ fn a_wall_clock_that_jumps_forward_fires_no_timer() {
     assert_tolerates_forward_jump(ConsensusConfig::default());
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn a_wall_clock_that_jumps_backward_stops_no_timer_and_only_briefly_the_timestamp() {
     assert_tolerates_backward_jump(ConsensusConfig::default());

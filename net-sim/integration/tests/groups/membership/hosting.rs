@@ -24,6 +24,7 @@ const HOSTING: ShopSetup = ShopSetup {
     ..SHOP
 };
 
+#[cfg(feature = "long")]
 #[test]
 fn unopened_collections_and_logs_survive_the_replacement_of_all_machines() {
     run(HOSTING, async |shop| {
@@ -58,6 +59,7 @@ fn unopened_collections_and_logs_survive_the_replacement_of_all_machines() {
     });
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn a_collection_that_requires_tickets_survives_a_full_restart_and_new_machines() {
     fn guarded() -> CollectionConfig {
@@ -83,6 +85,7 @@ fn a_collection_that_requires_tickets_survives_a_full_restart_and_new_machines()
     });
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn a_host_ignores_other_names_kinds_and_secrets_but_lists_them() {
     run(HOSTING, async |shop| {
@@ -115,6 +118,7 @@ fn a_host_ignores_other_names_kinds_and_secrets_but_lists_them() {
     });
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn hosts_do_not_create_a_deleted_collection_again() {
     run(HOSTING, async |shop| {
@@ -137,6 +141,7 @@ fn hosts_do_not_create_a_deleted_collection_again() {
     });
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn the_application_opens_a_hosted_collection_with_other_settings() {
     run(HOSTING, async |shop| {
@@ -164,6 +169,7 @@ fn the_application_opens_a_hosted_collection_with_other_settings() {
     });
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn a_hosted_collection_without_a_leader_delays_a_start_only_briefly() {
     run(

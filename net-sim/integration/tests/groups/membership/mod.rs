@@ -2,9 +2,13 @@
 
 #![expect(clippy::unwrap_used, reason = "only tests call the helpers")]
 
-mod deletion;
 mod hosting;
+
+#[cfg(feature = "long")]
+mod deletion;
+#[cfg(feature = "long")]
 mod passive;
+#[cfg(feature = "long")]
 mod readiness;
 
 use std::cell::RefCell;

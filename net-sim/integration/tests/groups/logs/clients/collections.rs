@@ -18,6 +18,7 @@ fn inserted(key: &str, value: u64) -> MapChange<String, u64> {
     MapChange::Inserted(key.to_owned(), value)
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn a_client_reads_and_writes_one_key_of_a_large_durable_map() {
     run(3, async |cluster| {
@@ -89,6 +90,7 @@ fn a_client_uses_each_kind_of_collection() {
     });
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn writes_and_a_watch_continue_exactly_once_after_the_gateway_has_crashed() {
     run(3, async |cluster| {
@@ -142,6 +144,7 @@ fn a_client_leaves_a_gateway_that_has_lost_its_quorum() {
     });
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn operations_fail_after_the_timeout_if_no_member_is_reachable() {
     run(3, async |cluster| {
@@ -185,6 +188,7 @@ fn operations_fail_after_the_timeout_if_no_member_is_reachable() {
     });
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn a_watch_yields_only_its_range_also_after_it_has_lagged() {
     run(3, async |cluster| {
@@ -232,6 +236,7 @@ fn a_watch_ends_when_the_ticket_expires() {
     });
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn concurrent_reads_and_writes_are_answered_in_order() {
     run(3, async |cluster| {
@@ -276,6 +281,7 @@ fn a_client_with_another_key_type_cannot_stop_the_members() {
     assert_wrong_keys_are_rejected(ConsensusConfig::default());
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn a_quiet_watch_does_not_lag_after_a_failover() {
     run(3, async |cluster| {
@@ -302,6 +308,7 @@ fn a_quiet_watch_does_not_lag_after_a_failover() {
     });
 }
 
+#[cfg(feature = "long")]
 #[test]
 fn a_large_read_on_a_slow_path_neither_times_out_nor_delays_writes() {
     run(1, async |cluster| {

@@ -1,6 +1,8 @@
 //! Clients without a replica. The client is the outsider, which has no data directory.
 
 mod collections;
+
+#[cfg(feature = "long")]
 mod services;
 pub(super) mod updates;
 
