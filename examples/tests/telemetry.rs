@@ -5,7 +5,8 @@ fn command_spans_are_children_of_application_spans() {
     // `cargo test` builds the examples in a sibling of the test binary's directory.
     let test = std::env::current_exe().expect("the test binary should have a path");
     let output = std::process::Command::new(test.with_file_name("../examples/telemetry")).output();
-    let output = output.expect("failed to start the example; run `cargo build -p smalti-examples --examples`");
+    let output = output
+        .expect("failed to start the example; run `cargo build -p smalti-examples --examples`");
     let printed = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{printed}");
     // Returns the value of the span's attribute with the given label.

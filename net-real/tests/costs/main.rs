@@ -5,7 +5,7 @@
 //! a tenth above the count. Only the test of shared packets needs a worker thread, and therefore
 //! runs on the real clock.
 //!
-//! `cargo test -p smalti --test costs -- --nocapture` prints the counts.
+//! `cargo test -p smalti --test costs -- --include-ignored --nocapture` prints the counts.
 
 mod backend;
 mod cluster;

@@ -4,7 +4,7 @@
 //! This command adds the folder for the current versions:
 //!
 //! ```text
-//! SMALTI_FREEZE=1 cargo test -p smalti-sim --test formats new_fixtures
+//! SMALTI_FREEZE=1 cargo test -p smalti-sim --test formats new_fixtures -- --ignored
 //! ```
 
 mod application;
@@ -29,7 +29,7 @@ const INCOMPATIBLE: &str = "This build is incompatible with a released format. D
 
 const NOT_FROZEN: &str = "Raise the version of the format as described in \"Change a format\" in \
     CONTRIBUTING.md, and then run\n\
-    SMALTI_FREEZE=1 cargo test -p smalti-sim --test formats new_fixtures";
+    SMALTI_FREEZE=1 cargo test -p smalti-sim --test formats new_fixtures -- --ignored";
 
 fn fixtures() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats/fixtures")
