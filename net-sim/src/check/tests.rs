@@ -108,6 +108,7 @@ fn worker(after_restart: Duration) -> Simulation {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn shrunk_liveness_failure_retains_its_hosts_and_the_faults_of_the_script() {
     let report = Output::new().shrink_and_fix(|has_bug| {
         let simulation = worker(if has_bug { 999 * SECOND } else { SECOND });

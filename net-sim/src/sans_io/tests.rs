@@ -654,6 +654,7 @@ fn a_run_is_replayed_from_its_recorded_faults() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn link_opens_once_and_delivers_without_gaps_under_faults() {
     let mut messages = 0;
     for seed in 0..100 {

@@ -321,7 +321,8 @@ fn each_deliberate_bug_is_detected() {
 #[test]
 fn random_restarts_and_delays_never_split_a_group() {
     let mut generations = 0;
-    for seed in 0..smalti_base::by_tier(5, 100) {
+    let (seeds, generations_min) = smalti_base::by_tier((5, 5), (100, 130));
+    for seed in 0..seeds {
         let rng = &mut ChaCha8Rng::seed_from_u64(seed);
         let peers = if seed % 2 == 0 {
             list(&[0, 1, 2])
@@ -367,7 +368,7 @@ fn random_restarts_and_delays_never_split_a_group() {
         generations += cluster.created.len();
     }
     assert!(
-        generations > 130,
+        generations > generations_min,
         "few runs have created the group again: {generations}"
     );
 }
@@ -595,6 +596,7 @@ fn a_recovery_ends_a_deletion_that_waits_for_a_quorum() {
 
 /// The quorum fails after each number of steps, so that some runs have already sent the tombstone.
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn a_deletion_is_decided_at_its_deadline() {
     let mut unconfirmed = 0;
     for steps in 0..40 {

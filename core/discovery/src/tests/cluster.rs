@@ -79,6 +79,7 @@ fn departure_reaches_all_nodes_within_a_second() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn crashed_node_is_purged_everywhere_and_does_not_reappear() {
     let mut net = converged(3, 16);
     net.run(secs(20));
@@ -209,6 +210,7 @@ fn network_converges_after_a_partition() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn partition_heals_without_a_common_bootstrap_peer() {
     let mut net = TestNetwork::new(12, 16);
     for index in 0..16 {
@@ -301,6 +303,7 @@ fn two_cliques_with_full_views_find_each_other() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn failed_links_are_replaced() {
     let mut net = converged(8, 32);
     for round in 0..50 {
@@ -371,6 +374,7 @@ fn duplicate_key_is_reported_without_an_announcement_storm() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn same_seed_same_run() {
     let run = |seed| {
         let mut net = converged(seed, 24);

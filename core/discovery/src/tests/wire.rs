@@ -314,6 +314,7 @@ fn overlapping_ranges_are_a_protocol_violation() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn turn_that_exceeds_the_peer_limit_is_a_protocol_violation() {
     type BuildQuery = fn(Range) -> RangeQuery;
     let kinds: [BuildQuery; 2] = [

@@ -103,6 +103,7 @@ fn transports_enforce_the_send_window() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn a_stream_with_a_grown_window_arrives_in_order_and_ends() {
     const LEN: usize = 12 << 20;
     let data = Bytes::from((0..=250).collect::<Vec<u8>>().repeat(LEN / 251));

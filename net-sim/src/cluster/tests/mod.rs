@@ -159,6 +159,7 @@ fn echo_requests_are_answered() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn traces_are_equal_only_for_equal_seeds() {
     let (first, second) = (swarm(5).run().unwrap(), swarm(5).run().unwrap());
     assert_eq!(first.trace.first_divergence(&second.trace), None);
@@ -171,6 +172,7 @@ fn traces_are_equal_only_for_equal_seeds() {
     clippy::disallowed_methods,
     reason = "the test runs two seeds in parallel"
 )]
+#[ignore = "slow; runs in the long tier"]
 fn concurrent_run_does_not_change_the_trace() {
     let alone = swarm(5).run().unwrap().trace_hash;
     let parallel = std::thread::spawn(|| swarm(6).run().unwrap().trace_hash);

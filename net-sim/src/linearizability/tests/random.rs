@@ -226,7 +226,7 @@ impl<M: Model> Model for WithoutHints<M> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(2_000))]
+    #![proptest_config(ProptestConfig::with_cases(smalti_base::by_tier(200, 2_000)))]
 
     #[test]
     fn register_check_matches_brute_force(

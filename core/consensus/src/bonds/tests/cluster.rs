@@ -134,6 +134,7 @@ fn idle_nodes_synchronize_their_pings() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn ping_synchronization_does_not_loop_in_a_ring() {
     const NODES: u8 = 6;
     for latency in [10, 20, 25, 30, 40] {

@@ -461,6 +461,7 @@ fn repeated_offer_is_answered_but_a_reply_is_not() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn a_flood_of_offers_closes_the_link() {
     type Flood = fn(u32) -> Item;
     let floods: [(&str, Flood); 3] = [

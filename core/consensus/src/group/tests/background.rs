@@ -67,6 +67,7 @@ fn followers_elect_a_leader_during_a_slow_apply() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn a_member_that_cannot_keep_up_stops_accepting_entries_without_an_election() {
     let (mut net, leader) = blocking_group();
     let (slow, term) = ((leader + 1) % 3, net.status(leader).term);
@@ -86,6 +87,7 @@ fn a_member_that_cannot_keep_up_stops_accepting_entries_without_an_election() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn a_leader_whose_apply_hangs_is_replaced_once_it_accepts_no_commands() {
     let (mut net, leader) = blocking_group();
     net.hooks.stalled.insert(leader);

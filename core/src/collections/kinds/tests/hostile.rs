@@ -259,6 +259,7 @@ impl Clone for Copied {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn history_accounts_for_the_size_of_changes() {
     type Queue<K, V> = PriorityQueue<u32, K, V>;
     fn all<K: smalti_collections::Key, V: Value>(

@@ -100,6 +100,7 @@ fn large_vec_matches_std_vec() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn large_queue_matches_sorted_list() {
     check_large::<QueueModel>(3_000, |rng| {
         let (priority, value) = (rng.random_range(0..=u8::MAX), rng.random_range(0..3));
