@@ -1,11 +1,14 @@
-//! Logs, leases, clients, backups and tickets over real QUIC, with the default settings. The
-//! simulator tests their details and their behaviour under faults.
+//! Logs, leases, clients, backups, tickets, TTLs and histories over real QUIC, with the default
+//! settings. The simulator tests their details and their behaviour under faults.
+
+use std::time::Duration;
 
 use smalti::admin::Backup;
 use smalti::collections::Map;
 use smalti::leases::Leases;
 use smalti::logs::Log;
 use smalti::prelude::*;
+use smalti::streams::{Retention, Start};
 use smalti::tickets::{Algorithm, Jwt, JwtTicketBuilder, SigningKey};
 
 use crate::nodes::{Trade, node, pair, soon, trade};
@@ -90,4 +93,38 @@ async fn only_a_caller_with_a_ticket_is_served() -> TestResult {
     let refused = smalti::Error::from(refused.unwrap_err());
     assert_eq!(refused.kind(), smalti::ErrorKind::PermissionDenied);
     Ok(())
+}
+
+#[tokio::test]
+async fn a_timer_removes_a_key_on_the_reader_after_its_ttl() -> TestResult {
+    let (first, second) = pair("ttl").await;
+    soon("the key has expired", async {
+        let writer = Prices::online_writer(&first).await?;
+        let reader = Prices::online_reader(&second).await?;
+        let ttl = Duration::from_millis(100);
+        writer.insert_with_ttl("tea".to_owned(), 450, ttl).await?;
+        // A strong read includes the insertion, so a missing key has expired.
+        while reader.strong().await?.get("tea").is_some() {}
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_late_consumer_receives_the_history_of_a_stream() -> TestResult {
+    let (early, late) = pair("history").await;
+    let producer = early.streams().producer::<u64>();
+    let producer = producer.with_history(Retention::default().max_messages(10));
+    let producer = producer.build()?;
+    soon("the history is delivered", async {
+        for price in [310, 315, 320] {
+            producer.send(price).await?;
+        }
+        let consumer = late.streams().consumer::<u64>();
+        let mut consumer = consumer.start(Start::Last(2)).build()?;
+        assert_eq!(consumer.recv().await, Some(315));
+        assert_eq!(consumer.recv().await, Some(320));
+        Ok(())
+    })
+    .await
 }

@@ -1,6 +1,7 @@
 //! Tests discovery, streams, functions, tickets and leases on whole nodes under simulated faults.
 
 mod functions;
+mod jobs;
 mod leases;
 mod local_delivery;
 mod local_discovery;
@@ -28,8 +29,6 @@ mod encodings;
 mod failover;
 #[cfg(feature = "long")]
 mod first_contact;
-#[cfg(feature = "long")]
-mod jobs;
 #[cfg(feature = "long")]
 mod long_paths;
 #[cfg(feature = "long")]
