@@ -17,7 +17,7 @@ use smalti_consensus::testing::{
     Packet, RegisterOptions, Registers, peer,
 };
 use smalti_consensus::{
-    CallId, Config, Creation, Generation, Input, LeadershipPreference, ReadId, Relay, Run, Storage,
+    CallId, Config, Creation, Generation, Input, LeadershipPreference, ReadId, Run, Storage,
 };
 use smalti_core::internal::InternalSettings;
 
@@ -80,10 +80,8 @@ struct Headers(BTreeMap<usize, (Incarnation, Run, Option<Generation>)>);
 impl Hooks for Headers {
     fn send(&mut self, packet: Packet, wire: &mut VecDeque<Packet>) {
         let envelope = &packet.envelope;
-        if !matches!(envelope.relay, Some(Relay::From(_))) {
-            let header = (envelope.from, envelope.run, envelope.generation);
-            self.0.insert(packet.from, header);
-        }
+        let header = (envelope.from, envelope.run, envelope.generation);
+        self.0.insert(packet.from, header);
         if wire.len() == MESSAGES_MAX {
             wire.pop_front();
         }

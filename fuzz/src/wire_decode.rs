@@ -466,7 +466,6 @@ pub fn seeds() -> Vec<Seed> {
             run: Run { boot: 1, id: 2 },
             to: Some(Incarnation::from_bytes([4; 16])),
             generation: Some(Generation(Digest::of("seed", &[]))),
-            relay: None,
             message,
         };
         let encoded = encode(&envelope).expect("the envelope can be encoded");

@@ -180,11 +180,9 @@ mutants! {
     RulesFromLocalConfig:
         "the effect of an entry depends only on the log, not on the member's settings",
     ReaderMessagesUnrestricted: "a read-only member may send only messages that concern itself",
-    ReaderRelays: "only members with write access relay messages",
     LeafWithoutLeader: "a reader without a leader bonds with the other readers",
     LeafRecoversAlone: "a reader waits for its bonds with the other readers before it recovers",
     LeafLeads: "a reader that votes or leads bonds with the other readers",
-    LeafDropsRelay: "a reader retains its bonds with the other readers while it uses a relay",
     LeafMissesReplicas: "a reader counts the other readers before it reports a lost replica",
     LeafWrites: "a member that executes commands bonds with all members",
     TicketNotRequired: "a group that requires a ticket admits no member without one",

@@ -12,9 +12,9 @@ use smalti_consensus::testing::{Packet, peer};
 use smalti_consensus::{
     Append, AppendOutcome, AppendReply, Batch, Commands, CommandsBuilder, Configuration, Entry,
     Envelope, EventsReply, Generation, Genesis, Hello, Index, Intent, LeadershipPreference,
-    Manifest, Member, Merge, Message, Payload, Position, ProbeMessage, Relay, Rules, Run, Runs,
-    Sequence, SessionId, SessionOwner, SharedOptions, Status, Storage, Term, Vote, VoteRequest,
-    VoterChange, Winner,
+    Manifest, Member, Merge, Message, Payload, Position, ProbeMessage, Rules, Run, Runs, Sequence,
+    SessionId, SessionOwner, SharedOptions, Status, Storage, Term, Vote, VoteRequest, VoterChange,
+    Winner,
 };
 
 use super::Group;
@@ -104,16 +104,6 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
         self.script.below(of) == 0
     }
 
-    /// Returns a header that marks a message as relayed, or as to be relayed.
-    fn relay(&mut self) -> Relay {
-        let other = peer(self.script.below(self.group.size + 1));
-        match self.script.below(4) {
-            0 => Relay::ToLeader,
-            1 => Relay::To(other),
-            _ => Relay::From(other),
-        }
-    }
-
     /// Wraps a message in an envelope that the receiver usually accepts.
     fn packet(&mut self, to: usize, message: Message) -> Packet {
         let unknown = (Incarnation::from_bytes([0; 16]), Run::default(), None);
@@ -125,14 +115,13 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
             .get(&self.from)
             .copied()
             .unwrap_or(unknown);
-        let (mut generation, mut relay) = (self.status.generation, None);
+        let mut generation = self.status.generation;
         match self.script.below(16) {
             0 => from = Incarnation::from_bytes([self.script.byte(); 16]),
             1 => run.boot = self.number(run.boot),
             4 => run.id = self.number(run.id),
             2 => generation = theirs,
             3 => generation = Some(self.generation()),
-            5 => relay = Some(self.relay()),
             _ => {}
         }
         let envelope = Envelope {
@@ -140,7 +129,6 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
             run,
             to: Some(self.status.me.incarnation),
             generation,
-            relay,
             message,
         };
         Packet {

@@ -105,7 +105,6 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::LeafWithoutLeader
         | Mutant::LeafRecoversAlone
         | Mutant::LeafLeads
-        | Mutant::LeafDropsRelay
         | Mutant::LeafMissesReplicas
         | Mutant::LeafWrites
         | Mutant::LostCallRetried
@@ -219,7 +218,6 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         // The disabled rule is only an optimization. Without it, a member that submits a request
         // still detects the failed leader soon.
         | Mutant::SuspectedLeaderIgnored
-        | Mutant::ReaderRelays
         | Mutant::RecoveryUnconfirmed
         | Mutant::CreationUnconfirmed
         | Mutant::FirstSyncSkipped

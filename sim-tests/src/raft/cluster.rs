@@ -15,7 +15,7 @@ use smalti_consensus::testing::{
 };
 use smalti_consensus::{
     Config, Creation, Discarded, Envelope, Event, Generation, GenerationPhase, Index, Input, JobId,
-    LeadershipPreference, Member, Message, Outcome, Output, Relay, StopReason, StorageError, Vote,
+    LeadershipPreference, Member, Message, Outcome, Output, StopReason, StorageError, Vote,
 };
 use smalti_sim::faults::Fault;
 use smalti_sim::rng::Streams;
@@ -362,12 +362,6 @@ impl RaftCluster {
 
     /// Inspects a message before it is sent.
     fn inspect_message(&mut self, node: NodeIndex, to: NodeIndex, envelope: &Envelope) {
-        let to = match envelope.relay {
-            // A relayed message was already inspected when its origin sent it.
-            Some(Relay::From(_)) => return self.coverage.reach(rare::RELAYED),
-            Some(Relay::To(addressee)) => peers::node(&addressee),
-            Some(Relay::ToLeader) | None => to,
-        };
         self.stores.record_run(node, envelope.run);
         let voter = Member {
             peer: peers::peer(node),

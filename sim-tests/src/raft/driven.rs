@@ -9,8 +9,8 @@ use smalti_base::id::{Incarnation, PeerId};
 use smalti_base::time::Instant;
 use smalti_consensus::group::GroupMachine;
 use smalti_consensus::{
-    AppendOutcome, Envelope, Generation, Index, Input, Member, Message, Output, ReadId, Relay, Run,
-    Term, Vote,
+    AppendOutcome, Envelope, Generation, Index, Input, Member, Message, Output, ReadId, Run, Term,
+    Vote,
 };
 
 /// A state machine and its driver.
@@ -44,8 +44,6 @@ pub(super) struct ReceivedMessage {
     pub(super) run: Run,
     pub(super) to: Option<Incarnation>,
     pub(super) generation: Option<Generation>,
-    /// Whether a third member has relayed the message.
-    pub(super) is_relayed: bool,
     pub(super) summary: MessageSummary,
 }
 
@@ -128,12 +126,7 @@ fn summarize_input(input: &Input) -> InputSummary {
         Input::Bonded(peer) | Input::BondedReader(peer) | Input::Unbonded(peer) => {
             InputSummary::Bond(*peer)
         }
-        Input::Message(peer, envelope) => match envelope.relay {
-            Some(Relay::To(_) | Relay::ToLeader) => InputSummary::Other,
-            Some(Relay::From(_)) | None => {
-                InputSummary::Message(summarize_message(envelope.sender(*peer), envelope))
-            }
-        },
+        Input::Message(peer, envelope) => InputSummary::Message(summarize_message(*peer, envelope)),
         Input::Read(read) => InputSummary::Read(*read),
         _ => InputSummary::Other,
     }
@@ -188,7 +181,6 @@ fn summarize_message(peer: PeerId, envelope: &Envelope) -> ReceivedMessage {
         run: envelope.run,
         to: envelope.to,
         generation: envelope.generation,
-        is_relayed: envelope.relay.is_some(),
         summary,
     }
 }

@@ -32,10 +32,6 @@ use super::watch::Watch;
 pub(super) struct Evidence {
     /// The incarnation that each peer last announced on its current bond.
     known: [Option<Incarnation>; NODES_MAX],
-    /// For each peer, whether a relayed hello has announced an incarnation other than the one in
-    /// `known`. The member may have accepted that hello or ignored it as stale, so the checker
-    /// cannot tell which incarnation the member now expects.
-    doubted: [bool; NODES_MAX],
     /// The last known run of each peer.
     runs: [Option<Run>; NODES_MAX],
     /// The granted votes, as the term, whether it is a pre-vote, and the voter.
@@ -106,10 +102,7 @@ impl Evidence {
         status: &Status<'_>,
     ) {
         match input {
-            InputSummary::Bond(peer) => {
-                self.known[slot(peer)] = None;
-                self.doubted[slot(peer)] = false;
-            }
+            InputSummary::Bond(peer) => self.known[slot(peer)] = None,
             InputSummary::Message(letter) => {
                 if let MessageSummary::Append { term, end } = letter.summary {
                     let appended = self.appended.entry(term).or_default();
@@ -117,9 +110,7 @@ impl Evidence {
                 }
                 if matches!(letter.summary, MessageSummary::Hello) {
                     let slot = slot(&letter.from.peer);
-                    let before = self.known[slot].replace(letter.from.incarnation);
-                    let is_other = before.is_some_and(|before| before != letter.from.incarnation);
-                    self.doubted[slot] = letter.is_relayed && (is_other || self.doubted[slot]);
+                    self.known[slot] = Some(letter.from.incarnation);
                     self.runs[slot] = Some(letter.run);
                 } else if !self.must_ignore(letter, watch, status) {
                     self.record_message(letter, status);
@@ -147,8 +138,7 @@ impl Evidence {
             .iter()
             .flatten()
             .any(|me| letter.to == Some(me.incarnation));
-        let slot = slot(&letter.from.peer);
-        let is_present = self.known[slot] == Some(letter.from.incarnation) || self.doubted[slot];
+        let is_present = self.known[slot(&letter.from.peer)] == Some(letter.from.incarnation);
         let is_ours = letter.generation.is_some()
             && [watch.generation, status.generation].contains(&letter.generation);
         let is_for_any = matches!(

@@ -72,9 +72,8 @@ pub(super) const ROLLBACK_SKIPPED: &str =
 pub(super) const ROLLED_BACK_VOTE: &str = "a rollback lowered the term of a store";
 pub(super) const ROLLED_BACK_COUNTED: &str =
     "a member whose store had been rolled back became a voter again";
-pub(super) const RELAYED: &str = "a message was relayed by a third member";
 pub(super) const AVAILABLE_IN_SPARSE_NETWORK: &str =
-    "all members wrote in a partially connected network";
+    "a group stayed available in a partially connected network";
 pub(super) const DEPARTED_RESPONDED: &str = "a departed member responded to a message";
 pub(super) const MAJORITY_LOST: &str = "a generation lost its majority permanently";
 pub(super) const MINORITY_BROKEN: &str = "some nodes stayed faulty until the end";
@@ -133,7 +132,6 @@ pub(super) const ALL: &[&str] = &[
     FOLLOWED_LATE,
     RECOVERY_LOST,
     FORK_MET,
-    RELAYED,
     DEPARTED_RESPONDED,
     AVAILABLE_IN_SPARSE_NETWORK,
     MINORITY_BROKEN,

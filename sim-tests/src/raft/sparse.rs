@@ -1,7 +1,7 @@
 //! Partially connected networks: a ring, and two halves that share one bridge node.
 //!
-//! The group must stay available on every member, provided that any two members are connected
-//! through at most one other member.
+//! The group must stay available on every member that is connected to the leader. The other members
+//! must not disrupt the group, and must catch up once the network is repaired.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,9 +17,10 @@ use super::cluster::{RaftCluster, RaftSim};
 use super::rare;
 use super::settle::{POLL_INTERVAL, describe, limit};
 
-/// The largest ring in which any two nodes are connected through at most one other node.
+/// The largest ring in which any two nodes are connected through at most one other node. In a
+/// larger ring, a member may reach no follower of the leader, and may then recover the group.
 const RING_MAX: u32 = 5;
-/// The number of election timeouts for which the leader must be stable after every member has
+/// The number of election timeouts for which the leader must be stable after the members have
 /// written.
 const STEADY_TIMEOUTS: u32 = 10;
 
@@ -82,8 +83,8 @@ pub(super) fn faults(rng: &mut ChaCha8Rng, lasts: Duration, nodes: u32) -> Vec<(
     faults.collect()
 }
 
-/// Checks that every member of a healthy group can write and read in a partially connected network,
-/// and that the leader is stable.
+/// Checks that a healthy group has a stable leader in a partially connected network, that the
+/// leader's neighbours can write and read, and that all members can do so after the repair.
 pub(super) fn check_availability(
     sim: &mut RaftSim,
     available: &BTreeSet<Generation>,
@@ -131,7 +132,8 @@ pub(super) fn check_availability(
         return Ok(());
     }
     for node in (0..nodes).map(NodeIndex) {
-        check_write_and_read(sim, node, limit).map_err(|cause| format!("{index} {cause}"))?;
+        check_write_and_read(sim, node, limit, &pairs)
+            .map_err(|cause| format!("{index} {cause}"))?;
     }
     let (environment, _) = sim.environment_mut();
     environment
@@ -149,6 +151,10 @@ pub(super) fn check_availability(
     }
     sim.apply(Fault::RepairAll);
     sim.run_until(sim.now() + limit);
+    for node in (0..nodes).map(NodeIndex) {
+        check_write_and_read(sim, node, limit, &[])
+            .map_err(|cause| format!("after the repair {index} {cause}"))?;
+    }
     Ok(())
 }
 
@@ -173,35 +179,57 @@ fn may_lead(sim: &RaftSim, node: NodeIndex) -> bool {
         })
 }
 
+fn is_connected(one: NodeIndex, other: NodeIndex, disconnected: &[(NodeIndex, NodeIndex)]) -> bool {
+    !disconnected.contains(&(one, other)) && !disconnected.contains(&(other, one))
+}
+
+/// Returns whether `node` is connected to a quorum of its voters, of which only those that satisfy
+/// `counts` are counted. Some voters may have failed permanently.
+fn reaches_quorum(
+    sim: &RaftSim,
+    node: NodeIndex,
+    disconnected: &[(NodeIndex, NodeIndex)],
+    counts: impl Fn(&Status<'_>) -> bool,
+) -> bool {
+    let reached = sim.machines().filter(|(other, machine)| {
+        is_connected(node, *other, disconnected) && counts(&machine.status())
+    });
+    let reached: Vec<_> = reached.map(|(_, machine)| machine.status().me).collect();
+    sim.machine(node).is_some_and(|machine| {
+        let configuration = machine.status().configuration;
+        configuration.is_quorum(|voter| reached.contains(voter))
+    })
+}
+
 /// Returns whether `node` can win an election while the pairs in `disconnected` are disconnected.
-/// The node must directly reach a quorum that would vote for its log.
+/// The node must reach a quorum that would vote for its log.
 ///
-/// Votes are not relayed, and some voters may have failed permanently. A voter whose store was
-/// rolled back does not count until the others have readmitted it.
+/// A voter whose store was rolled back does not count until the others have readmitted it.
 fn can_be_elected(sim: &RaftSim, node: NodeIndex, disconnected: &[(NodeIndex, NodeIndex)]) -> bool {
     let Some(machine) = sim.machine(node).filter(|_| may_lead(sim, node)) else {
         return false;
     };
-    let Status {
-        me,
-        configuration,
-        last,
-        ..
-    } = machine.status();
-    let is_reached = |other: NodeIndex| {
-        !disconnected.contains(&(node, other)) && !disconnected.contains(&(other, node))
-    };
+    let Status { me, last, .. } = machine.status();
     let ledger = &sim.environment().harness.ledger;
-    if ledger.was_rolled_back(&me) {
+    !ledger.was_rolled_back(&me)
+        && reaches_quorum(sim, node, disconnected, |voter| {
+            !ledger.was_rolled_back(&voter.me) && voter.last <= last
+        })
+}
+
+/// Returns whether the group has a leader that retains its quorum, but that cannot serve `node`
+/// while the pairs in `disconnected` are disconnected.
+fn must_wait(sim: &RaftSim, node: NodeIndex, disconnected: &[(NodeIndex, NodeIndex)]) -> bool {
+    let Some((_, leader)) = leader(sim).filter(|_| !disconnected.is_empty()) else {
         return false;
-    }
-    let reached = sim.machines().filter(|(other, machine)| {
-        let status = machine.status();
-        let votes = configuration.is_voter(&status.me) && !ledger.was_rolled_back(&status.me);
-        is_reached(*other) && votes && status.last <= last
+    };
+    // The replies of a rolled-back voter keep the leader from stepping down, but commit nothing.
+    let ledger = &sim.environment().harness.ledger;
+    let can_commit = reaches_quorum(sim, leader, disconnected, |voter| {
+        !ledger.was_rolled_back(&voter.me)
     });
-    let reached: Vec<_> = reached.map(|(_, machine)| machine.status().me).collect();
-    configuration.is_quorum(|voter| reached.contains(voter))
+    reaches_quorum(sim, leader, disconnected, |_| true)
+        && !(can_commit && is_connected(node, leader, disconnected))
 }
 
 /// Returns the leader with the highest term.
@@ -215,8 +243,14 @@ pub(super) fn leader(sim: &RaftSim) -> Option<(Term, NodeIndex)> {
         .max()
 }
 
-/// Checks that a write and a read on `node` complete within the limit.
-fn check_write_and_read(sim: &mut RaftSim, node: NodeIndex, limit: Duration) -> Result<(), String> {
+/// Checks that a write and a read on `node` complete within the limit, unless they
+/// [must wait](must_wait) until the pairs in `disconnected` are connected again.
+fn check_write_and_read(
+    sim: &mut RaftSim,
+    node: NodeIndex,
+    limit: Duration,
+    disconnected: &[(NodeIndex, NodeIndex)],
+) -> Result<(), String> {
     let by = sim.now() + limit;
     let (mut call, mut read) = (write(sim, node), request_read(sim, node));
     loop {
@@ -227,7 +261,7 @@ fn check_write_and_read(sim: &mut RaftSim, node: NodeIndex, limit: Duration) -> 
             end,
             CallOutcome::Applied { .. } | CallOutcome::OutputLost(_)
         );
-        if is_written && is_read {
+        if (is_written && is_read) || must_wait(sim, node, disconnected) {
             return Ok(());
         }
         if sim.now() >= by {
@@ -271,10 +305,7 @@ mod tests {
     /// Returns the number of intermediate nodes between the two most distant nodes, up to 2.
     fn between(nodes: u32, disconnected: &[(NodeIndex, NodeIndex)]) -> usize {
         let all = || (0..nodes).map(NodeIndex);
-        let reach = |one: NodeIndex, other: NodeIndex| {
-            one == other
-                || !(disconnected.contains(&(one, other)) || disconnected.contains(&(other, one)))
-        };
+        let reach = |one, other| is_connected(one, other, disconnected);
         let two = |one, other| all().any(|by| reach(one, by) && reach(by, other));
         let most = all().flat_map(|one| all().map(move |other| (one, other)));
         let most = most.map(|(one, other)| match (reach(one, other), two(one, other)) {

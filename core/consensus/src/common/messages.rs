@@ -35,36 +35,11 @@ pub struct Envelope {
     pub to: Option<Incarnation>,
     /// The generation of the sender, or `None` if it has not joined one.
     pub generation: Option<Generation>,
-    /// Set if a third member relays the message, because the sender and the addressee are not
-    /// connected.
-    pub relay: Option<Relay>,
     /// The message.
     pub message: Message,
 }
 
-/// The final destination or the original sender of a relayed message.
-///
-/// A message carries at most one of these, so it is relayed at most once.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Relay {
-    /// The message is for the leader that the receiver follows.
-    ToLeader,
-    /// The message is for this member.
-    To(PeerId),
-    /// The message originates from this member.
-    From(PeerId),
-}
-
 impl Envelope {
-    /// Returns the original sender of a message that was received from `peer`.
-    #[must_use]
-    pub const fn sender(&self, peer: PeerId) -> PeerId {
-        match self.relay {
-            Some(Relay::From(sender)) => sender,
-            _ => peer,
-        }
-    }
-
     /// Returns whether the transport may delay the message briefly, to batch it with the heartbeats
     /// of other groups. No request waits for such a message.
     #[must_use]

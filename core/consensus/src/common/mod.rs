@@ -51,7 +51,7 @@ pub use io::{
 pub use limits::{DiskLevel, DiskLimits, NodeLimits};
 pub use messages::{
     Append, AppendOutcome, AppendReply, ClockReport, Envelope, EventsReply, ForceReason, Hello,
-    Intent, Merge, Message, Priority, ProbeMessage, RecoveryPromise, Relay, ReplicaDigest,
+    Intent, Merge, Message, Priority, ProbeMessage, RecoveryPromise, ReplicaDigest,
     VersionAnnouncement, Vote, VoteRequest,
 };
 pub(crate) use name::SharedNames;

@@ -175,7 +175,6 @@ impl DepartedMember {
             run: Run::default(),
             to: Some(to.from),
             generation: None,
-            relay: None,
             message,
         }))
     }

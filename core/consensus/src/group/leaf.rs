@@ -1,10 +1,9 @@
 //! Decides whether a read-only replica is a *leaf*, which has no bonds with other leaves.
 //!
 //! A replica without write access is always a leaf, because no member uses its messages. A reader
-//! that has write access is trusted like a writer, so other readers may need its log, its vote or
-//! its connection to the leader. It is a leaf only while it follows a leader directly. Otherwise,
-//! it bonds with all members. A bond requires only one of its two members to want it, so these
-//! decisions do not wait for gossip.
+//! that has write access is trusted like a writer, so other readers may need its log or its vote.
+//! It is a leaf only while it follows a leader. Otherwise, it bonds with all members. A bond
+//! requires only one of its two members to want it, so these decisions do not wait for gossip.
 
 use std::collections::BTreeSet;
 
@@ -51,15 +50,12 @@ impl Group {
         // A reader that has recovered the group leads the other readers.
         let has_duties = (raft.is_voter() || raft.leader_state().is_some() || !raft.is_observer())
             && !mutant!(config, LeafLeads);
-        // The relay may be another reader.
-        let is_relayed = !self.ctx.relayed.is_empty() && !mutant!(config, LeafDropsRelay);
         // The other readers may have the copies that would otherwise be reported as lost.
         let lacks_replicas = self.voters_before_failure > 0
             && self.replicas() < self.voters_before_failure
             && !mutant!(config, LeafMissesReplicas);
         let lacks_leader = self.leaf_until().is_some_and(|at| at <= now);
-        !raft.may_write()
-            || (self.is_reader && !(has_duties || is_relayed || lacks_replicas || lacks_leader))
+        !raft.may_write() || (self.is_reader && !(has_duties || lacks_replicas || lacks_leader))
     }
 
     /// Updates the topology at the end of a turn.

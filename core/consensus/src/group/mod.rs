@@ -12,7 +12,6 @@
 //! | Counting the copies of the log | `redundancy` |
 //! | Strong reads of this node | `reads` |
 //! | The estimate of the group's monotonic clock | `time` |
-//! | Reaching a leader through another member | `relay` |
 //! | Whether a read-only replica bonds with the other ones | `leaf` |
 //! | Work that the driver performs in the background | `jobs` |
 //! | Message routing and the work of each turn | `machine` |
@@ -31,7 +30,6 @@ mod peers;
 mod readiness;
 mod reads;
 mod redundancy;
-mod relay;
 mod shared_options;
 pub(crate) mod state;
 mod stopping;

@@ -56,7 +56,6 @@ impl Group {
 
     pub(crate) fn disconnected(&mut self, now: Instant, peer: PeerId) {
         self.handshakes.remove(&peer);
-        self.ctx.relayed.remove(&peer);
         let known = self.ctx.peers.remove(&peer);
         if let Some(known) = &known {
             let voters = &self.raft.configuration().voters;
@@ -150,21 +149,6 @@ impl Group {
         else {
             return;
         };
-        let envelope = self.build_hello(now, (id, peer), handshake);
-        // Send the hello only after earlier writes are durable. The hello promises that this
-        // incarnation will not help to form another generation, and a crash must not undo that
-        // promise.
-        let outputs = &mut self.ctx.outputs;
-        self.ctx.disk.send_durably(id, envelope, outputs);
-    }
-
-    /// Builds this member's hello for the given peer.
-    pub(super) fn build_hello(
-        &self,
-        now: Instant,
-        (id, peer): (PeerId, &RaftPeer),
-        handshake: &Handshake,
-    ) -> Envelope {
         let raft = &self.raft;
         let hello = Hello {
             options: self.shared_options(),
@@ -189,14 +173,18 @@ impl Group {
             zone: raft.zone(),
             is_standby: raft.is_standby(),
         };
-        Envelope {
+        let envelope = Envelope {
             from: raft.me().incarnation,
             run: raft.run(),
             to: peer.incarnation,
             generation: raft.generation(),
-            relay: None,
             message: Message::Hello(Box::new(hello)),
-        }
+        };
+        // Send the hello only after earlier writes are durable. The hello promises that this
+        // incarnation will not help to form another generation, and a crash must not undo that
+        // promise.
+        let outputs = &mut self.ctx.outputs;
+        self.ctx.disk.send_durably(id, envelope, outputs);
     }
 
     // ---- Receiving hellos ----

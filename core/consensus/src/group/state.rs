@@ -313,7 +313,6 @@ impl Group {
             limits: crate::NodeLimits::default(),
             peers: BTreeMap::new(),
             absent_voters: BTreeMap::new(),
-            relayed: BTreeMap::new(),
             outputs: VecDeque::new(),
             departed: BTreeSet::new(),
             names: Names::new(identity.peer, name),
@@ -500,11 +499,9 @@ impl Group {
     /// Handles Raft's election and heartbeat timeouts.
     pub(super) fn handle_raft_timeouts(&mut self, now: Instant) {
         let may_campaign = self.raft.may_write() && !self.recovering.has_promised();
-        if self.raft.tick_election(&mut self.ctx, now, may_campaign) {
-            self.seek_leader(now);
-            if self.raft.leader_may_be_alive() {
-                self.resend_hello_to_voters(now);
-            }
+        let has_timed_out = self.raft.tick_election(&mut self.ctx, now, may_campaign);
+        if has_timed_out && self.raft.leader_may_be_alive() {
+            self.resend_hello_to_voters(now);
         }
         if self.raft.is_heartbeat_due(now) {
             self.raft.check_quorum(&mut self.ctx, now);

@@ -74,25 +74,15 @@ impl RaftPeer {
     }
 }
 
-/// A path to an unconnected member, through another member that relays the messages.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Path {
-    pub(crate) via: PeerId,
-    /// The time at which a message last arrived over this path.
-    pub(crate) last_contact: Instant,
-}
-
 /// The shared state that the group's state machine lends to Raft.
 pub(crate) struct Context {
     pub(crate) rng: ChaCha8Rng,
     pub(crate) disk: DiskWriter,
     pub(crate) limits: NodeLimits,
-    /// All peers that are reachable directly or through a relay.
+    /// The connected peers.
     pub(crate) peers: BTreeMap<PeerId, RaftPeer>,
     /// The last announced state of each disconnected voter.
     pub(crate) absent_voters: BTreeMap<Member, RaftPeer>,
-    /// The peers that are reached through a relay.
-    pub(crate) relayed: BTreeMap<PeerId, Path>,
     pub(crate) outputs: VecDeque<Output>,
     /// The members that have sent a leave message. Their incarnations never return.
     pub(crate) departed: BTreeSet<Member>,

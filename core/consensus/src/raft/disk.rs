@@ -267,7 +267,6 @@ mod tests {
             run: Run::default(),
             to: None,
             generation: None,
-            relay: None,
             message: Message::TimeoutNow {
                 term: Term(term),
                 is_requested: false,

@@ -61,7 +61,7 @@ mod target;
 mod test_samples;
 mod transfer;
 
-pub(crate) use self::context::{Context, Liveness, Path, RaftPeer};
+pub(crate) use self::context::{Context, Liveness, RaftPeer};
 pub(crate) use self::disk::DiskWriter;
 pub(crate) use self::leader::ReadIndexOrigin;
 pub(crate) use self::log::Log;

@@ -129,8 +129,8 @@ impl Raft {
         // `reached_by_quorum` returns the highest value that a quorum reaches, but the lowest time
         // is needed here. Subtracting each time from `u64::MAX` reverses the order.
         let proximity = self.configuration().reached_by_quorum(|voter| {
-            let is_direct = !ctx.relayed.contains_key(&voter.peer)
-                && (ctx.peer(voter)).is_some_and(|it| it.liveness != Liveness::Unreachable);
+            let is_direct =
+                (ctx.peer(voter)).is_some_and(|it| it.liveness != Liveness::Unreachable);
             match survey.rtts.get(&voter.peer) {
                 _ if *voter == self.me => u64::MAX,
                 Some(rtt) if is_direct => {

@@ -138,9 +138,8 @@ impl Raft {
         if !(self.is_quiet(now) && ctx.disk.durable_last() == last && self.accepts_commands()) {
             return false;
         }
-        // Every peer must be caught up, monitored and directly connected. Without heartbeats, the
-        // failure of an unmonitored peer would go unnoticed, and a relayed member would not learn
-        // of missing entries.
+        // Every peer must be caught up and monitored. Without heartbeats, the failure of an
+        // unmonitored peer would go unnoticed.
         let is_caught_up = |(id, peer): (&PeerId, &super::RaftPeer)| {
             let member = peer.incarnation.map(|incarnation| Member {
                 peer: *id,
@@ -157,8 +156,7 @@ impl Raft {
                 })
         };
         let mut voters = self.configuration().voters.iter();
-        ctx.relayed.is_empty()
-            && ctx.peers.iter().all(is_caught_up)
+        ctx.peers.iter().all(is_caught_up)
             && voters.all(|voter| *voter == self.me || ctx.is_connected(voter))
             && !self.is_change_ahead(ctx, now)
     }

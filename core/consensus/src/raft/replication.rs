@@ -64,7 +64,6 @@ impl Raft {
                 run,
                 to: Some(to.incarnation),
                 generation,
-                relay: None,
                 message,
             };
             Output::Send(to.peer, envelope)

@@ -422,12 +422,6 @@ impl Raft {
         }
     }
 
-    /// Returns the minimum time without a message after which the leader is presumed to have
-    /// failed.
-    pub(crate) const fn leader_timeout(&self) -> Duration {
-        self.leader_timeout
-    }
-
     /// Returns the leader if it is connected or is this member.
     pub(crate) fn reachable_leader(&self, ctx: &Context) -> Option<Member> {
         self.leader
@@ -737,7 +731,6 @@ impl Raft {
             run: self.run,
             to: Some(to),
             generation: self.generation,
-            relay: None,
             message,
         })
     }

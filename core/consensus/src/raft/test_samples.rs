@@ -87,7 +87,6 @@ pub(super) fn member(entries: &[Entry]) -> (Context, Raft) {
         disk: DiskWriter::new(false, Index::ZERO),
         peers: BTreeMap::new(),
         absent_voters: BTreeMap::new(),
-        relayed: BTreeMap::new(),
         outputs: VecDeque::new(),
         departed: BTreeSet::new(),
         names: super::Names::default(),

@@ -162,8 +162,6 @@ impl Raft {
             || (is_standby(ctx, voter) && !self.is_standby && self.is_voter());
         self.is_reachable(ctx, now, voter)
             && self.is_willing(ctx, voter)
-            // Messages about elections are not relayed.
-            && !ctx.relayed.contains_key(&voter.peer)
             && (!would_return || !self.is_willing(ctx, &self.me))
     }
 

@@ -77,6 +77,6 @@ use crate::{
     AppendOutcome, ApplyContext, CallId, Claim, Config, Configuration, Creation, Discarded, Entry,
     Envelope, Event, FrozenState, Generation, GenerationPhase, HardState, Identity, Index, Input,
     LeadershipPreference, Manifest, Member, Message, Outcome, Output, Payload, Position, ReadError,
-    ReadId, Recovered, Recovery, Rejection, Relay, ReplicatedState, RestoreError, Role, Seal,
-    Status, StopReason, Storage, StorageError, Summary, Term, Version, Vote, Write, WriteId,
+    ReadId, Recovered, Recovery, Rejection, ReplicatedState, RestoreError, Role, Seal, Status,
+    StopReason, Storage, StorageError, Summary, Term, Version, Vote, Write, WriteId,
 };

@@ -4,7 +4,7 @@ use smalti_base::id::PeerId;
 
 use super::image::Image;
 use super::ledger::Ledger;
-use super::{AppendOutcome, Envelope, Manifest, Member, Message, Relay, Term, Vote};
+use super::{AppendOutcome, Envelope, Manifest, Member, Message, Term, Vote};
 
 impl Ledger {
     /// Checks a message that a member sends in the given run of its node. `disk` is the node's
@@ -16,12 +16,6 @@ impl Ledger {
         envelope: &Envelope,
         disk: Option<&Image>,
     ) {
-        let to = match envelope.relay {
-            // A relayed message was already checked when its origin sent it.
-            Some(Relay::From(_)) => return,
-            Some(Relay::To(addressee)) => addressee,
-            Some(Relay::ToLeader) | None => to,
-        };
         let me = Member {
             peer: from,
             incarnation: envelope.from,

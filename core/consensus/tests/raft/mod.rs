@@ -87,6 +87,7 @@ scripts! {
         a_learner_that_blocks_an_election_campaigns
         a_learner_that_suspects_a_quiescent_leader_wakes_it
         pre_vote_does_not_disrupt_an_active_leader
+        a_member_without_a_bond_to_the_leader_waits_and_catches_up
         a_pre_candidate_yields_only_once
         a_promoted_learner_votes_before_learning_of_its_promotion
         a_transfer_can_name_its_target
@@ -269,12 +270,6 @@ scripts! {
         a_returning_member_waits_for_voters_added_in_its_absence
         a_returning_member_recovers_after_all_others_left
         without_proof_the_group_waits
-    }
-    relaying {
-        a_bridge
-        a_direct_bond_replaces_a_relay
-        a_reader_does_not_relay
-        a_ring
     }
     repair {
         a_contradicted_member_preserves_its_state

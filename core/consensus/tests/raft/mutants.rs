@@ -423,11 +423,6 @@ const CAUGHT: &[(Mutant, &str, &str)] = &[
         "+   n4 call x applied",
     ),
     (
-        Mutant::ReaderRelays,
-        "relaying/a_reader_does_not_relay",
-        "+   n3 follows n1",
-    ),
-    (
         Mutant::RecoveryUnconfirmed,
         "recovery/two_members_recover_simultaneously",
         "+   n3' call c applied",

@@ -1,5 +1,6 @@
-//! Randomized tests on sparse topologies. The safety invariants must always hold. At the end, every
-//! member must be able to write and read, with at most one relay between it and the leader.
+//! Randomized tests on sparse topologies. The safety invariants must always hold. At the end, the
+//! leader must be stable, and every member that is connected to it must be able to write and read.
+//! The other members must catch up once they are connected again.
 
 use std::fmt::Write as _;
 
@@ -43,8 +44,9 @@ impl SparseRun {
         self.cluster.command(line).is_ok()
     }
 
-    /// Connects the members in a random order, as a ring or as two bridged halves.
-    fn make_sparse(&mut self) {
+    /// Connects the members in a random order, as a ring or as two bridged halves. Returns the
+    /// disconnected pairs.
+    fn make_sparse(&mut self) -> Vec<[u64; 2]> {
         let mut left: Vec<u64> = (1..=NODES).collect();
         let mut order = Vec::new();
         while !left.is_empty() {
@@ -62,6 +64,10 @@ impl SparseRun {
                 self.command(&format!("{name} n{} n{}", order[one], order[other]));
             }
         }
+        let pairs = apart.iter();
+        pairs
+            .map(|(one, other)| [order[*one], order[*other]])
+            .collect()
     }
 
     fn random_step(&mut self, step: u32) {
@@ -96,15 +102,47 @@ impl SparseRun {
         assert!(self.command(line), "{line}, after\n{}", self.script);
         self.cluster.take_trace()
     }
+
+    /// Returns the leader and its term.
+    fn leader(&mut self) -> (u64, String) {
+        let status = self.trace_of("status");
+        let leader = (1..=NODES).find_map(|node| {
+            let (_, rest) = status.split_once(&format!("n{node} Leader of "))?;
+            Some((node, rest.split_once(',')?.0.to_owned()))
+        });
+        leader.unwrap_or_else(|| panic!("no leader in\n{status}after\n{}", self.script))
+    }
+
+    /// Checks that each of `nodes` can write and read. `label` distinguishes the requests.
+    fn assert_available(&mut self, nodes: &[u64], label: &str) {
+        for node in nodes {
+            self.command(&format!("execute n{node} {label}{node}"));
+            self.command(&format!("read n{node} {label}{node}"));
+        }
+        let answers = self.trace_of("run 3s");
+        for node in nodes {
+            for answer in [
+                format!("call {label}{node} applied"),
+                format!("read {label}{node} at"),
+            ] {
+                let is_there = answers.contains(&answer);
+                assert!(
+                    is_there,
+                    "no {answer:?} in\n{answers}after\n{}",
+                    self.script
+                );
+            }
+        }
+    }
 }
 
 #[test]
-fn all_members_make_progress_after_random_faults() {
+fn members_make_progress_after_random_faults() {
     for seed in 0..smalti_base::by_tier(2, RUNS) {
         let mut run = SparseRun {
             cluster: Interpreter::new(Config::default()),
             rng: ChaCha8Rng::seed_from_u64(seed),
-            script: String::new(),
+            script: format!("# seed {seed}\n"),
         };
         run.command("config storage=durable");
         run.command("start n1 n2 n3 n4 n5");
@@ -114,28 +152,23 @@ fn all_members_make_progress_after_random_faults() {
             run.random_step(step);
         }
         run.command("release");
-        run.make_sparse();
+        let apart = run.make_sparse();
         run.command("run 30s quiet");
-        for node in 1..=NODES {
-            run.command(&format!("execute n{node} last{node}"));
-            run.command(&format!("read n{node} now{node}"));
-        }
-        let answers = run.trace_of("run 3s");
-        for node in 1..=NODES {
-            for answer in [
-                format!("call last{node} applied"),
-                format!("read now{node} at"),
-            ] {
-                let is_there = answers.contains(&answer);
-                assert!(
-                    is_there,
-                    "seed {seed}: no {answer:?} in\n{answers}after\n{}",
-                    run.script
-                );
-            }
-        }
-        // The leader remains stable from now on.
+        let leader = run.leader();
+        let all = Vec::from_iter(1..=NODES);
+        let mut connected = all.clone();
+        connected.retain(|node| {
+            !apart.contains(&[*node, leader.0]) && !apart.contains(&[leader.0, *node])
+        });
+        run.assert_available(&connected, "apart");
+        // The members without the leader cause no election and no recovery.
         let changes = run.trace_of("run 30s");
-        assert_eq!(changes, "ok\n", "seed {seed}, after\n{}", run.script);
+        assert_eq!(changes, "ok\n", "after\n{}", run.script);
+
+        for [one, other] in apart {
+            run.command(&format!("bond n{one} n{other}"));
+        }
+        run.assert_available(&all, "healed");
+        assert_eq!(run.leader(), leader, "after\n{}", run.script);
     }
 }

@@ -164,7 +164,7 @@ impl JoinOptions {
         let announcement = Announcement::new(node.discovery.clone(), group, name, is_leaf)
             .map_err(|error| context("failed to announce the group", error))?;
         let (key, multiplexer) = (self.key.clone(), node.multiplexer.clone());
-        multiplexer.join(group, key, access.clone(), gate.clone(), is_leaf, mailbox);
+        multiplexer.join(group, key, access.clone(), gate, is_leaf, mailbox);
 
         if let Some(store) = store.as_ref().filter(|_| self.joiner != Joiner::Store) {
             self.groups.remember(store, group, &descriptor);
@@ -191,7 +191,6 @@ impl JoinOptions {
             events: queue,
             queued,
             multiplexer,
-            gate,
             creation: node.creation.clone(),
             liveness: node.connections.liveness().clone(),
             name: registration.name.clone(),

@@ -58,7 +58,6 @@ use crate::store::GroupStore;
 use crate::store::events::writer::EventWriter;
 use crate::task::timer::Timer;
 use crate::task::{Tasks, warn_limited};
-use crate::tickets::Gate;
 use crate::watch;
 
 /// The maximum number of events in one turn. In a turn, the worker handles queued events and then
@@ -80,8 +79,6 @@ pub(super) struct GroupWorkerParts {
     pub(super) queued: Arc<MessageBytes>,
     pub(super) multiplexer: BondMultiplexer,
     pub(super) liveness: crate::connections::Liveness,
-    /// Authorizes the senders of messages, if the group requires tickets.
-    pub(super) gate: Option<Gate>,
     pub(super) creation: Creation,
     pub(super) resources: Arc<NodeResources>,
     pub(super) store: Option<GroupStore>,
@@ -312,13 +309,7 @@ impl GroupWorker {
                 }
                 match wire::decode::<Envelope>(&payload) {
                     Ok(envelope) if self.is_lagging(now, &envelope) => return,
-                    Ok(envelope) => {
-                        let GroupWorkerParts { machine, gate, .. } = &mut self.parts;
-                        machine.handle_authorized(now, peer, envelope, |sender| {
-                            gate.as_ref().is_none_or(|gate| gate.admits(sender))
-                        });
-                        return;
-                    }
+                    Ok(envelope) => Input::Message(peer, envelope),
                     Err(error) => {
                         let (group, name) = (&self.parts.name, peer.short());
                         warn_limited!(

@@ -518,7 +518,6 @@ async fn writer_message_from_a_member_without_the_write_key_closes_its_link() {
                 run: Run::default(),
                 to: None,
                 generation: before.generation,
-                relay: None,
                 message,
             };
             let payload =

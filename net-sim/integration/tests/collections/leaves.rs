@@ -216,26 +216,22 @@ fn readers_recover_once_after_the_last_writer_has_left() {
     assert_recovers_once_after_the_last_writer(ConsensusConfig::default());
 }
 
-fn assert_reader_relays(config: ConsensusConfig) {
-    let config = with(config);
+#[test]
+fn a_reader_without_the_leader_catches_up_and_becomes_a_leaf_again() {
+    let config = CollectionConfig::default();
     run((3, &config), (2, &config), |control, cluster| async move {
         control.partition(WRITERS, "r0");
         sleep(40 * SECOND).await;
-        for key in 0..20 {
-            cluster.writer("w0").insert(key, 1).await?;
-            sleep(SECOND).await;
-            assert!(cluster.all_have(key), "a reader relays the writes");
-        }
-        control.repair_all();
+        cluster.writer("w0").insert(1, 1).await?;
         sleep(20 * SECOND).await;
+        let readers = cluster.readers();
+        assert_eq!((readers[0].get(&1), readers[1].get(&1)), (None, Some(1)));
+        control.repair_all();
+        sleep(30 * SECOND).await;
+        assert!(cluster.all_have(1));
         assert_eq!(cluster.replicas(), [4; 2]);
         Ok(())
     });
-}
-
-#[test]
-fn a_reader_reaches_the_leader_through_another_reader() {
-    assert_reader_relays(ConsensusConfig::default());
 }
 
 fn assert_readers_count_as_replicas(config: ConsensusConfig) {
@@ -295,11 +291,6 @@ fn deliberate_bugs_are_detected() {
                 Mutant::LeafRecoversAlone,
                 assert_recovers_once_after_the_last_writer,
                 "the readers recover once",
-            ),
-            (
-                Mutant::LeafDropsRelay,
-                assert_reader_relays,
-                "a reader relays the writes",
             ),
             (
                 Mutant::LeafMissesReplicas,

@@ -95,7 +95,6 @@ impl GroupMachine {
         let members = group.ctx.members_of(generation);
         members
             .filter(|(_, peer)| peer.may_write)
-            .filter(|(member, _)| !group.ctx.relayed.contains_key(&member.peer))
             .filter(|(member, _)| knows_us(member))
             .map(|(member, peer)| (member, peer.commit))
             .collect()

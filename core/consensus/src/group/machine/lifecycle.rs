@@ -65,7 +65,7 @@ impl GroupMachine {
     /// Returns the next output that does not wait for a write.
     pub(super) fn next_output(&mut self) -> Option<Output> {
         let (group, Some(held)) = (&mut self.group, &mut self.held_events) else {
-            return self.group.next_output();
+            return self.group.ctx.outputs.pop_front();
         };
         loop {
             // Safety: a crash must not undo a change on which the application has acted.
@@ -73,7 +73,7 @@ impl GroupMachine {
             if let Some(event) = held.pop(|write| is_early || group.ctx.disk.is_durable(write)) {
                 return Some(Output::Event(event));
             }
-            match group.next_output()? {
+            match group.ctx.outputs.pop_front()? {
                 Output::Event(event) => {
                     if let Some(event) = held.hold(event, group.ctx.disk.latest()) {
                         return Some(Output::Event(event));

@@ -1,43 +1,21 @@
 //! Routes each message to the handlers for generation changes or to Raft.
 
 use smalti_base::id::PeerId;
+use smalti_base::mutant;
 use smalti_base::time::Instant;
-use smalti_base::{Machine, mutant};
 
 use super::{GroupMachine, ReadOrigin};
 use crate::common::access;
 use crate::raft::ReadIndexOrigin;
 use crate::snapshots::fetch;
 use crate::{
-    Batch, Envelope, Index, Input, Member, Merge, Message, Output, Payload, Position, Relay,
-    SessionOwner, TERM_MAX,
+    Batch, Envelope, Index, Member, Merge, Message, Output, Payload, Position, SessionOwner,
+    TERM_MAX,
 };
 
 impl GroupMachine {
-    /// Handles a message from the bonded `peer` in a group that requires tickets. A relayed message
-    /// is dropped unless `is_authorized` accepts its original sender.
-    pub fn handle_authorized(
-        &mut self,
-        now: Instant,
-        peer: PeerId,
-        envelope: Envelope,
-        is_authorized: impl FnOnce(&PeerId) -> bool,
-    ) {
-        // A peer without a valid ticket has no bond with this member. Its messages must not get
-        // through by way of a relay that still accepts its ticket.
-        if let Some(Relay::From(sender)) = &envelope.relay
-            && !is_authorized(sender)
-        {
-            return;
-        }
-        self.handle(now, Input::Message(peer, envelope));
-    }
-
-    pub(super) fn message(&mut self, now: Instant, by: PeerId, envelope: Envelope) {
+    pub(super) fn message(&mut self, now: Instant, id: PeerId, mut envelope: Envelope) {
         let group = &mut self.group;
-        let Some((id, mut envelope)) = group.route_incoming(now, by, envelope) else {
-            return;
-        };
         // Reject a term above `TERM_MAX`, because incrementing it could overflow. Terms count up
         // from one, so no correct member reaches that limit.
         let is_term_invalid = envelope.message.term() > Some(TERM_MAX);

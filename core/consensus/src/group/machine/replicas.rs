@@ -1,8 +1,8 @@
 //! Messages that describe a member's replica: its application version and digests of its state and
 //! events.
 //!
-//! These messages are independent of Raft. They need no handshake, are not relayed, and do not wake
-//! a quiesced group.
+//! These messages are independent of Raft. They need no handshake, and do not wake a quiesced
+//! group.
 
 use smalti_base::id::PeerId;
 use smalti_base::mutant;
@@ -63,7 +63,6 @@ impl GroupMachine {
     /// Handles a message about the replica of `peer`. Returns `false` for all other messages.
     pub(super) fn handle_replica_message(&mut self, peer: PeerId, envelope: &Envelope) -> bool {
         match &envelope.message {
-            _ if envelope.relay.is_some() => return false,
             Message::AppVersion(announcement) => self.receive_version(peer, announcement),
             Message::StateDigest { index, digest } => {
                 let is_connected = self.group.ctx.peers.contains_key(&peer);
@@ -269,11 +268,7 @@ impl GroupMachine {
     }
 
     pub(super) fn bonded_peers(&self) -> Vec<PeerId> {
-        let ctx = &self.group.ctx;
-        let peers = ctx.peers.keys().copied();
-        peers
-            .filter(|peer| !ctx.relayed.contains_key(peer))
-            .collect()
+        self.group.ctx.peers.keys().copied().collect()
     }
 
     /// Sends a message to any incarnation of `peer`.
@@ -284,7 +279,6 @@ impl GroupMachine {
             run: raft.run(),
             to: None,
             generation: raft.generation(),
-            relay: None,
             message,
         };
         let output = Output::Send(peer, envelope);

@@ -31,7 +31,6 @@ impl GroupMachine {
     }
 
     fn advance_generations(&mut self, now: Instant) {
-        self.group.expire_relayed_paths(now);
         self.handle_left_generation();
         self.group.log_confirmation();
         self.group.advance_search(now);

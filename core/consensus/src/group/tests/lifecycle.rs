@@ -139,7 +139,6 @@ fn envelope(subject: &Subject, from: PeerId, message: Message) -> Envelope {
         run: Run::default(),
         to: Some(status.me.incarnation),
         generation: status.generation,
-        relay: None,
         message,
     }
 }
@@ -331,19 +330,6 @@ fn versions_are_exchanged_on_connection_and_those_from_readers_are_ignored() {
     assert_eq!(announced(outputs), [(A, ME), (B, A)]);
     let limit = subject.machine.poll_version_limit().unwrap();
     assert_eq!(limit.check(2).unwrap_err().peer, A);
-}
-
-#[test]
-fn a_relayed_message_of_an_unauthorized_sender_is_dropped() {
-    for is_authorized in [false, true] {
-        let mut subject = start(Storage::InMemory);
-        connect(&mut subject, A, GENERATION);
-        let mut envelope = envelope(&subject, B, Message::Hello(Box::new(hello())));
-        envelope.relay = Some(Relay::From(B));
-        let (machine, now) = (&mut subject.machine, subject.now);
-        machine.handle_authorized(now, A, envelope, |sender| *sender != B || is_authorized);
-        assert_eq!(!subject.drain().is_empty(), is_authorized);
-    }
 }
 
 #[test]

@@ -2,9 +2,9 @@ mod background;
 mod departures;
 mod hostile;
 mod lifecycle;
+mod partial_partitions;
 mod readers;
 mod regressions;
-mod relay;
 mod smoke;
 
 use std::collections::BTreeSet;
@@ -163,7 +163,6 @@ fn envelope(
         run: Run::default(),
         to: Some(member.machine.status().me.incarnation),
         generation,
-        relay: None,
         message,
     }
 }

@@ -1,7 +1,7 @@
 //! Commands that deliver, hold, drop and duplicate messages.
 
-use smalti_consensus::testing::{Packet, node_of, peer};
-use smalti_consensus::{Member, Message, Relay};
+use smalti_consensus::testing::{Packet, peer};
+use smalti_consensus::{Member, Message};
 
 use super::{CommandResult, Detail, Interpreter, STEPS_MAX};
 use crate::raft::names::name;
@@ -134,33 +134,17 @@ impl Interpreter {
 
     fn describe(&mut self, sent: &Packet, arrow: &str) -> String {
         let names = &mut self.cluster.hooks.names;
-        let (hop, relay) = ((name(sent.from), name(sent.to)), sent.envelope.relay);
-        let sender = sent.envelope.sender(peer(sent.from));
-        let addressee = match relay {
-            Some(Relay::To(addressee)) => addressee,
-            _ => peer(sent.to),
+        let member = |node, incarnation| Member {
+            peer: peer(node),
+            incarnation,
         };
-        let sender = Member {
-            peer: sender,
-            incarnation: sent.envelope.from,
-        };
-        let from = names.member(&sender);
+        let from = names.member(&member(sent.from, sent.envelope.from));
         let to = sent.envelope.to.map_or_else(
-            || name(node_of(&addressee)),
-            |incarnation| {
-                names.member(&Member {
-                    peer: addressee,
-                    incarnation,
-                })
-            },
+            || name(sent.to),
+            |incarnation| names.member(&member(sent.to, incarnation)),
         );
         let message = names.message(&sent.envelope.message);
-        match relay {
-            None => format!("{from} {arrow} {to} {message}"),
-            Some(Relay::ToLeader) => format!("{from} {arrow} {} for its leader {message}", hop.1),
-            Some(Relay::To(_)) => format!("{from} {arrow} {} for {to} {message}", hop.1),
-            Some(Relay::From(_)) => format!("{} {arrow} {to} from {from} {message}", hop.0),
-        }
+        format!("{from} {arrow} {to} {message}")
     }
 
     fn show_packet(&mut self, sent: &Packet, arrow: &str) {
