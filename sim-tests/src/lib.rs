@@ -32,6 +32,5 @@ pub static SCENARIOS: &[&dyn Scenario] = &[
     &raft::Small,
     &groups::Late,
     &groups::SLOW_LINKS,
-    &groups::Placement,
     &overlay::Steady,
 ];

@@ -27,18 +27,6 @@ fn the_system_meets_its_guarantees() {
 }
 
 #[test]
-fn leadership_does_not_settle_without_hysteresis() {
-    let mutant = "--mutant=PlacementWithoutHysteresis";
-    let mut outputs = String::new();
-    let is_detected = ["--seed=0", "--seed=1", "--seed=2"].iter().any(|seed| {
-        let output = campaign(&["replay", "groups-placement", "--nodes=3", seed, mutant]);
-        outputs += &text(&output);
-        outputs.contains("leadership has not settled")
-    });
-    assert!(is_detected, "{outputs}");
-}
-
-#[test]
 fn full_nodes_are_deterministic_across_processes() {
     let arguments = [
         "replay", "system", "--seed", "5", "--nodes", "3", "--faults",

@@ -235,8 +235,6 @@ mutants! {
     BackupLostInSnapshot:
         "a snapshot includes the received part of a backup that is being restored",
     StaleRoundEchoed: "a reply to an append of an earlier term confirms no read",
-    PlacementWithoutHysteresis:
-        "a leader moves only for a large and lasting difference in distance",
     ElectionBackoffSkipped: "repeated elections extend the timeouts",
     TimestampDecreases: "a small clock skew does not make the timestamp decrease",
     TimersFollowWallClock: "timers do not depend on the wall clock of a leader",

@@ -260,15 +260,6 @@ impl Connections {
             .min()
     }
 
-    /// Returns whether queues inflate the round-trip time to `peer` by more than a quarter.
-    pub(crate) fn is_queueing(&self, peer: PeerId) -> bool {
-        let table = self.table();
-        let of_peer = table.open.iter().filter(|((of, _), _)| *of == peer);
-        let mut connections = of_peer.map(|(_, admitted)| admitted.connection());
-        // Scheduling alone causes a few milliseconds of delay on a LAN.
-        connections.any(|it| it.rtt() > it.min_rtt() * 5 / 4 + Duration::from_millis(5))
-    }
-
     /// Returns a guard for the connection to `peer` for `protocol`, and dials the peer if there is
     /// no connection.
     pub(crate) async fn guard(

@@ -97,12 +97,6 @@ pub trait Connection: Send + Sync + 'static {
     /// Returns the smoothed round-trip time of the path (RFC 9002, section 5.3).
     fn rtt(&self) -> Duration;
 
-    /// Returns the lowest round-trip time so far, which excludes the time in queues. The default is
-    /// zero, which means that the value is unknown.
-    fn min_rtt(&self) -> Duration {
-        Duration::ZERO
-    }
-
     /// Returns how long a write may block even if the peer is reading.
     ///
     /// This is the time that the path needs, at its current rate, to transmit all data that the

@@ -406,10 +406,6 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
                 },
                 _ => LeadershipPreference::Normal,
             },
-            distance: match self.script.below(8) {
-                0 => Duration::MAX,
-                _ => Duration::from_millis(self.number(2)),
-            },
             intent: self.intent(),
             disk: match self.script.below(8) {
                 6 => smalti_consensus::DiskLevel::Low,
@@ -714,10 +710,7 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
             }
             4..=8 => Message::Append(self.append()),
             9 => Message::AppendReply(self.append_reply()),
-            10 => Message::TimeoutNow {
-                term: self.term(),
-                is_requested: self.chance(2),
-            },
+            10 => Message::TimeoutNow { term: self.term() },
             11 => Message::Forward {
                 batches: (0..self.script.below(4)).map(|_| self.batch()).collect(),
             },

@@ -143,10 +143,6 @@ impl Connection for QuicConnection {
         self.inner.rtt()
     }
 
-    fn min_rtt(&self) -> Duration {
-        self.inner.min_rtt()
-    }
-
     fn drain_time(&self) -> Duration {
         // A blocked write may have to wait until the whole send window has been delivered. Quinn
         // frees buffer space only when a whole write is acknowledged, and it sends the writes of

@@ -1,9 +1,7 @@
 //! Scenarios that measure the performance of groups on full nodes.
 
 mod late;
-mod placement;
 mod slow_links;
 
 pub use late::Late;
-pub use placement::Placement;
 pub use slow_links::SLOW_LINKS;

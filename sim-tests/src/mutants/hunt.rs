@@ -23,8 +23,6 @@ const MERGES: &str = "raft-meetings";
 const SMALL: &str = "raft-small";
 /// The scenario for full nodes.
 const SYSTEM: &str = "system";
-/// The scenario for automatic leader placement.
-const PLACEMENT: &str = "groups-placement";
 /// The distance between two starting seeds, which is large enough that searches do not overlap.
 const SEED_STRIDE: u64 = 10_000_000;
 /// The number of searches out of ten that must detect a mutant.
@@ -64,7 +62,6 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::TimersFollowWallClock
         | Mutant::RetentionIgnoresHold
         | Mutant::ProducerSequenceIgnored => Some(SYSTEM),
-        Mutant::PlacementWithoutHysteresis => Some(PLACEMENT),
         Mutant::RunsComparedByNumberOnly => Some(ROLLED_BACK),
         Mutant::SnapshotOverNewerLog
         | Mutant::SealNotRevalidated

@@ -402,7 +402,7 @@ impl RaftCluster {
                 is_granted: false,
                 ..
             }) => self.coverage.reach(rare::PRE_VOTE_REFUSED),
-            Message::TimeoutNow { term, .. } => {
+            Message::TimeoutNow { term } => {
                 self.watches[to.0 as usize].transfer_term = Some(*term);
             }
             Message::Fetched { entries, .. } if !entries.is_empty() => {
@@ -670,7 +670,6 @@ impl Environment<MemberDriver> for RaftCluster {
             Input::Read(read) => digest(read),
             Input::TransferLeadership(target) => digest(target),
             Input::SetPreference(preference) => digest(preference),
-            Input::Survey(survey) => digest(survey),
             Input::LeaveBy(deadline) | Input::ShutDownBy(deadline) | Input::DeleteBy(deadline) => {
                 digest(deadline)
             }

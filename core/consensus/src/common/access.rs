@@ -75,7 +75,6 @@ const fn sanitize_hello(hello: &Hello) -> Hello {
         options: hello.options,
         leader_timeout: hello.leader_timeout,
         preference: LeadershipPreference::Observer,
-        distance: hello.distance,
         disk: hello.disk,
         intent: hello.intent,
         ping: hello.ping,

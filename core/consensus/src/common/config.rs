@@ -153,16 +153,6 @@ pub struct Config {
     /// Reads, elections and readiness are not affected. Set the same value on all members.
     /// Default: 1, so that a majority of the voters always suffices.
     pub min_replicas: u32,
-    /// Whether this member, while it leads, transfers its leadership to a voter that has been much
-    /// closer to a majority for a minute.
-    ///
-    /// The leadership never moves to a voter with a worse [preference](LeadershipPreference), or
-    /// away from a leader that the application has selected. Default: `true`.
-    pub auto_leader_placement: bool,
-    /// Whether [automatic placement](Self::auto_leader_placement) also moves the leadership if this
-    /// node leads more than eight groups above its share. Each move delays the group's commands by
-    /// a few round trips. Default: `false`.
-    pub balance_leaders: bool,
     /// The storage, which the group builder derives from its storage.
     #[doc(hidden)]
     #[serde(skip)]
@@ -233,8 +223,6 @@ impl Default for Config {
             snapshot_ttl: Duration::from_secs(10),
             max_voters: 5,
             min_replicas: 1,
-            auto_leader_placement: true,
-            balance_leaders: false,
             storage: Storage::InMemory,
             snapshot_interval: 16_384,
             snapshot_bytes: 64 << 20,
@@ -278,8 +266,6 @@ impl Config {
         with_snapshot_ttl(snapshot_ttl: Duration);
         with_max_voters(max_voters: u32);
         with_min_replicas(min_replicas: u32);
-        with_auto_leader_placement(auto_leader_placement: bool);
-        with_balance_leaders(balance_leaders: bool);
         with_snapshot_interval(snapshot_interval: u64);
         with_recover_after(recover_after: Duration);
         with_blocking_apply(blocking_apply: bool);

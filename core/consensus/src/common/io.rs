@@ -12,7 +12,6 @@ use super::entry::{Commands, SessionId};
 use super::limits::NodeLimits;
 use super::messages::Envelope;
 use super::outputs::Outputs;
-use super::placement::{MoveReason, Survey};
 use super::rules::Difference;
 use super::store::{Damage, StorageError, Write};
 use super::surviving_state::QuorumLoss;
@@ -92,9 +91,6 @@ pub enum Input {
     TransferLeadership(Option<PeerId>),
     /// Changes this member's leadership preference. Ignored by a read-only member.
     SetPreference(LeadershipPreference),
-    /// The node's periodic measurements for leader placement. They wake a quiescent group only if
-    /// its leader moves or if this member's distance from a majority has changed.
-    Survey(Survey),
     /// An operator requests the removal of a permanently failed voter. Ignored if the leader can
     /// reach that voter.
     Remove(PeerId),
@@ -403,8 +399,6 @@ pub enum Event {
     Voting(bool),
     /// A requested leadership transfer has elected this peer, or has failed.
     TransferEnded(Result<PeerId, TransferError>),
-    /// This leader has started an automatic transfer to the peer.
-    MovingLeadership(PeerId, MoveReason),
     /// A request to leave has failed. The member keeps running.
     LeaveRefused(LeaveRefusal),
     /// The member has discarded its generation and joined another one. Its application state is

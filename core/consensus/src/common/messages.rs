@@ -129,9 +129,6 @@ pub enum Message {
     TimeoutNow {
         /// The leader's term. The message is ignored in any other term.
         term: Term,
-        /// Whether the application has requested the transfer, so that automatic leader placement
-        /// must not undo it.
-        is_requested: bool,
     },
     /// Forwards commands of the sender or of its clients to the leader.
     Forward {
@@ -384,7 +381,7 @@ impl Message {
             Self::Vote(Vote { term, seen, .. }) => Some(*term.max(seen)),
             Self::Append(append) => Some(append.term),
             Self::AppendReply(reply) => Some(reply.term),
-            Self::TimeoutNow { term, .. }
+            Self::TimeoutNow { term }
             | Self::NotLeader { term, .. }
             | Self::Heartbeat { term, .. }
             | Self::HeartbeatReply { term, .. }
@@ -501,9 +498,6 @@ pub struct Hello {
     pub leader_timeout: Duration,
     /// The sender's leadership preference.
     pub preference: LeadershipPreference,
-    /// The round-trip time in which the sender reaches a majority of the voters. It is zero if the
-    /// time is short or has not been measured yet.
-    pub distance: Duration,
     /// Whether the sender is starting, running or stopping.
     pub intent: Intent,
     /// The space on the sender's disk.

@@ -15,7 +15,6 @@ mod limits;
 mod messages;
 mod name;
 mod outputs;
-mod placement;
 mod replicated_state;
 mod restoring;
 mod retention;
@@ -57,7 +56,6 @@ pub use messages::{
 pub(crate) use name::SharedNames;
 pub use name::{LocalName, NamedVoter, NodeName, Zone};
 pub use outputs::{Outputs, OutputsBuilder};
-pub use placement::{MoveReason, Survey};
 pub use replicated_state::{
     ChunkStream, FrozenState, ReplicatedState, RestoreError, StateRefusal, TestDecoder,
 };

@@ -139,7 +139,6 @@ impl DepartedMember {
             leader_timeout: self.leader_timeout,
             // The leader must not promote this node to a voter.
             preference: LeadershipPreference::Observer,
-            distance: Duration::ZERO,
             intent: Intent::Leaving,
             disk: crate::DiskLevel::Normal,
             ping: 1,

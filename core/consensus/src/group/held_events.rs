@@ -30,7 +30,6 @@ impl HeldEvents {
             | Event::Voting(_)
             | Event::LeaveRefused(_)
             | Event::TransferEnded(_)
-            | Event::MovingLeadership(..)
             | Event::QuorumLost(_) => WriteId::default(),
             Event::Committed(_)
             | Event::Suspended(_)

@@ -655,7 +655,6 @@ impl GroupMachine {
         let wakes = match input {
             Input::Persisted(_)
             | Input::JobFinished(..)
-            | Input::Survey(_)
             | Input::Limits(_)
             | Input::EventsUnpinned
             | Input::Receiving(_) => false,
@@ -687,7 +686,6 @@ const fn concerns_generation(input: &Input) -> bool {
     matches!(
         input,
         Input::Message(..)
-            | Input::Survey(_)
             | Input::Remove(_)
             | Input::Recover
             | Input::Resolve(_)
@@ -772,7 +770,6 @@ impl Machine for GroupMachine {
             Input::Read(id) => self.read(now, id),
             Input::TransferLeadership(target) => self.request_transfer(now, target),
             Input::SetPreference(preference) => self.set_preference(now, preference),
-            Input::Survey(survey) => self.on_survey(now, &survey),
             Input::Remove(peer) => {
                 let (raft, ctx) = (&mut self.group.raft, &self.group.ctx);
                 raft.remove_failed(ctx, now, peer);

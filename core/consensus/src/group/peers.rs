@@ -154,7 +154,6 @@ impl Group {
             options: self.shared_options(),
             leader_timeout: self.config.min_leader_timeout(),
             preference: raft.preference(),
-            distance: raft.distance(),
             intent: raft.intent(),
             disk: self.ctx.limits.disk.level,
             ping: self.ping,
@@ -401,7 +400,6 @@ impl Group {
         };
         peer.generation = received.generation;
         peer.preference = hello.preference;
-        peer.distance = hello.distance;
         peer.intent = hello.intent;
         peer.disk = hello.disk;
         peer.zone = hello.zone;

@@ -33,8 +33,6 @@ pub(crate) struct RaftPeer {
     pub(crate) run: Run,
     pub(crate) generation: Option<Generation>,
     pub(crate) preference: LeadershipPreference,
-    /// The round-trip time in which the peer reaches a majority.
-    pub(crate) distance: Duration,
     pub(crate) intent: Intent,
     pub(crate) disk: DiskLevel,
     pub(crate) zone: Option<Zone>,
@@ -59,7 +57,6 @@ impl RaftPeer {
             run: Run::default(),
             generation: None,
             preference: LeadershipPreference::Normal,
-            distance: Duration::ZERO,
             intent: Intent::Running,
             disk: DiskLevel::Normal,
             zone: None,

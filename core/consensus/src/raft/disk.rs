@@ -267,10 +267,7 @@ mod tests {
             run: Run::default(),
             to: None,
             generation: None,
-            message: Message::TimeoutNow {
-                term: Term(term),
-                is_requested: false,
-            },
+            message: Message::TimeoutNow { term: Term(term) },
         };
         let mut outputs = VecDeque::new();
         let mut disk = DiskWriter::new(true, Index(9));
@@ -286,7 +283,7 @@ mod tests {
             .iter()
             .filter_map(|output| match output {
                 Output::Send(_, envelope) => match envelope.message {
-                    Message::TimeoutNow { term, .. } => Some(term.0),
+                    Message::TimeoutNow { term } => Some(term.0),
                     _ => None,
                 },
                 _ => None,

@@ -373,12 +373,10 @@ impl Raft {
         now: Instant,
         from: PeerId,
         term: Term,
-        is_requested: bool,
     ) {
         let is_from_leader = self.leader.is_some_and(|leader| leader.peer == from);
         // A delayed message would depose a leader that has been elected since.
         if term == self.term && is_from_leader && self.is_voter() && !self.is_observer() {
-            self.placement.is_pinned = is_requested;
             self.start_election(ctx, now, true);
         }
     }

@@ -13,8 +13,6 @@ pub(crate) struct LeadershipTransfer {
     pub(crate) target: Member,
     /// The deadline at which the leader aborts the transfer.
     pub(crate) until: Instant,
-    /// Whether the application has requested the transfer.
-    pub(crate) is_requested: bool,
     /// Whether `TimeoutNow` has been sent to the target.
     pub(crate) is_timeout_now_sent: bool,
 }

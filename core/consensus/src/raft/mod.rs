@@ -29,7 +29,6 @@
 //! - `rolled_back` tracks voters whose store has lost acknowledged writes.
 //! - `quiescence` suspends the heartbeats of idle groups.
 //! - `backoff` extends the timeouts after repeated elections.
-//! - `placement` moves the leader closer to a majority, or to a node that leads fewer groups.
 //! - `disk` holds back messages until the writes that they depend on are durable.
 //!
 //! `state` contains the shared Raft state, and `context` contains the state that a member retains
@@ -49,7 +48,6 @@ mod log_metadata;
 mod membership;
 mod memory;
 mod names;
-mod placement;
 mod progress;
 mod quiescence;
 mod read_index;

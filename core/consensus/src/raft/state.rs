@@ -15,7 +15,6 @@ use super::backoff::ElectionBackoff;
 use super::context::Context;
 use super::leader::LeaderState;
 use super::log::Log;
-use super::placement::Placement;
 use crate::common::access;
 use crate::{
     Config, Configuration, Deletions, Entry, Envelope, Event, Generation, Genesis, HardState,
@@ -96,7 +95,6 @@ pub(crate) struct Raft {
     /// The time at which the member starts or retries an election.
     pub(super) election_at: Instant,
     pub(super) backoff: ElectionBackoff,
-    pub(super) placement: Placement,
 
     /// The rolled-back voters, each with its peer's demotion count at the time of detection. They
     /// have lost votes and acknowledgements, so they do not count until they have been demoted.
@@ -246,7 +244,6 @@ impl Raft {
             last_leader_contact: None,
             election_at: Instant::FAR_FUTURE,
             backoff: ElectionBackoff::default(),
-            placement: Placement::default(),
             rolled_back: BTreeMap::new(),
             creation_write: WriteId(0),
             is_needed: false,
@@ -631,7 +628,6 @@ impl Raft {
             self.is_awaited = false;
             if leader.is_some() {
                 self.election_attempts = None;
-                self.placement.is_pinned &= leader == Some(self.me);
             }
             self.leader_timeout = self.active_leader_timeout(ctx);
             ctx.event(Event::Leader(self.term, leader));

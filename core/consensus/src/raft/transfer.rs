@@ -62,7 +62,7 @@ impl Raft {
     pub(crate) fn step_down(&mut self, ctx: &mut Context, now: Instant) {
         let caught_up = self.successors(ctx, now).filter(|it| it.matched.is_some());
         if let Some(target) = best(caught_up).filter(|_| self.may_transfer(now)) {
-            self.start_transfer(ctx, now, target, false);
+            self.start_transfer(ctx, now, target);
         }
     }
 
@@ -72,7 +72,7 @@ impl Raft {
             let successors = self.successors(ctx, now);
             let with_space = successors.filter(|it| !self.is_disk_full(ctx, &it.member));
             if let Some(target) = best(with_space.filter(|it| it.matched.is_some())) {
-                self.start_transfer(ctx, now, target, false);
+                self.start_transfer(ctx, now, target);
             }
         }
     }
@@ -92,7 +92,7 @@ impl Raft {
         let has_successor = !used.is_empty();
         let caught_up = used.into_iter().filter(|it| it.matched.is_some());
         if let Some(target) = best(caught_up).filter(|_| self.may_transfer(now)) {
-            self.start_transfer(ctx, now, target, false);
+            self.start_transfer(ctx, now, target);
         }
         has_successor
     }
@@ -116,14 +116,12 @@ impl Raft {
             && !configuration.is_quorum(|voter| is_present(voter) && !is_full(voter))
     }
 
-    /// Starts a transfer to `target`, or to the most preferred voter. `is_requested` is set if the
-    /// application has requested the transfer.
+    /// Starts a transfer to `target`, or to the most preferred voter.
     pub(crate) fn transfer(
         &mut self,
         ctx: &mut Context,
         now: Instant,
         target: Option<PeerId>,
-        is_requested: bool,
     ) -> Result<(), TransferError> {
         self.leader_state().ok_or(TransferError::NotLeader)?;
         if !self.may_transfer(now) {
@@ -146,7 +144,7 @@ impl Raft {
             }
             Some(peer) => return Err(TransferError::NotAVoter(peer)),
         };
-        self.start_transfer(ctx, now, target, is_requested);
+        self.start_transfer(ctx, now, target);
         Ok(())
     }
 
@@ -156,7 +154,7 @@ impl Raft {
     }
 
     /// Returns whether the leader can reach `voter`, and the voter accepts the leadership.
-    pub(super) fn may_succeed(&self, ctx: &Context, now: Instant, voter: &Member) -> bool {
+    fn may_succeed(&self, ctx: &Context, now: Instant, voter: &Member) -> bool {
         // A leader that has a full disk or is on standby would return the leadership.
         let would_return = (self.is_disk_full(ctx, voter) && !self.is_disk_full(ctx, &self.me))
             || (is_standby(ctx, voter) && !self.is_standby && self.is_voter());
@@ -183,19 +181,12 @@ impl Raft {
         })
     }
 
-    fn start_transfer(
-        &mut self,
-        ctx: &mut Context,
-        now: Instant,
-        target: Member,
-        is_requested: bool,
-    ) {
+    fn start_transfer(&mut self, ctx: &mut Context, now: Instant, target: Member) {
         let until = now + self.config.election_timeout;
         if let Some(leading) = self.leader_state_mut() {
             leading.transfer = Some(LeadershipTransfer {
                 target,
                 until,
-                is_requested,
                 is_timeout_now_sent: false,
             });
             self.advance_transfer(ctx, now);
@@ -219,14 +210,14 @@ impl Raft {
             leading.no_transfer_before = now + TRANSFER_PAUSE * timeout;
             return;
         }
-        let (target, is_requested) = (transfer.target, transfer.is_requested);
+        let target = transfer.target;
         let has_all = leading
             .progress
             .get(&target)
             .is_some_and(|it| it.matched == last);
         if has_all && !transfer.is_timeout_now_sent {
             transfer.is_timeout_now_sent = true;
-            self.send_to(ctx, target, Message::TimeoutNow { term, is_requested });
+            self.send_to(ctx, target, Message::TimeoutNow { term });
         }
     }
 

@@ -142,7 +142,7 @@ impl Names {
             }
             Message::Append(append) => self.append(append),
             Message::AppendReply(reply) => acked(*reply),
-            Message::TimeoutNow { term, .. } => format!("{kind} t{term}"),
+            Message::TimeoutNow { term } => format!("{kind} t{term}"),
             Message::Forward { batches } => {
                 let batches: Vec<_> = batches
                     .iter()
@@ -437,9 +437,6 @@ impl Names {
                 }
                 Err(error) => format!("cannot transfer: {error:?}"),
             },
-            Event::MovingLeadership(target, reason) => {
-                format!("moves to {}: {reason:?}", name(node_of(target)))
-            }
             Event::Voting(true) => "votes".to_owned(),
             Event::Voting(false) => "votes no longer".to_owned(),
             Event::Discarded(discarded) => {

@@ -182,10 +182,6 @@ impl GroupAdmin {
     /// two round trips and at most two [election
     /// timeouts](crate::groups::ConsensusConfig::election_timeout).
     ///
-    /// The new leader is exempt from [automatic
-    /// placement](crate::groups::ConsensusConfig::auto_leader_placement) for as long as it leads.
-    /// To exempt the current leader, pass its own id.
-    ///
     /// # Errors
     /// Fails without effect if this node is not the leader, if the handle is read-only, if the
     /// target cannot lead, or if a transfer to another target is in progress. If the

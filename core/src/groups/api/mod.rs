@@ -13,7 +13,6 @@
 //! | `conditions` | Futures that wait for the status |
 //! | `admin`, `backups`, `credentials` | The operations of administrators |
 //! | `readiness` | The readiness of the node, and the redundancy of its groups |
-//! | `placement` | The measurements for leader placement |
 
 pub(super) mod admin;
 pub(super) mod backlog;
@@ -27,7 +26,6 @@ pub(super) mod join;
 mod maintenance;
 pub(super) mod membership;
 pub(super) mod pending;
-pub(super) mod placement;
 mod readiness;
 pub(super) mod registry;
 mod reopening;

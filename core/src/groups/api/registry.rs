@@ -21,7 +21,6 @@ use tokio_util::sync::CancellationToken;
 use super::builder::COMMAND_TIMEOUT;
 use super::commands::CommandQueue;
 use super::membership::{MemberControls, Usage};
-use super::placement;
 use super::readiness::Startup;
 use super::reopening::RunningMember;
 use super::service::ClientService;
@@ -196,8 +195,6 @@ pub(crate) fn start(setup: GroupsSetup<'_>) -> Groups {
         shutdown: CancellationToken::new(),
     }));
     tasks.spawn("surroundings of groups", groups.clone().watch_catalog());
-    let surveys = placement::run(groups.clone(), connections.clone());
-    tasks.spawn("leader placement", surveys);
     groups.start_maintenance();
     groups
 }
@@ -335,13 +332,6 @@ impl Groups {
 
     pub(crate) fn is_passive(&self, group: GroupId) -> bool {
         self.members().get(&group).is_some_and(|it| it.is_passive)
-    }
-
-    /// Returns the status of each group.
-    pub(in crate::groups) fn statuses(&self) -> BTreeMap<GroupId, GroupStatus> {
-        let members = self.members();
-        let statuses = members.iter().map(|(id, it)| (*id, it.status.get()));
-        statuses.collect()
     }
 
     /// Returns the keys and the ticket gate of a group that this node has joined.

@@ -86,7 +86,6 @@ impl GroupEvent {
             consensus::Event::Committed(_)
             | consensus::Event::Suspended(_)
             | consensus::Event::LeaveRefused(_)
-            | consensus::Event::MovingLeadership(..)
             | consensus::Event::TransferEnded(_) => return None,
         })
     }

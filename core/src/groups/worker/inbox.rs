@@ -10,7 +10,7 @@ use smalti_consensus::bonds::BondRefusal;
 use smalti_consensus::clients::{ClientId, ClientMessage, GatewayMessage};
 use smalti_consensus::creation::GroupOutput;
 use smalti_consensus::{
-    Commands, Generation, LeadershipPreference, LeaveRefusal, StorageError, Survey, Term, WriteId,
+    Commands, Generation, LeadershipPreference, LeaveRefusal, StorageError, Term, WriteId,
 };
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
@@ -73,7 +73,6 @@ pub(in crate::groups) enum Event {
     Client(ClientId, ClientEvent),
     TransferLeadership(Option<PeerId>, TransferReply),
     SetPreference(LeadershipPreference),
-    Survey(Survey),
     /// Removes a voter that has failed permanently.
     Remove(PeerId),
     /// Forces the recovery of a group that has lost its quorum.

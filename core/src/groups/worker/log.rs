@@ -180,9 +180,6 @@ impl GroupLog {
             Event::TransferEnded(Err(error)) if *error != TransferError::NotLeader => {
                 warn_limited!(tasks, %group, %error, "leadership transfer failed");
             }
-            Event::MovingLeadership(target, reason) => {
-                tracing::info!(%group, to = %target.short(), ?reason, "moving leadership");
-            }
             Event::Differs(peer, difference) => {
                 let peer = peer.short();
                 warn_limited!(tasks, %group, %peer, %difference, "member has incompatible options");

@@ -409,7 +409,6 @@ impl GroupWorker {
                 Input::TransferLeadership(target)
             }
             Event::SetPreference(preference) => Input::SetPreference(preference),
-            Event::Survey(survey) => Input::Survey(survey),
             Event::Remove(peer) => Input::Remove(peer),
             Event::Recover => Input::Recover,
             Event::Resolve(keep) => Input::Resolve(keep),

@@ -5,30 +5,25 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use smalti_base::id::PeerId;
 use smalti_core::Network;
 use smalti_core::groups::{ConsensusConfig, Group, GroupKey};
 use smalti_sim::faults::LinkFaults;
 use smalti_sim::{AppResult, Control, Simulation, sleep};
 
-use crate::groups::journal::{Journal, Line};
+use crate::groups::journal::Journal;
 
 pub(crate) const HOSTS: [&str; 3] = ["a", "b", "c"];
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 
-/// The id and the group handles of each host.
+/// The group handles of each host.
 #[derive(Clone, Default)]
 pub(crate) struct Hosts(Rc<RefCell<BTreeMap<&'static str, HostGroups>>>);
 
-type HostGroups = (PeerId, Vec<Group<Journal>>);
+type HostGroups = Vec<Group<Journal>>;
 
 impl Hosts {
-    pub(crate) fn id(&self, host: &str) -> PeerId {
-        self.0.borrow()[host].0
-    }
-
     pub(crate) fn groups(&self, host: &str) -> Vec<Group<Journal>> {
-        self.0.borrow()[host].1.clone()
+        self.0.borrow()[host].clone()
     }
 
     /// Returns the number of groups that each host leads.
@@ -44,11 +39,6 @@ impl Hosts {
             .map(|terms| terms.into_iter().fold(1, u64::max) - 1)
             .sum()
     }
-}
-
-pub(crate) fn line() -> Line {
-    let host = String::new();
-    Line { host, number: 0 }
 }
 
 async fn member(
@@ -68,8 +58,7 @@ async fn member(
         let builder = builder.with_state_machine(Journal::default());
         groups.push(builder.with_consensus_config(config.clone()).join().await?);
     }
-    let id = network.local().id();
-    hosts.0.borrow_mut().insert(name, (id, groups));
+    hosts.0.borrow_mut().insert(name, groups);
     std::future::pending().await
 }
 

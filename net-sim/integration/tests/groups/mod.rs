@@ -44,7 +44,6 @@ mod overload;
 #[cfg(feature = "long")]
 mod partitions;
 #[cfg(feature = "long")]
-mod placement;
 #[cfg(feature = "long")]
 mod recovering;
 #[cfg(feature = "long")]

@@ -59,8 +59,7 @@ fn an_election_storm_ends_although_the_overload_continues() {
 #[test]
 #[should_panic(expected = "the storm continues")]
 fn an_election_storm_continues_without_the_backoff() {
-    // An automatic move of a leader must not count as a part of the storm.
-    let config = ConsensusConfig::default().with_auto_leader_placement(false);
+    let config = ConsensusConfig::default();
     assert_storm_ends(&config.with_mutant(Some(smalti_base::Mutant::ElectionBackoffSkipped)));
 }
 
@@ -72,7 +71,7 @@ fn all_groups_recover_when_a_long_overload_ends() {
     let groups = count.map_or(GROUPS, |it| {
         it.parse().expect("the count should be a number")
     });
-    let config = ConsensusConfig::default().with_auto_leader_placement(false);
+    let config = ConsensusConfig::default();
     with_groups(groups, &config, move |control, hosts| async move {
         start_storm(&control, groups).await;
         control.sleep(75 * SECOND).await;

@@ -1,11 +1,10 @@
-//! Tests catch-up, leader placement and competing streams on slow or long paths.
+//! Tests catch-up, large writes and competing streams on slow or long paths.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
 use smalti_core::Network;
 use smalti_core::collections::{CollectionConfig, Map, MapWriter};
 use smalti_core::groups::ConsensusConfig;
@@ -130,22 +129,5 @@ fn a_stream_that_fills_the_path_delays_writes_only_briefly() {
             () = produce => Err("the producer has stopped".into()),
             () = consume => Err("the consumer has stopped".into()),
         }
-    });
-}
-
-#[test]
-fn a_busy_distant_leader_moves_if_its_paths_have_capacity() {
-    run(600, 1_000_000, async |control, nodes| {
-        let maps = open_all(&nodes).await;
-        let write = async |delay| {
-            control.sleep(delay).await;
-            while maps[0].status().is_leader() {
-                assert!(control.elapsed() < 130 * SECOND);
-                maps[0].insert(0, "x".repeat(66_000)).await?;
-            }
-            AppResult::Ok(())
-        };
-        try_join_all([Duration::ZERO, SECOND / 3].map(write)).await?;
-        Ok(())
     });
 }

@@ -42,7 +42,6 @@ const ALL: &[SettingChange] = changes! {
         snapshot_request_timeout = millis(9_000),
         snapshot_ttl = millis(20_000),
         max_voters = 7,
-        auto_leader_placement = false,
         snapshot_interval = 1_000,
         snapshot_bytes_mut() = 1 << 20,
         log_window_mut() = 500,

@@ -117,8 +117,6 @@ impl GroupMachine {
         } else if let Err(rejection) = self.client.execute_many(first, commands) {
             self.reject(first, count, &rejection);
         } else {
-            // An automatic transfer would end the term, and make the application's commands fail.
-            self.group.raft.pin_leadership();
             let calls = (first.0..).take(count as usize).map(CallId);
             self.term_bound.calls.extend(calls);
         }

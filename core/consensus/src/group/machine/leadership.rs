@@ -1,11 +1,11 @@
-//! Handles leadership preferences, requested transfers and automatic leader placement.
+//! Handles leadership preferences and requested transfers.
 
 use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::Instant;
 
 use super::GroupMachine;
-use crate::{Event, LeadershipPreference, Survey, Term, TransferError};
+use crate::{Event, LeadershipPreference, Term, TransferError};
 
 /// The number of election timeouts after which a request fails: one for the target to catch up, and
 /// one for its election.
@@ -38,18 +38,6 @@ impl GroupMachine {
         }
     }
 
-    pub(super) fn on_survey(&mut self, now: Instant, survey: &Survey) {
-        let group = &mut self.group;
-        if group.raft.measure_distance(&group.ctx, survey) {
-            group.broadcast_new_hello(now);
-        }
-        if group.generation_status.is_open() {
-            group
-                .raft
-                .place_leader(&mut group.ctx, now, group.id, survey);
-        }
-    }
-
     pub(super) fn request_transfer(&mut self, now: Instant, target: Option<PeerId>) {
         if self.transfer.is_some() {
             return;
@@ -57,10 +45,9 @@ impl GroupMachine {
         let (raft, ctx) = (&mut self.group.raft, &mut self.group.ctx);
         let me = raft.me().peer;
         if target == Some(me) && raft.accepts_commands() {
-            raft.pin_leadership();
             return self.group.event(Event::TransferEnded(Ok(me)));
         }
-        match raft.transfer(ctx, now, target, true) {
+        match raft.transfer(ctx, now, target) {
             Ok(()) => {
                 self.transfer = Some(TransferRequest {
                     target,

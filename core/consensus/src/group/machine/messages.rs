@@ -176,9 +176,7 @@ impl GroupMachine {
                 raft.on_append_reply(ctx, now, from, reply);
                 raft.advance_transfer(ctx, now);
             }
-            Message::TimeoutNow { term, is_requested } => {
-                raft.on_timeout_now(ctx, now, from.peer, term, is_requested);
-            }
+            Message::TimeoutNow { term } => raft.on_timeout_now(ctx, now, from.peer, term),
             Message::Quiesce {
                 term,
                 round,

@@ -200,7 +200,6 @@ fn hello() -> Hello {
         options: SharedOptions::default(),
         leader_timeout: Duration::ZERO,
         preference: LeadershipPreference::Normal,
-        distance: Duration::ZERO,
         intent: Intent::Running,
         ping: 1,
         pong: 0,

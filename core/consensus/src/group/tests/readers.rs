@@ -97,10 +97,7 @@ fn writer_only_messages(victim: &Status<'_>) -> Vec<Message> {
             pre: false,
             is_granted: true,
         }),
-        Message::TimeoutNow {
-            term: victim.term,
-            is_requested: false,
-        },
+        Message::TimeoutNow { term: victim.term },
         Message::Heartbeat { term, round: 1 },
         Message::ForwardProbe { id: 1 },
         Message::ForwardProbeReply { id: 1, last },
