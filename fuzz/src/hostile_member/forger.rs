@@ -635,7 +635,6 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
             }
             Message::FetchChunk { position, number } => self.chunk(*position, *number),
             Message::FetchEvents { range, .. } => self.events(*range),
-            Message::RequestStop | Message::MayStop => Message::MayStop,
             Message::Quiesce { .. } => self.sleep(),
             Message::Hello(hello) => Message::Hello(Box::new(Hello {
                 pong: hello.ping,
@@ -689,7 +688,7 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
     }
 
     fn message(&mut self) -> Message {
-        match self.script.below(34) {
+        match self.script.below(32) {
             0 | 15 => Message::Hello(Box::new(self.hello())),
             21 => {
                 let generation = self.manifest().generation;
@@ -744,14 +743,12 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
             24 => Message::Recovery(Box::new(self.probe_message())),
             25 => Message::Cleared(self.intent()),
             27 => Message::Leave,
-            28 => Message::RequestStop,
-            29 => Message::MayStop,
-            30 => self.sleep(),
-            32 => Message::Heartbeat {
+            28 => self.sleep(),
+            29 => Message::Heartbeat {
                 term: self.term(),
                 round: self.number(1),
             },
-            33 => Message::ForwardProbe { id: self.number(1) },
+            30 => Message::ForwardProbe { id: self.number(1) },
             26 => Message::FetchState {
                 above: self.chance(2).then(|| self.summary()),
             },

@@ -680,7 +680,6 @@ impl Environment<MemberDriver> for RaftCluster {
             | Input::Restart
             | Input::Abandon
             | Input::Leave
-            | Input::RequestStop
             | Input::Depart
             | Input::Paused(_)
             | Input::Recover => 0,

@@ -26,8 +26,8 @@ pub(crate) const fn reader_may_send(message: &Message) -> bool {
         | Message::FetchState { .. }
         | Message::FetchChunk { .. }
         | Message::FetchEvents { .. } => true,
-        // The sender has left or wants to stop.
-        Message::Leave | Message::RequestStop => true,
+        // The sender has left.
+        Message::Leave => true,
         // Commands.
         Message::Forward { .. }
         | Message::ForwardProbe { .. }
@@ -41,8 +41,7 @@ pub(crate) const fn reader_may_send(message: &Message) -> bool {
         | Message::Heartbeat { .. }
         | Message::Quiesce { .. }
         | Message::NotLeader { .. }
-        | Message::Cleared(_)
-        | Message::MayStop => false,
+        | Message::Cleared(_) => false,
         // The contents of the log and the state.
         Message::Append(_)
         | Message::ReadIndexReply { .. }

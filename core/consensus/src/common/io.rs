@@ -111,8 +111,6 @@ pub enum Input {
     Standby(bool),
     /// Ends the member if it belongs to no generation and has no damaged data.
     Abandon,
-    /// Requests [permission to stop](crate::Status::may_stop) from the leader.
-    RequestStop,
     /// The node is exiting and will never return as the same member. This is the last input.
     Depart,
     /// An operator forces the recovery of a group that [has lost its quorum](Event::QuorumLost),

@@ -237,10 +237,6 @@ pub enum Message {
     /// The leader has made all voter changes that the addressee's intent requires, so the addressee
     /// may finish starting, stopping or leaving. Repeated with each heartbeat.
     Cleared(Intent),
-    /// Requests the leader's permission to stop.
-    RequestStop,
-    /// Grants permission to stop, which is valid for 15 s.
-    MayStop,
     /// The leave message, which ends the sender's incarnation. The sender neither votes nor
     /// acknowledges entries afterwards.
     Leave,

@@ -147,8 +147,6 @@ pub struct Status<'a> {
     /// surviving members still name as members. The node tries to stay connected to these peers,
     /// although they may have left the group.
     pub missing_peers: &'a BTreeSet<PeerId>,
-    /// Whether the leader has confirmed that the group stays available if this node stops now.
-    pub may_stop: bool,
     /// Whether this member can never return once it has ended.
     pub ends_permanently: bool,
     /// Whether the stored state must be deleted once this member has ended.

@@ -328,7 +328,6 @@ impl GroupMachine {
             conflict: group.merging.conflict,
             quorum_loss: group.recovering.quorum_loss(),
             missing_peers: &group.recovering.missing_peers,
-            may_stop: group.may_stop(self.now),
             ends_permanently: has_left
                 || self.deletion.is_complete
                 || group.config.storage == Storage::InMemory,
@@ -781,7 +780,6 @@ impl Machine for GroupMachine {
             Input::Standby(is_standby) => self.set_standby(now, is_standby),
             Input::Abandon => self.abandon(),
             Input::Depart => self.group.depart(),
-            Input::RequestStop => self.group.request_stop(now),
             Input::Recover => {
                 self.group.confirm_recovery();
                 self.group.force_recovery(now, ForceReason::Operator, true);

@@ -4,7 +4,6 @@
 //! | --- | --- |
 //! | The hello handshake and rollback detection | `peers` |
 //! | Leaving permanently, and answering afterwards | `leaving`, `departed` |
-//! | Permission to stop during a rolling restart | `stopping` |
 //! | Options that members must share | `shared_options` |
 //! | The application versions of the other members | `versions` |
 //! | Detecting diverged replicas | `divergence` |
@@ -32,7 +31,6 @@ mod reads;
 mod redundancy;
 mod shared_options;
 pub(crate) mod state;
-mod stopping;
 mod time;
 mod versions;
 

@@ -11,7 +11,6 @@ use super::leaf::Topology;
 use super::leaving::Departure;
 use super::peers::first_ping;
 use super::shared_options::Capabilities;
-use super::stopping::StopPermission;
 use crate::generations::creating::CreationState;
 use crate::generations::recovery_probe::ProbeAnswer;
 use crate::generations::search::GenerationSearch;
@@ -74,7 +73,6 @@ pub(crate) struct Group {
     pub(super) demotions: Option<u32>,
     /// The number of voters before a failure reduced it, until that many replicas exist again.
     pub(crate) voters_before_failure: usize,
-    pub(super) stopping: StopPermission,
     /// Whether the member was a voter at the last check.
     pub(super) was_voter: bool,
     pub(super) checked_commit: Cell<(Option<Generation>, Index)>,
@@ -355,7 +353,6 @@ impl Group {
             is_rejoining: false,
             demotions: None,
             voters_before_failure: 0,
-            stopping: StopPermission::default(),
             was_voter: false,
             checked_commit: Cell::default(),
         }
@@ -489,7 +486,6 @@ impl Group {
             (hello.filter(|at| *at < Instant::FAR_FUTURE), "hello"),
             (self.recovery_due_at(), "recovering"),
             (self.topology_due_at(), "bonds between readers"),
-            (self.stopping_due_at(), "stopping"),
             (self.search.due_at(), "generation search"),
         ];
         let all = all.into_iter().filter_map(|(at, label)| Some((at?, label)));

@@ -80,8 +80,6 @@ pub(crate) struct LeaderState {
     pub(crate) heartbeat_at: Instant,
     /// Whether the group is idle and the leader has suspended its regular heartbeats.
     pub(crate) is_quiescent: bool,
-    /// The round in which the last quiescence ended.
-    pub(crate) resumed_in: u64,
     /// The time of the last activity.
     pub(crate) active_at: Instant,
     /// Whether a heartbeat must be broadcast in this turn.
@@ -127,7 +125,6 @@ impl LeaderState {
             progress: BTreeMap::new(),
             heartbeat_at: now,
             is_quiescent: false,
-            resumed_in: 0,
             active_at: now,
             is_heartbeat_due: true,
             round: 0,

@@ -95,9 +95,7 @@ impl Raft {
         let RoleState::Leader(leading) = &mut self.state else {
             return;
         };
-        if std::mem::replace(&mut leading.is_quiescent, is_idle) && !is_idle {
-            leading.resumed_in = leading.round;
-        }
+        leading.is_quiescent = is_idle;
         if !is_idle {
             return;
         }

@@ -149,13 +149,12 @@ impl Interpreter {
             "transfer" => self.transfer(&words),
             "prefer" => self.prefer(&words),
             "interm" => self.execute_in_term(&words),
-            "leave" | "depart" | "recover" | "delete" | "stop?" => {
+            "leave" | "depart" | "recover" | "delete" => {
                 let deadline = self.cluster.now + SHUTDOWN_TIMEOUT;
                 let input = || match name {
                     "recover" => Input::Recover,
                     "depart" => Input::Depart,
                     "delete" => Input::DeleteBy(deadline),
-                    "stop?" => Input::RequestStop,
                     _ => Input::LeaveBy(deadline),
                 };
                 self.each(&words, |this, node| this.input(node, [input()]))

@@ -175,7 +175,6 @@ scripts! {
         leave_of_two_while_they_become_voters
         one_becomes_three
         one_change_at_a_time
-        only_one_voter_may_stop_at_a_time
         the_last_durable_copy_cannot_leave
         the_last_member_ends_the_group
         the_target_voters_reply_before_they_are_proposed

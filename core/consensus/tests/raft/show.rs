@@ -57,8 +57,6 @@ pub(crate) const fn kind(message: &Message) -> &'static str {
         Message::Leave => "farewell",
         Message::Delete => "delete",
         Message::Deleted(_) => "deleted",
-        Message::RequestStop => "may I stop",
-        Message::MayStop => "you may stop",
         Message::Quiesce { .. } => "sleep",
     }
 }
@@ -219,8 +217,6 @@ impl Names {
             | Message::Leave
             | Message::Delete
             | Message::Deleted(_)
-            | Message::RequestStop
-            | Message::MayStop
             | Message::Quiesce { .. }
             | Message::FetchManifest => kind.to_owned(),
         }

@@ -84,10 +84,7 @@ impl GroupAdmin {
     /// Returns a factory for conditions that wait for a state of the group.
     #[must_use]
     pub fn when(&self) -> GroupConditions {
-        GroupConditions::new(
-            self.membership.status.clone(),
-            self.membership.events.clone(),
-        )
+        GroupConditions::new(self.membership.status.clone())
     }
 
     /// Returns this node's current status in the group.

@@ -7,11 +7,9 @@ use std::task::{Context, Poll};
 
 use smalti_base::id::PeerId;
 use smalti_consensus::{Index, Version};
-use tokio::sync::mpsc;
 
 use crate::groups::error::Stopped;
 use crate::groups::status::GroupStatus;
-use crate::groups::worker::inbox::Event;
 use crate::task::condition::Condition;
 use crate::watch;
 
@@ -38,15 +36,11 @@ use crate::watch;
 #[derive(Clone)]
 pub struct GroupConditions {
     status: watch::Sender<GroupStatus>,
-    events: mpsc::UnboundedSender<Event>,
 }
 
 impl GroupConditions {
-    pub(in crate::groups) const fn new(
-        status: watch::Sender<GroupStatus>,
-        events: mpsc::UnboundedSender<Event>,
-    ) -> Self {
-        Self { status, events }
+    pub(in crate::groups) const fn new(status: watch::Sender<GroupStatus>) -> Self {
+        Self { status }
     }
 
     pub(crate) fn condition(
@@ -137,34 +131,6 @@ impl GroupConditions {
     /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
     pub fn offline(&self) -> Condition {
         self.online().unmet()
-    }
-
-    /// Waits until this node can be stopped without making the group unavailable.
-    ///
-    /// Use this condition for rolling restarts: await it on the next node, stop that node, and
-    /// start it again.
-    ///
-    /// The leader grants permission to one node at a time, once all other nodes have caught up. The
-    /// node then has 15 s to stop. After that, call this method again. The condition is never met
-    /// on the only node of an in-memory group, because the data would be lost.
-    ///
-    /// # Errors
-    /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(
-    /// #     network: smalti::Network,
-    /// #     group: smalti::Group,
-    /// # ) -> Result<(), Box<dyn std::error::Error>> {
-    /// group.when().safe_to_stop().await?;
-    /// network.shutdown().await;
-    /// # Ok(()) }
-    /// ```
-    pub fn safe_to_stop(&self) -> Condition {
-        // Sending fails only if the group has stopped.
-        let _ = self.events.send(Event::RequestStop);
-        self.condition(|status| status.may_stop)
     }
 
     /// Waits until the group has lost its quorum.
@@ -408,10 +374,7 @@ mod tests {
         ];
         for (name, make, expected) in table {
             let watched = watch::Sender::new(none.clone());
-            let condition = make(&GroupConditions::new(
-                watched.clone(),
-                mpsc::unbounded_channel().0,
-            ));
+            let condition = make(&GroupConditions::new(watched.clone()));
             for (status, expected) in [&none, &leads, &follows, &stopped]
                 .into_iter()
                 .zip(expected)
@@ -425,7 +388,7 @@ mod tests {
     #[test]
     fn a_condition_completes_each_time_it_becomes_true() {
         let watched = watch::Sender::new(status(Role::Leader, Some(peer(1)), 3));
-        let when = GroupConditions::new(watched.clone(), mpsc::unbounded_channel().0);
+        let when = GroupConditions::new(watched.clone());
         let (mut led, mut changed, mut more) = (
             when.leader_elected(),
             when.leader_changed(),
@@ -442,7 +405,7 @@ mod tests {
     #[test]
     fn committed_completes_in_a_generation_with_lower_indexes() {
         let watched = watch::Sender::new(status(Role::Leader, Some(peer(1)), 9));
-        let when = GroupConditions::new(watched.clone(), mpsc::unbounded_channel().0);
+        let when = GroupConditions::new(watched.clone());
         let mut committed = when.committed();
         assert!(!is_ready(&mut committed));
         watched.send_replace(GroupStatus {
@@ -456,7 +419,7 @@ mod tests {
     #[test]
     fn leader_conditions_return_each_new_leader_and_then_the_stop_reason() {
         let watched = watch::Sender::new(status(Role::Follower, None, 3));
-        let when = GroupConditions::new(watched.clone(), mpsc::unbounded_channel().0);
+        let when = GroupConditions::new(watched.clone());
         let (mut elected, mut changed) = (when.leader_elected(), when.leader_changed());
         for (leader, is_elected, is_changed) in [
             (Some(1), true, true),

@@ -119,9 +119,6 @@ pub struct GroupStatus {
     /// is sealed. Members of the active generation report the conflict only while they are
     /// connected to a member of the sealed generation.
     pub conflict: Option<Conflict>,
-    /// Whether the leader has permitted this node to stop. See
-    /// [`safe_to_stop`](crate::groups::GroupConditions::safe_to_stop).
-    pub may_stop: bool,
     /// The reason why the node can neither join nor create the group, or why its generation is not
     /// confirmed.
     pub waiting: Option<Waiting>,
@@ -161,7 +158,6 @@ impl GroupStatus {
             release: 0,
             quorum_lost: None,
             conflict: None,
-            may_stop: false,
             waiting: None,
             stopped: None,
         }
@@ -216,7 +212,6 @@ impl GroupStatus {
             quorum_lost: (status.quorum_loss)
                 .map(|stalled| stalled.missing.iter().map(|it| it.peer).collect()),
             conflict: status.conflict,
-            may_stop: status.may_stop,
             waiting,
             stopped: None,
         }
@@ -233,7 +228,6 @@ impl GroupStatus {
             quorum_lost: None,
             conflict: None,
             missing_events: Vec::new(),
-            may_stop: false,
             waiting: None,
             stopped: Some(reason),
             ..self.clone()

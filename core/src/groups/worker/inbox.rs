@@ -81,8 +81,6 @@ pub(in crate::groups) enum Event {
     Resolve(Generation),
     /// The node leaves the group permanently.
     Leave(LeaveRequest),
-    /// Requests the leader's permission to stop this node.
-    RequestStop,
     /// Deletes the group, if a quorum commits the deletion within the command timeout.
     Delete,
     /// The application has dropped its last handle of a group that the node does not leave.

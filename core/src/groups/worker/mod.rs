@@ -412,7 +412,6 @@ impl GroupWorker {
             Event::Remove(peer) => Input::Remove(peer),
             Event::Recover => Input::Recover,
             Event::Resolve(keep) => Input::Resolve(keep),
-            Event::RequestStop => Input::RequestStop,
             Event::Leave(request) => {
                 self.leavers.push(request);
                 Input::LeaveBy(now + self.parts.departure_window)

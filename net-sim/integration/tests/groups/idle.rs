@@ -46,7 +46,6 @@ enum RequestKind {
     ReadAtLearner,
     WriteAtLeader,
     ForwardedWrite,
-    SafeToStop,
     TransferLeadership,
     ReplaceVoter,
     WriteAfterLeaderCrash,
@@ -61,8 +60,6 @@ impl RequestKind {
         match self {
             // Failure detection depends on the phase of the pings, and elections have jitter.
             Self::WriteAfterLeaderCrash => Duration::from_millis(350),
-            // A quiesced leader must first confirm that its followers are still running.
-            Self::SafeToStop => 2 * ROUND_TRIP,
             // An unused connection is closed after 10 s, and the next call repeats the handshake.
             Self::Call => 3 * ROUND_TRIP,
             _ => ROUND_TRIP,
@@ -71,14 +68,13 @@ impl RequestKind {
 }
 
 /// The requests to a group, one per slot of the schedule.
-const GROUP_REQUESTS: [RequestKind; 10] = [
+const GROUP_REQUESTS: [RequestKind; 9] = [
     RequestKind::Join,
     RequestKind::ReadAtLeader,
     RequestKind::ReadAtFollower,
     RequestKind::ReadAtLearner,
     RequestKind::WriteAtLeader,
     RequestKind::ForwardedWrite,
-    RequestKind::SafeToStop,
     RequestKind::TransferLeadership,
     RequestKind::ReplaceVoter,
     RequestKind::WriteAfterLeaderCrash,
@@ -157,7 +153,6 @@ impl IdleHost {
             | RequestKind::ReadAtLearner => {
                 group.query((), Consistency::Strong).await?;
             }
-            RequestKind::SafeToStop => assert_eq!(group.when().safe_to_stop().await, Ok(())),
             RequestKind::TransferLeadership => {
                 let leader = group.transfer_leadership(None).await?;
                 assert_eq!(group.leader(), Some(leader));

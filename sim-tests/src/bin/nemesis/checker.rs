@@ -131,7 +131,7 @@ impl HistoryChecker {
                 self.open.remove(&client);
             }
             Event::Stop => self.has_stopped = true,
-            Event::Unread(..) | Event::Settled | Event::MayStop | Event::Fault(_) => {}
+            Event::Unread(..) | Event::Settled | Event::Ready | Event::Fault(_) => {}
             // The cluster and the schedules check these events.
             Event::Failed(_)
             | Event::Intact

@@ -15,7 +15,7 @@ use smalti_sim_tests::processes::Process;
 
 use crate::history::{Entry, Event, PROCESSES_MAX, VALUES_MAX};
 use crate::hosts::Hosts;
-use crate::node::{LEAVE, MAY_STOP, STOP, Workload};
+use crate::node::{AWAIT_READY, LEAVE, STOP, Workload};
 use crate::runs::name;
 use crate::{Failure, Storage};
 
@@ -58,7 +58,8 @@ struct RunningNode {
     /// Whether the workload answers requests for strong reads.
     can_read: bool,
     has_settled: bool,
-    may_stop: bool,
+    /// Whether the node has answered the latest request to await its readiness.
+    is_ready: bool,
     /// The number of the pending strong read.
     reading: Option<u32>,
     /// The number of the latest successful strong read.
@@ -190,7 +191,7 @@ impl<'a> ProcessCluster<'a> {
                 Workload::Map | Workload::Ledger | Workload::Stores | Workload::Soak
             ),
             has_settled: false,
-            may_stop: false,
+            is_ready: false,
             reading: None,
             has_read: None,
         };
@@ -285,17 +286,21 @@ impl<'a> ProcessCluster<'a> {
         self.record(client, Event::Ended);
     }
 
-    /// Waits until a node reports that it is safe to stop.
-    pub(crate) fn wait_until_safe(&mut self, number: u32) -> Result<(), Failure> {
-        if let Some(node) = self.nodes.get_mut(&number) {
-            node.process.write_line(MAY_STOP)?;
+    /// Waits until all running nodes other than `number` are ready, as an orchestrator does before
+    /// it stops that node.
+    pub(crate) fn wait_until_others_are_ready(&mut self, number: u32) -> Result<(), Failure> {
+        for (_, node) in self.nodes.iter_mut().filter(|(it, _)| **it != number) {
+            node.is_ready = false;
+            node.process.write_line(AWAIT_READY)?;
         }
-        let may_stop = |it: &Self| it.nodes.get(&number).is_some_and(|node| node.may_stop);
-        if !self.wait_until(RESUME_TIMEOUT, may_stop)? {
-            let limit = RESUME_TIMEOUT.as_secs();
-            self.fail(format!(
-                "node {number} did not become safe to stop within {limit} s"
-            ));
+        let unready = |cluster: &Self| -> Vec<u32> {
+            let nodes = cluster.nodes.iter();
+            let unready = nodes.filter(|(it, node)| **it != number && !node.is_ready);
+            unready.map(|(it, _)| *it).collect()
+        };
+        if !self.wait_until(RESUME_TIMEOUT, |it| unready(it).is_empty())? {
+            let (unready, limit) = (unready(self), RESUME_TIMEOUT.as_secs());
+            self.fail(format!("nodes {unready:?} were not ready within {limit} s"));
         }
         Ok(())
     }
@@ -566,7 +571,7 @@ impl<'a> ProcessCluster<'a> {
                     node.acknowledgements += 1;
                 }
                 Event::Settled => node.has_settled = true,
-                Event::MayStop => node.may_stop = true,
+                Event::Ready => node.is_ready = true,
                 Event::Read(number, _) => (node.reading, node.has_read) = (None, Some(*number)),
                 Event::Unread(..) => node.reading = None,
                 _ => {}

@@ -45,8 +45,8 @@ pub(crate) enum Event {
     Unread(u32, String),
     /// The client has stopped writing, and all of its writes have an outcome.
     Settled,
-    /// The node's group reports that the node is safe to stop.
-    MayStop,
+    /// The node has passed the readiness check.
+    Ready,
     /// The node's own files hold all data that its groups retain.
     Intact,
     /// A consumer received this value, and all earlier values of the same client.

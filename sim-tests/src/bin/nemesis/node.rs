@@ -21,14 +21,17 @@ use crate::{NodeOptions, Result, disks, kill_all, orders, soak, versions};
 /// The interval between two writes.
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 
+/// The interval between two readiness checks.
+const READINESS_INTERVAL: Duration = Duration::from_millis(50);
+
 /// The maximum number of pending writes.
 const WRITES_MAX: u32 = 32;
 
 /// The request to stop writing. Each request is one line on standard input. A line that contains
 /// only a number requests a strong read.
 pub(crate) const STOP: &str = "stop";
-/// The request to report when the node is safe to stop.
-pub(crate) const MAY_STOP: &str = "may stop";
+/// The request to report when the node is ready.
+pub(crate) const AWAIT_READY: &str = "await ready";
 /// The request to leave the map permanently and exit.
 pub(crate) const LEAVE: &str = "leave";
 
@@ -112,6 +115,17 @@ pub(crate) fn emit(event: &Event) {
     }
 }
 
+/// Reports in the background when the node passes the check that `/readyz` performs.
+pub(crate) fn report_when_ready(network: &Network) {
+    let network = network.clone();
+    tokio::spawn(async move {
+        while network.metrics().read().not_ready().is_some() {
+            tokio::time::sleep(READINESS_INTERVAL).await;
+        }
+        emit(&Event::Ready);
+    });
+}
+
 async fn client(
     network: &Network,
     options: &NodeOptions,
@@ -128,13 +142,8 @@ async fn client(
     let permits = Arc::new(Semaphore::new(WRITES_MAX as usize));
     let writes = tokio::spawn(write(map.clone(), permits.clone(), options.first));
     while let Some(line) = requests.recv().await {
-        if line == MAY_STOP {
-            let condition = map.when().safe_to_stop();
-            tokio::spawn(async move {
-                if condition.await.is_ok() {
-                    emit(&Event::MayStop);
-                }
-            });
+        if line == AWAIT_READY {
+            report_when_ready(network);
             continue;
         }
         if line == LEAVE {

@@ -15,7 +15,7 @@ use smalti::logs::{Log, LogError};
 use crate::checker::CheckReport;
 use crate::cluster::ProcessCluster;
 use crate::history::{Entry, Event};
-use crate::node::{MAY_STOP, Requests, STOP, Workload, emit};
+use crate::node::{AWAIT_READY, Requests, STOP, Workload, emit, report_when_ready};
 use crate::{Failure, Result};
 
 const KEYS: u64 = 1_000;
@@ -46,7 +46,7 @@ pub(crate) fn run(cluster: &mut ProcessCluster<'_>) -> Result<CheckReport, Failu
     cluster.require_acknowledgements(2 * KEYS as usize)?;
     let start = cluster.history.len();
     for number in &all {
-        cluster.wait_until_safe(*number)?;
+        cluster.wait_until_others_are_ready(*number)?;
         cluster.shut_down(*number, true)?;
         cluster.start(*number)?;
         cluster.all_write()?;
@@ -57,7 +57,7 @@ pub(crate) fn run(cluster: &mut ProcessCluster<'_>) -> Result<CheckReport, Failu
         "the update paused all workers for {pause:.2?}, and one order for {delay:.2?}"
     ));
 
-    cluster.wait_until_safe(2)?;
+    cluster.wait_until_others_are_ready(2)?;
     cluster.kill(&[2]);
     cluster.wait(Duration::from_secs(3))?;
     cluster.start(2)?;
@@ -176,10 +176,7 @@ pub(crate) async fn client(network: &Network, first: u64, mut requests: Requests
             match &*request {
                 TOGGLE_OUTAGE => has_outage.set(!has_outage.get()),
                 STOP => is_stopped.set(true),
-                MAY_STOP => {
-                    log.when().safe_to_stop().await?;
-                    emit(&Event::MayStop);
-                }
+                AWAIT_READY => report_when_ready(network),
                 _ => return Err(format!("unknown request '{request}'").into()),
             }
         }

@@ -39,8 +39,7 @@ pub(crate) enum Schedule {
     Ring,
     /// Connect two sides through a single node
     Bridge,
-    /// Restart one node at a time with its key, as soon as the group reports that it is safe to
-    /// stop
+    /// Restart one node at a time with its key, as soon as the other nodes are ready
     Rolling,
     /// Like `rolling`, but each node returns as a new node, with a new key and an empty disk
     RollingNewKeys,
@@ -228,7 +227,7 @@ fn rolling_restart(
     change: impl Fn(&mut StartParameters),
 ) -> Result<bool, Failure> {
     for number in 1..=cluster.size {
-        cluster.wait_until_safe(number)?;
+        cluster.wait_until_others_are_ready(number)?;
         cluster.shut_down(number, comes_back)?;
         change(cluster.start_of(number));
         cluster.start(number)?;

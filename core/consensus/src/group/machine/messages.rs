@@ -224,8 +224,6 @@ impl GroupMachine {
             Message::DeclareEventsLost(offsets) => self.append_loss(offsets),
             Message::Leave => raft.on_leave(ctx, now, from),
             Message::Cleared(intent) => raft.on_cleared(from, intent),
-            Message::RequestStop => group.on_stop_request(now, from),
-            Message::MayStop => group.on_may_stop(now),
             Message::Fetch { first, last } => {
                 self.snapshot_cache.record_fetch(now, from.peer, first);
                 let answer = fetch(&group.config, raft, first, last);

@@ -46,7 +46,6 @@ impl GroupMachine {
             self.request_snapshot_point(now);
             self.tick(now);
             self.submit_deletion(now);
-            self.group.advance_stop_request(now);
             self.group.raft.review_voters(&mut self.group.ctx, now);
             if self.group.is_stopped() {
                 return;

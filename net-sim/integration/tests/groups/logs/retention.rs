@@ -138,7 +138,6 @@ fn a_new_leader_does_not_apply_its_own_limit() {
         append(&a, 0..20).await;
         let outdated = Retention::default().max_messages(1);
         let [b, _c] = cluster.open_with(["b", "c"], &durable(), outdated).await;
-        soon(a.when().safe_to_stop()).await?;
         cluster.node("a").shutdown().await;
         append(&b, 20..21).await;
         sleep(5 * SECOND).await;

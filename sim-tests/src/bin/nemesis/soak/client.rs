@@ -26,7 +26,7 @@ use tokio::time::{sleep, timeout};
 use super::LONG_LIVED;
 use crate::history::{Event, client_of, node_of};
 use crate::kill_all::{self, Ledger};
-use crate::node::{LEAVE, MAY_STOP, Requests, STOP, emit};
+use crate::node::{AWAIT_READY, LEAVE, Requests, STOP, emit, report_when_ready};
 use crate::orders::report_processed;
 use crate::{NodeOptions, Result};
 
@@ -209,11 +209,7 @@ pub(crate) async fn run(
             match &*request {
                 LEAVE => break,
                 STOP => is_stopped.set(true),
-                MAY_STOP => {
-                    cache.when().safe_to_stop().await?;
-                    leases.when().safe_to_stop().await?;
-                    emit(&Event::MayStop);
-                }
+                AWAIT_READY => report_when_ready(network),
                 number => kill_all::read(&ledger, number.parse()?).await?,
             }
         }

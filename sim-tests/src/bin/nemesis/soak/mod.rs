@@ -92,7 +92,7 @@ fn inject_fault(cluster: &mut ProcessCluster<'_>, rng: &mut ChaCha8Rng) -> Resul
         return fault.inject_fault(cluster, rng).map(drop);
     }
     let victim = LONG_LIVED + 1 + below(rng, u64::from(cluster.size - LONG_LIVED)) as u32;
-    cluster.wait_until_safe(victim)?;
+    cluster.wait_until_others_are_ready(victim)?;
     match fault {
         Kill => cluster.kill(&[victim]),
         _ => cluster.shut_down(victim, fault == Rolling)?,
