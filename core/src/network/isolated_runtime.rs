@@ -14,7 +14,7 @@ use smalti_base::id::{NetworkId, PeerId, SecretKey};
 use smalti_base::time::{Duration, Instant, WallTime};
 use smalti_base::wire::{Alpn, CloseCode};
 use smalti_consensus::StorageError;
-use smalti_consensus::raft::InMemoryStorage;
+use smalti_consensus::testing::InMemoryStorage;
 
 use super::NetworkBuilder;
 use super::backend::Backend;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use rand::{Rng, RngExt};
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
-use smalti_consensus::raft::StoreImage;
+use smalti_consensus::testing::StoreImage;
 use smalti_consensus::{
     Batch, CommandsBuilder, Configuration, Entry, Generation, HardState, Index, Manifest, Member,
     Payload, Position, Run, Runs, Seal, Sequence, SessionId, SessionOwner, StagedChunk, Summary,

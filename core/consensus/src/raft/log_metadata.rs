@@ -36,18 +36,21 @@ impl LogMetadata {
     }
 
     /// Returns the index of the snapshot.
+    #[cfg(feature = "testing")]
     #[must_use]
     pub const fn snapshot(&self) -> Option<Index> {
         self.snapshot
     }
 
     /// Returns the position of the snapshot that is being staged.
+    #[cfg(feature = "testing")]
     #[must_use]
     pub fn staged(&self) -> Option<Position> {
         self.staged.as_ref().map(|(position, _)| *position)
     }
 
     /// Discards the staged chunks, as reopening a store does.
+    #[cfg(feature = "testing")]
     pub fn discard_staged(&mut self) {
         self.staged = None;
     }

@@ -46,7 +46,6 @@ mod leader;
 mod log;
 mod log_metadata;
 mod membership;
-mod memory;
 mod names;
 mod progress;
 mod quiescence;
@@ -56,7 +55,7 @@ mod rolled_back;
 mod state;
 mod target;
 #[cfg(test)]
-mod test_samples;
+pub(crate) mod test_samples;
 mod transfer;
 
 pub(crate) use self::context::{Context, Liveness, RaftPeer};
@@ -64,6 +63,5 @@ pub(crate) use self::disk::DiskWriter;
 pub(crate) use self::leader::ReadIndexOrigin;
 pub(crate) use self::log::Log;
 pub use self::log_metadata::LogMetadata;
-pub use self::memory::{InMemoryStorage, StoreImage};
 pub(crate) use self::names::Names;
 pub(crate) use self::state::{Raft, RoleState};

@@ -13,6 +13,7 @@
 //! | `node` | start parameters, and the state that surrounds a `GroupMachine` |
 //! | `disk` | unsynced writes and disk failures |
 //! | `image` | the durable contents of a disk |
+//! | `memory` | an in-memory store, which is the reference for all other stores |
 //! | `jobs` | runs and fails jobs, and checks the rules for events and backups |
 //! | `events` | the stored events of a node |
 //! | `list` | an application state machine that stores its commands |
@@ -44,6 +45,7 @@ mod image;
 mod jobs;
 mod ledger;
 mod list;
+mod memory;
 mod merging;
 mod node;
 mod promises;
@@ -64,6 +66,7 @@ pub use harness::{Harness, MemberBehavior};
 pub use image::Image;
 pub use ledger::{Ledger, LedgerOptions};
 pub use list::List;
+pub use memory::{InMemoryStorage, StoreImage};
 pub use merging::SealHistory;
 pub use node::{Access, Boot, Node};
 pub use record::{Effect, Recorded};
@@ -72,7 +75,6 @@ pub use seen::LastStatus;
 use seen::check_index_order;
 
 use crate::group::{DepartedMember, DepartedReply, GroupMachine};
-use crate::raft::StoreImage;
 use crate::{
     AppendOutcome, ApplyContext, CallId, Claim, Config, Configuration, Creation, Discarded, Entry,
     Envelope, Event, FrozenState, Generation, GenerationPhase, HardState, Identity, Index, Input,

@@ -1,11 +1,11 @@
-//! An in-memory store, which is also the reference implementation for all other stores.
+//! An in-memory store, which is the reference implementation for all other stores.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use smalti_base::id::GroupId;
 
-use super::log_metadata::LogMetadata;
+use crate::raft::LogMetadata;
 use crate::{
     Entry, HardState, Index, Position, Recovered, Snapshot, StorageEngine, StorageError, Write,
 };
@@ -130,7 +130,7 @@ impl From<Recovered> for StoreImage {
     }
 }
 
-/// A store whose contents are lost when the process exits, for in-memory groups.
+/// A store that holds a [`StoreImage`] for each group.
 ///
 /// Commands and chunks are shared with the writer instead of being copied.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
