@@ -32,15 +32,14 @@
 //! | [`Deployment`] | Replicas of an application under a simulated orchestrator |
 //! | [`Workload`] | A reusable load and its checks, which can be combined with others |
 //! | [`net`] | TCP and UDP sockets for applications, with adapters for axum, hyper and tonic |
-//! | [`sans_io`] | An event loop that runs thousands of state machines without sockets |
 //! | [`disk`] | A disk with lost and torn writes, I/O errors, limited space and corruption |
-//! | [`faults`] | Fault plans, fault schedules and the packet fault layer |
+//! | [`faults`] | Fault plans and fault schedules |
 //! | [`history`] | Records of client operations and their outcomes |
 //! | [`linearizability`] | A linearizability checker that produces counterexamples |
 //! | [`shrink`] | Reduces a failing run to a minimal set of faults |
 //! | [`trace`] | A hash of all events, with checkpoints that locate a divergence |
 //! | [`rng`] | Labelled random streams that are derived from one seed |
-//! | [`time`] | Simulated time, and clocks that drift and jump |
+//! | [`time`] | Simulated time |
 //!
 //! # Guarantees
 //!
@@ -71,8 +70,8 @@
 //! 2. The runtime of a host implements Smalti's runtime traits (`cluster/runtime.rs`). Every call
 //!    is fenced, so it has no effect once the host has crashed (`cluster/state.rs`).
 //! 3. Each node runs the production QUIC endpoint with simulated timers and seeded cryptography
-//!    (`cluster/quic/`). Its socket (`cluster/socket.rs`) passes each packet to a
-//!    [`faults::FaultLayer`], which decides whether and when the packet arrives.
+//!    (`cluster/quic/`). Its socket (`cluster/socket.rs`) passes each packet to the fault layer
+//!    (`faults/layer.rs`), which decides whether and when the packet arrives.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -99,7 +98,6 @@ pub mod rng;
     )
 )]
 mod runner;
-pub mod sans_io;
 mod seeds;
 pub mod shrink;
 #[cfg_attr(

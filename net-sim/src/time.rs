@@ -1,18 +1,16 @@
-//! Simulated time, and node clocks that deviate from it.
+//! Simulated time.
 //!
-//! A run has one global time, [`SimTime`]. Each node reads a [`NodeClock`], which may drift and
+//! A run has one global time, [`SimTime`]. Each node reads its own clocks, which may drift and
 //! jump.
 //!
 //! # Examples
 //! ```
 //! use std::time::Duration;
 //!
-//! use smalti_sim::time::{NodeClock, SimTime};
+//! use smalti_sim::time::SimTime;
 //!
-//! let mut clock = NodeClock::new();
-//! clock.set_drift(SimTime::ZERO, 100_000); // 10% fast
-//! let now = SimTime::from(Duration::from_secs(10));
-//! assert_eq!(clock.monotonic(now).as_nanos(), 11_000_000_000);
+//! let now = SimTime::ZERO + Duration::from_secs(10);
+//! assert_eq!(now.as_nanos(), 10_000_000_000);
 //! ```
 //!
 //! # Guarantees
@@ -116,6 +114,7 @@ pub const DRIFT_PPM_MAX: i32 = 500_000;
 /// Both clocks are driven by the same oscillator, which may run fast or slow. The monotonic clock
 /// starts at zero when the node starts. The wall clock starts at [`EPOCH`] and can also
 /// [jump](Self::jump).
+#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct NodeClock {
     /// The time at which the drift last changed. `counted` is the oscillator count at that time.

@@ -53,8 +53,6 @@ pub enum EventKind {
     PacketLost = 7,
     /// The application of a host returned.
     Finish = 8,
-    /// A link or connection opened, closed or failed.
-    Link = 9,
     /// A disk operation.
     Disk = 10,
     /// An application or a script wrote a note to the trace.

@@ -10,6 +10,7 @@ pub mod mutants;
 pub mod overlay;
 pub mod processes;
 pub mod raft;
+pub mod sans_io;
 pub mod system;
 pub mod transport_suite;
 mod values;

@@ -23,6 +23,7 @@ pub struct Copies {
 }
 
 /// The timing of a message that is retransmitted until it arrives.
+#[cfg(any(test, feature = "testing"))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Transmission {
     /// The time at which the successful copy is sent. The message is lost if the sender has crashed
@@ -31,11 +32,6 @@ pub struct Transmission {
     /// The arrival time.
     pub arrives: SimTime,
 }
-
-/// The number of transmissions after which a reliable message arrives regardless of packet loss.
-const TRANSMISSIONS_MAX: u32 = 16;
-/// The minimum retransmission timeout of a reliable message.
-const RETRANSMIT_MIN: Duration = Duration::from_millis(20);
 
 /// The simulated network, which applies partitions, latency and packet faults.
 ///
@@ -224,6 +220,7 @@ impl FaultLayer {
     /// it arrives.
     ///
     /// Packet loss therefore appears as delay. Partitions are ignored.
+    #[cfg(any(test, feature = "testing"))]
     pub fn reliable(
         &mut self,
         now: SimTime,
@@ -231,6 +228,11 @@ impl FaultLayer {
         to: NodeIndex,
         len: usize,
     ) -> Transmission {
+        /// The number of transmissions after which the message arrives regardless of packet loss.
+        const TRANSMISSIONS_MAX: u32 = 16;
+        /// The minimum retransmission timeout.
+        const RETRANSMIT_MIN: Duration = Duration::from_millis(20);
+
         if from == to {
             return Transmission {
                 leaves: now,
@@ -255,6 +257,7 @@ impl FaultLayer {
     }
 
     /// Samples a latency for the path from `from` to `to`.
+    #[cfg(any(test, feature = "testing"))]
     pub fn latency(&mut self, from: NodeIndex, to: NodeIndex) -> Duration {
         let links = self.links(from, to);
         self.sample_latency(&links)

@@ -1,4 +1,4 @@
-//! Fault definitions, which the cluster simulation and the sans-IO simulation share.
+//! The faults that a simulation injects.
 //!
 //! - [`LinkFaults`] describes the latency, loss and other faults of a network path.
 //! - A [`Fault`] is a single failure or repair.
@@ -6,7 +6,6 @@
 //!   replayed and shortened without a seed.
 //! - A [`FaultPlan`] selects classes of fault and their intensity. A plan and a seed determine a
 //!   schedule.
-//! - [`FaultLayer`] applies the network faults to packets.
 //!
 //! # Examples
 //! ```
@@ -37,7 +36,12 @@ mod plan;
 use std::fmt;
 use std::time::Duration;
 
-pub use layer::{Copies, FaultLayer, Transmission};
+// Smalti's own scenarios also apply the network faults to state machines without sockets.
+#[cfg(any(test, feature = "testing"))]
+#[doc(hidden)]
+pub use layer::Transmission;
+#[doc(hidden)]
+pub use layer::{Copies, FaultLayer};
 pub use plan::{Churn, FaultPlan};
 pub(crate) use plan::{Episode, Targets, reset_clocks};
 use serde::{Deserialize, Serialize};
@@ -184,13 +188,12 @@ pub enum Fault {
     /// Crashes the node, which loses everything that is not on its disk. Its peers are not
     /// notified.
     Crash(NodeIndex),
-    /// Crashes a node of a sans-IO simulation in the middle of a step, after its state machine has
-    /// produced this many more outputs.
+    /// Crashes the node at a critical moment.
     ///
-    /// A [`Simulation`](crate::Simulation) runs whole nodes and has no such outputs. If the fault
-    /// comes from a plan, the simulation [moves the crash to a critical
+    /// If the fault comes from a plan, a [`Simulation`](crate::Simulation) [chooses the
     /// moment](FaultPlan::crashes). If it comes from an explicit schedule, the simulation treats it
-    /// as a plain [`Crash`](Self::Crash).
+    /// as a plain [`Crash`](Self::Crash). Only Smalti's tests of its state machines use the number,
+    /// which is the count of further outputs before the crash.
     CrashAfter(NodeIndex, u32),
     /// Sends SIGTERM to a replica of a [`Deployment`](crate::Deployment), which is killed if it has
     /// not exited after the grace period. Any other node has no signal handler, so it crashes.
@@ -206,7 +209,7 @@ pub enum Fault {
     /// Makes each unit of work on the node take this long, while other work waits. Zero restores
     /// the normal speed.
     ///
-    /// A unit of work is one poll of a task, or one input in a sans-IO simulation.
+    /// A unit of work is one poll of a task.
     SlowNode(NodeIndex, Duration),
     /// Makes the clocks of the node run fast by this many parts per million, or slow if the value
     /// is negative.

@@ -9,13 +9,13 @@ use smalti_discovery::{Command, Config, Input, RequestId};
 use smalti_sim::NodeIndex;
 use smalti_sim::faults::{Fault, FaultEvent, FaultPlan};
 use smalti_sim::rng::{Streams, below, between, chance};
-use smalti_sim::sans_io::EventLoop;
 use smalti_sim::time::SimTime;
 
 use super::checks::{check_catalogs, check_connectivity, observe};
 use super::coverage_points;
 use super::network::{Overlay, OverlayEnvironment};
 use super::shrinking::retain_allowed;
+use crate::sans_io::EventLoop;
 use crate::{Nodes, Options, Outcome, Scenario};
 
 /// The scenario `overlay-churn`.

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use smalti_base::id::PeerId;
 use smalti_discovery::{Input, Message};
 use smalti_sim::NodeIndex;
-use smalti_sim::sans_io::{LinkClosed, LinkId, LinkInput, Links};
 
 use super::bytes::wire_len;
 use super::coverage_points;
 use super::membership::OverlayMembers;
 use super::network::OverlayContext;
 use crate::Coverage;
+use crate::sans_io::{LinkClosed, LinkId, LinkInput, Links};
 
 /// The gossip links of all nodes.
 #[derive(Default)]
@@ -24,13 +24,13 @@ pub(super) struct Gossip {
 #[derive(Clone, Default)]
 struct NodeLinks {
     /// The active link to each peer.
-    open: BTreeMap<NodeIndex, LinkEnd>,
+    open: BTreeMap<NodeIndex, GossipEnd>,
     /// The links that are still being dialled.
     dialling: BTreeMap<LinkId, NodeIndex>,
 }
 
 #[derive(Clone, Copy)]
-struct LinkEnd {
+struct GossipEnd {
     link: LinkId,
     opened_by: PeerId,
 }
@@ -121,7 +121,7 @@ impl Gossip {
                 self.adopt(
                     node,
                     peer,
-                    LinkEnd { link, opened_by },
+                    GossipEnd { link, opened_by },
                     members,
                     coverage,
                     ctx,
@@ -133,7 +133,7 @@ impl Gossip {
                 self.adopt(
                     node,
                     peer,
-                    LinkEnd { link, opened_by },
+                    GossipEnd { link, opened_by },
                     members,
                     coverage,
                     ctx,
@@ -167,7 +167,7 @@ impl Gossip {
         &mut self,
         node: NodeIndex,
         peer: NodeIndex,
-        end: LinkEnd,
+        end: GossipEnd,
         members: &OverlayMembers,
         coverage: &mut Coverage,
         ctx: &mut OverlayContext,

@@ -12,7 +12,6 @@ use smalti_discovery::{
 };
 use smalti_sim::faults::Fault;
 use smalti_sim::rng::Streams;
-use smalti_sim::sans_io::{Context, Environment, EventLoop, LinkEvent};
 use smalti_sim::{NodeIndex, trace};
 
 use super::gossip::Gossip;
@@ -21,6 +20,7 @@ use super::sessions::Sessions;
 use super::watch::{PeerViews, TrafficMeter};
 use super::{bytes, coverage_points};
 use crate::Coverage;
+use crate::sans_io::{Context, Environment, EventLoop, LinkEvent};
 
 /// The event loop context of the environment.
 pub(super) type OverlayContext = Context<Input, OverlayEvent>;

@@ -9,11 +9,11 @@ use smalti_discovery::{Command, Config, Input, LocalChange, RequestId, VerifiedE
 use smalti_sim::NodeIndex;
 use smalti_sim::faults::{FaultSchedule, Latency, LinkFaults};
 use smalti_sim::rng::{Streams, below, between};
-use smalti_sim::sans_io::EventLoop;
 use smalti_sim::time::SimTime;
 
 use super::checks::{ACTIVE_MAX, check_catalogs, check_connectivity, observe, settle};
 use super::network::{Overlay, OverlayEnvironment};
+use crate::sans_io::EventLoop;
 use crate::{Nodes, Options, Outcome, Scenario};
 
 /// The scenario `overlay-scale`.

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 
 use smalti_discovery::{Input, SessionId, SyncMessage};
 use smalti_sim::NodeIndex;
-use smalti_sim::sans_io::{LinkId, LinkInput, Links};
 
 use super::bytes::wire_len;
 use super::coverage_points;
 use super::membership::OverlayMembers;
 use super::network::OverlayContext;
 use crate::Coverage;
+use crate::sans_io::{LinkId, LinkInput, Links};
 
 /// The sessions of all nodes.
 #[derive(Default)]

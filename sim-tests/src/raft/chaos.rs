@@ -10,13 +10,13 @@ use rand::Rng;
 use smalti_sim::campaign::catch;
 use smalti_sim::faults::{Fault, FaultEvent, FaultSchedule};
 use smalti_sim::rng::Streams;
-use smalti_sim::sans_io::EventLoop;
 use smalti_sim::time::SimTime;
 
 use super::cluster::{RaftCluster, RaftEvent, RaftSetup, RaftSim};
 use super::plan::{MEMBERS_MAX, RaftPlan};
 use super::settle::{heal, wait_until_settled};
 use super::{history, rare, sparse};
+use crate::sans_io::EventLoop;
 use crate::{Nodes, Options, Outcome, Scenario};
 
 /// One in this many runs also passes its history to the linearizability checker.

@@ -19,7 +19,6 @@ use smalti_consensus::{
 };
 use smalti_sim::faults::Fault;
 use smalti_sim::rng::Streams;
-use smalti_sim::sans_io::{Context, Environment, EventLoop};
 use smalti_sim::time::SimTime;
 use smalti_sim::trace::digest;
 use smalti_sim::{NodeIndex, OperationId};
@@ -34,6 +33,7 @@ use super::rollbacks::RollbackState;
 use super::watch::Watch;
 use super::{peers, rare, settings};
 use crate::Coverage;
+use crate::sans_io::{Context, Environment, EventLoop};
 
 /// The simulator context of the environment.
 pub(super) type RaftContext = Context<Input, RaftEvent>;

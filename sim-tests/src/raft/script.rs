@@ -15,7 +15,6 @@ use smalti_core::internal::InternalSettings;
 use smalti_sim::NodeIndex;
 use smalti_sim::faults::{Fault, FaultEvent, Latency, LinkFaults};
 use smalti_sim::rng::{Streams, below, between, chance};
-use smalti_sim::sans_io::Environment;
 use smalti_sim::time::SimTime;
 
 use super::chaos::{Small, run_cluster};
@@ -25,6 +24,7 @@ use super::peers::peer;
 use super::plan::{generate_bonds, generate_config, generate_workload, healthy_links};
 use super::rollbacks::Rollbacks;
 use super::sparse;
+use crate::sans_io::Environment;
 use crate::{Options, Outcome};
 
 /// The maximum number of actions. The rest of the input is ignored.

@@ -1,7 +1,7 @@
 //! Detects livelocks by limiting the number of steps per unit of simulated time.
 
-use crate::NodeIndex;
-use crate::time::SimTime;
+use smalti_sim::NodeIndex;
+use smalti_sim::time::SimTime;
 
 /// The maximum number of steps within one nanosecond. Without this limit, a run would never end if
 /// its state machines exchanged messages with no delay or kept a deadline in the past.

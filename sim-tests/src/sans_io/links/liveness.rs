@@ -1,10 +1,11 @@
 //! Idle timeouts and resets of links after crashes, pauses and partitions.
 
+use smalti_sim::NodeIndex;
+use smalti_sim::time::SimTime;
+
 use super::super::Context;
 use super::Links;
 use super::types::{ACCEPTOR, DIALER, LinkClosed, LinkEndState, LinkEvent, LinkId, other};
-use crate::NodeIndex;
-use crate::time::SimTime;
 
 impl<P> Links<P> {
     pub(super) fn crashed<I, T: From<LinkEvent<P>>>(

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::NodeIndex;
-use crate::time::SimTime;
+use smalti_sim::NodeIndex;
+use smalti_sim::time::SimTime;
 
 /// The timeouts and limits of [`Links`](super::Links). The defaults match the real transport.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,13 +4,13 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use smalti_base::time::{Instant, WallTime};
+use smalti_sim::NodeIndex;
+use smalti_sim::faults::FaultLayer;
+use smalti_sim::rng::Streams;
+use smalti_sim::time::{NodeClock, SimTime};
+use smalti_sim::trace::{EventKind, Trace};
 
 use super::queue::EventQueue;
-use crate::NodeIndex;
-use crate::faults::FaultLayer;
-use crate::rng::Streams;
-use crate::time::{NodeClock, SimTime};
-use crate::trace::{EventKind, Trace};
 
 /// An entry in the event queue.
 pub(super) enum Scheduled<I, T> {
@@ -185,36 +185,5 @@ impl<I, T> Context<I, T> {
         describe: impl FnOnce() -> String,
     ) {
         self.trace.record(self.now, node, kind, digest, describe);
-    }
-}
-
-/// An unreliable network, in which the fault layer drops, duplicates and delays each datagram
-/// independently.
-///
-/// See the [module documentation](super) for an example.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Datagrams;
-
-impl Datagrams {
-    /// Sends `input` from one node to another as a datagram of `len` bytes.
-    pub fn send<I: Clone, T>(
-        &self,
-        from: NodeIndex,
-        to: NodeIndex,
-        input: I,
-        len: usize,
-        context: &mut Context<I, T>,
-    ) {
-        let copies = context.faults.packet(context.now, from, to, len);
-        // A corrupted datagram would fail its checksum, so it is dropped.
-        if copies.corrupt.is_some() {
-            return;
-        }
-        if let Some(at) = copies.second {
-            context.deliver_at(at, to, input.clone());
-        }
-        if let Some(at) = copies.first {
-            context.deliver_at(at, to, input);
-        }
     }
 }

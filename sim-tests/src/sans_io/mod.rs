@@ -2,8 +2,7 @@
 //!
 //! An [`EventLoop`] holds any number of nodes, each with one [`Machine`]. Its [`Environment`]
 //! converts the outputs of the state machines into later inputs, such as a delivered message or a
-//! completed disk write. An environment can model its network with reliable [`Links`] or unreliable
-//! [`Datagrams`].
+//! completed disk write. An environment can model its network with reliable [`Links`].
 //!
 //! # Guarantees
 //!
@@ -18,8 +17,8 @@
 //! use smalti::primitives::Instant;
 //! use smalti_base::Machine;
 //! use smalti_sim::NodeIndex;
-//! use smalti_sim::sans_io::{Context, Datagrams, Environment, EventLoop};
 //! use smalti_sim::time::SimTime;
+//! use smalti_sim_tests::sans_io::{Context, Environment, EventLoop};
 //!
 //! /// Decrements each number that it receives and forwards the result.
 //! struct Relay { next: NodeIndex, output: Option<(NodeIndex, u64)>, received: u64 }
@@ -37,22 +36,21 @@
 //!     fn check_invariants(&self) {}
 //! }
 //!
-//! #[derive(Default)]
-//! struct Ring { datagrams: Datagrams }
+//! struct Ring;
 //!
 //! impl Environment<Relay> for Ring {
 //!     type Event = ();
 //!     fn start(&mut self, node: NodeIndex, _: u32, _: &mut Context<u64, ()>) -> Relay {
 //!         Relay { next: NodeIndex((node.0 + 1) % 3), output: None, received: 0 }
 //!     }
-//!     fn output(&mut self, node: NodeIndex, output: (NodeIndex, u64), cx: &mut Context<u64, ()>) {
-//!         self.datagrams.send(node, output.0, output.1, 8, cx);
+//!     fn output(&mut self, _: NodeIndex, output: (NodeIndex, u64), cx: &mut Context<u64, ()>) {
+//!         cx.deliver_after(Duration::from_millis(1), output.0, output.1);
 //!     }
 //!     fn event(&mut self, (): (), _: &mut Context<u64, ()>) {}
 //!     fn digest(input: &u64) -> u64 { *input }
 //! }
 //!
-//! let mut event_loop = EventLoop::new(7, Ring::default());
+//! let mut event_loop = EventLoop::new(7, Ring);
 //! let first = event_loop.add_node();
 //! event_loop.add_node();
 //! event_loop.add_node();
@@ -69,13 +67,12 @@ mod step_limit;
 #[cfg(test)]
 mod tests;
 
-pub use context::{Context, Datagrams};
+pub use context::Context;
 pub use event_loop::EventLoop;
 pub use links::{LinkClosed, LinkConfig, LinkEvent, LinkId, LinkInput, Links};
 use smalti_base::Machine;
-
-use crate::NodeIndex;
-use crate::faults::Fault;
+use smalti_sim::NodeIndex;
+use smalti_sim::faults::Fault;
 
 /// The simulated I/O layer, which creates the state machines and executes their outputs.
 ///
@@ -125,8 +122,8 @@ pub trait Environment<M: Machine> {
         let _ = (node, machine, context);
     }
 
-    /// Returns the digest of `input` for the trace. Use [`trace::digest`](crate::trace::digest) for
-    /// any type that implements `Hash`.
+    /// Returns the digest of `input` for the trace. Use [`smalti_sim::trace::digest`] for any type
+    /// that implements `Hash`.
     fn digest(input: &M::Input) -> u64;
 
     /// Formats `input` for a recorded trace. Returns an empty string by default.

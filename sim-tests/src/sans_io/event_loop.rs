@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use smalti_base::Machine;
 use smalti_base::time::Instant;
+use smalti_sim::NodeIndex;
+use smalti_sim::faults::{Fault, FaultEvent, FaultLayer, FaultSchedule, LinkFaults};
+use smalti_sim::rng::Streams;
+use smalti_sim::time::{NodeClock, SimTime};
+use smalti_sim::trace::{EventKind, Trace, digest};
 
 use super::context::{NodeStatus, Scheduled};
 use super::queue::EventQueue;
 use super::step_limit::StepLimiter;
 use super::{Context, Environment};
-use crate::NodeIndex;
-use crate::faults::{Fault, FaultEvent, FaultLayer, FaultSchedule};
-use crate::rng::Streams;
-use crate::time::{NodeClock, SimTime};
-use crate::trace::{EventKind, Trace, digest};
 
 /// The maximum number of inputs queued for a paused or slow node. Further inputs are dropped, as
 /// with a full socket buffer.
@@ -64,7 +64,7 @@ impl<M: Machine, E: Environment<M>> EventLoop<M, E> {
             queue: EventQueue::new(),
             due: VecDeque::new(),
             nodes: Vec::new(),
-            faults: FaultLayer::new(&streams, crate::faults::LinkFaults::default()),
+            faults: FaultLayer::new(&streams, LinkFaults::default()),
             streams,
             trace: Trace::new(),
         };
@@ -481,26 +481,8 @@ impl<M: Machine, E: Environment<M>> EventLoop<M, E> {
                 }
             }
             Fault::Crash(index) | Fault::Terminate(index) => self.crash(*index),
-            Fault::PartitionOneWay(..)
-            | Fault::Partition(..)
-            | Fault::RepairOneWay(..)
-            | Fault::Repair(..)
-            | Fault::EndPartitionOneWay(..)
-            | Fault::EndPartition(..)
-            | Fault::RepairAll
-            | Fault::Links(_)
-            | Fault::Path(..)
-            | Fault::FailSync(_)
-            | Fault::FailWrite(_)
-            | Fault::FailRead(_)
-            | Fault::Corrupt(..)
-            | Fault::SlowDisk(..)
-            | Fault::HangEventReads(..)
-            | Fault::FillDisk(_)
-            | Fault::FreeDisk(_)
-            | Fault::ForgetMappings(_)
-            | Fault::Relocate(_)
-            | Fault::Buggify(_) => {}
+            // The fault layer applies the network faults, and the environment applies the rest.
+            _ => {}
         }
         // Notify the environment, except for a crash. `crash` sends that notification itself,
         // because it is also called for crashes in the middle of a step.

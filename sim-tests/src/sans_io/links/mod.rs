@@ -3,13 +3,14 @@
 mod liveness;
 mod types;
 
+use smalti_sim::NodeIndex;
+use smalti_sim::faults::Fault;
+use smalti_sim::time::SimTime;
+
 use types::{ACCEPTOR, DIAL_RETRY_INTERVAL, DIALER, Link, LinkEnd, LinkEndState, LinkItem, other};
 pub use types::{LinkClosed, LinkConfig, LinkEvent, LinkId, LinkInput};
 
 use super::Context;
-use crate::NodeIndex;
-use crate::faults::Fault;
-use crate::time::SimTime;
 
 struct LinkSlot<P> {
     generation: u32,
@@ -36,7 +37,7 @@ struct LinkSlot<P> {
 ///
 /// ```
 /// use smalti_sim::faults::Fault;
-/// use smalti_sim::sans_io::{Context, LinkEvent, LinkInput, Links};
+/// use smalti_sim_tests::sans_io::{Context, LinkEvent, LinkInput, Links};
 ///
 /// type LinkContext = Context<LinkInput<u64>, LinkEvent<u64>>;
 ///
@@ -301,24 +302,7 @@ impl<P> Links<P> {
                     self.release_blocked(id, end, context);
                 }
             }
-            Fault::Links(_)
-            | Fault::Path(..)
-            | Fault::CrashAfter(..)
-            | Fault::Terminate(_)
-            | Fault::SlowNode(..)
-            | Fault::Drift(..)
-            | Fault::Jump(..)
-            | Fault::FailSync(_)
-            | Fault::FailWrite(_)
-            | Fault::FailRead(_)
-            | Fault::Corrupt(..)
-            | Fault::SlowDisk(..)
-            | Fault::HangEventReads(..)
-            | Fault::FillDisk(_)
-            | Fault::FreeDisk(_)
-            | Fault::ForgetMappings(_)
-            | Fault::Relocate(_)
-            | Fault::Buggify(_) => {}
+            _ => {}
         }
     }
 

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use crate::time::SimTime;
+use smalti_sim::time::SimTime;
 
 /// A priority queue ordered by time and then by insertion.
 ///

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use smalti_base::Machine;
 use smalti_base::time::Instant;
+use smalti_sim::NodeIndex;
+use smalti_sim::faults::{Fault, FaultPlan, FaultSchedule, LinkFaults};
+use smalti_sim::rng::{Streams, below};
+use smalti_sim::time::SimTime;
+use smalti_sim::trace::{Trace, digest};
 
 use super::*;
-use crate::NodeIndex;
-use crate::faults::{Fault, FaultPlan, FaultSchedule, LinkFaults};
-use crate::rng::Streams;
-use crate::time::SimTime;
-use crate::trace::{Trace, digest};
 
 const A: NodeIndex = NodeIndex(0);
 const B: NodeIndex = NodeIndex(1);
@@ -216,12 +216,10 @@ fn a_link_opens_after_one_round_trip() {
 
 #[test]
 fn messages_stay_ordered_under_loss_and_reordering() {
-    let rough = LinkFaults {
-        loss_ppm: 100_000,
-        reorder_ppm: 300_000,
-        reorder_delay: Duration::from_millis(200),
-        ..LinkFaults::default()
-    };
+    let rough = LinkFaults::default()
+        .with_loss_ppm(100_000)
+        .with_reorder_ppm(300_000)
+        .with_reorder_delay(Duration::from_millis(200));
     let (mut sim, link) = linked_over(rough);
     sim.input(A, ClientInput::LinkCommand(LinkCommand::SendAll(link, 500)));
     sim.run_until(at(30_000));
@@ -231,10 +229,7 @@ fn messages_stay_ordered_under_loss_and_reordering() {
 #[test]
 fn packet_loss_appears_as_delay() {
     let (mut sim, link) = linked();
-    let lossy = LinkFaults {
-        loss_ppm: 500_000,
-        ..LinkFaults::constant(Duration::from_millis(10))
-    };
+    let lossy = LinkFaults::constant(Duration::from_millis(10)).with_loss_ppm(500_000);
     sim.apply(Fault::Links(lossy));
     let mut late = 0;
     for round in 0..100 {
@@ -391,10 +386,8 @@ fn finish_delivers_all_messages_but_close_may_not() {
         Some(&LinkInput::Finished(link, A))
     );
 
-    let (mut sim, link) = linked_over(LinkFaults {
-        loss_ppm: 500_000,
-        ..LinkFaults::constant(Duration::from_millis(10))
-    });
+    let (mut sim, link) =
+        linked_over(LinkFaults::constant(Duration::from_millis(10)).with_loss_ppm(500_000));
     sim.input(A, ClientInput::LinkCommand(LinkCommand::SendAll(link, 100)));
     sim.input(A, ClientInput::LinkCommand(LinkCommand::Close(link)));
     sim.run_until(at(60_000));
@@ -490,7 +483,6 @@ fn postponed_deadline_fires_once() {
 
 #[test]
 #[should_panic(expected = "without any time passing")]
-#[ignore = "slow; runs in the long tier"]
 fn livelock_without_time_passing_is_reported() {
     let mut sim = two_nodes(LinkFaults::default());
     for number in 0..2_000_000 {
@@ -600,7 +592,6 @@ fn run_random_traffic(seed: u64, schedule: Option<&FaultSchedule>) -> LinkSimula
     sim.add_faults(schedule.unwrap_or(&generated));
     let mut rng = streams.stream("workload");
     for _ in 0..2_000 {
-        use crate::rng::below;
         let when = at(below(&mut rng, 60_000));
         let node = NodeIndex(below(&mut rng, 8) as u32);
         let peer = NodeIndex(below(&mut rng, 8) as u32);
@@ -654,7 +645,6 @@ fn a_run_is_replayed_from_its_recorded_faults() {
 }
 
 #[test]
-#[ignore = "slow; runs in the long tier"]
 fn link_opens_once_and_delivers_without_gaps_under_faults() {
     let mut messages = 0;
     for seed in 0..100 {
@@ -747,29 +737,6 @@ impl Environment<InputCounter> for NullEnvironment {
     fn digest(input: &u32) -> u64 {
         u64::from(*input)
     }
-}
-
-#[test]
-fn datagrams_are_dropped_and_duplicated_independently() {
-    let mut sim = EventLoop::new(1, NullEnvironment);
-    sim.add_node();
-    sim.add_node();
-    sim.apply(Fault::Links(LinkFaults {
-        loss_ppm: 200_000,
-        duplicate_ppm: 100_000,
-        corrupt_ppm: 100_000,
-        ..LinkFaults::default()
-    }));
-    for number in 0..1_000 {
-        let (_, context) = sim.environment_mut();
-        Datagrams.send(A, B, number, 100, context);
-    }
-    sim.run_until(at(10_000));
-    let received = &sim.machine(B).unwrap().0;
-    assert!((680..760).contains(&received.len()), "{}", received.len());
-    let doubled = received.values().filter(|count| **count == 2).count();
-    assert!((40..110).contains(&doubled), "{doubled}");
-    assert!(received.values().all(|count| *count <= 2));
 }
 
 #[test]
