@@ -175,11 +175,11 @@ mutants! {
              reached its leader",
     ProofOfEitherEnd: "a proof of the group key must come from the other end of the link",
     ProofOfAnyLink: "a proof of the group key is bound to one connection",
+    WriteProofNotRequired: "a bond requires a proof of the write key if the group has one",
     DifferencesIgnored:
         "nodes with different state machines or storage classes cannot join the same group",
     RulesFromLocalConfig:
         "the effect of an entry depends only on the log, not on the member's settings",
-    ReaderMessagesUnrestricted: "a read-only member may send only messages that concern itself",
     LeafWithoutLeader: "a reader without a leader bonds with the other readers",
     LeafRecoversAlone: "a reader waits for its bonds with the other readers before it recovers",
     LeafLeads: "a reader that votes or leads bonds with the other readers",

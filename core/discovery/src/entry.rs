@@ -110,7 +110,7 @@ pub struct GroupInfo {
     /// The generation of the group that the peer belongs to, or `None` if it has not joined one
     /// yet.
     pub generation: Option<Digest>,
-    /// Whether the peer is a read-only replica that currently bonds with no other such replica.
+    /// Whether the peer is a reader that currently bonds with no other reader.
     pub is_leaf: bool,
 }
 

@@ -128,11 +128,9 @@ impl<'a> AdminClient<'a> {
         } = answer?;
         // The peer must prove that it is a writer. Otherwise any peer could collect a backup, forge
         // data, or pretend to have run a command.
-        if command.requires_writer() {
-            let has_keys = proof.is_some_and(|proof| proof.is_valid(&session, &self.keys));
-            if !has_keys || !self.groups.has_tickets(self.gate.as_ref(), peer).await {
-                return Err(OperationError::Unauthenticated);
-            }
+        let has_keys = proof.is_valid(&session, &self.keys);
+        if !has_keys || !self.groups.has_tickets(self.gate.as_ref(), peer).await {
+            return Err(OperationError::Unauthenticated);
         }
         Ok((link, VerifiedMember { requires_tickets }))
     }

@@ -76,13 +76,6 @@ pub(super) enum Command {
 }
 
 impl Command {
-    /// Returns whether the node that runs the command must be a writer of the group. A reader's
-    /// state is not trusted, so almost all commands require a writer. The exception is `Skip`,
-    /// because a reader that has stopped at a log entry must be able to skip that entry.
-    pub(super) const fn requires_writer(self) -> bool {
-        !matches!(self, Self::Operate(Operation::Skip(_)))
-    }
-
     /// Returns whether the command can take longer than the deadline of a request.
     pub(super) const fn is_slow(self) -> bool {
         match self {
@@ -95,8 +88,7 @@ impl Command {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct AdminAccepted {
-    /// `None` if the node is a reader.
-    pub(super) proof: Option<Box<MemberProof>>,
+    pub(super) proof: Box<MemberProof>,
     pub(super) requires_tickets: bool,
 }
 

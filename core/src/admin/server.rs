@@ -134,8 +134,8 @@ impl AdminResponder {
         let operator = self.link.peer().short();
         let group = self.node.groups.name_of(request.group);
         match (request.command, &answer) {
-            // These results of `Verify` are a normal part of every `smalti group` command.
-            (Command::Verify, Ok(_) | Err(OperationRefused::ReadOnly)) => {}
+            // A successful `Verify` is a normal part of every `smalti group` command.
+            (Command::Verify, Ok(_)) => {}
             (command, Ok(_)) => {
                 tracing::info!(%operator, %group, ?command, "admin command accepted");
             }
@@ -214,7 +214,7 @@ async fn authorize(
     session: &AdminSession,
     request: &Request,
 ) -> Result<AdminAccepted, OperationRefused> {
-    let Request { command, proof, .. } = request;
+    let proof = &request.proof;
     if operators.is_some_and(|named| !named.contains(&peer)) {
         return Err(OperationRefused::NotAnOperator);
     }
@@ -233,12 +233,8 @@ async fn authorize(
             return Err(OperationRefused::MissingTicket);
         }
     }
-    // Without the write key, this node cannot prove to the peer that its state is authentic.
-    if command.requires_writer() && !access.may_write() {
-        return Err(OperationRefused::ReadOnly);
-    }
     Ok(AdminAccepted {
-        proof: MemberProof::new(session, &key, &access).map(Box::new),
+        proof: Box::new(MemberProof::new(session, &key, &access)),
         requires_tickets: gate.is_some(),
     })
 }

@@ -121,8 +121,8 @@ impl<'a, C: Replicated> CollectionBuilder<'a, C> {
     ///
     /// # Errors
     /// Fails if this node has the collection open with other types or settings, if the
-    /// configuration is invalid or permits only reading, or if the stored data cannot be loaded. A
-    /// log opens with only the write verifier, and then rejects appends.
+    /// configuration is invalid or has a write verifier without the write secret, or if the stored
+    /// data cannot be loaded.
     ///
     /// # Cancel safety
     /// If the future is dropped, the collection can be opened again immediately.

@@ -18,8 +18,8 @@ pub(crate) const LOG_KIND: &str = "log 1";
 /// Most settings may differ between nodes, and can be changed with a rolling restart. Two must
 /// match:
 ///
-/// - The secrets. Nodes with different secrets open different collections. A node may set the write
-///   verifier instead of the write secret.
+/// - The secrets. Nodes with different secrets open different collections. A client may set the
+///   write verifier instead of the write secret.
 /// - The storage. A node with a different storage setting is rejected, and reports the mismatch.
 ///
 /// # Examples
@@ -221,21 +221,12 @@ impl CollectionConfig {
         self
     }
 
-    /// Restricts writes to nodes that know this secret, and lets this node write.
+    /// Restricts replicas and writes to nodes that know this secret.
     ///
-    /// Nodes that have only the secret's [verifier](Self::with_write_verifier) can open the
-    /// collection for reading, and the members reject any write from them. By default, every node
-    /// that can open the collection can write to it.
-    ///
-    /// A reader that knows the secret can help other nodes catch up. Nodes do not catch up from a
-    /// reader that lacks the secret. If no reader has the secret, the writers must therefore serve
-    /// all readers.
-    ///
-    /// Readers without the secret are not trusted, so they cannot preserve the contents. If all
-    /// nodes with the secret have stopped, an in-memory collection starts empty, and its readers
-    /// report their previous contents as a
-    /// [generation change](crate::groups::GenerationChange). To preserve the contents, use
-    /// [durable storage](Self::with_storage), or run a reader that has the secret.
+    /// Every reader and writer needs the secret, because replicas trust each other. Nodes that have
+    /// only the secret's [verifier](Self::with_write_verifier) can read as
+    /// [clients](super::CollectionBuilder::client), and the members reject any write from them. By
+    /// default, every node that can open the collection can write to it.
     ///
     /// # Examples
     /// ```
@@ -255,11 +246,9 @@ impl CollectionConfig {
     ///
     /// async fn customer(network: &Network, verifier: WriteVerifier) -> Result<(), smalti::Error> {
     ///     let config = CollectionConfig::default().with_write_verifier(verifier);
-    ///     let builder = Prices::builder(network, "prices").with_config(config.clone());
-    ///     let prices = builder.online_reader().await?;
-    ///     println!("bread costs {:?}", prices.get("bread"));
-    ///     let writer = Prices::builder(network, "prices").with_config(config).writer().await;
-    ///     assert!(writer.is_err());
+    ///     let prices = Prices::builder(network, "prices").with_config(config).client().await?;
+    ///     println!("bread costs {:?}", prices.get("bread").await?);
+    ///     assert!(prices.insert("bread".to_owned(), 0).await.is_err());
     ///     Ok(())
     /// }
     /// ```
@@ -279,9 +268,10 @@ impl CollectionConfig {
 
     /// Sets the verifier of the collection's [write secret](Self::with_write_secret).
     ///
-    /// Without the secret itself, this node can only read, and opening a writer fails with
-    /// [`PermissionDenied`](crate::ErrorKind::PermissionDenied). By default, every node that can
-    /// open the collection can write to it.
+    /// Without the secret itself, this node can only be a read-only
+    /// [client](super::CollectionBuilder::client) or the consumer of a log. Opening a reader or a
+    /// writer fails with [`PermissionDenied`](crate::ErrorKind::PermissionDenied). By default,
+    /// every node that can open the collection can write to it.
     ///
     /// # Examples
     /// ```
@@ -428,7 +418,7 @@ mod tests {
     use crate::network::isolated_runtime::IsolatedRuntime;
 
     #[test]
-    fn verifier_without_write_secret_opens_only_readers() {
+    fn verifier_without_write_secret_opens_no_replica() {
         let runtime = Arc::new(IsolatedRuntime::default());
         let network = runtime.node();
         let id = StoreId::from("cell");
@@ -442,18 +432,18 @@ mod tests {
             let opened = Cell::<u64>::builder(&network, id)
                 .with_config(config.clone())
                 .reader();
-            runtime.run(opened).unwrap()
+            runtime.run(opened)
         };
         let secret = WriteKey::from_bytes([1; 32]);
         let reading = CollectionConfig::default().with_write_verifier(secret.verifier());
         let writing = CollectionConfig::default().with_write_secret(secret.clone());
         let open = CollectionConfig::default();
-        assert_eq!(
-            writer(&reading).unwrap_err().kind(),
-            crate::ErrorKind::PermissionDenied
-        );
+        let hosted = network.host::<Cell<u64>>("", reading.clone());
+        for refused in [writer(&reading).err(), reader(&reading).err(), hosted.err()] {
+            assert_eq!(refused.unwrap().kind(), crate::ErrorKind::PermissionDenied);
+        }
         assert_eq!(network.groups().joined(), []);
-        let cell = reader(&reading);
+        let cell = reader(&writing.clone().with_write_verifier(secret.verifier())).unwrap();
         let joined = network.groups().joined();
         drop(cell);
         assert!(

@@ -19,9 +19,8 @@ use crate::task::timer::Timer;
 
 /// Starts the task of a member, unless an earlier join has done so.
 pub(super) fn start(group: &Group, id: StoreId, shared: &Arc<MemberShared>) {
-    if let Some(commands) = group.background_commands()
-        && !shared.expires_sessions.swap(true, Ordering::Relaxed)
-    {
+    if !shared.expires_sessions.swap(true, Ordering::Relaxed) {
+        let commands = group.background_commands();
         group
             .groups()
             .tasks()

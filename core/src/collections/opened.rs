@@ -194,16 +194,6 @@ impl OpenCollection {
         mode: OpenMode,
     ) -> Result<Self, Error> {
         let writes = matches!(mode, OpenMode::Writer | OpenMode::OnlineWriter);
-        if writes && config.write_secret.is_none() && config.write_verifier.is_some() {
-            return Err(Error::new(
-                ErrorKind::PermissionDenied,
-                format!(
-                    "collection '{}' is read-only on this node; open a reader, or set the write secret \
-                 with CollectionConfig::with_write_secret",
-                    id.label()
-                ),
-            ));
-        }
         let group = config.group(network.groups(), collection.kind, id)?;
         let shared = collection.new_state();
         match collection

@@ -108,8 +108,8 @@ pub enum CommandError<C> {
     /// This node reaches fewer replicas than
     /// [`min_replicas`](crate::groups::ConsensusConfig::min_replicas). The command was not sent.
     NotEnoughReplicas(C),
-    /// This node is read-only, because it has the write verifier but not the write key. The command
-    /// was not sent.
+    /// This client is read-only, because it has the write verifier but not the write key. The
+    /// command was not sent.
     ReadOnly(C),
     /// The command was [bound to a term](crate::groups::Group::execute_in_term). Either this node
     /// is not the leader of that term, or the term ended before the command was replicated. The
@@ -334,9 +334,9 @@ impl<C> fmt::Display for CommandError<C> {
             Self::NotLeader(_) => {
                 f.write_str("the command was not applied: this node is not the leader of its term")
             }
-            Self::ReadOnly(_) => f.write_str(
-                "this node is read-only; join the group with its write key to execute commands",
-            ),
+            Self::ReadOnly(_) => {
+                f.write_str("this client is read-only; provide the write key to execute commands")
+            }
             Self::Discarded {
                 generation, into, ..
             } => write!(

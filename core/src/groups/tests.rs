@@ -152,27 +152,20 @@ fn weak_query_sees_all_earlier_commands() {
 }
 
 #[test]
-fn read_only_member_rejects_commands_and_waits_for_a_writer() {
+fn joining_requires_the_write_key_of_the_verifier() {
     let runtime = Arc::new(IsolatedRuntime::default());
     let network = runtime.node();
     let key = WriteKey::from_bytes([2; 32]);
     let builder = || network.groups().with_key(KEY);
     let reading = builder().with_write_verifier(key.verifier()).join();
-    let group = runtime.run(reading).unwrap();
-    assert_eq!(
-        runtime.run(group.execute(())).unwrap_err(),
-        CommandError::ReadOnly(())
-    );
-    let many = runtime.run(group.execute_many([(), ()]));
-    let is_refused = |result: &Result<_, _>| matches!(result, Err(CommandError::ReadOnly(())));
-    assert!(many.len() == 2 && many.iter().all(is_refused));
-    // There is no other node, and a reader does not create the group.
-    assert!(runtime.run_without("", group.when().online()).is_none());
-    assert_eq!(group.status().generation, None);
-    let id = group.id();
-    runtime.run(group.leave()).unwrap();
+    let refused = runtime.run(reading).unwrap_err();
+    assert_eq!(refused.kind(), crate::ErrorKind::PermissionDenied);
+    let remedies = "provide the write key, or connect as a client";
+    assert!(refused.to_string().contains(remedies), "{refused}");
+    assert_eq!(network.groups().joined(), []);
 
-    // Adding the write key does not change the group id.
+    // A client derives the same group id from the verifier.
+    let id = KEY.group_id(Some(&key.verifier()));
     let writing = builder().with_write_key(key.clone());
     let writing = writing.with_write_verifier(key.verifier()).join();
     let group = runtime.run(writing).unwrap();
@@ -193,7 +186,7 @@ fn read_only_member_rejects_commands_and_waits_for_a_writer() {
 }
 
 #[test]
-fn durable_group_resumes_when_its_only_voter_regains_the_write_key() {
+fn join_without_the_write_key_does_not_affect_a_durable_group() {
     let runtime = Arc::new(IsolatedRuntime::default());
     let network = runtime.node();
     let key = WriteKey::from_bytes([2; 32]);
@@ -214,13 +207,8 @@ fn durable_group_resumes_when_its_only_voter_regains_the_write_key() {
     drop(group);
     assert!(runtime.run_without("", pending::<()>()).is_none());
 
-    // The node was the group's only voter, but cannot vote without the write key.
     let reading = builder().with_write_verifier(key.verifier()).join();
-    let group = runtime.run(reading).unwrap();
-    assert!(runtime.run_without("", group.when().online()).is_none());
-    assert!(!group.is_leader());
-    drop(group);
-    assert!(runtime.run_without("", pending::<()>()).is_none());
+    assert!(runtime.run(reading).is_err());
 
     let group = runtime.run(writing()).unwrap();
     assert_eq!(*runtime.run(group.execute(1)).unwrap(), 6);

@@ -65,10 +65,9 @@ pub(crate) async fn join(
         store: group.event_store().clone(),
     };
     groups.attach(group.id(), Arc::new(log.clone()));
-    if let Some(commands) = group.background_commands()
-        && !log.shared.is_maintained.swap(true, Ordering::Relaxed)
-    {
-        let maintenance = maintenance::run(groups.clone(), log.clone(), commands);
+    if !log.shared.is_maintained.swap(true, Ordering::Relaxed) {
+        let maintenance =
+            maintenance::run(groups.clone(), log.clone(), group.background_commands());
         groups.tasks().spawn("maintain a log", maintenance);
     }
     let service = LogService::new(log.clone(), group.background_commands());

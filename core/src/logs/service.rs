@@ -59,8 +59,7 @@ pub(crate) enum LogQuery {
 /// The service of a log's member.
 pub(super) struct LogService {
     log: ExportedLog,
-    /// `None` if this member is read-only.
-    commands: Option<CommandSender>,
+    commands: CommandSender,
     fetchers: Mutex<Vec<MessageFetcher>>,
     /// The consumer groups for which this member reads the keys of a backlog, or has just failed
     /// to.
@@ -83,7 +82,7 @@ impl ClientService for LogService {
 }
 
 impl LogService {
-    pub(super) fn new(log: ExportedLog, commands: Option<CommandSender>) -> Self {
+    pub(super) fn new(log: ExportedLog, commands: CommandSender) -> Self {
         Self {
             log,
             commands,
@@ -201,9 +200,7 @@ impl LogService {
 
     /// Provides the keys of a backlog in the background.
     fn admit(&self, groups: &Groups, name: Arc<str>, chore: LogChore) {
-        let Some(commands) = self.commands.clone() else {
-            return;
-        };
+        let commands = self.commands.clone();
         let (node, log, admissions) = (groups.clone(), self.log.clone(), self.admissions.clone());
         admissions.send_modify(|all| all.extend([(name.clone(), None)]));
         groups.tasks().spawn("admit a backlog", async move {

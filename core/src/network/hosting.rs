@@ -49,7 +49,8 @@ impl Network {
     /// handle shares the running replica, so opening it again is cheap.
     ///
     /// # Errors
-    /// Fails if `config` is invalid, or is durable although the node has no data directory.
+    /// Fails if `config` is invalid, has a write verifier without the write secret, or is durable
+    /// although the node has no data directory.
     ///
     /// # Examples
     /// ```no_run
@@ -80,7 +81,8 @@ impl Network {
     /// The behaviour is that of [`host`](Self::host). The logs may have any message type.
     ///
     /// # Errors
-    /// Fails if `config` is invalid, or is durable although the node has no data directory.
+    /// Fails if `config` is invalid, has a write verifier without the write secret, or is durable
+    /// although the node has no data directory.
     ///
     /// # Examples
     /// ```no_run
@@ -277,7 +279,8 @@ impl GroupHost {
 
     /// Learns the names of this node's own groups, and forgets the groups that have disappeared.
     fn learn_local_names(&mut self, local: PeerId, members: &BTreeMap<GroupId, Vec<PeerId>>) {
-        let mut own = self.groups.dormant_groups();
+        let dormant = self.groups.dormant_groups().into_iter();
+        let mut own: BTreeMap<_, _> = dormant.map(|(group, (name, _))| (group, name)).collect();
         own.extend(self.groups.names());
         let exists = |group: &GroupId| own.contains_key(group) || members.contains_key(group);
         self.hosted.retain(|group, _| exists(group));
@@ -333,8 +336,9 @@ impl GroupHost {
     /// join has failed.
     async fn join_all(&self, members: &BTreeMap<GroupId, Vec<PeerId>>) -> bool {
         let mut has_succeeded = true;
-        // After a restart of all nodes, no member announces a group that requires tickets. Unless
-        // its hosts resume it, new nodes never receive it, and it is lost with the old disks.
+        // After a restart of all nodes, no member announces a group that cannot run passively.
+        // Unless its hosts resume it, new nodes never receive it, and it is lost with the old
+        // disks.
         let dormant = self.groups.dormant_groups();
         for (group, id) in &self.hosted {
             // A passive member that is not announced may store only the record of a deletion.

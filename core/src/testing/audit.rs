@@ -37,7 +37,7 @@ pub fn audit_store(
         let Some(stored) = wal.load(&group)? else {
             continue;
         };
-        // Only the record remains of a deleted group. If the group requires tickets, no member
+        // Only the record remains of a deleted group. If the group cannot run passively, no member
         // starts to rewrite a damaged record, so the files can still hold the earlier generation.
         let is_deleted =
             stored.hard_state.generation.is_none() || network.groups().is_dormant_deletion(&group);

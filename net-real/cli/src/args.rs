@@ -120,7 +120,7 @@ pub(crate) enum Command {
     /// Show the peers, streams, groups and problems of a network
     ///
     /// TOLERATES is the number of further voters that a group can lose. Lease holders are shown
-    /// only if the command has the credentials of a reader, as for `smalti get`.
+    /// only if the command has the credentials of `smalti get`.
     ///
     /// Example: smalti inspect -n market -b "$NODE" --json
     #[command(after_long_help = EXIT_CODES)]

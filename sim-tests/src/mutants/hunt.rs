@@ -98,6 +98,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::OnlineBeforeCaughtUp
         | Mutant::ProofOfEitherEnd
         | Mutant::ProofOfAnyLink
+        | Mutant::WriteProofNotRequired
         | Mutant::TicketNotRequired
         | Mutant::LeafWithoutLeader
         | Mutant::LeafRecoversAlone
@@ -141,7 +142,6 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::DifferentBatchesMerged
         | Mutant::FinishedChannelReset
         | Mutant::BackupLostInSnapshot
-        | Mutant::ReaderMessagesUnrestricted
         // These need a wrong clock, a recovery or a slow member at a particular moment.
         | Mutant::TimestampDecreases
         | Mutant::TimeNotCheckpointed

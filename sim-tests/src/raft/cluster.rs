@@ -648,7 +648,6 @@ impl Environment<MemberDriver> for RaftCluster {
     fn digest(input: &Input) -> u64 {
         let fields = match input {
             Input::Bonded(peer)
-            | Input::BondedReader(peer)
             | Input::Unbonded(peer)
             | Input::Reachable(peer)
             | Input::Unreachable(peer)

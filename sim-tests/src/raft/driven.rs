@@ -123,9 +123,7 @@ impl Deref for MemberDriver {
 
 fn summarize_input(input: &Input) -> InputSummary {
     match input {
-        Input::Bonded(peer) | Input::BondedReader(peer) | Input::Unbonded(peer) => {
-            InputSummary::Bond(*peer)
-        }
+        Input::Bonded(peer) | Input::Unbonded(peer) => InputSummary::Bond(*peer),
         Input::Message(peer, envelope) => InputSummary::Message(summarize_message(*peer, envelope)),
         Input::Read(read) => InputSummary::Read(*read),
         _ => InputSummary::Other,

@@ -69,8 +69,8 @@ impl Access {
         network.discovery().renew_ticket(fetch).await
     }
 
-    /// Adds the credentials of a reader to `config`.
-    pub(super) fn reader(self, mut config: CollectionConfig) -> CollectionConfig {
+    /// Adds the credentials of a read-only client to `config`.
+    pub(super) fn read_only(self, mut config: CollectionConfig) -> CollectionConfig {
         if let Some(key) = self.write_key() {
             config = config.with_write_verifier(key.verifier());
         }
@@ -82,7 +82,7 @@ impl Access {
 
     /// Adds the credentials of a writer to `config`.
     pub(super) fn writer(self, config: CollectionConfig) -> CollectionConfig {
-        let config = self.reader(config);
+        let config = self.read_only(config);
         match self.write_key() {
             // Without the stored key, a server could not vote after a rollback.
             Some(key) => config.with_write_secret(key).persist_write_secret(),

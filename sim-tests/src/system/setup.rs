@@ -124,14 +124,14 @@ impl SystemSetup {
             .with_mutant(self.mutant)
     }
 
-    /// Returns the configuration of a writer.
+    /// Returns the configuration of a replica, or of a client that writes.
     pub(super) fn collection_config(&self) -> CollectionConfig {
         self.access.writer(self.open_config())
     }
 
-    /// Returns the configuration of a node that lacks the write key.
-    pub(super) fn reader_config(&self) -> CollectionConfig {
-        self.access.reader(self.open_config())
+    /// Returns the configuration of a client that lacks the write key.
+    pub(super) fn read_only_config(&self) -> CollectionConfig {
+        self.access.read_only(self.open_config())
     }
 
     /// Returns the configuration without any credentials.

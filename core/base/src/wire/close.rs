@@ -71,10 +71,8 @@ codes! {
     CALL_TICKET_EXPIRED = 20_403, "the ticket expired during the call";
     /// The peer failed to prove that it knows the group key.
     GROUP_NOT_PROVED = 30_401, "invalid proof of the group key";
-    /// The peer claimed write access to a group, but failed to prove that it knows the write key.
+    /// The peer failed to prove that it knows the group's write key.
     GROUP_WRITE_NOT_PROVED = 30_402, "invalid proof of the group's write key";
-    /// The peer sent a group message that requires write access, which the peer has not proved.
-    GROUP_NOT_WRITER = 30_403, "a read-only member sent a message that requires write access";
     /// The node is not a member of the group.
     GROUP_NOT_MEMBER = 30_404, "not a member of this group";
     /// The peer has no valid ticket for the group.

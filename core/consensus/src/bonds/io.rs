@@ -48,7 +48,7 @@ pub enum Input {
         group: GroupId,
         /// The group key.
         key: GroupKey,
-        /// The group's write policy and this node's write access.
+        /// The group's write policy.
         access: WriteAccess,
         /// Whether bonds are restricted to [admitted](Self::Admitted) peers.
         requires_ticket: bool,
@@ -72,7 +72,7 @@ pub enum Input {
         group: GroupId,
         /// The group key.
         key: GroupKey,
-        /// The group's write policy and this node's write access before it left.
+        /// The group's write policy.
         access: WriteAccess,
     },
     /// Requests bonds with these peers even if the catalog does not list them in the group.
@@ -145,14 +145,6 @@ pub enum Input {
         /// The member.
         peer: PeerId,
     },
-    /// A bonded read-only member has sent a message that only writers may send. This is a protocol
-    /// violation, so its link is closed, which ends all its bonds.
-    WriteViolation {
-        /// The group.
-        group: GroupId,
-        /// The member.
-        peer: PeerId,
-    },
     /// The node is shutting down. Leaves all groups and closes all links permanently.
     Close,
 }
@@ -202,7 +194,6 @@ impl fmt::Debug for Input {
                 write!(f, "Send({group:?}, {peer:?}, {} bytes)", payload.len())
             }
             Self::Undecodable { group, peer } => write!(f, "Garbled({group:?}, {peer:?})"),
-            Self::WriteViolation { group, peer } => write!(f, "Overstepped({group:?}, {peer:?})"),
             Self::Close => f.write_str("Close"),
         }
     }
@@ -245,8 +236,6 @@ pub enum Output {
         group: GroupId,
         /// The sender.
         peer: PeerId,
-        /// Whether the sender may write, as reported by [`Event::Bonded`].
-        may_write: bool,
         /// The encoded message.
         payload: Bytes,
     },
@@ -260,14 +249,12 @@ pub enum Output {
 /// A change of a bond's state. For each group and peer, `Bonded` and `Unbonded` alternate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// Both nodes have proved that they know the group key, and can now exchange messages.
+    /// Both nodes have proved that they know the group's keys, and can now exchange messages.
     Bonded {
         /// The group.
         group: GroupId,
         /// The member.
         peer: PeerId,
-        /// Whether the peer may write, because it has proved the write key or the group has none.
-        may_write: bool,
     },
     /// The bond has ended.
     Unbonded {
@@ -312,9 +299,9 @@ pub enum BondRefusal {
     /// catalog entry changes.
     #[error("the peer rejected this node's proof of the write key")]
     WriteProofRejected,
-    /// The peer claims write access, but its proof of the write key is invalid. The offer is
-    /// retried when the peer's catalog entry changes.
-    #[error("the peer's proof of the write key is invalid")]
+    /// The peer's proof of the write key is missing or invalid. The offer is retried when the
+    /// peer's catalog entry changes.
+    #[error("the peer's proof of the write key is missing or invalid")]
     InvalidWriteProof,
     /// The peer does not accept, or no longer accepts, any of this node's tickets. The offer is
     /// retried with backoff.
@@ -400,9 +387,6 @@ pub struct BondInfo {
     pub peer: PeerId,
     /// The state of the bond.
     pub state: BondState,
-    /// Whether the bond is established and the peer may write. In a group without a write key,
-    /// every member may write.
-    pub may_write: bool,
     /// The smoothed round-trip time of the link, or `None` if it has not been measured yet.
     pub rtt: Option<Duration>,
     /// The approximate number of bytes that this node has queued for the peer in this group. The

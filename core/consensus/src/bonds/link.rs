@@ -58,8 +58,6 @@ struct Bond {
     own_write: Option<Signature>,
     /// The peer's write proof with which the bond was established.
     write: Option<Signature>,
-    /// Whether the peer may write. Valid only while the bond is established.
-    may_write: bool,
     failures: u32,
     /// The refusal that was reported last.
     reported: Option<BondRefusal>,
@@ -191,12 +189,6 @@ impl BondLink {
         })
     }
 
-    /// Returns whether a bond is established in `group` and the peer may write.
-    pub(super) fn may_write(&self, group: GroupId) -> bool {
-        let bond = self.bonds.get(&group);
-        bond.is_some_and(|bond| bond.may_write && matches!(bond.phase, BondPhase::Bonded { .. }))
-    }
-
     /// Offers each wanted bond that is not established, pending or backing off.
     pub(super) fn offer_wanted(
         &mut self,
@@ -252,7 +244,6 @@ impl BondLink {
             own: OwnProof::Unsent,
             own_write: None,
             write: None,
-            may_write: false,
             failures: 0,
             reported: None,
         })
@@ -428,14 +419,16 @@ impl BondLink {
             Some(bond) => (bond.phase, bond.own, bond.write),
             None => (BondPhase::Left, OwnProof::Unsent, None),
         };
+        // Safety: members trust each other. Without the proof of the write key, any node that knows
+        // the group key could write, lead, or make the members discard their state.
+        let is_exempt = write.is_none() && mutant!(shared.config, WriteProofNotRequired);
         if let BondPhase::Bonded { .. } = phase {
             // Verify the write signature only once for each bond, because it is much more expensive
-            // than the proof of the group key. This is safe because a bond's write access never
-            // changes. A peer that gains write access departs first, and then offers a new bond.
+            // than the proof of the group key. The signature is deterministic, so it never changes.
             if write != known {
                 return Err(LinkClosure::violation(CloseCode::GROUP_WRITE_NOT_PROVED));
             }
-        } else if !(keys.write).verify(peer_side, group, &self.ends, write.as_ref()) {
+        } else if !is_exempt && !(keys.write).verify(peer_side, group, &self.ends, write.as_ref()) {
             self.on_invalid_proof(now, group, BondRefusal::InvalidWriteProof, interest, shared)?;
             return self.count_wasted_offer(now, WRITE_PROOF_COST, shared);
         }
@@ -584,7 +577,6 @@ impl BondLink {
         shared.outputs.push_back(Output::Message {
             group,
             peer: self.peer,
-            may_write: self.may_write(group),
             payload,
         });
     }
@@ -613,18 +605,15 @@ impl BondLink {
         write: Option<Signature>,
         shared: &mut BondsContext,
     ) {
-        let keys = shared.groups.get(&group);
-        let may_write = keys.is_some_and(|keys| keys.write.admits(write.as_ref()));
         let bond = self.bond(group);
         bond.phase = BondPhase::Bonded { since: now };
-        (bond.write, bond.may_write) = (write, may_write);
+        bond.write = write;
         bond.reported = None;
         self.bonded += 1;
         self.unused_since = None;
         shared.event(Event::Bonded {
             group,
             peer: self.peer,
-            may_write,
         });
     }
 

@@ -94,7 +94,6 @@ impl Bonds {
             Some(BondInfo {
                 peer: peer.id,
                 state,
-                may_write: link.is_some_and(|link| link.may_write(group)),
                 rtt: link.and_then(|link| link.transmitter().rtt()),
                 waiting: link.map_or(0, |link| link.transmitter().queued_bytes(group)),
             })
@@ -345,13 +344,13 @@ impl Bonds {
         }
     }
 
-    /// Closes the link of a member that has sent an undecodable or unauthorized message, unless the
-    /// bond has ended since.
-    fn on_violation(&mut self, now: Instant, group: GroupId, id: PeerId, code: CloseCode) {
+    /// Closes the link of a member that has sent an undecodable message, unless the bond has ended
+    /// since.
+    fn on_undecodable(&mut self, now: Instant, group: GroupId, id: PeerId) {
         let link = self.peers.get(&id).and_then(|peer| peer.link.as_ref());
         let state = link.and_then(|link| link.state(group));
         if matches!(state, Some(BondState::Bonded { .. })) {
-            let closing = LinkClosure::violation(code);
+            let closing = LinkClosure::violation(CloseCode::PROTOCOL_VIOLATION);
             self.with_peer(now, id, |peer, shared| peer.close_link(closing, shared));
         }
     }
@@ -487,12 +486,7 @@ impl Machine for Bonds {
                 payload,
                 priority,
             } => self.send(now, group, peer, payload, priority),
-            Input::Undecodable { group, peer } => {
-                self.on_violation(now, group, peer, CloseCode::PROTOCOL_VIOLATION);
-            }
-            Input::WriteViolation { group, peer } => {
-                self.on_violation(now, group, peer, CloseCode::GROUP_NOT_WRITER);
-            }
+            Input::Undecodable { group, peer } => self.on_undecodable(now, group, peer),
             Input::Close => self.close(now),
         }
     }

@@ -53,7 +53,7 @@ pub enum Item {
         proof: Proof,
         /// Whether this offer replies to an offer, and therefore needs no reply.
         reply: bool,
-        /// The sender's proof of the write key, if it has that key. The proof is bound to this
+        /// The sender's proof of the write key, if the group has one. The proof is bound to this
         /// link.
         write: Option<Signature>,
     },

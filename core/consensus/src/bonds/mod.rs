@@ -2,8 +2,8 @@
 //!
 //! A node has one [`Bonds`] state machine for all its groups, and one link to each peer with which
 //! it shares any group. A *bond* exists once two nodes have proved to each other on their current
-//! link that they know a group's key. The group's messages flow only over a bond. Heartbeats belong
-//! to the link and are shared by all its bonds.
+//! link that they know a group's keys. The group's messages flow only over a bond. Heartbeats
+//! belong to the link and are shared by all its bonds.
 //!
 //! Messages are lost if their link fails or its send queue overflows. On one link, a group's
 //! messages arrive at most once, and in order except that [control](crate::Priority::Control)

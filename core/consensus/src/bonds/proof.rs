@@ -85,37 +85,35 @@ fn bound_to<'a>(
     ]
 }
 
-/// Creates this node's write proofs if it is a writer, and verifies those of its peers.
+/// Creates this node's write proofs, and verifies those of its peers.
 pub(super) struct WriteGuard {
-    verifier: Option<WriteVerifier>,
-    signer: Option<SecretKey>,
+    /// `None` if the group has no write key.
+    keys: Option<(WriteVerifier, SecretKey)>,
 }
 
 impl WriteGuard {
     pub(super) fn new(access: &WriteAccess) -> Self {
-        Self {
-            verifier: access.verifier(),
-            signer: match access {
-                WriteAccess::Writer(key) => Some(key.signer()),
-                WriteAccess::Open | WriteAccess::Reader(_) => None,
-            },
-        }
+        let keys = match access {
+            WriteAccess::Writer(key) => Some((key.verifier(), key.signer())),
+            WriteAccess::Open => None,
+        };
+        Self { keys }
     }
 
-    /// Returns the proof that the `side` end of the link may write to `group`, or `None` if this
-    /// node is a reader or the group has no write key.
+    /// Returns the proof that the `side` end of the link has the write key of `group`, or `None` if
+    /// the group has no write key.
     pub(super) fn prove(
         &self,
         side: Side,
         group: GroupId,
         ends: &ChannelBinding,
     ) -> Option<Signature> {
-        let signer = self.signer.as_ref()?;
+        let (_, signer) = self.keys.as_ref()?;
         Some(signer.sign(&Self::message(side, group, ends)))
     }
 
-    /// Returns whether the `side` end has sent a valid write proof or none at all. In a group
-    /// without a write key, every write proof is invalid.
+    /// Returns whether the `side` end has sent the write proof that the group requires. In a group
+    /// without a write key, it must send none.
     pub(super) fn verify(
         &self,
         side: Side,
@@ -123,19 +121,14 @@ impl WriteGuard {
         ends: &ChannelBinding,
         proof: Option<&Signature>,
     ) -> bool {
-        match (&self.verifier, proof) {
-            (_, None) => true,
-            (None, Some(_)) => false,
-            (Some(verifier), Some(proof)) => {
+        match (&self.keys, proof) {
+            (None, None) => true,
+            (None, Some(_)) | (Some(_), None) => false,
+            (Some((verifier, _)), Some(proof)) => {
                 let message = Self::message(side, group, ends);
                 verifier.verify(&message, proof).is_ok()
             }
         }
-    }
-
-    /// Returns whether a peer may write, given its [verified](Self::verify) `proof`.
-    pub(super) const fn admits(&self, proof: Option<&Signature>) -> bool {
-        self.verifier.is_none() || proof.is_some()
     }
 
     /// Returns the message to sign. Its label differs from that of a group key proof, so neither
@@ -217,15 +210,10 @@ mod tests {
     fn write_proof_is_bound_to_link_side_and_group() {
         let key = WriteKey::from_bytes([1; 32]);
         let writer = WriteGuard::new(&WriteAccess::Writer(key.clone()));
-        let reader = WriteGuard::new(&WriteAccess::Reader(key.verifier()));
         let group = GroupId::from("group");
         let proof = writer.prove(Side::Dialer, group, &ENDS);
         assert!(proof.is_some());
-        for guard in [&writer, &reader] {
-            assert_bound_to_link(|side, group, ends| {
-                guard.verify(side, group, ends, proof.as_ref())
-            });
-        }
+        assert_bound_to_link(|side, group, ends| writer.verify(side, group, ends, proof.as_ref()));
         let other = WriteGuard::new(&WriteAccess::Writer(WriteKey::from_bytes([2; 32])));
         assert!(
             !other.verify(Side::Dialer, group, &ENDS, proof.as_ref()),
@@ -236,23 +224,5 @@ mod tests {
         let message = bound_to(b"smalti group bond 1", Side::Dialer, &group, &ENDS).concat();
         let of_bond = key.signer().sign(&message);
         assert!(!writer.verify(Side::Dialer, group, &ENDS, Some(&of_bond)));
-    }
-
-    #[test]
-    fn peer_without_a_write_proof_is_a_reader() {
-        let key = WriteKey::from_bytes([1; 32]);
-        let group = GroupId::from("group");
-        let writer = WriteGuard::new(&WriteAccess::Writer(key.clone()));
-        let reader = WriteGuard::new(&WriteAccess::Reader(key.verifier()));
-        let open = WriteGuard::new(&WriteAccess::Open);
-        assert_eq!(reader.prove(Side::Dialer, group, &ENDS), None);
-        assert_eq!(open.prove(Side::Dialer, group, &ENDS), None);
-        let proof = writer.prove(Side::Dialer, group, &ENDS);
-        for guard in [&writer, &reader] {
-            assert!(guard.verify(Side::Dialer, group, &ENDS, None));
-            assert!(!guard.admits(None) && guard.admits(proof.as_ref()));
-        }
-        assert!(open.admits(None), "an open group requires no write proof");
-        assert!(!open.verify(Side::Dialer, group, &ENDS, proof.as_ref()));
     }
 }

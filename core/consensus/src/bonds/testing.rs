@@ -225,7 +225,7 @@ impl BondNetwork {
         self.join_with(index, number, with_key, WriteAccess::Open);
     }
 
-    /// Joins a group with the key `with_key` and the given write access.
+    /// Joins a group with the key `with_key` and the given write policy.
     pub fn join_with(&mut self, index: usize, number: u8, with_key: u8, access: WriteAccess) {
         self.record_key(index, number, with_key);
         let joined = Input::Joined {

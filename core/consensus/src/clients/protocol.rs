@@ -81,9 +81,6 @@ pub enum GatewayRefusal {
     /// One side lacks a valid ticket.
     #[error("this node or the member lacks a valid ticket")]
     MissingTicket,
-    /// The member lacks the write key, so the client cannot trust its state.
-    #[error("the member has no write key")]
-    ReadOnly,
     /// The member has stopped, is behind or sealed, has no leader, or has a stalled disk.
     #[error("the member has no leader or is not ready; `smalti inspect` reports the reason")]
     Unavailable,

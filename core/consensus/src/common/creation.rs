@@ -8,12 +8,12 @@ use super::types::Generation;
 /// A node's status in a group, which the node reports to its bootstrap peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Claim {
-    /// The node neither holds the group's log as a writer nor can create the group.
+    /// The node neither holds the group's log nor can create the group.
     #[default]
     None,
     /// The node belongs to no generation and can create one.
     Candidate,
-    /// The node may write and holds the log of a generation.
+    /// The node holds the log of a generation.
     Member(Registration),
 }
 

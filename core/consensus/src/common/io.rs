@@ -24,10 +24,6 @@ use crate::{Job, JobId, JobResult};
 pub enum Input {
     /// A bond with the peer was established, so messages can be sent to it.
     Bonded(PeerId),
-    /// A bond was established with a peer that has not proved write access, in a group that
-    /// requires such a proof. The peer replicates the log but never votes, and its claims about the
-    /// group are ignored.
-    BondedReader(PeerId),
     /// The bond with the peer has ended.
     Unbonded(PeerId),
     /// The failure detector reports a bonded peer as reachable. If the peer fails later, the driver
@@ -89,7 +85,7 @@ pub enum Input {
     /// reported by [`Event::TransferEnded`]. Ignored until the result of the previous request is
     /// reported.
     TransferLeadership(Option<PeerId>),
-    /// Changes this member's leadership preference. Ignored by a read-only member.
+    /// Changes this member's leadership preference.
     SetPreference(LeadershipPreference),
     /// An operator requests the removal of a permanently failed voter. Ignored if the leader can
     /// reach that voter.
@@ -114,12 +110,11 @@ pub enum Input {
     /// The node is exiting and will never return as the same member. This is the last input.
     Depart,
     /// An operator forces the recovery of a group that [has lost its quorum](Event::QuorumLost),
-    /// without proof that the missing voters have failed. Ignored if the group is available, if it
-    /// recovers automatically, or if this member is read-only.
+    /// without proof that the missing voters have failed. Ignored if the group is available, or if
+    /// it recovers automatically.
     Recover,
     /// An operator keeps this generation of a [conflict](crate::Status::conflict) and discards the
-    /// other generation. Ignored if this member is read-only, or if the generation to keep has no
-    /// reachable leader.
+    /// other generation. Ignored if the generation to keep has no reachable leader.
     Resolve(Generation),
 }
 
@@ -150,9 +145,6 @@ pub enum Output {
     ReadReady(ReadId, Version),
     /// The read has failed.
     ReadFailed(ReadId, ReadError),
-    /// A read-only peer has sent a message that only writers may send. End the bond, because this
-    /// is a protocol violation.
-    AccessViolation(PeerId),
     /// The state machine has stopped permanently.
     Stopped(StopReason),
 }
@@ -258,8 +250,8 @@ pub enum Rejection {
     /// The gateway of a client cannot decode the command.
     #[error("the members cannot decode the command: {0}")]
     Invalid(String),
-    /// This member is read-only.
-    #[error("this node is read-only; writing requires the group's write key")]
+    /// The client has not proved the group's write key.
+    #[error("this client is read-only; writing requires the group's write key")]
     ReadOnly,
     /// The command is bound to a term that this member does not lead, or no longer leads.
     #[error("this node is not the leader of the command's term")]
@@ -401,9 +393,6 @@ pub enum Event {
     LeaveRefused(LeaveRefusal),
     /// The member has discarded its generation and joined another one. Its application state is
     /// reset to the initial state, and pending calls and reads end as discarded.
-    ///
-    /// A read-only member also discards its generation if all writers belong to another one, even
-    /// without proof that its generation has ended.
     Discarded(Box<Discarded>),
     /// The group has lost its quorum. Too many voters are unreachable to elect a leader, and there
     /// is no proof that they have failed permanently. Reported once, although the set of missing

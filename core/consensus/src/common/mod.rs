@@ -1,6 +1,5 @@
 //! Entries, messages, snapshots and configuration that the other modules share.
 
-pub(crate) mod access;
 mod apply_context;
 mod chunk;
 mod config;

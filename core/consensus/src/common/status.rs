@@ -35,11 +35,8 @@ pub struct MemberOptions {
     pub supported_release: u16,
     /// The version of the application, which the member announces to all peers.
     pub application_version: Option<u32>,
-    /// Whether the member is an observer that never votes, creates the group or writes, regardless
-    /// of its stored state. Set this if the group requires a write key that the member lacks.
-    pub is_read_only: bool,
-    /// Whether the application only reads, although the member may have write access. Such an
-    /// observer is normally a [leaf](crate::group::GroupMachine::is_leaf).
+    /// Whether the application only reads. Such an observer is normally a
+    /// [leaf](crate::group::GroupMachine::is_leaf).
     pub is_reader: bool,
     /// Whether to compute [`Status::is_ready`], which costs one strong read for each new leader.
     pub checks_readiness: bool,
@@ -64,7 +61,6 @@ impl Default for MemberOptions {
         Self {
             supported_release: super::rules::RULES_RELEASE,
             application_version: None,
-            is_read_only: false,
             is_reader: false,
             checks_readiness: false,
             holds_events: false,
@@ -163,7 +159,7 @@ pub struct Status<'a> {
 /// The copies of a group's log, as far as one member can tell.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Redundancy {
-    /// The number of reachable writers in the member's generation, including the member.
+    /// The number of reachable replicas in the member's generation, including the member.
     pub replicas: u32,
     /// Whether a voter is unreachable, or has failed and was removed without a replacement.
     pub has_lost_replica: bool,

@@ -69,7 +69,7 @@ enum DeletionStage {
 pub(super) struct Creator {
     group: GroupId,
     settings: GroupSettings,
-    credential: Option<Credential>,
+    credential: Credential,
     claim: Claim,
     /// When the node became a candidate or an unconfirmed member.
     since: Instant,
@@ -213,10 +213,9 @@ impl Creator {
         if !self.deleted.merge(deletions) {
             return;
         }
-        if let Some(tombstone) = self.settings.prover.tombstone(self.deleted) {
-            self.tombstones.insert(self.group, &tombstone);
-            self.unpublished = Some(self.deleted);
-        }
+        let tombstone = self.settings.prover.tombstone(self.deleted);
+        self.tombstones.insert(self.group, &tombstone);
+        self.unpublished = Some(self.deleted);
         self.restate(CreatorPhase::Idle(now));
     }
 
@@ -501,7 +500,7 @@ impl Creator {
                 .map(|(epoch, generations)| (epoch, generations.to_vec()))?,
         };
         let deletions = self.deleted.with(epoch, generations);
-        self.settings.prover.tombstone(deletions)
+        Some(self.settings.prover.tombstone(deletions))
     }
 
     /// Returns the highest epoch that any registrar reports as registered, and the generations that

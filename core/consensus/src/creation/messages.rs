@@ -51,7 +51,7 @@ pub(super) struct Statement {
     pub(super) storage: Storage,
     pub(super) claim: Claim,
     pub(super) attempt: Option<Attempt>,
-    pub(super) credential: Option<Credential>,
+    pub(super) credential: Credential,
     /// The generations whose deletion the client has verified. Their registrations do not block
     /// this client, but still block the others.
     pub(super) deleted: Deletions,
@@ -155,7 +155,7 @@ pub(super) struct DurableRegistration {
 pub(super) struct Row {
     pub(super) incarnation: Incarnation,
     pub(super) sequence: u64,
-    /// The node's name, unless the node is a reader or another process has held the name too.
+    /// The node's name, unless its credential is invalid or another process has held the name too.
     pub(super) name: Option<Digest>,
     pub(super) storage: Storage,
     pub(super) claim: Claim,

@@ -13,10 +13,11 @@ use crate::{Deletions, Generation};
 /// The maximum number of generations in a registration or an obstacle.
 pub(super) const GENERATIONS_MAX: usize = 32;
 
-/// Signs on behalf of a group's writers. The prover of a reader signs nothing.
+/// Signs on behalf of a group's writers.
 #[derive(Clone, Debug)]
 pub struct Prover {
-    group: Option<(PublicKey, SecretKey)>,
+    public: PublicKey,
+    signer: SecretKey,
     node: SecretKey,
 }
 
@@ -42,34 +43,34 @@ impl Prover {
     /// tombstones.
     #[must_use]
     pub fn new(key: &GroupKey, access: &WriteAccess, node: SecretKey) -> Self {
-        let signer = match access {
-            WriteAccess::Open => Some(key.signer()),
-            WriteAccess::Writer(key) => Some(key.signer()),
-            WriteAccess::Reader(_) => None,
-        };
-        let group = signer.map(|it| (key.public_key(access.verifier().as_ref()), it));
-        Self { group, node }
+        Self {
+            public: key.public_key(access.verifier().as_ref()),
+            signer: access.signer(key),
+            node,
+        }
     }
 
-    pub(super) fn credential(&self, node: PeerId, run: Incarnation) -> Option<Credential> {
+    pub(super) fn credential(&self, node: PeerId, run: Incarnation) -> Credential {
         self.sign(sender(node, run))
     }
 
-    pub(super) fn tombstone(&self, deletions: Deletions) -> Option<Tombstone> {
+    pub(super) fn tombstone(&self, deletions: Deletions) -> Tombstone {
         let author = self.node.peer_id();
         let message = deletion(author, &deletions);
-        let proof = self.sign(message)?;
-        Some(Tombstone {
+        let proof = self.sign(message);
+        Tombstone {
             signature: self.node.sign(&signed(&proof.0, message)),
             proof,
             author,
             deletions,
-        })
+        }
     }
 
-    fn sign(&self, message: Digest) -> Option<Credential> {
-        let (public, signer) = self.group.as_ref()?;
-        Some(Credential(*public, signer.sign(&signed(public, message))))
+    fn sign(&self, message: Digest) -> Credential {
+        Credential(
+            self.public,
+            self.signer.sign(&signed(&self.public, message)),
+        )
     }
 }
 
@@ -166,12 +167,12 @@ mod tests {
     fn writer_cannot_sign_a_tombstone_for_another_node() {
         let key = GroupKey::from_bytes([1; 32]);
         let prover = Prover::new(&key, &WriteAccess::Open, SecretKey::from("expired"));
-        let own = prover.tombstone(Deletions::NONE).unwrap();
+        let own = prover.tombstone(Deletions::NONE);
         assert!(own.is_valid(key.group_id(None)));
 
         let author = SecretKey::from("member").peer_id();
         let message = deletion(author, &Deletions::NONE);
-        let proof = prover.sign(message).unwrap();
+        let proof = prover.sign(message);
         let forged = Tombstone {
             signature: prover.node.sign(&signed(&proof.0, message)),
             proof,

@@ -262,11 +262,10 @@ impl Registrar {
             return self.send(peer, ToClient::View(group, Box::new(view)));
         }
         let watch = session.groups.entry(group).or_default();
-        // Only verified writers may register or attempt a creation. Otherwise, a reader could block
+        // Only verified writers may register or attempt a creation. Otherwise, any node could block
         // a group's creation forever with one message.
-        let mut credential = statement.credential.iter();
         watch.is_writer = watch.is_writer
-            || credential.any(|it| it.proves(group, peer, session.incarnation))
+            || (statement.credential).proves(group, peer, session.incarnation)
             || mutant!(self.config, ClaimNotVerified);
         let claim = match statement.claim {
             Claim::Member(it) if it.replaces.len() >= GENERATIONS_MAX => Claim::None,
@@ -620,13 +619,13 @@ mod tests {
             let key = GroupKey::from_bytes(*Digest::of("key", &[&number.to_le_bytes()]).as_bytes());
             let (group, mut tombstones) = (key.group_id(None), Tombstones::default());
             let prover = Prover::new(&key, &WriteAccess::Open, author.clone());
-            assert!(tombstones.insert(group, &prover.tombstone(deletions).unwrap()));
+            assert!(tombstones.insert(group, &prover.tombstone(deletions)));
             let statement = Statement {
                 sequence: 1,
                 storage: crate::Storage::Durable,
                 claim: Claim::None,
                 attempt: None,
-                credential: None,
+                credential: prover.credential(CLIENT, RUN),
                 deleted: deletions,
                 tombstones,
             };

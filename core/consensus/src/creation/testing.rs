@@ -147,9 +147,9 @@ impl CreationCluster {
         }
     }
 
-    /// Takes the write key from `node`.
-    pub fn make_reader(&mut self, node: usize) {
-        let access = WriteAccess::Reader(WRITE_KEY.verifier());
+    /// Makes `node` sign with another write key than the group's.
+    pub fn make_impostor(&mut self, node: usize) {
+        let access = WriteAccess::Writer(WriteKey::from_bytes([3; 32]));
         self.nodes[node].settings.prover = Prover::new(&KEY, &access, author());
     }
 

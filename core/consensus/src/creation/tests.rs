@@ -223,10 +223,10 @@ fn a_duplicate_name_proves_nothing(mutant: Option<Mutant>) {
     assert_waits(&mut cluster, 2, 20.0);
 }
 
-fn a_reader_cannot_register_a_group(mutant: Option<Mutant>) {
+fn a_node_without_the_write_key_cannot_register_a_group(mutant: Option<Mutant>) {
     let mut cluster = started(3, 1, mutant);
     cluster.make_durable();
-    cluster.make_reader(1);
+    cluster.make_impostor(1);
     cluster.open(1, Claim::Member(registration(99)));
     cluster.run(1.0);
     create(&mut cluster, 2);
@@ -300,7 +300,7 @@ const RULES: &[MutantTest<Option<Mutant>>] = &[
     ),
     (
         Mutant::ClaimNotVerified,
-        a_reader_cannot_register_a_group,
+        a_node_without_the_write_key_cannot_register_a_group,
         "the creation is blocked",
     ),
 ];

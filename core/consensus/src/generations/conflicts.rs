@@ -15,7 +15,7 @@ impl Group {
     pub(crate) fn find_conflict(&self) -> Option<(Conflict, u32)> {
         let ours = self.raft.generation()?;
         let other_generation = |id| {
-            let peer = self.ctx.peers.get(id).filter(|peer| peer.may_write)?;
+            let peer = self.ctx.peers.get(id)?;
             peer.generation.filter(|it| *it != ours)
         };
         let mut handshakes = self.handshakes.iter();
@@ -42,7 +42,7 @@ impl Group {
 
     /// Sends an operator's decision to the leader of the generation `keep`.
     pub(crate) fn resolve(&mut self, now: Instant, keep: Generation) {
-        let found = self.find_conflict().filter(|_| self.raft.may_write());
+        let found = self.find_conflict();
         let Some((discard, epoch)) =
             found.and_then(|(it, epoch)| Some((it.other_than(keep)?, epoch)))
         else {
@@ -54,8 +54,7 @@ impl Group {
             epoch,
         });
         let members = self.ctx.members_of(Some(keep));
-        let writers = members.filter(|(_, peer)| peer.may_write);
-        for member in writers.map(|(member, _)| member).collect::<Vec<_>>() {
+        for member in members.map(|(member, _)| member).collect::<Vec<_>>() {
             self.send_to(member, message.clone());
         }
         self.on_resolve(now, keep, discard, epoch);

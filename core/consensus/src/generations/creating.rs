@@ -142,7 +142,7 @@ impl Group {
         if !self.is_generation_stored() {
             return;
         }
-        let holds_log = self.raft.may_write() && self.raft.last().index > Index::ZERO;
+        let holds_log = self.raft.last().index > Index::ZERO;
         let claim = match self.raft.generation() {
             Some(generation) if holds_log => match self.changed_registration(generation) {
                 Some(registration) => Claim::Member(registration),

@@ -19,9 +19,7 @@ impl Group {
     ///
     /// The generation need not have a leader.
     pub(crate) fn join_generation_of(&mut self, now: Instant, id: PeerId, hello: &Hello) {
-        // A reader could name a generation that has never existed.
-        let peer = self.ctx.peers.get(&id).filter(|peer| peer.may_write);
-        let Some(generation) = peer.and_then(|peer| peer.generation) else {
+        let Some(generation) = self.ctx.peers.get(&id).and_then(|peer| peer.generation) else {
             return;
         };
         // Do not rejoin a generation that this node has left, unless the peer has a log. Otherwise,

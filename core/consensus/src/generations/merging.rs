@@ -39,8 +39,6 @@ pub(crate) enum SwitchReason {
     Recovered,
     /// This generation has been sealed.
     Sealed(Seal),
-    /// This member is read-only, and all connected writers are in the other generation.
-    NoWriters,
 }
 
 impl Group {
@@ -102,7 +100,7 @@ impl Group {
 
     /// Requests a summary from one member of each other generation.
     fn request_summaries(&mut self, now: Instant) {
-        let others = self.writers_of_other_generations();
+        let others = self.members_of_other_generations();
         if others.is_empty() {
             return;
         }
@@ -116,14 +114,14 @@ impl Group {
         }
     }
 
-    /// Returns the connected writers of other generations, sorted by generation.
-    fn writers_of_other_generations(&self) -> Vec<(Generation, Member)> {
+    /// Returns the connected members of other generations, sorted by generation.
+    fn members_of_other_generations(&self) -> Vec<(Generation, Member)> {
         let peers = self.ctx.peers.iter();
         let elsewhere = peers.filter_map(|(id, peer)| {
             let theirs = peer
                 .generation
                 .filter(|of| Some(*of) != self.raft.generation())?;
-            let incarnation = peer.incarnation.filter(|_| peer.may_write)?;
+            let incarnation = peer.incarnation?;
             let member = Member {
                 peer: *id,
                 incarnation,
@@ -289,7 +287,7 @@ impl Group {
         }
         // Any winning generation is acceptable, because the generation that the seal names may have
         // been sealed too.
-        let elsewhere = self.writers_of_other_generations().into_iter();
+        let elsewhere = self.members_of_other_generations().into_iter();
         let (named, others): (Vec<_>, Vec<_>) =
             elsewhere.partition(|(generation, _)| *generation == seal.into);
         let all: Vec<_> = named.into_iter().chain(others).collect();

@@ -1,6 +1,6 @@
 //! Recovers a group that has permanently lost its quorum.
 //!
-//! A member that has had no leader for a long time probes all bonded writers for the surviving
+//! A member that has had no leader for a long time probes all bonded members for the surviving
 //! state of the generation. If the answers prove that no leader can ever be elected, the member
 //! with the most up-to-date log creates a new generation from its state, as the only voter. The
 //! other members fetch that state and join as learners. The book's page on consensus describes the
@@ -15,10 +15,9 @@ use smalti_base::time::{Duration, Instant};
 use super::merging::{SwitchReason, SwitchTarget};
 use super::recovery_probe::{ProbeAnswer, ProbeOutcome, RecoveryProbe, Survivors};
 use crate::group::state::{ForcedRecovery, Group, ProbeRound, RecoveryDecision, RecoveryState};
-use crate::raft::RaftPeer;
 use crate::{
-    Event, ForceReason, Generation, Index, Member, Message, NAMED_MAX, Position, ProbeMessage,
-    QuorumLoss, RecoveryPromise, SurvivingLog, SurvivingState,
+    Event, ForceReason, Generation, Member, Message, NAMED_MAX, Position, ProbeMessage, QuorumLoss,
+    RecoveryPromise, SurvivingLog, SurvivingState,
 };
 
 /// A member starts probing after this many maximum election timeouts without a leader.
@@ -76,10 +75,6 @@ impl Group {
         if self.recovery_due_at().is_none_or(|at| at > now) {
             return;
         }
-        if !self.raft.may_write() {
-            self.look_for_writers(now);
-            return;
-        }
         if self.recovering.attempt.is_some() {
             self.conclude_probe(now);
         }
@@ -108,10 +103,7 @@ impl Group {
     /// Requests a forced recovery, which needs no proof. The request has no effect if the
     /// generation can still elect a leader.
     pub(crate) fn force_recovery(&mut self, now: Instant, cause: ForceReason, is_own: bool) {
-        if self.raft.generation().is_none()
-            || !self.raft.may_write()
-            || self.raft.has_live_leader(now)
-        {
+        if self.raft.generation().is_none() || self.raft.has_live_leader(now) {
             return;
         }
         let before = self.recovering.forced;
@@ -125,70 +117,6 @@ impl Group {
         });
     }
 
-    // ---- Read-only members ----
-
-    /// Lets a read-only member follow the writers to another generation, if it has had no leader
-    /// for a long time and no writer remains in its own generation.
-    ///
-    /// A read-only member does not participate in recovery, and safety does not depend on it.
-    /// Without this rule, readers would wait forever after a writer has lost its memory and created
-    /// a new generation. If the old generation resumes after all, the two generations merge.
-    fn look_for_writers(&mut self, now: Instant) {
-        let Some(of) = self.raft.generation() else {
-            return;
-        };
-        let timeout = self.config.election_timeout;
-        self.recovering.request_at = now + self.jittered(timeout, timeout / 2);
-        if self.raft.has_live_leader(now) {
-            return;
-        }
-        let voters = self.raft.configuration().voters.iter();
-        let missing = voters
-            .filter(|voter| !self.ctx.is_connected(voter))
-            .copied();
-        let missing = missing.collect();
-        self.report_quorum_loss(now, of, missing);
-        let is_alone = self.members().next().is_none();
-        self.leave_if_empty(now, is_alone);
-        let is_left = self.raft.generation() != Some(of) || self.writers().next().is_some();
-        if is_left || self.successor_generation(now).is_some() {
-            return;
-        }
-        self.recovering.has_no_writers = true;
-    }
-
-    /// Returns another generation that has writers, if this member is read-only and no writer
-    /// remains in its own generation.
-    pub(crate) fn generation_with_writers(&self) -> Option<SwitchTarget> {
-        if !self.recovering.has_no_writers || self.writers().next().is_some() {
-            return None;
-        }
-        let is_active = |peer: &RaftPeer| peer.may_write && peer.commit > Index::ZERO;
-        let mut elsewhere = self.ctx.peers.iter().filter(|(_, peer)| is_active(peer));
-        elsewhere.find_map(|(id, peer)| self.switch_target_of(*id, peer, SwitchReason::NoWriters))
-    }
-
-    /// Returns the generation of `peer` as a switch target, unless it is this member's generation.
-    fn switch_target_of(
-        &self,
-        id: PeerId,
-        peer: &RaftPeer,
-        reason: SwitchReason,
-    ) -> Option<SwitchTarget> {
-        let generation = peer
-            .generation
-            .filter(|of| Some(*of) != self.raft.generation())?;
-        let source = Member {
-            peer: id,
-            incarnation: peer.incarnation?,
-        };
-        Some(SwitchTarget {
-            source,
-            generation,
-            reason,
-        })
-    }
-
     // ---- Sending probes ----
 
     fn probe(&mut self, now: Instant, promise: Option<RecoveryPromise>) {
@@ -196,8 +124,7 @@ impl Group {
             return;
         };
         let peers = self.ctx.peers.iter();
-        // Read-only members do not participate, because their answers cannot be trusted.
-        let probed = peers.filter(|(_, peer)| peer.may_write && peer.incarnation.is_some());
+        let probed = peers.filter(|(_, peer)| peer.incarnation.is_some());
         let probed: BTreeSet<PeerId> = probed.map(|(id, _)| *id).collect();
         let round = self.ctx.random();
         let timeout = self.config.election_timeout;
@@ -258,7 +185,7 @@ impl Group {
             return;
         };
         let ours = self.surviving(now, of, self.recovering.floor);
-        let unresponsive = self.writers().map(|(member, _)| member);
+        let unresponsive = self.members().map(|(member, _)| member);
         let unresponsive =
             unresponsive.filter(|member| !attempt.answers.contains_key(&member.peer));
         let outcome = RecoveryProbe {
@@ -436,7 +363,7 @@ impl Group {
         let peers = self.ctx.peers.iter();
         let knows = peers.filter_map(|(id, peer)| {
             let incarnation = peer.incarnation?;
-            (peer.may_write && peer.generation == Some(of)).then_some(Member {
+            (peer.generation == Some(of)).then_some(Member {
                 peer: *id,
                 incarnation,
             })
@@ -487,10 +414,6 @@ impl Group {
         theirs: Option<Generation>,
         recover: ProbeMessage,
     ) {
-        // The promise of a read-only member does not count, so the member makes none.
-        if !self.raft.may_write() {
-            return;
-        }
         match recover {
             ProbeMessage::Request {
                 of,
@@ -601,13 +524,10 @@ impl Group {
     /// Returns a generation that was recovered from this one, if this member may switch to it.
     pub(crate) fn successor_generation(&self, now: Instant) -> Option<SwitchTarget> {
         let ours = self.raft.generation()?;
-        // Three kinds of members may switch without proof, because no quorum depends on them. A
-        // member with an empty log has nothing to lose, a read-only member always follows the
-        // writers, and a suspended member could never obtain a proof.
-        let is_reader =
-            !self.raft.may_write() && now.since(self.recovering.since) >= self.probe_delay();
+        // Two kinds of members may switch without proof, because no quorum depends on them. A
+        // member with an empty log has nothing to lose, and a suspended member could never obtain a
+        // proof.
         let may_go = self.recovering.may_switch
-            || is_reader
             || self.raft.last() == Position::ZERO
             || (self.raft.is_suspended() && !self.raft.is_voter());
         if !may_go || self.raft.has_live_leader(now) {
@@ -617,7 +537,15 @@ impl Group {
         let mut successors = handshakes.filter(|(_, handshake)| handshake.succeeds == Some(ours));
         successors.find_map(|(id, _)| {
             let peer = self.ctx.peers.get(id)?;
-            self.switch_target_of(*id, peer, SwitchReason::Recovered)
+            let source = Member {
+                peer: *id,
+                incarnation: peer.incarnation?,
+            };
+            Some(SwitchTarget {
+                source,
+                generation: peer.generation.filter(|of| *of != ours)?,
+                reason: SwitchReason::Recovered,
+            })
         })
     }
 
@@ -625,7 +553,6 @@ impl Group {
     pub(crate) fn is_valid_switch_target(&self, now: Instant, target: &SwitchTarget) -> bool {
         match target.reason {
             SwitchReason::Recovered => self.successor_generation(now).as_ref() == Some(target),
-            SwitchReason::NoWriters => self.generation_with_writers().as_ref() == Some(target),
             SwitchReason::Sealed(seal) => {
                 let peer = self.ctx.peers.get(&target.source.peer);
                 let is_there = peer.is_some_and(|peer| {

@@ -51,7 +51,7 @@ impl Group {
             let other = peer
                 .generation
                 .filter(|it| Some(*it) != self.raft.generation());
-            peer.may_write && other.is_some_and(|it| !self.generation_status.descends_from(&it))
+            other.is_some_and(|it| !self.generation_status.descends_from(&it))
         };
         let is_complete = self.raft.configuration().voters.iter().all(has_said_hello)
             && !self.ctx.peers.values().any(is_rival);
@@ -66,7 +66,7 @@ impl Group {
         self.search != GenerationSearch::Complete || (self.is_passive && self.has_successor())
     }
 
-    /// Returns whether a connected writer's generation was recovered from this member's.
+    /// Returns whether a connected peer's generation was recovered from this member's.
     pub(crate) fn has_successor(&self) -> bool {
         let ours = self.raft.generation();
         ours.is_some() && self.handshakes.values().any(|it| it.succeeds == ours)

@@ -31,7 +31,7 @@ impl Group {
         named.collect()
     }
 
-    /// Records the name and uptime from a writer's hello.
+    /// Records the name and uptime from a peer's hello.
     pub(crate) fn record_name(&mut self, now: Instant, peer: PeerId, named: (NodeName, Duration)) {
         let (name, uptime) = named;
         // Safety: a successor must have started after the last message from its predecessor. A

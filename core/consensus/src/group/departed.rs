@@ -57,16 +57,15 @@ impl Group {
         incarnation: Incarnation,
         is_deleted: bool,
     ) -> Option<DepartedMember> {
-        // No member waits for a read-only member.
-        if !self.raft.may_write() || (self.raft.generation().is_none() && !is_deleted) {
+        if self.raft.generation().is_none() && !is_deleted {
             return None;
         }
         let me = self.raft.me();
         let mut voters = self.raft.log().voters_since(self.raft.commit());
         voters.retain(|it| it.peer != me.peer);
-        // Also name the connected writers. They may have joined while the requester was
+        // Also name the connected members. They may have joined while the requester was
         // unreachable, and may store writes that were acknowledged in that time.
-        voters.extend(self.writers().map(|(member, _)| member));
+        voters.extend(self.members().map(|(member, _)| member));
         if mutant!(self.config, DepartedOmitsVoters) {
             voters.clear();
         }

@@ -1,9 +1,8 @@
-//! Decides whether a read-only replica is a *leaf*, which has no bonds with other leaves.
+//! Decides whether a reader is a *leaf*, which has no bonds with other leaves.
 //!
-//! A replica without write access is always a leaf, because no member uses its messages. A reader
-//! that has write access is trusted like a writer, so other readers may need its log or its vote.
-//! It is a leaf only while it follows a leader. Otherwise, it bonds with all members. A bond
-//! requires only one of its two members to want it, so these decisions do not wait for gossip.
+//! A reader is trusted like any other member, so other readers may need its log or its vote. It is
+//! a leaf only while it follows a leader. Otherwise, it bonds with all members. A bond requires
+//! only one of its two members to want it, so these decisions do not wait for gossip.
 
 use std::collections::BTreeSet;
 
@@ -41,7 +40,7 @@ impl Group {
     fn leaf_until(&self) -> Option<Instant> {
         let has_leader = self.raft.follows_quiescent_leader() || self.raft.leader_state().is_some();
         // Safety: a recovery must find the best log, which another reader may have.
-        (self.raft.may_write() && !has_leader && !mutant!(self.config, LeafWithoutLeader))
+        (!has_leader && !mutant!(self.config, LeafWithoutLeader))
             .then(|| self.recovering.since + self.probe_delay().min(self.max_election_timeout()))
     }
 
@@ -55,7 +54,7 @@ impl Group {
             && self.replicas() < self.voters_before_failure
             && !mutant!(config, LeafMissesReplicas);
         let lacks_leader = self.leaf_until().is_some_and(|at| at <= now);
-        !raft.may_write() || (self.is_reader && !(has_duties || lacks_replicas || lacks_leader))
+        self.is_reader && !(has_duties || lacks_replicas || lacks_leader)
     }
 
     /// Updates the topology at the end of a turn.
@@ -94,9 +93,7 @@ impl Group {
     /// Safety: a probe reaches only bonded members. A reader that probed before it had its bonds
     /// could recover from its own log, and lose acknowledged writes that another reader has.
     pub(crate) fn awaits_bonds(&self) -> bool {
-        self.raft.may_write()
-            && !matches!(self.topology, Topology::Mesh)
-            && !mutant!(self.config, LeafRecoversAlone)
+        !matches!(self.topology, Topology::Mesh) && !mutant!(self.config, LeafRecoversAlone)
     }
 
     pub(super) fn topology_due_at(&self) -> Option<Instant> {

@@ -198,7 +198,6 @@ impl Group {
         self.ctx.peers.values().any(|peer| {
             // A peer without a generation is about to join this one.
             peer.generation.is_none_or(is_ours)
-                && peer.may_write
                 && peer.preference != LeadershipPreference::Observer
                 && is_available(peer)
         })

@@ -202,9 +202,6 @@ impl GroupMachine {
         group.time.has_restarted = group.raft.generation().is_some();
         group.raft.set_standby(options.is_passive);
         group.raft.set_zone(options.zone);
-        if options.is_read_only {
-            group.raft.set_read_only();
-        }
         group.is_reader = options.is_reader;
         group.update_topology(now);
         if let Some(damage) = recovered.as_mut().and_then(|it| it.damage.take()) {
@@ -355,8 +352,8 @@ impl GroupMachine {
         self.group.redundancy()
     }
 
-    /// Returns whether this member is a *leaf*: a read-only replica that currently needs no bonds
-    /// with other leaves. The driver calls [`expect_bonds`](Self::expect_bonds) when this ends.
+    /// Returns whether this member is a *leaf*: a reader that currently needs no bonds with other
+    /// leaves. The driver calls [`expect_bonds`](Self::expect_bonds) when this ends.
     #[must_use]
     pub const fn is_leaf(&self) -> bool {
         self.group.is_leaf()
@@ -442,10 +439,6 @@ impl GroupMachine {
 
     /// Submits this node's commands to the leader, which may be this member.
     fn submit_calls(&mut self, now: Instant) {
-        // No leader opens a session for a read-only member.
-        if !self.group.raft.may_write() {
-            return;
-        }
         self.fence_calls();
         let reachable = self.group.raft.reachable_leader(&self.group.ctx);
         let must_wait = match reachable {
@@ -625,8 +618,8 @@ impl GroupMachine {
         }
     }
 
-    fn bonded(&mut self, now: Instant, peer: PeerId, may_write: bool) {
-        self.group.connected(now, peer, may_write);
+    fn bonded(&mut self, now: Instant, peer: PeerId) {
+        self.group.connected(now, peer);
         self.versions.connection_changed(peer);
         self.announce_versions(peer);
         self.exchange_event_digests(peer);
@@ -728,8 +721,7 @@ impl Machine for GroupMachine {
         }
         self.wake_on_input(now, &input);
         match input {
-            Input::Bonded(peer) => self.bonded(now, peer, true),
-            Input::BondedReader(peer) => self.bonded(now, peer, false),
+            Input::Bonded(peer) => self.bonded(now, peer),
             Input::Unbonded(peer) => {
                 let known = self.group.ctx.peers.get(&peer);
                 let was_responsive =

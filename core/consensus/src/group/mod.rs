@@ -11,7 +11,7 @@
 //! | Counting the copies of the log | `redundancy` |
 //! | Strong reads of this node | `reads` |
 //! | The estimate of the group's monotonic clock | `time` |
-//! | Whether a read-only replica bonds with the other ones | `leaf` |
+//! | Whether a reader bonds with the other readers | `leaf` |
 //! | Work that the driver performs in the background | `jobs` |
 //! | Message routing and the work of each turn | `machine` |
 //!

@@ -31,8 +31,6 @@ struct ReceivedHello<'a> {
     pong: u64,
     /// Whether the hello was addressed to an earlier incarnation of this member.
     is_for_another: bool,
-    /// Whether safety may depend on the sender's votes and acknowledgements.
-    may_have_promised: bool,
 }
 
 impl Handshake {
@@ -45,12 +43,12 @@ impl Handshake {
 impl Group {
     // ---- Connections ----
 
-    pub(crate) fn connected(&mut self, now: Instant, peer: PeerId, may_write: bool) {
+    pub(crate) fn connected(&mut self, now: Instant, peer: PeerId) {
         if peer == self.raft.me().peer {
             return;
         }
         self.disconnected(now, peer);
-        self.ctx.peers.insert(peer, RaftPeer::new(may_write));
+        self.ctx.peers.insert(peer, RaftPeer::new());
         self.handshakes.insert(peer, Handshake::new(now));
     }
 
@@ -193,14 +191,10 @@ impl Group {
     pub(super) fn on_leader_report(
         &mut self,
         now: Instant,
-        from: Member,
         generation: Option<Generation>,
         hello: &Hello,
     ) {
-        let peer = self.ctx.peers.get(&from.peer);
-        // Reports about the leader are not accepted from read-only members.
-        let reports_no_leader = peer.is_some_and(|peer| peer.may_write) && hello.leader.is_none();
-        if reports_no_leader
+        if hello.leader.is_none()
             && generation == self.raft.generation()
             && self.raft.follows_quiescent_leader()
         {
@@ -282,7 +276,6 @@ impl Group {
             hello,
             pong: if is_for_this_run { hello.pong } else { 0 },
             is_for_another: envelope.to.is_some_and(|to| to != ours),
-            may_have_promised: self.may_have_promised(&sender),
         }
     }
 
@@ -317,7 +310,7 @@ impl Group {
             // However, if it acknowledges a hello that this member sent after that restart, it is
             // not a delayed message, and the peer's store was rolled back.
             if received.pong < handshake.booted_at_ping {
-                if received.may_have_promised && self.ping < handshake.booted_at_ping {
+                if self.ping < handshake.booted_at_ping {
                     self.broadcast_new_hello(now);
                 }
             } else if let Some(leading) = self.raft.leader_state_mut() {
@@ -436,7 +429,7 @@ impl Group {
         // Use a new hello number to notify a peer that its generation has ended. The current number
         // would not do, because the peer may have acknowledged it before the hello reported the
         // end.
-        if received.may_have_promised && ((is_new_run && is_same) || (has_ended && is_elsewhere)) {
+        if (is_new_run && is_same) || (has_ended && is_elsewhere) {
             self.broadcast_new_hello(now);
         }
         let last = self.raft.last().index;
@@ -447,11 +440,7 @@ impl Group {
                 incarnation,
                 ..sender
             };
-            if received.may_have_promised {
-                leading.lost(before, last);
-            } else {
-                leading.progress.remove(&before);
-            }
+            leading.lost(before, last);
         }
         is_new_run
     }

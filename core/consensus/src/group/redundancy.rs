@@ -5,10 +5,10 @@ use crate::raft::Liveness;
 use crate::{Index, Member, Redundancy};
 
 impl Group {
-    /// Returns the number of reachable members whose log the group can trust, including this one.
+    /// Returns the number of reachable replicas, including this one.
     pub(super) fn replicas(&self) -> usize {
-        let has_log = self.raft.may_write() && self.raft.last().index > Index::ZERO;
-        let reachable = self.writers();
+        let has_log = self.raft.last().index > Index::ZERO;
+        let reachable = self.members();
         let reachable = reachable.filter(|(_, peer)| peer.liveness != Liveness::Unreachable);
         usize::from(has_log) + reachable.count()
     }

@@ -80,14 +80,13 @@ impl Group {
         is_compatible
     }
 
-    /// Returns a connected writer that has incompatible options and belongs to a generation. This
+    /// Returns a connected peer that has incompatible options and belongs to a generation. This
     /// node must not create the group in that case, because the result would be a second, empty
     /// generation.
     pub(crate) fn incompatible_member(&self) -> Option<(PeerId, Difference)> {
         self.handshakes.iter().find_map(|(id, handshake)| {
             let difference = handshake.difference?;
-            let may_write = self.ctx.peers.get(id).is_some_and(|peer| peer.may_write);
-            (handshake.is_formed && may_write).then_some((*id, difference))
+            handshake.is_formed.then_some((*id, difference))
         })
     }
 
@@ -99,14 +98,14 @@ impl Group {
         if peer.incarnation.is_none() {
             return;
         }
-        let (may_write, liveness) = (peer.may_write, peer.liveness);
+        let liveness = peer.liveness;
         let known = self.handshakes.get(&id);
         let (difference, is_formed) =
             known.map_or((None, false), |it| (it.difference, it.is_formed));
         self.disconnected(now, id);
         let peer = RaftPeer {
             liveness,
-            ..RaftPeer::new(may_write)
+            ..RaftPeer::new()
         };
         self.ctx.peers.insert(id, peer);
         let handshake = Handshake {
@@ -131,11 +130,11 @@ impl Group {
         members.into_iter().map(known).min().flatten()
     }
 
-    /// Returns the rules of a new generation, which all connected writers must support.
+    /// Returns the rules of a new generation, which all connected members must support.
     pub(crate) fn first_rules(&self) -> Rules {
-        let writers = self.writers().map(|(member, _)| member);
+        let members = self.members().map(|(member, _)| member);
         let release = self
-            .common_release(writers.chain([self.raft.me()]))
+            .common_release(members.chain([self.raft.me()]))
             .unwrap_or(FIRST_RELEASE);
         self.own_rules(release)
     }
@@ -171,7 +170,7 @@ impl Group {
         }
         let voters = self.raft.configuration().voters.iter().copied();
         // Learners count too, because they would stop at an unsupported release.
-        let members = voters.chain(self.writers().map(|(member, _)| member));
+        let members = voters.chain(self.members().map(|(member, _)| member));
         // Never lower the release, because the log may already contain entries that an earlier
         // release does not support.
         let release = self.common_release(members).max(Some(active.release));

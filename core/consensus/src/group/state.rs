@@ -195,8 +195,6 @@ pub(crate) struct RecoveryState {
     pub(crate) missing_peers: BTreeSet<PeerId>,
     /// The pending request for a forced recovery.
     pub(crate) forced: Option<ForcedRecovery>,
-    /// Whether this member is read-only and found no writer in its generation at the last check.
-    pub(crate) has_no_writers: bool,
     /// Whether this member has agreed to switch to a generation that was recovered from its own.
     pub(crate) may_switch: bool,
     pub(crate) promised: Option<RecoveryPromise>,
@@ -247,7 +245,6 @@ impl RecoveryState {
             quorum_loss: None,
             missing_peers: BTreeSet::new(),
             forced: None,
-            has_no_writers: false,
             may_switch: false,
             promised: None,
             needs_state_machine: false,
@@ -418,23 +415,6 @@ impl Group {
         self.ctx.members_of(self.raft.generation())
     }
 
-    /// Returns the connected writers of this generation. These are the only connected members on
-    /// which safety depends.
-    pub(crate) fn writers(&self) -> impl Iterator<Item = (Member, &RaftPeer)> {
-        self.members().filter(|(_, peer)| peer.may_write)
-    }
-
-    /// Returns whether safety may depend on the votes or acknowledgements of this incarnation of a
-    /// connected peer.
-    ///
-    /// Returns `false` for a read-only member, unless it is still a voter. Callers skip the
-    /// rollback checks for such a member. If they did not, the member could trigger the checks
-    /// repeatedly, and make this node send hellos to all other peers indefinitely.
-    pub(super) fn may_have_promised(&self, member: &Member) -> bool {
-        let peer = self.ctx.peers.get(&member.peer);
-        peer.is_some_and(|peer| peer.may_write) || self.raft.configuration().is_voter(member)
-    }
-
     /// Returns whether the member must not replace its state. A recovery and a switch apply the
     /// rest of the log and back up the result, which requires the state machine.
     pub(crate) fn keeps_generation(&self) -> bool {
@@ -494,7 +474,7 @@ impl Group {
 
     /// Handles Raft's election and heartbeat timeouts.
     pub(super) fn handle_raft_timeouts(&mut self, now: Instant) {
-        let may_campaign = self.raft.may_write() && !self.recovering.has_promised();
+        let may_campaign = !self.recovering.has_promised();
         let has_timed_out = self.raft.tick_election(&mut self.ctx, now, may_campaign);
         if has_timed_out && self.raft.leader_may_be_alive() {
             self.resend_hello_to_voters(now);

@@ -88,21 +88,15 @@ pub struct MemberProof {
 }
 
 impl MemberProof {
-    /// Creates the proof of a node that has `access` to the group of `key`. Returns `None` for a
-    /// reader.
+    /// Creates the proof of a node that has `access` to the group of `key`.
     #[must_use]
-    pub fn new(session: &AdminSession, key: &GroupKey, access: &WriteAccess) -> Option<Self> {
-        let signer = match access {
-            WriteAccess::Open => key.signer(),
-            WriteAccess::Writer(key) => key.signer(),
-            WriteAccess::Reader(_) => return None,
-        };
+    pub fn new(session: &AdminSession, key: &GroupKey, access: &WriteAccess) -> Self {
         let message = session.message("member");
-        Some(Self {
+        Self {
             public: key.public_key(access.verifier().as_ref()),
-            signature: signer.sign(&message),
+            signature: access.signer(key).sign(&message),
             mac: mac(key, &message).into(),
-        })
+        }
     }
 
     /// Returns whether the node is a writer of the session's group, and the group uses the secret

@@ -1,23 +1,23 @@
-//! The secret key of a group's writers, and the public key that verifies them.
+//! The secret key of a group's members and writing clients, and the public key that verifies them.
 
 use std::fmt;
 
 use rand::Rng;
-use smalti_base::error::{Error, invalid_input};
+use smalti_base::error::Error;
 use smalti_base::id::{PeerId, SecretKey, Signature, UniqueId};
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
-use super::key::{derive_from_name, derive_from_secret};
+use super::key::{GroupKey, derive_from_name, derive_from_secret};
 
-/// The 32-byte secret that authorizes a member to write to a group.
+/// The 32-byte secret that authorizes a node to replicate a group and to write to it.
 ///
-/// Members without this key are read-only. A writer proves that it has the key with a signature,
-/// which the other members check with the [`WriteVerifier`]. The verifier cannot be used to
-/// impersonate a writer, so all members can share it. The key is never sent, is erased from memory
+/// A node without this key can only be a read-only client. A node proves that it has the key with a
+/// signature, which its peers check with the [`WriteVerifier`]. The verifier cannot be used to
+/// impersonate a member, so all clients can share it. The key is never sent, is erased from memory
 /// when it is dropped, and is not shown by `Debug`.
 ///
 /// The verifier allows offline guessing, so use a random secret. The secret must differ from the
-/// [group key](super::GroupKey), which readers know.
+/// [group key](super::GroupKey), which read-only clients know.
 ///
 /// # Examples
 ///
@@ -28,7 +28,7 @@ use super::key::{derive_from_name, derive_from_secret};
 /// let secret = "7f83b1657ff1fc53b92dc18148a1d65dfc2d4b1fa3d677284addd200126d9069";
 /// let key = WriteKey::from_secret(secret);
 ///
-/// // The verifier is not secret, so it can be sent to readers in plain text.
+/// // The verifier is not secret, so it can be sent to clients in plain text.
 /// let text = key.verifier().to_string();
 /// let verifier: WriteVerifier = text.parse()?;
 /// assert_eq!(verifier, key.verifier());
@@ -40,7 +40,7 @@ pub struct WriteKey([u8; 32]);
 impl WriteKey {
     /// Creates a key from a public name, for tests and simulations.
     ///
-    /// **Any node that knows or guesses the name can write.** The key only prevents a reader from
+    /// **Any node that knows or guesses the name can write.** The key only prevents a client from
     /// writing by accident. The name must be a constant, so a secret that was read at run time is
     /// not accepted.
     ///
@@ -141,7 +141,7 @@ impl WriteKey {
     }
 
     /// Returns the bytes of the key, for distribution to other writers. Keep them secret, because
-    /// any member that has them can write.
+    /// any node that has them can write.
     ///
     /// # Examples
     ///
@@ -166,7 +166,7 @@ impl WriteKey {
     /// ```no_run
     /// # mod smalti { pub mod groups { pub use smalti_consensus::keys::*; } }
     /// # fn example(write_key: smalti::groups::WriteKey) {
-    /// // Readers need only the verifier.
+    /// // Read-only clients need only the verifier.
     /// println!("WRITE_VERIFIER={}", write_key.verifier());
     /// # }
     /// ```
@@ -188,9 +188,9 @@ impl fmt::Debug for WriteKey {
     }
 }
 
-/// The public half of a [`WriteKey`], with which members verify that a peer may write.
+/// The public half of a [`WriteKey`], with which a node verifies that a peer has that key.
 ///
-/// A read-only member needs the verifier to join a group that has a write key. `Display` and
+/// A read-only client needs the verifier to connect to a group that has a write key. `Display` and
 /// `FromStr` use 64 hexadecimal digits.
 ///
 /// # Examples
@@ -202,7 +202,7 @@ impl fmt::Debug for WriteKey {
 /// // A writer publishes the verifier.
 /// let published = WriteKey::named("test-writers").verifier().to_string();
 ///
-/// // A reader parses it from its configuration.
+/// // A client parses it from its configuration.
 /// let verifier: WriteVerifier = published.parse()?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
@@ -263,52 +263,30 @@ smalti_base::text_and_serde!(
     impl [] for WriteVerifier, "write verifier"
 );
 
-/// A group's write policy and this node's write access.
-#[derive(Clone, Debug, Default)]
+/// The write policy of a group, as one of its members knows it.
+#[derive(Clone, Debug)]
 pub enum WriteAccess {
-    /// Every node that knows the group key may write. This is the default.
-    #[default]
+    /// Every node that knows the group key may be a member and write.
     Open,
-    /// Only holders of this verifier's write key may write. This node is read-only.
-    Reader(WriteVerifier),
-    /// Only holders of this write key may write. This node is one of them.
+    /// Only holders of this write key may be members and write.
     Writer(WriteKey),
 }
 
 impl WriteAccess {
-    /// Returns the access of a node with the given key and verifier. The verifier is optional if
-    /// the key is set.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if both are set and the verifier belongs to another key.
-    pub fn new(key: Option<WriteKey>, verifier: Option<WriteVerifier>) -> Result<Self, Error> {
-        let Some(key) = key else {
-            return Ok(verifier.map_or(Self::Open, Self::Reader));
-        };
-        let expected = key.verifier();
-        match verifier.filter(|actual| *actual != expected) {
-            Some(actual) => Err(invalid_input(format!(
-                "the write key has the verifier {expected}, which does not match the configured \
-                 verifier {actual}; set only one of them, or use the key's verifier"
-            ))),
-            None => Ok(Self::Writer(key)),
-        }
-    }
-
-    /// Returns whether this node may write.
-    #[must_use]
-    pub const fn may_write(&self) -> bool {
-        !matches!(self, Self::Reader(_))
-    }
-
-    /// Returns the group's verifier, or `None` if every member may write.
+    /// Returns the group's verifier, or `None` if the group has no write key.
     #[must_use]
     pub fn verifier(&self) -> Option<WriteVerifier> {
         match self {
             Self::Open => None,
-            Self::Reader(verifier) => Some(*verifier),
             Self::Writer(key) => Some(key.verifier()),
+        }
+    }
+
+    /// Returns the key with which the members of the group of `key` sign.
+    pub(crate) fn signer(&self, key: &GroupKey) -> SecretKey {
+        match self {
+            Self::Open => key.signer(),
+            Self::Writer(key) => key.signer(),
         }
     }
 }
@@ -354,27 +332,6 @@ mod tests {
         assert_eq!(bytes[..], verifier.as_bytes()[..]);
         let error = "xyz".parse::<WriteVerifier>().unwrap_err().to_string();
         assert!(error.contains("write verifier"), "{error}");
-    }
-
-    #[test]
-    fn mismatched_key_and_verifier_are_rejected() {
-        let (key, other) = (WriteKey::from_bytes([1; 32]), WriteKey::from_bytes([2; 32]));
-        let new = |key: Option<&WriteKey>, verifier| WriteAccess::new(key.cloned(), verifier);
-        let open = new(None, None).unwrap();
-        assert!(open.may_write() && open.verifier().is_none());
-        let reader = new(None, Some(key.verifier())).unwrap();
-        assert!(!reader.may_write() && reader.verifier() == Some(key.verifier()));
-        for actual in [None, Some(key.verifier())] {
-            let writer = new(Some(&key), actual).unwrap();
-            assert!(writer.may_write() && writer.verifier() == Some(key.verifier()));
-        }
-        let refused = new(Some(&key), Some(other.verifier())).unwrap_err();
-        for verifier in [key.verifier(), other.verifier()] {
-            assert!(
-                refused.to_string().contains(&verifier.to_string()),
-                "{refused}"
-            );
-        }
     }
 
     #[test]

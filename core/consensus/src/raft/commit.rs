@@ -28,7 +28,7 @@ impl Raft {
             return;
         }
         let index = if self.configuration().voters.len() < 3 {
-            self.reached_by_learners(ctx, now, index)
+            self.reached_by_learners(now, index)
         } else {
             Some(index)
         };
@@ -68,9 +68,10 @@ impl Raft {
         let Some(leading) = self.leader_state().filter(|_| is_checked) else {
             return index;
         };
-        let copies = leading.progress.iter().filter(|(member, progress)| {
-            !progress.is_suspect && ctx.last_known(member).is_some_and(|peer| peer.may_write)
-        });
+        let copies = leading
+            .progress
+            .iter()
+            .filter(|(member, progress)| !progress.is_suspect && ctx.last_known(member).is_some());
         let copies = copies.map(|(_, progress)| progress.matched);
         let mut copies: Vec<Index> = copies.chain([ctx.disk.durable_last()]).collect();
         copies.sort_unstable();
@@ -97,23 +98,13 @@ impl Raft {
     /// leaves nothing to commit.
     ///
     /// A group with one or two voters can easily lose all of its voters, so a commit waits briefly
-    /// for the caught-up learners. It does not wait for read-only members, because a recovery never
-    /// continues from their logs.
-    fn reached_by_learners(
-        &mut self,
-        ctx: &Context,
-        now: Instant,
-        mut index: Index,
-    ) -> Option<Index> {
+    /// for the caught-up learners.
+    fn reached_by_learners(&mut self, now: Instant, mut index: Index) -> Option<Index> {
         let configuration = self.configuration().clone();
         let RoleState::Leader(leading) = &mut self.state else {
             return None;
         };
         let timeout = self.config.election_timeout;
-        let may_write = |member: &Member| {
-            let peer = ctx.peers.get(&member.peer);
-            peer.is_none_or(|peer| peer.may_write)
-        };
         // An outgoing voter receives no entries until its removal has committed, so waiting for it
         // would always time out.
         let before = (self.log.configured_at() > self.commit)
@@ -122,7 +113,6 @@ impl Raft {
         let waited_for = leading.progress.iter().filter(|(member, progress)| {
             !configuration.is_voter(member)
                 && !is_outgoing(member)
-                && may_write(member)
                 && progress.caught_up_since.is_some()
                 && progress.skipped_until <= now
                 && !progress.is_suspect

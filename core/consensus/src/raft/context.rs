@@ -37,8 +37,6 @@ pub(crate) struct RaftPeer {
     pub(crate) disk: DiskLevel,
     pub(crate) zone: Option<Zone>,
     pub(crate) is_standby: bool,
-    /// Whether the peer has write access. No decision depends on messages from a read-only peer.
-    pub(crate) may_write: bool,
     pub(crate) commit: Index,
     /// The minimum time that followers wait for a heartbeat while this peer leads.
     pub(crate) leader_timeout: Duration,
@@ -51,7 +49,7 @@ pub(crate) struct RaftPeer {
 
 impl RaftPeer {
     /// Creates a peer that has not sent a hello yet.
-    pub(crate) fn new(may_write: bool) -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             incarnation: None,
             run: Run::default(),
@@ -61,7 +59,6 @@ impl RaftPeer {
             disk: DiskLevel::Normal,
             zone: None,
             is_standby: false,
-            may_write,
             commit: Index::ZERO,
             leader_timeout: Duration::ZERO,
             supported_release: 0,

@@ -79,7 +79,7 @@ impl Raft {
     }
 
     /// Handles the election timeout, and returns whether it has expired. `may_campaign` is `false`
-    /// if this member is read-only or has made a recovery promise.
+    /// if this member has made a recovery promise.
     pub(crate) fn tick_election(
         &mut self,
         ctx: &mut Context,

@@ -52,8 +52,6 @@ pub(crate) enum ReadIndexOrigin {
     Local(u64),
     /// Another member, with its request id.
     Remote(Member, u64),
-    /// A read-only member, with its request id.
-    ReadOnly(Member, u64),
 }
 
 /// The read index requests that a leader has not answered yet.
@@ -63,8 +61,6 @@ pub(crate) struct ReadIndexQueue {
     pub(super) early: Vec<ReadIndexOrigin>,
     /// The other reads, each with the round that confirms it and the commit index at its arrival.
     pub(super) waiting: VecDeque<(u64, Index, ReadIndexOrigin)>,
-    /// The number of pending reads from read-only members.
-    pub(super) read_only_count: usize,
 }
 
 impl ReadIndexQueue {

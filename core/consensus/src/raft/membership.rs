@@ -475,7 +475,6 @@ impl Raft {
     fn has_verified_copy(&mut self, ctx: &Context, now: Instant, leaver: Member) -> bool {
         let is_exempt = !ctx.disk.is_persistent()
             || self.configuration().voters.len() >= 3
-            || ctx.peer(&leaver).is_some_and(|peer| !peer.may_write)
             || mutant!(self.config, LeaveUnverified);
         let is_voter = self.is_voter();
         let Some(leading) = self.leader_state_mut().filter(|_| is_voter && !is_exempt) else {

@@ -44,7 +44,7 @@ impl Holder {
     }
 }
 
-/// The names of the writers that this member has met.
+/// The names of the peers that this member has met.
 #[derive(Debug, Default)]
 pub(crate) struct Names {
     /// The holders of each name, in the order in which they started.

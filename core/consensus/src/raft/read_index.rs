@@ -10,9 +10,6 @@ use crate::{Index, Message};
 /// The maximum number of pending reads at a leader. Further reads are dropped, and their senders
 /// retry them.
 const WAITING_MAX: usize = 65_536;
-/// The maximum number of pending reads from read-only members, so that they cannot starve the other
-/// members.
-const READ_ONLY_WAITING_MAX: usize = WAITING_MAX / 2;
 
 impl Raft {
     /// Handles a read index request. The response covers all writes that were acknowledged before
@@ -27,17 +24,13 @@ impl Raft {
         let RoleState::Leader(leading) = &mut self.state else {
             return;
         };
-        let is_read_only = matches!(reader, ReadIndexOrigin::ReadOnly(..));
-        if leading.reads.early.len() + leading.reads.waiting.len() >= WAITING_MAX
-            || (is_read_only && leading.reads.read_only_count >= READ_ONLY_WAITING_MAX)
-        {
+        if leading.reads.early.len() + leading.reads.waiting.len() >= WAITING_MAX {
             return;
         }
         if serves_stale {
             self.respond_to_read(ctx, reader, commit);
             return;
         }
-        leading.reads.read_only_count += usize::from(is_read_only);
         // A new leader may not know yet which entries its predecessors have committed.
         if !is_ready {
             leading.reads.early.push(reader);
@@ -104,9 +97,6 @@ impl Raft {
         while let Some((round, index, reader)) = leading.reads.waiting.front()
             && *round <= confirmed
         {
-            if let ReadIndexOrigin::ReadOnly(..) = reader {
-                leading.reads.read_only_count -= 1;
-            }
             answered.push((*reader, *index));
             leading.reads.waiting.pop_front();
         }
@@ -118,7 +108,7 @@ impl Raft {
     fn respond_to_read(&mut self, ctx: &mut Context, reader: ReadIndexOrigin, index: Index) {
         match reader {
             ReadIndexOrigin::Local(id) => self.read_indexes.push((id, index)),
-            ReadIndexOrigin::Remote(member, id) | ReadIndexOrigin::ReadOnly(member, id) => {
+            ReadIndexOrigin::Remote(member, id) => {
                 self.send_to(ctx, member, Message::ReadIndexReply { id, index });
             }
         }

@@ -197,12 +197,7 @@ impl Raft {
         reply: AppendReply,
     ) {
         if reply.term > self.term {
-            // Ignore a higher term from a read-only member, which could forge it. If the term is
-            // real, the voters report it too.
-            let peer = ctx.peers.get(&from.peer);
-            if peer.is_some_and(|peer| peer.may_write) {
-                self.become_follower(ctx, now, reply.term, None);
-            }
+            self.become_follower(ctx, now, reply.term, None);
             return;
         }
         if reply.term < self.term {

@@ -15,7 +15,6 @@ use super::backoff::ElectionBackoff;
 use super::context::Context;
 use super::leader::LeaderState;
 use super::log::Log;
-use crate::common::access;
 use crate::{
     Config, Configuration, Deletions, Entry, Envelope, Event, Generation, Genesis, HardState,
     Index, Intent, LeadershipPreference, Manifest, Member, Message, Output, Payload, Position,
@@ -55,9 +54,6 @@ pub(crate) struct Raft {
     pub(super) is_standby: bool,
     /// Whether a leader has confirmed that the voter changes that `intent` requires are complete.
     pub(super) is_cleared: bool,
-    /// Whether the member has write access. If not, it neither votes nor leads, regardless of the
-    /// configuration.
-    pub(super) may_write: bool,
     /// See [`AppendReply::lacks_events`](crate::AppendReply::lacks_events).
     pub(super) lacks_events: bool,
     /// See [`HardState::is_suspended`].
@@ -190,7 +186,6 @@ impl Raft {
             incarnation,
         };
         let mut next = Self {
-            may_write: self.may_write,
             intent: self.intent,
             zone: self.zone,
             is_standby: self.is_standby,
@@ -225,7 +220,6 @@ impl Raft {
             zone: None,
             is_standby: false,
             is_cleared: false,
-            may_write: true,
             lacks_events: false,
             is_suspended: false,
             me,
@@ -252,12 +246,6 @@ impl Raft {
             had_leader: false,
             read_indexes: Vec::new(),
         }
-    }
-
-    /// Makes the member read-only.
-    pub(crate) const fn set_read_only(&mut self) {
-        self.may_write = false;
-        self.preference = LeadershipPreference::Observer;
     }
 
     pub(crate) const fn set_zone(&mut self, zone: Option<Zone>) {
@@ -321,10 +309,6 @@ impl Raft {
 
     pub(crate) const fn is_cleared(&self) -> bool {
         self.is_cleared
-    }
-
-    pub(crate) const fn may_write(&self) -> bool {
-        self.may_write
     }
 
     pub(crate) const fn generation(&self) -> Option<Generation> {
@@ -716,11 +700,8 @@ impl Raft {
     }
 
     /// Addresses a message to the current incarnation of `peer`. Returns `None` if that incarnation
-    /// is unknown, or if this member is read-only and may not send the message.
+    /// is unknown.
     fn envelope(&self, ctx: &Context, peer: PeerId, message: Message) -> Option<Envelope> {
-        if !self.may_write && !access::reader_may_send(&message) {
-            return None;
-        }
         let to = ctx.peers.get(&peer)?.incarnation?;
         Some(Envelope {
             from: self.me.incarnation,

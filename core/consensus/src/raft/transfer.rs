@@ -35,14 +35,14 @@ fn is_standby(ctx: &Context, member: &Member) -> bool {
 }
 
 impl Raft {
-    /// Changes the preference of a member that may write. Returns whether it has changed.
+    /// Changes the member's preference. Returns whether it has changed.
     pub(crate) fn set_preference(
         &mut self,
         ctx: &mut Context,
         now: Instant,
         preference: LeadershipPreference,
     ) -> bool {
-        if !self.may_write || self.preference == preference {
+        if self.preference == preference {
             return false;
         }
         self.preference = preference;

@@ -161,11 +161,7 @@ impl<H: Hooks> Cluster<H> {
 
     /// Notifies `node` of a new bond with `other`.
     pub fn bond(&mut self, node: usize, other: usize) {
-        let input = match self.node_mut(other).is_read_only {
-            true => Input::BondedReader(peer(other)),
-            false => Input::Bonded(peer(other)),
-        };
-        self.input(node, input);
+        self.input(node, Input::Bonded(peer(other)));
     }
 
     /// Notifies `node` that its bond with `other` has ended.
@@ -310,7 +306,6 @@ impl<H: Hooks> Cluster<H> {
     /// Performs the outputs of a step, checks the step, and runs the steps that follow from it.
     fn drain(&mut self, node: usize) {
         let machine = self.machines.get_mut(&node).expect("the node is running");
-        let mut violators = BTreeSet::new();
         let mut count = 0;
         self.hooks.step(machine);
         while let Some(output) = machine.poll_output() {
@@ -324,9 +319,6 @@ impl<H: Hooks> Cluster<H> {
                     let (from, to) = (node, node_of(&to));
                     let packet = Packet { from, to, envelope };
                     self.hooks.send(packet, &mut self.wire);
-                }
-                Output::AccessViolation(other) => {
-                    violators.insert(node_of(&other));
                 }
                 Output::Job(id, job) => self.harness.start_job(&peer(node), id, job),
                 _ => {}
@@ -345,12 +337,6 @@ impl<H: Hooks> Cluster<H> {
             self.sync(node, usize::MAX);
         }
         self.run_jobs(node);
-        for other in violators {
-            let link = [(node, other), (other, node)];
-            self.wire.retain(|it| !link.contains(&(it.from, it.to)));
-            self.unbond(node, other);
-            self.unbond(other, node);
-        }
         if !self.manual.contains(&node) {
             self.confirm(node);
         }

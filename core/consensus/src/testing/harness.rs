@@ -9,9 +9,9 @@ use smalti_base::time::Instant;
 use super::jobs::EventLedger;
 use super::record::recorded;
 use super::{
-    Access, Boot, CallId, Event, GroupMachine, Image, Input, LastStatus, Ledger, LedgerOptions,
-    Member, Node, Outcome, Output, ReadError, ReadId, Recorded, Rejection, RestoreError,
-    StopReason, Storage, Version, check_index_order,
+    Boot, CallId, Event, GroupMachine, Image, Input, LastStatus, Ledger, LedgerOptions, Member,
+    Node, Outcome, Output, ReadError, ReadId, Recorded, Rejection, RestoreError, StopReason,
+    Storage, Version, check_index_order,
 };
 use crate::Job;
 
@@ -107,9 +107,7 @@ impl Harness {
         let node = self.add(boot.identity.peer);
         node.starts += 1;
         node.is_durable = boot.config.storage == Storage::Durable;
-        node.is_read_only = matches!(boot.access, Access::Reader | Access::Impostor);
         node.seen = LastStatus::new(node.starts);
-        node.seen.is_read_only = node.is_read_only;
         let machine = boot.build(now, node.disk.image.recovered())?;
         node.disk.image.check_restored(&machine);
         Ok(machine)
@@ -130,7 +128,6 @@ impl Harness {
         }
         node.starts = crashed.starts;
         node.is_durable = crashed.is_durable;
-        node.is_read_only = crashed.is_read_only;
         crashed.ended
     }
 
@@ -173,10 +170,6 @@ impl Harness {
 
     /// Checks an output, and queues it on the node's disk if it is a write.
     pub fn output(&mut self, peer: &PeerId, output: &Output) {
-        if let Output::AccessViolation(other) = output {
-            let is_read_only = self.node(other).is_read_only;
-            assert!(is_read_only, "{peer} disconnects the writer {other}");
-        }
         let members = self.members;
         let is_honest = members != MemberBehavior::Byzantine;
         let node = self.nodes.get_mut(peer).expect("the node was added");
@@ -201,14 +194,14 @@ impl Harness {
                 node.disk.write(*id, (**write).clone());
             }
             Output::Event(Event::Discarded(discarded)) if is_honest => {
-                ledger.discarded(discarded, node.is_read_only);
+                ledger.discarded(discarded);
                 if node.is_durable {
                     let generation = Some(discarded.version.generation);
                     assert!(
                         discarded.commands == 0 || node.backed_up == generation,
                         "{peer} discards durable writes without a backup"
                     );
-                    node.seen.discarded = generation.filter(|_| !node.is_read_only);
+                    node.seen.discarded = generation;
                 }
             }
             Output::Event(Event::Recovered(recovery)) if is_honest => ledger.recovered(recovery),
@@ -237,11 +230,7 @@ impl Harness {
             }
             Output::Claim(claim) => node.claim = claim.clone(),
             Output::Events(status, _) => self.events.record_retention(status.first),
-            Output::Send(..)
-            | Output::Event(_)
-            | Output::Job(..)
-            | Output::AccessViolation(_)
-            | Output::Deleted(_) => {}
+            Output::Send(..) | Output::Event(_) | Output::Job(..) | Output::Deleted(_) => {}
         }
     }
 

@@ -142,7 +142,7 @@ impl Ledger {
         if !seen.is_new {
             return;
         }
-        if seen.me != Some(status.me) && !seen.is_read_only {
+        if seen.me != Some(status.me) {
             self.check_generation_switch(status, seen);
         }
         seen.reset(status);

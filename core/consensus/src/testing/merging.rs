@@ -217,33 +217,24 @@ impl Ledger {
     }
 
     /// Checks the event that a member emits when it discards its generation for another.
-    pub(super) fn discarded(&self, event: &Discarded, reads_only: bool) {
+    pub(super) fn discarded(&self, event: &Discarded) {
         let Discarded {
             version,
             total_commands,
             ..
         } = event;
         let agreed = self.find(&version.generation);
-        assert!(
-            reads_only || agreed.is_some_and(|agreed| agreed.merging.was_sealed()),
-            "{version:?} is discarded, but no seal was observed"
-        );
-        let Some(agreed) = agreed else {
-            return;
+        let Some(agreed) = agreed.filter(|agreed| agreed.merging.was_sealed()) else {
+            panic!("{version:?} is discarded, but no seal was observed");
         };
         // A lagging member may leave under a seal that was lifted later, and cannot know of the
         // commands after that seal. A member that has applied the reopening must not use the seal.
-        let seal = agreed.merging.first_unlifted_at(version.index);
-        assert!(
-            reads_only || seal.is_some(),
-            "{version:?} is discarded, although the member has applied its reopening"
-        );
-        let commands = match seal {
-            // A reader may also leave without a seal.
-            _ if reads_only && agreed.merging.sealed().is_none() => 0,
-            Some(seal) if agreed.merging.is_reopened(seal) => seal.commands,
-            Some(_) => agreed.effects().len() as u64,
-            None => 0,
+        let Some(seal) = agreed.merging.first_unlifted_at(version.index) else {
+            panic!("{version:?} is discarded, although the member has applied its reopening");
+        };
+        let commands = match agreed.merging.is_reopened(seal) {
+            true => seal.commands,
+            false => agreed.effects().len() as u64,
         };
         assert!(
             commands <= *total_commands,

@@ -68,7 +68,7 @@ pub use ledger::{Ledger, LedgerOptions};
 pub use list::List;
 pub use memory::{InMemoryStorage, StoreImage};
 pub use merging::SealHistory;
-pub use node::{Access, Boot, Node};
+pub use node::{Boot, Node};
 pub use record::{Effect, Recorded};
 pub use registers::{Command, CommandId, Operation, RegisterOptions, Registers, value_of};
 pub use seen::LastStatus;

@@ -16,18 +16,6 @@ use super::{
 use crate::replica::SnapshotHeader;
 use crate::{Job, JobId, MemberOptions};
 
-/// The write permission of a node.
-#[derive(Clone, Default)]
-pub enum Access {
-    /// The node may write.
-    #[default]
-    Open,
-    /// The node is read-only.
-    Reader,
-    /// The node behaves like a writer, but cannot prove to its peers that it may write.
-    Impostor,
-}
-
 /// The parameters for one start of a node.
 pub struct Boot<S> {
     /// The group, the peer id and the leadership preference.
@@ -38,10 +26,8 @@ pub struct Boot<S> {
     pub state: S,
     /// The source of randomness. It must differ from that of every earlier start of the node.
     pub rng: ChaCha8Rng,
-    /// The options of the member. `access` determines whether it is read-only.
+    /// The options of the member.
     pub options: MemberOptions,
-    /// The write permission.
-    pub access: Access,
 }
 
 impl<S: ReplicatedState> Boot<S> {
@@ -59,7 +45,6 @@ impl<S: ReplicatedState> Boot<S> {
             state,
             rng,
             options: MemberOptions::default(),
-            access: Access::Open,
         }
     }
 
@@ -72,16 +57,12 @@ impl<S: ReplicatedState> Boot<S> {
         now: Instant,
         recovered: Option<Recovered>,
     ) -> Result<GroupMachine, RestoreError> {
-        let options = MemberOptions {
-            is_read_only: matches!(self.access, Access::Reader),
-            ..self.options
-        };
         let (identity, state) = (self.identity, Box::new(self.state));
         let machine = GroupMachine::new(
             now,
             identity,
             self.config,
-            options,
+            self.options,
             recovered,
             state,
             self.rng,
@@ -106,11 +87,10 @@ pub struct Node {
     /// If set, the node has left the group, and this responder handles its messages.
     pub departed: Option<DepartedMember>,
     pub(super) claim: Claim,
-    /// The bonded peers that may write.
+    /// The bonded peers.
     pub(super) bonds: BTreeSet<PeerId>,
     pub(super) starts: u32,
     pub(super) is_durable: bool,
-    pub(super) is_read_only: bool,
     /// The generation of the last backup that the node has written.
     pub(super) backed_up: Option<Generation>,
     pub(super) stopped: Option<StopReason>,

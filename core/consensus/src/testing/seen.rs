@@ -36,8 +36,6 @@ pub struct LastStatus {
     pub effects: usize,
     /// The number of the node's run.
     pub(super) run: u32,
-    /// Whether the member is read-only, and therefore follows the writers to any generation.
-    pub(super) is_read_only: bool,
     /// Whether the member changed its incarnation or generation in its last step.
     pub(super) is_new: bool,
     /// The seal that was in effect both before and after the last step.
@@ -73,7 +71,6 @@ impl LastStatus {
             configuration: Configuration::default(),
             effects: 0,
             run,
-            is_read_only: false,
             is_new: false,
             stays_sealed: None,
             discarded: None,

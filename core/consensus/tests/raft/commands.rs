@@ -14,7 +14,7 @@ use smalti_base::id::{Digest, GroupId, Incarnation};
 use smalti_base::time::Duration;
 use smalti_consensus::InternalSettings;
 use smalti_consensus::testing::{
-    Access, Boot, Cluster, Harness, Image, LedgerOptions, List, MemberBehavior, peer,
+    Boot, Cluster, Harness, Image, LedgerOptions, List, MemberBehavior, peer,
 };
 use smalti_consensus::{
     CallId, CommandsBuilder, Config, Index, Input, LeadershipPreference, LocalName, NodeName,
@@ -258,23 +258,13 @@ impl Interpreter {
     }
 
     /// Starts members from their disks, and bonds them with all running members unless `apart` is
-    /// set. The words `reader` and `posing` select the [`Access`]. A `probed` member performs the
-    /// readiness check. A `named` member has a node name. For such a member, `as=N` selects the
-    /// name of node `nN`, and `uptime=S` sets the uptime in seconds. A `passive` member applies no
-    /// entries, and `zone=N` sets the zone.
+    /// set. A `probed` member performs the readiness check. A `named` member has a node name. For
+    /// such a member, `as=N` selects the name of node `nN`, and `uptime=S` sets the uptime in
+    /// seconds. A `passive` member applies no entries, and `zone=N` sets the zone.
     fn start(&mut self, words: &[&str]) -> CommandResult {
-        let kinds = [
-            "apart", "observer", "reader", "posing", "probed", "named", "passive",
-        ];
-        let [
-            apart,
-            observes,
-            reads,
-            poses,
-            is_probed,
-            is_named,
-            is_passive,
-        ] = kinds.map(|it| words.contains(&it));
+        let kinds = ["apart", "observer", "probed", "named", "passive"];
+        let [apart, observes, is_probed, is_named, is_passive] =
+            kinds.map(|it| words.contains(&it));
         let (alias, uptime) = (value(words, "as")?, value(words, "uptime")?.unwrap_or(0));
         for word in words
             .iter()
@@ -300,11 +290,6 @@ impl Interpreter {
                 name: NodeName::of(&alias.unwrap_or(node + 1).to_string()),
                 since: self.cluster.now - Duration::from_secs(uptime as u64),
             });
-            boot.access = match (reads, poses) {
-                (true, _) => Access::Reader,
-                (_, true) => Access::Impostor,
-                _ => Access::Open,
-            };
             self.observers.extend(observes.then_some(node));
             if self.observers.contains(&node) {
                 boot.identity.preference = LeadershipPreference::Observer;

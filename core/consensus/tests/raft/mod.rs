@@ -52,16 +52,6 @@ macro_rules! scripts {
 }
 
 scripts! {
-    access {
-        a_reader_never_votes
-        readers_neither_create_a_group_nor_are_trusted
-        a_sole_voter_does_not_wait_for_a_reader
-        a_reader_that_poses_as_a_writer_is_rejected
-        a_reader_that_was_a_voter_no_longer_leads
-        a_request_for_the_state_follows_the_first_hello
-        readers_follow_a_recovery
-        readers_follow_a_writer_that_restarts_empty
-    }
     catch_up {
         all_members_take_identical_snapshots
         only_committed_entries_are_served
@@ -185,6 +175,7 @@ scripts! {
         recovery_does_not_wait_for_a_departed_member
     }
     merging {
+        a_request_for_the_state_follows_the_first_hello
         a_failed_switch_does_not_reopen_a_durable_loser
         a_durable_loser_stays_sealed_without_the_winner
         an_operator_can_keep_the_sealed_generation

@@ -418,11 +418,6 @@ const CAUGHT: &[(Mutant, &str, &str)] = &[
         "state diverged",
     ),
     (
-        Mutant::ReaderMessagesUnrestricted,
-        "access/a_reader_that_poses_as_a_writer_is_rejected",
-        "+   n4 call x applied",
-    ),
-    (
         Mutant::RecoveryUnconfirmed,
         "recovery/two_members_recover_simultaneously",
         "+   n3' call c applied",

@@ -39,7 +39,7 @@ pub struct GroupCredentials {
 
 impl GroupCredentials {
     /// Creates credentials without keys. They suffice if the calling node is a named operator, or
-    /// if it has joined the group as a writer.
+    /// if it has joined the group.
     ///
     /// # Examples
     /// ```no_run
@@ -149,10 +149,4 @@ pub(crate) struct Keyring {
     pub(crate) key: GroupKey,
     pub(crate) access: WriteAccess,
     pub(crate) gate: Option<Gate>,
-}
-
-impl Keyring {
-    pub(in crate::groups) const fn may_write(&self) -> bool {
-        self.access.may_write()
-    }
 }

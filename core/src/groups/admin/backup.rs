@@ -348,9 +348,6 @@ pub enum BackupError {
     /// The node is not a member of the group, or the group has stopped on the node.
     #[error("the node is not a member of the group, or the group has stopped on it")]
     NotAMember,
-    /// The node is a read-only member.
-    #[error("the node is a read-only member of the group; use a writer instead")]
-    ReadOnly,
     /// The group is currently unavailable.
     #[error("the group is unavailable: {0}")]
     Unavailable(#[serde(deserialize_with = "text::deserialize")] String),

@@ -107,8 +107,8 @@ pub enum OperationRefused {
     /// The command requires the leader, and the node is not the leader.
     #[error("the node is not the leader of the group")]
     NotLeader,
-    /// The node is a read-only member, whose state is not trusted.
-    #[error("the node is a read-only member of the group; use a writer instead")]
+    /// The handle belongs to the reader of a collection.
+    #[error("the handle is read-only; use a writer of the collection")]
     ReadOnly,
     /// The group has a quorum, and does not need a recovery.
     #[error("the group has a quorum and does not need a recovery")]

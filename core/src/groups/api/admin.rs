@@ -27,8 +27,7 @@ use crate::task::events::Events;
 /// all dereference to this type. Call its methods on them directly, or accept a `&GroupAdmin` to
 /// support all of them.
 ///
-/// The handle is *read-only* if it belongs to the reader of a collection, or if this node
-/// [lacks the write key](crate::groups::GroupBuilder::with_write_verifier). A read-only handle can
+/// The handle is *read-only* if it belongs to the reader of a collection. A read-only handle can
 /// monitor and [leave](Self::leave) the group, and its other operations fail without effect.
 ///
 /// # Examples
@@ -55,8 +54,8 @@ pub struct GroupAdmin {
 impl GroupAdmin {
     pub(in crate::groups) fn new(membership: Arc<Membership>) -> Self {
         Self {
-            may_write: membership.has_write_access,
             membership,
+            may_write: true,
         }
     }
 
@@ -65,6 +64,13 @@ impl GroupAdmin {
         Self {
             membership: self.membership.clone(),
             may_write: self.may_write && may_write,
+        }
+    }
+
+    const fn check_writable(&self) -> Result<(), OperationRefused> {
+        match self.may_write {
+            true => Ok(()),
+            false => Err(OperationRefused::ReadOnly),
         }
     }
 
@@ -163,9 +169,7 @@ impl GroupAdmin {
     /// }
     /// ```
     pub fn set_leadership_preference(&self, preference: LeadershipPreference) -> Result<(), Error> {
-        if !self.may_write {
-            return Err(OperationRefused::ReadOnly.into());
-        }
+        self.check_writable()?;
         self.send(Event::SetPreference(preference))
     }
 
@@ -233,7 +237,8 @@ impl GroupAdmin {
     /// # Ok(()) }
     /// ```
     pub fn recover(&self) -> Result<(), Error> {
-        self.status().check_recover(self.may_write)?;
+        self.check_writable()?;
+        self.status().check_recover()?;
         self.send(Event::Recover)
     }
 
@@ -264,7 +269,8 @@ impl GroupAdmin {
     /// }
     /// ```
     pub fn resolve(&self, keep: Generation) -> Result<(), Error> {
-        self.status().check_resolve(keep, self.may_write)?;
+        self.check_writable()?;
+        self.status().check_resolve(keep)?;
         self.send(Event::Resolve(keep))
     }
 
@@ -275,7 +281,7 @@ impl GroupAdmin {
     /// This method ends that state. **All members and consumers skip the events from then on**,
     /// even if a member with an intact copy returns. Consumers report the skipped events as missed.
     ///
-    /// The method returns immediately. It has no effect if the group has no leader, or if a writer
+    /// The method returns immediately. It has no effect if the group has no leader, or if a member
     /// that is connected to the leader may still have one of the events. Call it again if the
     /// events are still missing after a few seconds.
     ///
@@ -295,7 +301,8 @@ impl GroupAdmin {
     /// }
     /// ```
     pub fn declare_events_lost(&self, offsets: Range<u64>) -> Result<(), Error> {
-        self.status().check_lost(&offsets, self.may_write)?;
+        self.check_writable()?;
+        self.status().check_lost(&offsets)?;
         self.send(Event::DeclareEventsLost(offsets))
     }
 
@@ -310,8 +317,7 @@ impl GroupAdmin {
     /// the disks are full.
     ///
     /// # Errors
-    /// Fails if this node is read-only, or if no quorum commits the command in time. Repeating the
-    /// call is safe.
+    /// Fails if no quorum commits the command in time. Repeating the call is safe.
     ///
     /// # Cancel safety
     /// If the future is dropped, the limits may still be replaced.

@@ -61,8 +61,8 @@ impl Groups {
             store,
         };
         // A sealed generation rejects strong reads, but its state no longer changes.
-        let consistency = match self.status_and_access(group) {
-            Some((status, _)) if status.is_sealed() => Consistency::Weak,
+        let consistency = match self.status_of(group) {
+            Some(status) if status.is_sealed() => Consistency::Weak,
             _ => Consistency::Strong,
         };
         let read = self.read_state(group, consistency, |ours| {
@@ -135,12 +135,7 @@ impl Groups {
         group: GroupId,
         mut backup: Backup<'_>,
     ) -> Result<Version, BackupError> {
-        let (_, may_write) = self
-            .status_and_access(group)
-            .ok_or(BackupError::NotAMember)?;
-        if !may_write {
-            return Err(BackupError::ReadOnly);
-        }
+        self.status_of(group).ok_or(BackupError::NotAMember)?;
         let mut state = Vec::new();
         let mut record = backup.next().await?;
         while let BackupRecord::Chunk(chunk) = record {

@@ -9,7 +9,7 @@ use smalti_base::Error;
 use smalti_base::error::invalid_input;
 use smalti_base::id::GroupId;
 use smalti_base::time::Duration;
-use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteAccess, WriteKey, WriteVerifier};
+use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteKey, WriteVerifier};
 use smalti_consensus::{Config, Position, Storage};
 
 use super::handle::Group;
@@ -18,7 +18,6 @@ use super::registry::Groups;
 use super::service::{self, MachineService, QueryHandler};
 use crate::groups::GroupCredentials;
 use crate::groups::Retention;
-use crate::groups::error::empty_key;
 use crate::groups::state::adapter::Adapter;
 use crate::groups::state::machine::{NoOp, StateMachine};
 use crate::tickets::{TicketValidator, Validators};
@@ -181,20 +180,13 @@ impl<M: StateMachine> GroupBuilder<M> {
         self
     }
 
-    /// Sets the write key, which restricts writes to the members that have it.
+    /// Sets the write key, which restricts membership and writes to the nodes that have it.
     ///
-    /// Only members with the write key can execute commands, vote, lead or create the group. All
-    /// members accept the group's history only from a member with the write key. A node that has
-    /// only the group key is [read-only](Self::with_write_verifier).
+    /// Every member must have the write key, because members trust each other. A node that has only
+    /// the group key and the [verifier](Self::with_write_verifier) can be a read-only client.
     ///
-    /// All members must set the write key or its verifier. The verifier is part of the group id, so
-    /// nodes with different verifiers are in different groups. By default, every node that has the
-    /// group key may write.
-    ///
-    /// If all members with the write key have stopped, an in-memory group starts empty, and its
-    /// read-only members report their previous state as
-    /// [discarded](crate::groups::GenerationChange). To preserve the state, use [durable
-    /// storage](Self::with_storage), or run an observer that has the write key.
+    /// The verifier is part of the group id, so nodes with different write keys are in different
+    /// groups. By default, every node that has the group key may join and write.
     ///
     /// # Examples
     /// ```no_run
@@ -203,7 +195,7 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// use smalti::groups::{GroupKey, WriteKey};
     ///
     /// let (key, write_key) = (GroupKey::named("prices"), WriteKey::from_secret(secret));
-    /// // Distribute the verifier to the read-only members.
+    /// // Distribute the verifier to the read-only clients.
     /// let verifier = write_key.verifier();
     /// let group = network.groups().with_key(key).with_write_key(write_key).join().await?;
     /// # Ok(())
@@ -219,7 +211,7 @@ impl<M: StateMachine> GroupBuilder<M> {
     ///
     /// After a restart, the node then votes as a
     /// [passive](crate::groups::GroupStatus::is_passive) member until the application joins the
-    /// group. Without the stored key, the node only follows the log as a reader until then.
+    /// group. Without the stored key, the node logs a warning and has no member until then.
     ///
     /// # Examples
     /// ```
@@ -237,12 +229,13 @@ impl<M: StateMachine> GroupBuilder<M> {
         self
     }
 
-    /// Sets the verifier of the group's [write key](Self::with_write_key).
+    /// Sets the verifier of the group's [write key](Self::with_write_key), for a read-only
+    /// [client](Self::client) or a consumer of events.
     ///
-    /// Without the write key, this node is a read-only observer. It replicates all committed
-    /// entries and serves queries, but commands fail with
-    /// [`ReadOnly`](crate::groups::CommandError::ReadOnly). By default, every node that has the
-    /// group key may write.
+    /// Without the write key, the client's commands fail with
+    /// [`ReadOnly`](crate::groups::CommandError::ReadOnly), and [`join`](Self::join) fails with
+    /// [`PermissionDenied`](crate::ErrorKind::PermissionDenied). By default, every node that has
+    /// the group key may write.
     ///
     /// # Examples
     /// ```no_run
@@ -253,7 +246,7 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// use smalti::groups::WriteVerifier;
     ///
     /// let verifier: WriteVerifier = std::env::var("WRITE_VERIFIER")?.parse()?;
-    /// let reader = network.groups().with_key(key).with_write_verifier(verifier).join().await?;
+    /// let client = network.groups().with_key(key).with_write_verifier(verifier).client().await?;
     /// # Ok(()) }
     /// ```
     pub fn with_write_verifier(mut self, verifier: WriteVerifier) -> Self {
@@ -308,18 +301,11 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// Returns the node's groups, the group's name and the credentials of a client.
     pub(crate) fn into_reader(self) -> Result<(Groups, Arc<str>, GroupCredentials), Error> {
         let options = self.options;
-        if options.key.is_empty() || options.write_key.as_ref().is_some_and(WriteKey::is_empty) {
-            return Err(empty_key());
-        }
-        let access = WriteAccess::new(options.write_key, options.write_verifier)?;
-        let group = options.key.group_id(access.verifier().as_ref());
+        let group = options.key.group_id(options.verifier()?.as_ref());
         let keys = OperatorKeys {
             candidates: vec![options.key],
             is_secret: true,
-            write_key: match access {
-                WriteAccess::Writer(key) => Some(key),
-                _ => None,
-            },
+            write_key: options.write_key,
         };
         let name = options.name.unwrap_or_else(|| group.short().into());
         let credentials = GroupCredentials::from_parts(group, keys, options.validators);
@@ -384,6 +370,8 @@ impl<M: StateMachine> GroupBuilder<M> {
     ///   and a handle of it exists, or if another join is in progress.
     /// - [`InvalidInput`](crate::ErrorKind::InvalidInput) if a setting or a key is invalid, or if
     ///   the storage does not match the data directory.
+    /// - [`PermissionDenied`](crate::ErrorKind::PermissionDenied) if the write verifier is set
+    ///   without the write key.
     /// - [`Incompatible`](crate::ErrorKind::Incompatible) if the state machine cannot restore the
     ///   stored state.
     /// - [`Io`](crate::ErrorKind::Io) if the stored data cannot be read.

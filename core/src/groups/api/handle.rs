@@ -136,7 +136,7 @@ impl<M: StateMachine> Group<M> {
         &self.membership.status
     }
 
-    /// Returns the current bonds with the other members. Two read-only members have no bond.
+    /// Returns the current bonds with the other members. Two readers normally have no bond.
     #[must_use]
     pub fn bonds(&self) -> Bonds {
         let multiplexer = &self.membership.multiplexer;
@@ -406,12 +406,8 @@ impl<M: StateMachine> Group<M> {
     }
 
     /// Returns a sender of commands for a background task, which does not count as a handle.
-    /// Returns `None` if this node is read-only.
-    pub(crate) fn background_commands(&self) -> Option<CommandSender> {
-        let queue = self.membership.queue.clone();
-        self.membership
-            .has_write_access
-            .then(|| CommandSender(queue))
+    pub(crate) fn background_commands(&self) -> CommandSender {
+        CommandSender(self.membership.queue.clone())
     }
 
     /// Makes this member a gateway, which answers its clients with `service`.

@@ -101,7 +101,7 @@ impl JoinOptions {
     async fn run(mut self, replica: LocalReplica) -> Result<Arc<Membership>, Error> {
         let access = self.validate()?;
         let group = self.key.group_id(access.verifier().as_ref());
-        let settings = MemberSettings::new(&self, &access, &replica);
+        let settings = MemberSettings::new(&self, &replica);
         let (events, queue) = mpsc::unbounded_channel();
         let is_background = self.joiner != Joiner::Application;
         let reservation = (!is_background).then(|| OpenReservation::new(&self.groups, group));
@@ -146,9 +146,7 @@ impl JoinOptions {
         let (store, recovered) = self.open_store(group, mailbox.clone()).await?;
         let descriptor = GroupDescriptor::new(&self, &registration.name, &access, &replica);
         let shared = replica.shared.clone().map(|(_, shared)| shared);
-        let machine = self
-            .build_machine(group, &access, replica, recovered)
-            .await?;
+        let machine = self.build_machine(group, replica, recovered).await?;
 
         let node = &self.groups.0;
         if machine.status().is_suspended {
@@ -209,7 +207,7 @@ impl JoinOptions {
             command_timeout: self.command_timeout,
             after_leaving: Incarnation::from_rng(&mut self.groups.rng()),
         };
-        let member = Arc::new(self.member(&registration, &parts, &access, (event_store, shared)));
+        let member = Arc::new(self.member(&registration, &parts, (event_store, shared)));
         let usage = registration.usage;
         let membership = Arc::new(Membership { member, usage });
         let running = RunningMember {
@@ -222,7 +220,22 @@ impl JoinOptions {
         Ok(membership)
     }
 
-    /// Completes and validates the options, and returns this node's access to the group.
+    /// Validates the keys, and returns the group's verifier if the group has a write key.
+    pub(super) fn verifier(&self) -> Result<Option<WriteVerifier>, Error> {
+        if self.key.is_empty() || self.write_key.as_ref().is_some_and(WriteKey::is_empty) {
+            return Err(empty_key());
+        }
+        let of_key = self.write_key.as_ref().map(WriteKey::verifier);
+        match (of_key, self.write_verifier) {
+            (Some(expected), Some(actual)) if actual != expected => Err(invalid_input(format!(
+                "the write key has the verifier {expected}, which does not match the configured \
+                 verifier {actual}; set only one of them, or use the key's verifier"
+            ))),
+            _ => Ok(of_key.or(self.write_verifier)),
+        }
+    }
+
+    /// Completes and validates the options of a member, and returns the group's write policy.
     pub(super) fn validate(&mut self) -> Result<WriteAccess, Error> {
         let variation = self.groups.0.tasks.runtime().variation();
         variation.apply_to(&mut self.config);
@@ -230,10 +243,17 @@ impl JoinOptions {
         self.config
             .validate()
             .map_err(|error| context("invalid consensus configuration", error))?;
-        if self.key.is_empty() || self.write_key.as_ref().is_some_and(WriteKey::is_empty) {
-            return Err(empty_key());
-        }
-        let access = WriteAccess::new(self.write_key.take(), self.write_verifier)?;
+        let access = match (self.verifier()?, self.write_key.take()) {
+            (_, Some(key)) => WriteAccess::Writer(key),
+            (None, None) => WriteAccess::Open,
+            (Some(_), None) => {
+                return Err(Error::new(
+                    ErrorKind::PermissionDenied,
+                    "a replica requires the write key, but only its verifier is set; provide the \
+                     write key, or connect as a client",
+                ));
+            }
+        };
         if self.storage == Storage::Durable && self.groups.0.resources.store.is_none() {
             let name = self.name_of(self.key.group_id(access.verifier().as_ref()));
             return Err(invalid_input(format!(
@@ -333,7 +353,6 @@ impl JoinOptions {
     async fn build_machine(
         &self,
         group: GroupId,
-        access: &WriteAccess,
         replica: LocalReplica,
         recovered: Option<Recovered>,
     ) -> Result<GroupMachine, Error> {
@@ -355,7 +374,6 @@ impl JoinOptions {
         let (now, config) = (node.tasks.runtime().now(), self.config.clone());
         let options = MemberOptions {
             application_version: Some(replica.version),
-            is_read_only: !access.may_write(),
             is_reader: replica.is_reader,
             checks_readiness: true,
             holds_events: true,
@@ -395,7 +413,6 @@ impl JoinOptions {
         &self,
         registration: &Registration,
         parts: &GroupWorkerParts,
-        access: &WriteAccess,
         (outputs, shared): (Arc<EventStore>, Option<Arc<dyn Any + Send + Sync>>),
     ) -> LocalMember {
         let queue = CommandQueue {
@@ -407,9 +424,7 @@ impl JoinOptions {
             events: registration.events.clone(),
             budget: parts.budget.clone(),
             backlog: CommandBacklog::new(),
-            // A read-only member need not wait for the voters' versions, because its commands are
-            // always rejected.
-            knows_voters: AtomicBool::new(!access.may_write()),
+            knows_voters: AtomicBool::new(false),
         };
         LocalMember {
             groups: self.groups.clone(),
@@ -422,7 +437,6 @@ impl JoinOptions {
             multiplexer: parts.multiplexer.clone(),
             controls: registration.controls.clone(),
             shared,
-            has_write_access: access.may_write(),
             gate: registration.gate.clone(),
             local: self.groups.0.local,
         }

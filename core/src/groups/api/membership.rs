@@ -87,8 +87,6 @@ pub(in crate::groups) struct LocalMember {
     pub(super) controls: MemberControls,
     /// The state that a higher layer shares between its handles and its state machine.
     pub(in crate::groups) shared: Option<Arc<dyn Any + Send + Sync>>,
-    /// Whether this node has the write key, or the group has none.
-    pub(in crate::groups) has_write_access: bool,
     /// The ticket gate, if the group requires tickets.
     pub(in crate::groups) gate: Option<Gate>,
     pub(in crate::groups) local: PeerId,
@@ -158,8 +156,8 @@ impl LocalMember {
             let message = format!("failed to delete the group: {cause}");
             Err(Error::new(ErrorKind::PermissionDenied, message))
         };
-        if !(may_write && self.has_write_access) {
-            return denied("this node is a reader, or does not have the write key");
+        if !may_write {
+            return denied("the handle is read-only; use a writer of the collection");
         }
         // Without a ticket, the request could only time out, because no member accepts this node.
         if self.status.get().stopped.is_none()

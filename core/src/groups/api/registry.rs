@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
-use smalti_base::error::{Error, context};
+use smalti_base::error::{Error, ErrorKind, context};
 use smalti_base::id::{GroupId, PeerId, SecretKey};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
@@ -229,12 +229,7 @@ impl Groups {
         group: GroupId,
         is_restore: bool,
     ) -> Result<(), OperationRefused> {
-        let (status, may_write) = self
-            .status_and_access(group)
-            .ok_or(OperationRefused::NotAMember)?;
-        if !may_write {
-            return Err(OperationRefused::ReadOnly);
-        }
+        let status = self.status_of(group).ok_or(OperationRefused::NotAMember)?;
         match status.waiting {
             _ if status.is_passive => Err(OperationRefused::Passive),
             _ if status.generation.is_some() => Err(OperationRefused::Exists),
@@ -261,7 +256,8 @@ impl Groups {
     ///
     /// # Errors
     /// Fails if this node has the last durable copy, or if the remaining voters would lack a
-    /// reachable majority. Nothing has been deleted in that case.
+    /// reachable majority. Also fails if the node stores the group, but cannot run it as a
+    /// [passive](GroupStatus::is_passive) member. Nothing has been deleted after an error.
     ///
     /// # Cancel safety
     /// The request continues if the future is dropped after its first poll.
@@ -278,6 +274,13 @@ impl Groups {
     /// ```
     pub async fn leave(&self, group: GroupId) -> Result<(), Error> {
         loop {
+            if let Some((name, reason)) = self.dormant_groups().get(&group) {
+                let message = format!(
+                    "failed to leave group '{name}', which is not running because {reason}; open \
+                     the group first"
+                );
+                return Err(Error::new(ErrorKind::FailedPrecondition, message));
+            }
             let state = self.members().get(&group).map(|joined| {
                 let running = joined.running.as_ref().map(|it| it.member.clone());
                 (running, joined.status.get().stopped)
@@ -424,8 +427,8 @@ impl Groups {
             // The operator can send the command to any node. If this node has no data and is
             // only waiting for the group, it must keep waiting after the deletion, like the other
             // waiting nodes.
-            let after = match self.status_and_access(group) {
-                Some((it, _)) if it.generation.is_some() || it.is_suspended => {
+            let after = match self.status_of(group) {
+                Some(it) if it.generation.is_some() || it.is_suspended => {
                     AfterDelete::Stop(it.generation)
                 }
                 _ => AfterDelete::KeepWaiting,
@@ -488,11 +491,11 @@ impl Groups {
             Operation::Recover if status.quorum_lost.is_some() => Event::Recover,
             Operation::Recover => return Err(OperationRefused::HasQuorum),
             Operation::Resolve(keep) => {
-                status.check_resolve(keep, joined.keyring.may_write())?;
+                status.check_resolve(keep)?;
                 Event::Resolve(keep)
             }
             Operation::DeclareEventsLost { first, end } => {
-                status.check_lost(&(first..end), joined.keyring.may_write())?;
+                status.check_lost(&(first..end))?;
                 Event::DeclareEventsLost(first..end)
             }
             Operation::Skip(wanted) => {
@@ -531,15 +534,11 @@ impl Groups {
         Some(joined.name.clone())
     }
 
-    /// Returns the node's status in a group and whether it may write, or `None` if it is not a
-    /// member.
-    pub(in crate::groups) fn status_and_access(
-        &self,
-        group: GroupId,
-    ) -> Option<(GroupStatus, bool)> {
+    /// Returns the node's status in a group, or `None` if it is not a member.
+    pub(in crate::groups) fn status_of(&self, group: GroupId) -> Option<GroupStatus> {
         let members = self.members();
         let joined = members.get(&group).filter(|joined| !joined.has_failed)?;
-        Some((joined.status.get(), joined.keyring.may_write()))
+        Some(joined.status.get())
     }
 
     /// Returns the status of this node's member of `group`, which remains readable after the member

@@ -13,7 +13,6 @@ use std::sync::{Arc, Weak};
 use smalti_base::id::GroupId;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
-use smalti_consensus::keys::WriteAccess;
 use smalti_consensus::{Config, Generation, LeadershipPreference};
 
 use super::join::{JoinOptions, Joiner, LocalReplica};
@@ -31,18 +30,13 @@ pub(super) struct MemberSettings {
     counts_downtime: bool,
     command_timeout: Duration,
     validators: Validators,
-    may_write: bool,
     persists_write_key: bool,
     preference: LeadershipPreference,
 }
 
 impl MemberSettings {
     /// Returns the settings of a join, or `None` if its state machine cannot be shared.
-    pub(super) fn new(
-        options: &JoinOptions,
-        access: &WriteAccess,
-        replica: &LocalReplica,
-    ) -> Option<Self> {
+    pub(super) fn new(options: &JoinOptions, replica: &LocalReplica) -> Option<Self> {
         Some(Self {
             contents: replica.shared.as_ref()?.0,
             version: replica.version,
@@ -50,7 +44,6 @@ impl MemberSettings {
             counts_downtime: options.counts_downtime,
             command_timeout: options.command_timeout,
             validators: options.validators.clone(),
-            may_write: access.may_write(),
             persists_write_key: options.persists_write_key,
             preference: replica.preference,
         })

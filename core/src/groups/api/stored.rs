@@ -39,6 +39,7 @@ pub(crate) struct GroupDescriptor {
     name: String,
     key: [u8; 32],
     write_verifier: Option<[u8; 32]>,
+    /// `None` if the group has no write key, or if the application has not chosen to persist it.
     write_key: Option<[u8; 32]>,
     signature: UniqueId,
     #[serde(with = "smalti_consensus::stored")]
@@ -74,6 +75,17 @@ impl GroupDescriptor {
             min_replicas: options.config.min_replicas,
             requires_tickets: options.validators != Validators::default(),
             is_deleted: false,
+        }
+    }
+
+    /// Returns why the group has no passive member, or `None` if it can have one.
+    const fn dormancy(&self) -> Option<&'static str> {
+        if self.requires_tickets {
+            Some("it requires tickets, which only the application can validate")
+        } else if self.write_verifier.is_some() && self.write_key.is_none() {
+            Some("its write key is not stored; see persist_write_key and persist_write_secret")
+        } else {
+            None
         }
     }
 
@@ -122,8 +134,8 @@ impl GroupDescriptor {
 
 /// The groups in the node's store.
 pub(super) struct StoredGroups {
-    /// The encoded descriptors. Each of these groups must have a running member, unless it requires
-    /// tickets.
+    /// The encoded descriptors. Each of these groups must have a running member, unless it is
+    /// [dormant](GroupDescriptor::dormancy).
     descriptors: Mutex<BTreeMap<GroupId, Bytes>>,
     /// The groups that the store held when the node started, by name and signature.
     by_name: BTreeMap<(String, UniqueId), Vec<GroupId>>,
@@ -201,38 +213,54 @@ impl Groups {
 
     /// Returns the stored groups whose passive member has yet to start.
     pub(super) fn groups_to_resume(&self) -> Vec<(GroupId, Bytes)> {
-        let requires_tickets = |encoded: &Bytes| {
-            wire::decode::<GroupDescriptor>(encoded).is_ok_and(|it| it.requires_tickets)
+        let is_dormant = |encoded: &Bytes| {
+            wire::decode::<GroupDescriptor>(encoded).is_ok_and(|it| it.dormancy().is_some())
         };
         let idle = self.idle_groups().into_iter();
-        idle.filter(|(_, it)| !requires_tickets(it)).collect()
+        idle.filter(|(_, it)| !is_dormant(it)).collect()
     }
 
-    /// Returns the names of the stored groups that have no member because they require tickets.
-    pub(crate) fn dormant_groups(&self) -> BTreeMap<GroupId, Arc<str>> {
-        let name = |(group, encoded): (GroupId, Bytes)| {
+    /// Returns the stored groups that have no member because they cannot run passively, each with
+    /// its name and the reason.
+    pub(crate) fn dormant_groups(&self) -> BTreeMap<GroupId, (Arc<str>, &'static str)> {
+        let describe = |(group, encoded): (GroupId, Bytes)| {
             let descriptor = wire::decode::<GroupDescriptor>(&encoded).ok()?;
-            let is_dormant = descriptor.requires_tickets && !descriptor.is_deleted;
-            is_dormant.then(|| (group, descriptor.name.into()))
+            let reason = descriptor.dormancy().filter(|_| !descriptor.is_deleted)?;
+            Some((group, (descriptor.name.into(), reason)))
         };
-        self.idle_groups().into_iter().filter_map(name).collect()
+        self.idle_groups()
+            .into_iter()
+            .filter_map(describe)
+            .collect()
     }
 
-    /// Returns whether `group` is recorded as deleted, and has no member because it requires
-    /// tickets.
+    /// Returns whether `group` is recorded as deleted, and has no member because it cannot run
+    /// passively.
     #[cfg(feature = "testing")]
     pub(crate) fn is_dormant_deletion(&self, group: &GroupId) -> bool {
         let encoded = self.idle_groups().remove(group);
         let descriptor = encoded.and_then(|it| wire::decode::<GroupDescriptor>(&it).ok());
-        descriptor.is_some_and(|it| it.requires_tickets && it.is_deleted)
+        descriptor.is_some_and(|it| it.dormancy().is_some() && it.is_deleted)
     }
 
     /// Starts a passive member for each stored group that has no member. Apart from the start of
     /// the node, this is necessary if a join has stopped a member and has then failed.
     pub(super) async fn resume_stored_groups(self) {
         let mut ended = self.watch_ended_members();
+        let mut reported = BTreeMap::new();
         loop {
             self.sleep(PASSIVE_DELAY, "resume stored groups").await;
+            let dormant = self.dormant_groups();
+            for (group, (name, reason)) in &dormant {
+                if !reported.contains_key(group) && !self.shutdown().is_cancelled() {
+                    tracing::warn!(
+                        group = %name,
+                        reason,
+                        "stored group is not running until the application opens it"
+                    );
+                }
+            }
+            reported = dormant;
             for (group, encoded) in self.groups_to_resume() {
                 let joined = match wire::decode::<GroupDescriptor>(&encoded) {
                     Ok(descriptor) => descriptor.join(&self).await,

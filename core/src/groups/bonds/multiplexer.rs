@@ -54,7 +54,7 @@ const DEPARTED_MESSAGE_LEN_MAX: usize = 64 << 10;
 /// links do, but must not drop other events.
 pub(in crate::groups) trait BondInbox: Send + Sync + 'static {
     /// Called when a bond with `peer` is established.
-    fn bonded(&self, peer: PeerId, may_write: bool);
+    fn bonded(&self, peer: PeerId);
     /// Called when the bond with `peer` has ended.
     fn unbonded(&self, peer: PeerId);
     /// Called when a bonded peer becomes reachable or unreachable.
@@ -62,7 +62,7 @@ pub(in crate::groups) trait BondInbox: Send + Sync + 'static {
     /// Called periodically while long messages from a bonded peer are arriving.
     fn receiving(&self, peer: PeerId);
     /// Called with a message from a bonded peer.
-    fn message(&self, peer: PeerId, may_write: bool, payload: Bytes);
+    fn message(&self, peer: PeerId, payload: Bytes);
     /// Called when a bond with `peer` is refused, possibly only temporarily.
     fn refused(&self, peer: PeerId, reason: BondRefusal);
 }
@@ -287,11 +287,6 @@ impl BondMultiplexer {
     /// Closes the link of `peer`, which sent a malformed message in `group`.
     pub(in crate::groups) fn report_malformed(&self, group: GroupId, peer: PeerId) {
         self.turn().handle(Input::Undecodable { group, peer });
-    }
-
-    /// Closes the link of `peer`, a read-only member that sent a writer's message in `group`.
-    pub(in crate::groups) fn report_unauthorized(&self, group: GroupId, peer: PeerId) {
-        self.turn().handle(Input::WriteViolation { group, peer });
     }
 
     /// Returns the state of each established or desired bond in `group`.
@@ -528,11 +523,10 @@ impl Turn<'_> {
             Output::Message {
                 group,
                 peer,
-                may_write,
                 payload,
             } => {
                 if let Some(inbox) = self.state.inboxes.get(&group) {
-                    inbox.message(peer, may_write, payload);
+                    inbox.message(peer, payload);
                 } else {
                     self.answer(group, peer, &payload);
                 }
@@ -576,12 +570,8 @@ impl Turn<'_> {
 
     fn notify_group(&mut self, event: &Event) {
         match *event {
-            Event::Bonded {
-                group,
-                peer,
-                may_write,
-            } => {
-                tracing::debug!(group = %group.short(), peer = %peer.short(), may_write, "bonded");
+            Event::Bonded { group, peer } => {
+                tracing::debug!(group = %group.short(), peer = %peer.short(), "bonded");
                 let liveness = self.multiplexer.0.connections.liveness();
                 let watch = || (liveness.watch(peer, Traffic::Heartbeats), BTreeSet::new());
                 self.state
@@ -591,7 +581,7 @@ impl Turn<'_> {
                     .1
                     .insert(group);
                 if let Some(inbox) = self.state.inboxes.get(&group) {
-                    inbox.bonded(peer, may_write);
+                    inbox.bonded(peer);
                     inbox.reachable(peer, !self.state.suspects.contains(&peer));
                 }
             }

@@ -25,9 +25,9 @@ pub(super) const OFFLINE_TIMEOUT: Duration = Duration::from_millis(500);
 fn is_sealed(groups: &Groups, store: &EventStore, group: GroupId) -> bool {
     // A sealed member is never current, so a healthy member avoids the lookup of its status.
     let is_current = store.view.borrow().is_current;
-    let status = || groups.status_and_access(group);
+    let status = || groups.status_of(group);
     !is_current
-        && status().is_some_and(|(status, _)| status.is_sealed())
+        && status().is_some_and(|status| status.is_sealed())
         && !mutant!(groups.default_config(), SealedMemberServesEvents)
 }
 
@@ -135,7 +135,7 @@ pub(super) async fn send_events(
                         continue;
                     }
                     // A member that is slow to apply must not claim that there are no events.
-                    let Some((status, _)) = groups.status_and_access(group) else {
+                    let Some(status) = groups.status_of(group) else {
                         return Ok(GatewayRefusal::Unavailable);
                     };
                     if status.applied < std::mem::replace(&mut committed, status.committed) {

@@ -47,9 +47,7 @@ pub(super) fn check_health(
     if groups.is_passive(group) {
         return Err(GatewayRefusal::Passive);
     }
-    let (status, _) = groups
-        .status_and_access(group)
-        .ok_or(GatewayRefusal::Unavailable)?;
+    let status = groups.status_of(group).ok_or(GatewayRefusal::Unavailable)?;
     // A log that lacks some of its events still accepts commands.
     let is_current = status.is_online || !status.missing_events.is_empty();
     let is_usable = status.generation.is_some() && status.stopped.is_none();

@@ -36,9 +36,8 @@ use crate::watch;
 /// A client's connection to a group, through one member at a time.
 ///
 /// A client has no disk, no vote and no copy of the group's state. It sends its commands and reads
-/// to a member with write access, its *gateway*. If the gateway fails, the client continues at
-/// another member, and each command is still applied at most once. A client that writes moves to
-/// the leader.
+/// to a member, its *gateway*. If the gateway fails, the client continues at another member, and
+/// each command is still applied at most once. A client that writes moves to the leader.
 ///
 /// The clients of collections, logs, leases and state machines dereference to this type. Clones
 /// share the connection, which closes when the last one is dropped.

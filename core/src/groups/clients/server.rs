@@ -103,7 +103,7 @@ async fn authorize(
         return Err(GatewayRefusal::MissingTicket);
     }
     let accepted = GatewayAccepted {
-        proof: MemberProof::new(session, &key, &access).ok_or(GatewayRefusal::ReadOnly)?,
+        proof: MemberProof::new(session, &key, &access),
         may_write: (access.verifier())
             .is_none_or(|it| request.proof.proves_write_key(session, &it)),
         requires_tickets: gate.is_some(),

@@ -52,9 +52,6 @@ pub struct GenerationChange {
 pub enum GenerationChangeCause {
     /// A split brain has ended, and this node's generation was discarded in favor of the other one.
     /// The pending commands of this node have failed.
-    ///
-    /// A [read-only](crate::groups::GroupBuilder::with_write_verifier) node also reports this cause
-    /// if it has had no leader for a long time and all writers belong to the other generation.
     SplitBrain {
         /// The number of commands that this node's discarded state includes.
         commands: u64,

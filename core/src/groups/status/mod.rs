@@ -263,13 +263,8 @@ impl GroupStatus {
     }
 
     /// Checks that this node can force a recovery.
-    pub(in crate::groups) const fn check_recover(
-        &self,
-        may_write: bool,
-    ) -> Result<(), OperationRefused> {
-        if !may_write {
-            Err(OperationRefused::ReadOnly)
-        } else if self.generation.is_none() || self.stopped.is_some() {
+    pub(in crate::groups) const fn check_recover(&self) -> Result<(), OperationRefused> {
+        if self.generation.is_none() || self.stopped.is_some() {
             Err(OperationRefused::NotAMember)
         } else if self.has_quorum() && self.waiting.is_none() {
             // The existence of a leader is not sufficient to refuse the request. A group also has a
@@ -285,11 +280,7 @@ impl GroupStatus {
     pub(in crate::groups) fn check_lost(
         &self,
         offsets: &std::ops::Range<u64>,
-        may_write: bool,
     ) -> Result<(), OperationRefused> {
-        if !may_write {
-            return Err(OperationRefused::ReadOnly);
-        }
         let mut missing = self.missing_events.iter();
         let is_missing = !offsets.is_empty()
             && missing.any(|missing| missing.start <= offsets.start && offsets.end <= missing.end);
@@ -300,11 +291,7 @@ impl GroupStatus {
     pub(in crate::groups) fn check_resolve(
         &self,
         keep: Generation,
-        may_write: bool,
     ) -> Result<(), OperationRefused> {
-        if !may_write {
-            return Err(OperationRefused::ReadOnly);
-        }
         let conflict = self.conflict.ok_or(OperationRefused::NoConflict)?;
         let discard = conflict.other_than(keep);
         discard.map(drop).ok_or(OperationRefused::NotInConflict)

@@ -21,30 +21,22 @@ use crate::groups::bonds::multiplexer::BondInbox;
 use crate::runtime::oneshot;
 use crate::task::tasks::TaskGuard;
 
-/// The maximum size of the queued messages of writers, in bytes. Further messages are dropped,
-/// which consensus tolerates.
+/// The maximum size of the queued messages, in bytes. Further messages are dropped, which consensus
+/// tolerates.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
-
-/// The separate limit for messages of read-only members, so that they can neither displace the
-/// messages of writers nor delay them for long.
-const READER_MESSAGE_BYTES_MAX: usize = 8 << 20;
 
 /// The bytes that each queued message is charged in addition to its payload.
 const MESSAGE_OVERHEAD: usize = 256;
 
 /// An input of a group's worker.
 pub(in crate::groups) enum Event {
-    Bonded {
-        peer: PeerId,
-        may_write: bool,
-    },
+    Bonded(PeerId),
     Unbonded(PeerId),
     Reachable(PeerId, bool),
     Receiving(PeerId),
     Refused(PeerId, BondRefusal),
     Message {
         peer: PeerId,
-        may_write: bool,
         payload: Bytes,
     },
     Stored(Result<WriteId, StorageError>),
@@ -127,40 +119,26 @@ pub(in crate::groups) struct Mailbox {
 
 /// The size of the queued messages, in bytes.
 #[derive(Debug, Default)]
-pub(in crate::groups) struct MessageBytes {
-    writer_bytes: AtomicUsize,
-    reader_bytes: AtomicUsize,
-}
+pub(in crate::groups) struct MessageBytes(AtomicUsize);
 
 impl MessageBytes {
     const fn of(payload: &Bytes) -> usize {
         payload.len() + MESSAGE_OVERHEAD
     }
 
-    /// Returns the counter and the limit for writers or for read-only members.
-    const fn quota(&self, may_write: bool) -> (&AtomicUsize, usize) {
-        if may_write {
-            (&self.writer_bytes, MESSAGE_BYTES_MAX)
-        } else {
-            (&self.reader_bytes, READER_MESSAGE_BYTES_MAX)
-        }
-    }
-
     /// Reserves space for a message, and returns whether it fits.
-    fn reserve(&self, may_write: bool, payload: &Bytes) -> bool {
+    fn reserve(&self, payload: &Bytes) -> bool {
         let len = Self::of(payload);
-        let (queued, max) = self.quota(may_write);
-        let has_room = queued.fetch_add(len, Ordering::Relaxed) + len <= max;
+        let has_room = self.0.fetch_add(len, Ordering::Relaxed) + len <= MESSAGE_BYTES_MAX;
         if !has_room {
-            queued.fetch_sub(len, Ordering::Relaxed);
+            self.0.fetch_sub(len, Ordering::Relaxed);
         }
         has_room
     }
 
     /// Releases the space of a message that the worker has dequeued.
-    pub(in crate::groups) fn release(&self, may_write: bool, payload: &Bytes) {
-        let (queued, _) = self.quota(may_write);
-        queued.fetch_sub(Self::of(payload), Ordering::Relaxed);
+    pub(in crate::groups) fn release(&self, payload: &Bytes) {
+        self.0.fetch_sub(Self::of(payload), Ordering::Relaxed);
     }
 }
 
@@ -183,8 +161,8 @@ impl Mailbox {
 }
 
 impl BondInbox for Mailbox {
-    fn bonded(&self, peer: PeerId, may_write: bool) {
-        self.push(Event::Bonded { peer, may_write });
+    fn bonded(&self, peer: PeerId) {
+        self.push(Event::Bonded(peer));
     }
 
     fn unbonded(&self, peer: PeerId) {
@@ -203,13 +181,9 @@ impl BondInbox for Mailbox {
         self.push(Event::Refused(peer, reason));
     }
 
-    fn message(&self, peer: PeerId, may_write: bool, payload: Bytes) {
-        if self.queued.reserve(may_write, &payload) {
-            self.push(Event::Message {
-                peer,
-                may_write,
-                payload,
-            });
+    fn message(&self, peer: PeerId, payload: Bytes) {
+        if self.queued.reserve(&payload) {
+            self.push(Event::Message { peer, payload });
         } else {
             tracing::debug!(
                 peer = %peer.short(),
@@ -224,30 +198,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reader_messages_do_not_displace_writer_messages() {
+    fn messages_beyond_the_limit_are_dropped() {
         let (events, mut queue) = mpsc::unbounded_channel();
         let queued = Arc::new(MessageBytes::default());
         let mailbox = Mailbox::new(events, queued.clone());
-        let [reader, writer] = [1, 2].map(|byte| PeerId::from_bytes([byte; 32]));
+        let peer = PeerId::from_bytes([1; 32]);
         let payload = Bytes::from(vec![0; 1 << 20]);
         for _ in 0..100 {
-            mailbox.message(reader, false, payload.clone());
+            mailbox.message(peer, payload.clone());
         }
-        mailbox.message(writer, true, payload.clone());
-        let mut senders = Vec::new();
-        while let Ok(Event::Message {
-            peer,
-            may_write,
-            payload,
-        }) = queue.try_recv()
-        {
-            queued.release(may_write, &payload);
-            senders.push(peer);
+        let mut count = 0;
+        while let Ok(Event::Message { payload, .. }) = queue.try_recv() {
+            queued.release(&payload);
+            count += 1;
         }
-        assert_eq!(senders.pop(), Some(writer));
-        assert_eq!(senders, [reader; 7]);
+        assert_eq!(count, 63);
         // Dequeuing messages frees their space.
-        mailbox.message(reader, false, payload);
+        mailbox.message(peer, payload);
         assert!(queue.try_recv().is_ok());
     }
 }

@@ -297,12 +297,8 @@ impl GroupWorker {
 
     fn handle(&mut self, now: Instant, event: Event) {
         let input = match event {
-            Event::Message {
-                peer,
-                may_write,
-                payload,
-            } => {
-                self.parts.queued.release(may_write, &payload);
+            Event::Message { peer, payload } => {
+                self.parts.queued.release(&payload);
                 // A bond that has ended may have left messages in the queue.
                 if !self.bonded.contains(&peer) {
                     return;
@@ -341,14 +337,10 @@ impl GroupWorker {
                 return;
             }
             Event::Client(id, event) => return self.handle_client(now, id, event),
-            Event::Bonded { peer, may_write } => {
+            Event::Bonded(peer) => {
                 self.bonded.insert(peer);
                 self.notice(GroupEvent::Bonded(peer));
-                if may_write {
-                    Input::Bonded(peer)
-                } else {
-                    Input::BondedReader(peer)
-                }
+                Input::Bonded(peer)
             }
             Event::Unbonded(peer) => {
                 self.bonded.remove(&peer);
@@ -680,20 +672,6 @@ impl GroupWorker {
                 creation.send(*group, GroupInput::Deleted(deletions));
             }
             Output::Event(event) => self.event(event),
-            // Removing the bond also discards the peer's queued messages.
-            Output::AccessViolation(peer) => {
-                if self.bonded.remove(&peer) {
-                    warn_limited!(
-                        self.parts.tasks,
-                        group = %self.parts.name,
-                        peer = %peer.short(),
-                        "disconnected a read-only member that sent a writer's message"
-                    );
-                    self.parts
-                        .multiplexer
-                        .report_unauthorized(self.parts.group, peer);
-                }
-            }
             Output::Stopped(reason) => {
                 self.stopped.get_or_insert(reason.into());
             }

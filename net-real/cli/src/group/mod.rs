@@ -70,13 +70,7 @@ pub(crate) async fn run((arguments, action): (OperatorArguments, Action)) -> Res
         if target.has_unchecked_tickets {
             eprintln!("warning: {UNCHECKED_TICKETS}");
         }
-        let report = match action {
-            // Use the reports of all peers that claim membership, not only those of verified
-            // writers, because read-only members also stop at the entry. A false report is
-            // harmless, because each stopped peer checks the command against its own state.
-            Action::Skip(_) => (observer.observe_group(target.group(), &target.claimants)).await,
-            _ => target.observe(observer).await,
-        };
+        let report = target.observe(observer).await;
         if matches!(&action, Action::Retention(change) if change.is_empty()) {
             let group = plan::find(&report, target.group()).map_err(Failure::Impossible)?;
             print_line(&log::describe(&group.retention))?;

@@ -159,7 +159,6 @@ impl Plan {
                     .missing
                     .as_ref()
                     .ok_or_else(|| format!("group {name} has its quorum and needs no recovery"))?;
-                // Consider only voters, because a non-voter may be a read-only member.
                 let survivors = group
                     .members
                     .iter()
@@ -275,8 +274,7 @@ fn declare_lost(group: &Group) -> Result<(Vec<PeerId>, Operation, String), Strin
 /// Returns the member to contact, the operation and its effect for `resolve --keep wanted`.
 fn resolve(group: &Group, wanted: &str) -> Result<(Vec<PeerId>, Operation, String), String> {
     let name = &group.name;
-    // Use only the reports of leaders. A leader is certainly a writer, whereas other members may be
-    // read-only.
+    // Use only the reports of leaders, because other members may lag.
     let leaders = group.members.iter().filter(|it| it.role == "leader");
     let reports: Vec<_> = leaders
         .filter_map(|it| Some((it.peer, it.conflict?)))

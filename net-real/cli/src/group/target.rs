@@ -9,7 +9,6 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use smalti::groups::GroupCredentials;
 use smalti::{ErrorKind, GroupId, PeerId};
-use smalti_core::internal::OperationRefused;
 
 use super::credentials::{Credentials, explain};
 use crate::Failure;
@@ -30,8 +29,6 @@ pub(super) struct Target {
     pub(super) credentials: GroupCredentials,
     /// The peers that have proved that they are writers.
     writers: BTreeSet<PeerId>,
-    /// All peers that report the group.
-    pub(super) claimants: BTreeSet<PeerId>,
     /// Whether the group was selected by its id or by a key. A name alone is not authenticated.
     pub(super) is_pinned: bool,
     /// Whether the group requires tickets, and the user has not decided how to verify them.
@@ -69,7 +66,7 @@ impl Target {
         // generate a group id with the same prefix.
         let is_pinned = (is_by_id && wanted.len() >= SHORT_ID_LEN) || credentials.has_keys();
         let claims = claims.iter().filter(|it| groups.contains(&it.group));
-        let verifying = claims.clone().map(|claim| async move {
+        let verifying = claims.map(|claim| async move {
             let name = if is_by_id { &claim.name } else { wanted };
             let of_group = credentials.of(claim.group, name);
             let result = smalti::select! {
@@ -84,11 +81,9 @@ impl Target {
             let group = of_group.group();
             match result {
                 Some(Ok(member)) => {
-                    let claimants = claims.clone().filter(|it| it.group == group);
                     let target = targets.entry(group).or_insert_with(|| Self {
                         credentials: of_group,
                         writers: BTreeSet::new(),
-                        claimants: claimants.map(|it| it.peer).collect(),
                         is_pinned,
                         has_unchecked_tickets: false,
                     });
@@ -96,7 +91,6 @@ impl Target {
                     target.has_unchecked_tickets |=
                         member.requires_tickets && !credentials.covers_tickets();
                 }
-                Some(Err(error)) if error.downcast_ref() == Some(&OperationRefused::ReadOnly) => {}
                 Some(Err(error)) => {
                     failures.push(explain(peer, &error));
                     is_denied |= error.kind() == ErrorKind::PermissionDenied;

@@ -9,7 +9,7 @@ use std::thread::{self, ThreadId};
 
 use bytes::Bytes;
 use smalti::collections::{CollectionConfig, Map};
-use smalti::groups::{ChunkReader, RestoreError, Snapshot, Stopped, WriteKey};
+use smalti::groups::{ChunkReader, RestoreError, Snapshot, Stopped};
 
 use super::*;
 
@@ -107,26 +107,22 @@ async fn wait_for_count(group: &Group<Padded>, count: u8) {
     }
 }
 
-/// Covers the generation switch of a reader, which encodes the state that it discards.
+/// Covers the generation switch of a member, which encodes the state that it discards.
 #[tokio::test]
-async fn a_reader_discards_a_large_state_without_blocking_the_executor() {
+async fn a_member_discards_a_large_state_without_blocking_the_executor() {
     bounded(async {
-        let key = WriteKey::from_bytes([7; 32]);
-        let node = small_node(None).build().await.unwrap();
-        let reader = padded(&node).with_write_verifier(key.verifier());
-        let reader = reader.join().await.unwrap();
-        let first = small_node(Some(&node)).build().await.unwrap();
-        let writer = padded(&first).with_write_key(key.clone());
-        let writer = writer.join().await.unwrap();
-        reader.when().online().await.unwrap();
-        compact(&writer, &reader).await;
-        first.shutdown().await;
+        // Two nodes that do not know each other create a generation each. The older one wins.
+        let first = small_node(None).build().await.unwrap();
+        let winner = padded(&first).join().await.unwrap();
+        winner.execute(String::new()).await.unwrap();
+        let second = small_node(None).build().await.unwrap();
+        let loser = padded(&second).join().await.unwrap();
+        assert!(compact(&loser, &loser).await > 1);
 
-        let second = small_node(Some(&node)).build().await.unwrap();
-        let writer = padded(&second).with_write_key(key).join().await.unwrap();
-        writer.execute(String::new()).await.unwrap();
-        assert_eq!(writer.query((), Strong).await.unwrap().result, 1);
-        wait_for_count(&reader, 1).await;
+        let changed = loser.when().generation_changed();
+        second.discovery().dial(first.local().addr()).await.unwrap();
+        changed.await.unwrap();
+        wait_for_count(&loser, 1).await;
     })
     .await;
     let threads = THREADS.lock().unwrap();

@@ -21,11 +21,8 @@ use smalti_consensus::bonds::{
     Bonds, FRAME_LEN_MAX, GROUPS_ALPN, GROUPS_EXPORTER_LABEL, Input, Item, LinkId, Output, decode,
 };
 use smalti_consensus::keys::WriteAccess;
-use smalti_consensus::{Append, Envelope, Message, Run, VoteRequest};
 use smalti_core::discovery::{Config, GroupInfo, PeerAddr, PeerEntry};
-use smalti_core::groups::{
-    BondState, BondsConfig, Cursor, Group, GroupStatus, Index, NoOp, Term, WriteKey,
-};
+use smalti_core::groups::{BondState, BondsConfig, Group, NoOp, WriteKey};
 use smalti_core::internal::InternalBondSettings;
 use smalti_core::runtime::{
     BiStream, Connection, ConnectionError, Endpoint, EndpointConfig, RecvStream, SendStream,
@@ -310,13 +307,7 @@ fn frame(body: &[u8]) -> Vec<u8> {
 
 /// Encodes a three-byte message for `group` manually.
 fn message(group: GroupId) -> Vec<u8> {
-    short_message(group, b"abc")
-}
-
-fn short_message(group: GroupId, payload: &[u8]) -> Vec<u8> {
-    let len = u8::try_from(payload.len()).expect("the payload is short");
-    assert!(len < 128, "the length must fit in a one-byte varint");
-    frame(&[&[5], &group.as_bytes()[..], &[len], payload].concat())
+    frame(&[&[5], &group.as_bytes()[..], &[3], b"abc"].concat())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -474,63 +465,18 @@ async fn a_proof_of_the_write_key_of_another_connection_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writer_message_from_a_member_without_the_write_key_closes_its_link() {
+async fn a_peer_without_the_write_key_can_send_no_message() {
     let pair = Pair::with_write_key(Some(WRITE_KEY)).await;
-    pair.node
-        .joined
-        .when()
-        .online()
-        .await
-        .expect("still running");
-    let before = pair.node.joined.status();
-    let request = VoteRequest {
-        term: Term(1_000),
-        last: Cursor::default(),
-        transfer: true,
-    };
-    let append = Append {
-        term: Term(1_000),
-        previous: Cursor::default(),
-        entries: Vec::new(),
-        commit: Index(0),
-        first_retained: Index(1),
-        round: 1,
-        can_wait: false,
-    };
-    let batches = Vec::new();
-    for message in [
-        Message::OpenSession {
-            run: Run::default(),
-            client: None,
-        },
-        Message::Forward { batches },
-        Message::RequestVote(request),
-        Message::Append(append),
-        Message::Manifest(None),
-    ] {
-        pair.assert_tolerates(1, async |attacker: Attacker| {
-            let mut link = attacker.link().await;
-            let offer = attacker.offer(&link, KEY);
-            link.write_bytes(&offer).await;
-            link.bonded().await;
-            let envelope = Envelope {
-                from: Incarnation::from_bytes([9; 16]),
-                run: Run::default(),
-                to: None,
-                generation: before.generation,
-                message,
-            };
-            let payload =
-                smalti_base::wire::encode(&envelope).expect("the envelope can be encoded");
-            link.write_bytes(&short_message(attacker.group, &payload))
-                .await;
-            assert_eq!(link.close_code().await, CloseCode::GROUP_NOT_WRITER);
-        })
-        .await;
-    }
-    let after = pair.node.joined.status();
-    let summary = |status: &GroupStatus| (status.generation, status.term, status.leader);
-    assert_eq!(summary(&after), summary(&before), "the group was disrupted");
+    pair.assert_tolerates(1, async |attacker: Attacker| {
+        let mut link = attacker.link().await;
+        let offer = attacker.offer(&link, KEY);
+        link.write_bytes(&offer).await;
+        let refusal = (attacker.group, CloseCode::GROUP_WRITE_NOT_PROVED);
+        assert_eq!(link.refusal().await, refusal);
+        link.write_bytes(&message(attacker.group)).await;
+        assert_eq!(link.close_code().await, CloseCode::GROUP_NOT_BONDED);
+    })
+    .await;
 }
 
 /// A member of the group. It is the only type in this file that depends on the API for joining

@@ -1,4 +1,4 @@
-//! Tests that read-only replicas bond only with writers, unless they need each other.
+//! Tests that readers bond only with writers, unless they need each other.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use smalti_base::{Mutant, assert_noticed};
 use smalti_core::Network;
 use smalti_core::collections::{CollectionConfig, MapReader, MapWriter};
-use smalti_core::groups::{ConsensusConfig, WriteKey};
+use smalti_core::groups::ConsensusConfig;
 use smalti_sim::faults::LinkFaults;
 use smalti_sim::{AppResult, Control, Simulation, sleep};
 
@@ -104,10 +104,11 @@ fn with(config: ConsensusConfig) -> CollectionConfig {
 }
 
 /// Returns the bytes that an average reader sends in one idle second, including gossip.
-fn idle_rate(readers: usize, writing: &CollectionConfig, reading: &CollectionConfig) -> u64 {
+fn idle_rate(readers: usize) -> u64 {
+    let config = CollectionConfig::default();
     let rate = Rc::new(Cell::new(0));
     let result = rate.clone();
-    run((3, writing), (readers, reading), move |control, _| {
+    run((3, &config), (readers, &config), move |control, _| {
         let rate = rate.clone();
         async move {
             let sent = || (0..readers).map(|number| control.bytes_sent(&format!("r{number}")));
@@ -122,14 +123,9 @@ fn idle_rate(readers: usize, writing: &CollectionConfig, reading: &CollectionCon
 
 #[test]
 fn idle_traffic_of_a_reader_does_not_grow_with_the_readers() {
-    let (open, key) = (CollectionConfig::default(), WriteKey::from_bytes([7; 32]));
-    let reading = open.clone().with_write_verifier(key.verifier());
-    let writing = open.clone().with_write_secret(key);
-    for (writing, reading) in [(&open, &open), (&writing, &reading)] {
-        // A full mesh has 6 and 22 links for each reader.
-        let [few, many] = [4, 20].map(|readers| idle_rate(readers, writing, reading));
-        assert!(many < 2 * few, "{few} and {many} B/s");
-    }
+    // A full mesh has 6 and 22 links for each reader.
+    let [few, many] = [4, 20].map(idle_rate);
+    assert!(many < 2 * few, "{few} and {many} B/s");
 }
 
 #[test]

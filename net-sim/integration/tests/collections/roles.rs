@@ -1,4 +1,4 @@
-//! Tests collections with writers and read-only members.
+//! Tests collections with writers, readers and read-only clients.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -37,67 +37,33 @@ async fn wait_for_value(map: &MapReader<u32, u32>, key: u32, value: u32) {
 }
 
 #[test]
-fn readers_follow_through_loss_of_all_writers() {
-    let boots: Rc<RefCell<u32>> = Rc::default();
-    let (of_writer, of_script) = (boots.clone(), boots.clone());
-    // Pairs of a reader's name and a boot of the writer. A pair is added when the reader sees the
-    // writes of that boot.
-    let seen: Rc<RefCell<Vec<(&str, u32)>>> = Rc::default();
-    let mut simulation = Simulation::new(161).service("writer", move |network| {
-        let boots = of_writer.clone();
-        async move {
+fn a_node_with_only_the_verifier_is_a_read_only_client() {
+    let simulation = Simulation::new(161)
+        .service("writer", |network| async move {
             let map = Numbers::builder(&network, ID)
                 .with_config(writing())
                 .online_writer()
                 .await?;
-            let boot = *boots.borrow() + 1;
-            *boots.borrow_mut() = boot;
-            assert_eq!(map.len(), 0, "a writer should not trust the readers");
-            for key in 0..50 {
-                map.insert(key, boot).await?;
-            }
-            assert_eq!(map.len(), 50);
+            map.insert(1, 2).await?;
             keep_open(map).await
-        }
-    });
-    for name in ["a", "b"] {
-        let seen = seen.clone();
-        simulation = simulation.host(name, move |network| {
-            let seen = seen.clone();
-            async move {
-                let refused = Numbers::builder(&network, ID)
-                    .with_config(reading())
-                    .writer()
-                    .await;
-                assert_eq!(refused.unwrap_err().kind(), ErrorKind::PermissionDenied);
-                let map = Numbers::builder(&network, ID)
-                    .with_config(reading())
-                    .online_reader()
-                    .await?;
-                for boot in [1, 2] {
-                    wait_for_value(&map, 49, boot).await;
-                    let strong = map.strong().await?;
-                    assert!((0..50).all(|key| strong.get(&key) == Some(&boot)));
-                    seen.borrow_mut().push((name, boot));
-                }
-                Ok(())
+        })
+        .host("client", |network| async move {
+            let builder = || Numbers::builder(&network, ID).with_config(reading());
+            let refused = builder().reader().await.unwrap_err();
+            assert_eq!(refused.kind(), ErrorKind::PermissionDenied);
+            let map = builder().client().await?;
+            while map.get(&1).await? != Some(2) {
+                sleep(Duration::from_millis(100)).await;
             }
+            let refused = smalti_core::Error::from(map.insert(1, 3).await.unwrap_err());
+            assert_eq!(refused.kind(), ErrorKind::PermissionDenied);
+            Ok(())
         });
-    }
-    let simulation = simulation.script(move |control| {
-        let (seen, boots) = (seen.clone(), of_script.clone());
-        async move {
-            control.wait_until(|| seen.borrow().len() >= 2).await;
-            assert_eq!(*boots.borrow(), 1);
-            control.crash("writer");
-            control.restart("writer");
-        }
-    });
     simulation.run().unwrap();
 }
 
 #[test]
-fn a_reader_with_the_write_secret_preserves_the_contents_for_a_new_writer() {
+fn a_reader_preserves_the_contents_for_a_new_writer() {
     let has_left: Rc<RefCell<bool>> = Rc::default();
     let read: Rc<RefCell<u32>> = Rc::default();
     let (of_first, of_reader, of_second) = (read.clone(), read.clone(), read);
@@ -187,8 +153,8 @@ fn nodes_with_different_write_keys_do_not_join_each_other() {
             never_online(network, CollectionConfig::default())
         })
         .host("other", |network| {
-            let other = WriteKey::from_bytes([8; 32]).verifier();
-            let config = CollectionConfig::default().with_write_verifier(other);
+            let other = WriteKey::from_bytes([8; 32]);
+            let config = CollectionConfig::default().with_write_secret(other);
             never_online(network, config)
         });
     simulation.run().unwrap();
@@ -221,7 +187,7 @@ fn reader_stays_available_when_one_of_several_writers_crashes() {
         let written = of_reader.clone();
         async move {
             let map = Numbers::builder(&network, ID)
-                .with_config(reading())
+                .with_config(writing())
                 .online_reader()
                 .await?;
             while *written.borrow() < 200 {

@@ -180,7 +180,7 @@ fn every_command_requires_all_proofs_of_a_writer() {
 }
 
 #[test]
-fn a_node_without_a_ticket_or_the_write_key_exchanges_no_backup() {
+fn a_node_without_a_ticket_exchanges_no_backup() {
     let simulation = Simulation::new(2)
         .service_with("a", closed, member)
         .service_with("no-ticket", closed, async |network: Network| {
@@ -191,18 +191,8 @@ fn a_node_without_a_ticket_or_the_write_key_exchanges_no_backup() {
                 .writer()
                 .await?;
             std::future::pending().await
-        })
-        .service_with("reader", closed, async |network: Network| {
-            add_ticket(&network)?;
-            let config = durable().with_secret(KEY);
-            let config = config.with_write_verifier(WRITE_KEY.verifier());
-            let _map = Map::<u8, u8>::builder(&network, "prices")
-                .with_config(config)
-                .reader()
-                .await?;
-            std::future::pending().await
         });
-    let [a, no_ticket, reader] = ["a", "no-ticket", "reader"].map(|it| simulation.peer_id(it));
+    let [a, no_ticket] = ["a", "no-ticket"].map(|it| simulation.peer_id(it));
     let operator = move |network: Network| async move {
         add_ticket(&network)?;
         let group = group_of(&network, no_ticket).await;
@@ -212,22 +202,22 @@ fn a_node_without_a_ticket_or_the_write_key_exchanges_no_backup() {
             .admin()
             .backup_from(a, &credentials, &mut bytes, |_| {})
             .await?;
-        for (peer, error) in [
-            (no_ticket, unauthenticated()),
-            (reader, OperationRefused::ReadOnly.into()),
-        ] {
-            let no_data = |bytes: u64| panic!("{bytes} bytes were transferred");
-            let taken = network
-                .admin()
-                .backup_from(peer, &credentials, &mut Vec::new(), no_data)
-                .await;
-            assert_eq!(taken.err().as_ref(), Some(&error));
-            let restored = network
-                .admin()
-                .restore_to(peer, &credentials, Backup::open(&bytes[..]).await?, no_data)
-                .await;
-            assert_eq!(restored, Err(error));
-        }
+        let no_data = |bytes: u64| panic!("{bytes} bytes were transferred");
+        let taken = network
+            .admin()
+            .backup_from(no_ticket, &credentials, &mut Vec::new(), no_data)
+            .await;
+        assert_eq!(taken.err(), Some(unauthenticated()));
+        let restored = network
+            .admin()
+            .restore_to(
+                no_ticket,
+                &credentials,
+                Backup::open(&bytes[..]).await?,
+                no_data,
+            )
+            .await;
+        assert_eq!(restored, Err(unauthenticated()));
         Ok(())
     };
     let simulation = simulation.host_with("operator", closed, operator);
@@ -381,7 +371,7 @@ fn proofs_are_valid_only_for_their_connection_and_group() {
     };
     let access = WriteAccess::Writer(WRITE_KEY);
     let operator = OperatorProof::new(&session, &keys);
-    let member = MemberProof::new(&session, &KEY, &access).expect("the member is a writer");
+    let member = MemberProof::new(&session, &KEY, &access);
     let (exporter, group) = ([2; 32], OTHER_KEY.group_id(Some(&verifier)));
     for (session, is_valid) in [
         (session, true),
@@ -403,7 +393,7 @@ fn proofs_are_valid_only_for_their_connection_and_group() {
         );
     }
     // A proof for this session is invalid if it is signed by a writer of another group.
-    let forged = MemberProof::new(&session, &OTHER_KEY, &access).expect("the member is a writer");
+    let forged = MemberProof::new(&session, &OTHER_KEY, &access);
     assert!(!forged.is_valid(&session, &OperatorKeys::default()));
 }
 

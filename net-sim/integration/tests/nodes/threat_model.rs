@@ -306,7 +306,7 @@ async fn perform(
             let _audit = Audit::handler(network).serve(async |amount, _| Ok(amount))?;
             observed("audit").await
         }
-        "Read the collection" => {
+        "Open a reader of the collection" => {
             let prices = Map::<u8, u8>::builder(network, PRICES)
                 .with_config(party.config())
                 .reader()

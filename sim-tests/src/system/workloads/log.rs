@@ -417,7 +417,7 @@ impl Workload for LogWorkload {
         if is_server(&replica) {
             return serve(&replica, self.member(&network, &replica)).await;
         }
-        let config = || self.run.setup.reader_config();
+        let config = || self.run.setup.read_only_config();
         let consumer = || Log::builder(&network, LOG).with_config(config()).consumer();
         serve(&replica, async {
             select! {

@@ -381,10 +381,7 @@ impl MapWorkload {
     }
 
     async fn member(&self, network: &Network, replica: &Replica) -> Failure {
-        let config = match is_server(replica) {
-            true => self.run.setup.collection_config(),
-            false => self.run.setup.reader_config(),
-        };
+        let config = self.run.setup.collection_config();
         let builder = Entries::builder(network, MAP).with_config(config);
         let (map, writer) = if is_server(replica) {
             let writer = opening(replica, builder.online_writer()).await?;

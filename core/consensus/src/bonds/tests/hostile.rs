@@ -68,7 +68,6 @@ impl BondFixture {
             [Event::Bonded {
                 group: group(1),
                 peer: PEER,
-                may_write: true,
             }]
         );
         case
@@ -298,7 +297,6 @@ fn proofs_for_another_link_are_refused() {
         let bonded = Event::Bonded {
             group: group(2),
             peer: PEER,
-            may_write: true,
         };
         assert_eq!(case.events(), [bonded], "{description}");
         assert_eq!(case.closed(), None, "{description}");
@@ -347,7 +345,6 @@ fn offer_for_an_unknown_group_is_refused() {
         [Event::Bonded {
             group: group(1),
             peer: PEER,
-            may_write: true,
         }]
     );
     assert_eq!(case.driver.machine.stats().not_member, 1);
@@ -690,14 +687,7 @@ fn unanswered_offer_is_retried_with_backoff() {
     // Even a late reply establishes the bond.
     case.receive(&[answer(1, 1)]);
     let group = group(1);
-    assert_eq!(
-        case.events(),
-        [Event::Bonded {
-            group,
-            peer: PEER,
-            may_write: true
-        }]
-    );
+    assert_eq!(case.events(), [Event::Bonded { group, peer: PEER }]);
 }
 
 #[test]
@@ -761,7 +751,6 @@ fn link_of_a_restarted_peer_replaces_the_old_link() {
         [Event::Bonded {
             group: group(1),
             peer: PEER,
-            may_write: true,
         }]
     );
 }

@@ -33,40 +33,34 @@ fn writer() -> WriteAccess {
     WriteAccess::Writer(write_key())
 }
 
-fn reader() -> WriteAccess {
-    WriteAccess::Reader(write_key().verifier())
-}
-
 /// A state machine in group 1, with a link that the peer has opened.
 struct WriterFixture {
     driver: Driver<BondsNode>,
-    access: WriteAccess,
 }
 
 impl WriterFixture {
     fn new(access: WriteAccess) -> Self {
-        let node = BondsNode::new(LOCAL, Config::default(), ChaCha8Rng::seed_from_u64(1));
+        Self::with_config(access, Config::default())
+    }
+
+    fn with_config(access: WriteAccess, config: Config) -> Self {
+        let node = BondsNode::new(LOCAL, config, ChaCha8Rng::seed_from_u64(1));
         let mut driver = Driver::new(node, Instant::from_nanos(1));
         driver.responder = instant_transport;
-        let mut case = Self { driver, access };
-        case.join();
-        case.driver.input(Input::LinkOpened {
+        driver.input(Input::Joined {
+            group: group(1),
+            key: key(1),
+            access,
+            requires_ticket: false,
+        });
+        driver.input(Input::LinkOpened {
             link: LinkId(1),
             peer: PEER,
             incarnation: Incarnation::from_bytes([1; 16]),
             side: Side::Acceptor,
             exporter: EXPORTER,
         });
-        case
-    }
-
-    fn join(&mut self) -> Vec<Output> {
-        self.driver.input(Input::Joined {
-            group: group(1),
-            key: key(1),
-            access: self.access.clone(),
-            requires_ticket: false,
-        })
+        Self { driver }
     }
 
     fn receive(&mut self, items: &[Item]) -> Reaction {
@@ -80,7 +74,7 @@ impl WriterFixture {
         for output in self.driver.input(Input::Frame { link, frame }) {
             match output {
                 Output::Send { frame, .. } => reaction.sent.extend(decode(&frame.body()).unwrap()),
-                Output::Event(Event::Bonded { may_write, .. }) => reaction.bonded = Some(may_write),
+                Output::Event(Event::Bonded { .. }) => reaction.is_bonded = true,
                 Output::Event(Event::Refused { reason, .. }) => reaction.refused = Some(reason),
                 Output::Close { code, .. } => reaction.closed = Some(code),
                 _ => {}
@@ -94,8 +88,7 @@ impl WriterFixture {
 #[derive(Debug, Default)]
 struct Reaction {
     sent: Vec<Item>,
-    /// Whether the peer may write, if a bond was established.
-    bonded: Option<bool>,
+    is_bonded: bool,
     refused: Option<BondRefusal>,
     closed: Option<CloseCode>,
 }
@@ -124,40 +117,62 @@ fn wrong() -> Option<Signature> {
     proof(&other, Side::Dialer, 1, &ENDS)
 }
 
+fn peer_without_the_write_key_gets_no_bond(config: Config) {
+    let mut case = WriterFixture::with_config(writer(), config);
+    let reaction = case.receive(&[offer(None)]);
+    assert!(!reaction.is_bonded, "the bond is refused");
+    assert_eq!(reaction.refused, Some(BondRefusal::InvalidWriteProof));
+    let (group, code) = (group(1), NOT_PROVED);
+    assert_eq!(reaction.sent, [Item::Refuse { group, code }]);
+    assert!(case.receive(&[offer(good())]).is_bonded);
+}
+
 #[test]
-fn bond_reports_whether_the_peer_may_write() {
-    for access in [writer(), reader()] {
-        for (write, may_write) in [(good(), true), (None, false)] {
-            let reaction = WriterFixture::new(access.clone()).receive(&[offer(write)]);
-            assert_eq!(reaction.bonded, Some(may_write), "{access:?}");
-        }
-    }
-    // A group without a write key requires no write proof and accepts none.
+fn bond_requires_the_proof_of_the_write_key() {
+    peer_without_the_write_key_gets_no_bond(Config::default());
+}
+
+#[cfg(feature = "testing")]
+#[test]
+fn deliberate_bugs_are_detected() {
+    use smalti_base::{Mutant, assert_noticed};
+    let noticed_by: [smalti_base::MutantTest<Config>; 1] = [(
+        Mutant::WriteProofNotRequired,
+        peer_without_the_write_key_gets_no_bond,
+        "the bond is refused",
+    )];
+    assert_noticed(&noticed_by, |mutant| Config {
+        mutant: Some(mutant),
+        ..Config::default()
+    });
+}
+
+#[test]
+fn group_without_a_write_key_requires_no_write_proof_and_accepts_none() {
     let reaction = WriterFixture::new(WriteAccess::Open).receive(&[offer(None)]);
-    assert_eq!(reaction.bonded, Some(true));
+    assert!(reaction.is_bonded);
     let reaction = WriterFixture::new(WriteAccess::Open).receive(&[offer(good())]);
     assert_eq!(reaction.refused, Some(BondRefusal::InvalidWriteProof));
 }
 
 #[test]
-fn a_node_proves_that_it_may_write_on_its_own_side_of_the_link() {
-    let own = |access: WriteAccess| {
-        let sent = WriterFixture::new(access).receive(&[offer(None)]).sent;
+fn a_node_proves_the_write_key_on_its_own_side_of_the_link() {
+    let own = |access: WriteAccess, write| {
+        let sent = WriterFixture::new(access).receive(&[offer(write)]).sent;
         let offers = sent.into_iter().find_map(|item| match item {
             Item::Offer { write, .. } => Some(write),
             _ => None,
         });
         offers.expect("the node replies with an offer")
     };
-    let proved = own(writer());
+    let proved = own(writer(), good());
     assert!(proved.is_some());
-    let guard = WriteGuard::new(&reader());
+    let guard = WriteGuard::new(&writer());
     assert!(guard.verify(Side::Acceptor, group(1), &ENDS, proved.as_ref()));
     // A reflected proof is invalid.
     let reaction = WriterFixture::new(writer()).receive(&[offer(proved)]);
     assert_eq!(reaction.refused, Some(BondRefusal::InvalidWriteProof));
-    assert_eq!(own(reader()), None);
-    assert_eq!(own(WriteAccess::Open), None);
+    assert_eq!(own(WriteAccess::Open, None), None);
 }
 
 #[test]
@@ -168,20 +183,19 @@ fn wrong_proofs_are_refused_and_then_end_the_link() {
     };
     let wrong = [
         wrong(),
+        None,
         proof(&writer(), Side::Dialer, 2, &ENDS),
         proof(&writer(), Side::Acceptor, 1, &ENDS),
         proof(&writer(), Side::Dialer, 1, &another_link),
     ];
-    for access in [writer(), reader()] {
-        for write in wrong {
-            let mut case = WriterFixture::new(access.clone());
-            let reaction = case.receive(&[offer(write)]);
-            assert_eq!(reaction.bonded, None);
-            assert_eq!(reaction.refused, Some(BondRefusal::InvalidWriteProof));
-            let (of, code) = (group(1), NOT_PROVED);
-            assert_eq!(reaction.sent, [Item::Refuse { group: of, code }]);
-            assert_eq!(case.receive(&[offer(write)]).closed, Some(NOT_PROVED));
-        }
+    for write in wrong {
+        let mut case = WriterFixture::new(writer());
+        let reaction = case.receive(&[offer(write)]);
+        assert!(!reaction.is_bonded);
+        assert_eq!(reaction.refused, Some(BondRefusal::InvalidWriteProof));
+        let (of, code) = (group(1), NOT_PROVED);
+        assert_eq!(reaction.sent, [Item::Refuse { group: of, code }]);
+        assert_eq!(case.receive(&[offer(write)]).closed, Some(NOT_PROVED));
     }
     // Two invalid proofs of different kinds also close the link, in either order.
     let wrong_key = Item::Offer {
@@ -195,7 +209,7 @@ fn wrong_proofs_are_refused_and_then_end_the_link() {
         [wrong_key, offer(wrong[0])],
     ] {
         assert!(
-            WriterFixture::new(reader())
+            WriterFixture::new(writer())
                 .receive(&mistakes)
                 .closed
                 .is_some()
@@ -204,42 +218,22 @@ fn wrong_proofs_are_refused_and_then_end_the_link() {
 }
 
 #[test]
-fn peer_with_an_invalid_write_proof_can_still_bond_as_a_reader() {
-    let mut case = WriterFixture::new(reader());
-    case.receive(&[offer(wrong())]);
-    assert_eq!(case.receive(&[offer(None)]).bonded, Some(false));
-}
-
-#[test]
-fn write_access_of_a_bond_cannot_change() {
-    for (first, second) in [(None, good()), (good(), None), (good(), wrong())] {
-        let mut case = WriterFixture::new(reader());
-        case.receive(&[offer(first)]);
+fn write_proof_of_a_bond_cannot_change() {
+    for second in [None, wrong()] {
+        let mut case = WriterFixture::new(writer());
+        case.receive(&[offer(good())]);
         assert_eq!(
-            case.receive(&[offer(first)]).closed,
+            case.receive(&[offer(good())]).closed,
             None,
             "a repeated offer is accepted"
         );
         assert_eq!(case.receive(&[offer(second)]).closed, Some(NOT_PROVED));
     }
-    // A peer that departs may return with another write access.
-    let mut case = WriterFixture::new(reader());
-    for (write, may_write) in [(None, false), (good(), true), (None, false)] {
-        let reaction = case.receive(&[offer(write), Item::Depart(group(1))]);
-        assert_eq!((reaction.bonded, reaction.closed), (Some(may_write), None));
-    }
-    // This node may also rejoin with another write access, and then creates a new proof.
-    case.receive(&[offer(None)]);
-    for (access, proves) in [(writer(), true), (reader(), false), (writer(), true)] {
-        case.driver.input(Input::Left(group(1)));
-        case.access = access;
-        case.join();
-        let reaction = case.receive(&[offer(good())]);
-        assert_eq!(reaction.bonded, Some(true));
-        let own =
-            |item: &Item| matches!(item, Item::Offer { write, .. } if write.is_some() == proves);
-        assert!(reaction.sent.iter().any(own), "{reaction:?}");
-    }
+    // A peer that has departed must prove the write key again.
+    let mut case = WriterFixture::new(writer());
+    let reaction = case.receive(&[offer(good()), Item::Depart(group(1))]);
+    assert!(reaction.is_bonded);
+    assert!(!case.receive(&[offer(None)]).is_bonded);
 }
 
 #[test]
@@ -247,9 +241,9 @@ fn signature_verifications_are_rate_limited() {
     let depart = || Item::Depart(group(1));
     let right = vec![offer(good()), depart()];
     // Two consecutive invalid proofs would close the link, so insert a valid offer.
-    let wrong = vec![offer(wrong()), offer(None), depart()];
+    let wrong = vec![offer(wrong()), offer(good()), depart()];
     for again in [right, wrong] {
-        let mut case = WriterFixture::new(reader());
+        let mut case = WriterFixture::new(writer());
         let times =
             (0..=WASTED_OFFERS_MAX / WRITE_PROOF_COST + 1).map(|_| case.receive(&again).closed);
         let closed: Vec<_> = times.flatten().collect();
@@ -258,43 +252,17 @@ fn signature_verifications_are_rate_limited() {
 }
 
 #[test]
-fn write_violation_closes_the_link() {
-    let violation = Input::WriteViolation {
-        group: group(1),
-        peer: PEER,
-    };
-    let closes = |outputs: &[Output]| {
-        let code = CloseCode::GROUP_NOT_WRITER;
-        let mut outputs = outputs.iter();
-        outputs.any(|output| matches!(output, Output::Close { code: of, .. } if *of == code))
-    };
-    let mut case = WriterFixture::new(reader());
-    case.receive(&[offer(None)]);
-    assert!(closes(&case.driver.input(violation)));
-    assert_eq!(case.driver.machine.stats().violations, 1);
-    // The bond may have ended since.
-    let mut case = WriterFixture::new(reader());
-    case.receive(&[offer(None), Item::Depart(group(1))]);
-    let late = Input::WriteViolation {
-        group: group(1),
-        peer: PEER,
-    };
-    assert!(!closes(&case.driver.input(late)));
-}
-
-#[test]
-fn writer_and_reader_bond_in_either_dial_direction() {
+fn holders_of_the_write_key_bond_in_either_dial_direction() {
     let mut net = BondNetwork::new(1, 3);
     for index in 0..3 {
         net.start(index);
-        net.join_with(index, 1, 1, if index == 1 { reader() } else { writer() });
+        net.join_with(index, 1, 1, writer());
     }
     net.run(SECOND * 5);
     for (at, with) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
         let bonded = Event::Bonded {
             group: group(1),
             peer: net.ids[with],
-            may_write: with != 1,
         };
         assert_eq!(
             net.node(at)

@@ -76,8 +76,7 @@ impl GroupMachine {
         }
     }
 
-    /// Returns the members to fetch from, each with its commit index. Read-only members are
-    /// excluded, because their data cannot be trusted.
+    /// Returns the members to fetch from, each with its commit index.
     pub(super) fn sources(&self) -> Vec<(Member, Index)> {
         self.sources_in(self.group.raft.generation())
     }
@@ -94,7 +93,6 @@ impl GroupMachine {
         };
         let members = group.ctx.members_of(generation);
         members
-            .filter(|(_, peer)| peer.may_write)
             .filter(|(member, _)| knows_us(member))
             .map(|(member, peer)| (member, peer.commit))
             .collect()

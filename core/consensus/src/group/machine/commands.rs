@@ -48,9 +48,7 @@ impl TermBound {
 
 impl GroupMachine {
     pub(super) fn execute(&mut self, call: CallId, command: &[u8]) {
-        if !self.group.raft.may_write() {
-            self.reject(call, 1, &Rejection::ReadOnly);
-        } else if let Err(rejection) = self.client.execute(call, command) {
+        if let Err(rejection) = self.client.execute(call, command) {
             self.reject(call, 1, &rejection);
         } else {
             self.expect_leader_response();
@@ -59,9 +57,7 @@ impl GroupMachine {
 
     pub(super) fn execute_many(&mut self, first: CallId, commands: Commands) {
         let count = commands.count();
-        if !self.group.raft.may_write() {
-            self.reject(first, count, &Rejection::ReadOnly);
-        } else if self.lacks_space_for(&commands) {
+        if self.lacks_space_for(&commands) {
             self.reject(first, count, &Rejection::DiskFull);
         } else if let Err(rejection) = self.client.execute_many(first, commands) {
             self.reject(first, count, &rejection);

@@ -99,7 +99,7 @@ impl GroupMachine {
 
     pub(super) fn send_deletions(&mut self, peer: PeerId) {
         let raft = &self.group.raft;
-        if raft.may_write() && !raft.deletions().is_empty() {
+        if !raft.deletions().is_empty() {
             self.send_unaddressed(peer, Message::Deleted(Box::new(*raft.deletions())));
         }
     }

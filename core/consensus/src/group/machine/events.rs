@@ -243,7 +243,7 @@ impl GroupMachine {
         }
     }
 
-    /// Appends the loss of `offsets`, unless a connected writer may have one of those events. All
+    /// Appends the loss of `offsets`, unless a connected member may have one of those events. All
     /// members stop serving the range, so the entry would destroy such a copy.
     pub(super) fn append_loss(&mut self, offsets: Range<u64>) {
         let missing = self.events.missing().iter();

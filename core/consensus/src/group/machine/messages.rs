@@ -5,31 +5,19 @@ use smalti_base::mutant;
 use smalti_base::time::Instant;
 
 use super::{GroupMachine, ReadOrigin};
-use crate::common::access;
 use crate::raft::ReadIndexOrigin;
 use crate::snapshots::fetch;
 use crate::{
-    Batch, Envelope, Index, Member, Merge, Message, Output, Payload, Position, SessionOwner,
-    TERM_MAX,
+    Batch, Envelope, Index, Member, Merge, Message, Payload, Position, SessionOwner, TERM_MAX,
 };
 
 impl GroupMachine {
-    pub(super) fn message(&mut self, now: Instant, id: PeerId, mut envelope: Envelope) {
-        let group = &mut self.group;
+    pub(super) fn message(&mut self, now: Instant, id: PeerId, envelope: Envelope) {
         // Reject a term above `TERM_MAX`, because incrementing it could overflow. Terms count up
         // from one, so no correct member reaches that limit.
         let is_term_invalid = envelope.message.term() > Some(TERM_MAX);
-        let Some(peer) = group.ctx.peers.get(&id).filter(|_| !is_term_invalid) else {
+        if is_term_invalid || !self.group.ctx.peers.contains_key(&id) {
             return;
-        };
-        // Safety: any node that knows the group key could otherwise write, lead, or make members
-        // discard their state.
-        if !peer.may_write && !mutant!(group.config, ReaderMessagesUnrestricted) {
-            let Some(message) = access::sanitize(envelope.message) else {
-                group.ctx.outputs.push_back(Output::AccessViolation(id));
-                return;
-            };
-            envelope.message = message;
         }
         let from = Member {
             peer: id,
@@ -48,7 +36,7 @@ impl GroupMachine {
                     group.on_seal_reported(id, seal);
                 }
                 group.join_generation_of(now, id, hello);
-                group.on_leader_report(now, from, envelope.generation, hello);
+                group.on_leader_report(now, envelope.generation, hello);
                 self.sources_changed(now);
             }
             return;
@@ -75,8 +63,8 @@ impl GroupMachine {
         }
     }
 
-    /// Exchanges the record of deletions with a writer or reader that may have missed one. Returns
-    /// whether the message needs no further handling.
+    /// Exchanges the record of deletions with a peer that may have missed one. Returns whether the
+    /// message needs no further handling.
     fn handle_deletions(&mut self, peer: PeerId, envelope: &Envelope) -> bool {
         let theirs = envelope.generation;
         let other = theirs.filter(|_| theirs != self.group.raft.generation());
@@ -206,15 +194,7 @@ impl GroupMachine {
                     self.client.not_leader(now, from);
                 }
             }
-            Message::ReadIndex { id } => {
-                let peer = ctx.peers.get(&from.peer);
-                let reader = if peer.is_some_and(|peer| peer.may_write) {
-                    ReadIndexOrigin::Remote(from, id)
-                } else {
-                    ReadIndexOrigin::ReadOnly(from, id)
-                };
-                raft.read_index(ctx, reader);
-            }
+            Message::ReadIndex { id } => raft.read_index(ctx, ReadIndexOrigin::Remote(from, id)),
             Message::ReadIndexReply { id, index } => {
                 // Safety: a member that has not applied the read index would return stale data.
                 let skips_wait = mutant!(group.config, ReadBeforeApplied);

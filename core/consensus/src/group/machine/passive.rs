@@ -47,7 +47,7 @@ impl GroupMachine {
         let has_grown = is_long && commit > self.refresh.attempted_at;
         let is_used = |(_, peer): (_, &crate::raft::RaftPeer)| !peer.is_standby;
         (self.saving.is_repairing() || self.is_backlogged() || has_grown)
-            && (self.saving.is_repairing() || group.writers().any(is_used))
+            && (self.saving.is_repairing() || group.members().any(is_used))
             && self.catch_up.is_none()
             && group.ctx.limits.disk.level != DiskLevel::Exhausted
     }

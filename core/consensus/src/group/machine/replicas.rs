@@ -17,7 +17,7 @@ use crate::{
 };
 
 impl GroupMachine {
-    /// Returns a connected writer of an existing generation whose options exclude this node.
+    /// Returns a connected member of an existing generation whose options exclude this node.
     #[must_use]
     pub fn incompatible_member(&self) -> Option<(PeerId, crate::Difference)> {
         self.group.incompatible_member()
@@ -91,9 +91,7 @@ impl GroupMachine {
     }
 
     fn receive_version(&mut self, sender: PeerId, announcement: &VersionAnnouncement) {
-        // A reader never votes, and could block all writes by forging the version of a voter.
-        let peer = self.group.ctx.peers.get(&sender);
-        if !peer.is_some_and(|peer| peer.may_write) {
+        if !self.group.ctx.peers.contains_key(&sender) {
             return;
         }
         let response = self.versions.receive(sender, announcement);

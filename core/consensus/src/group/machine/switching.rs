@@ -104,7 +104,6 @@ impl GroupMachine {
         };
         if !self.switch.as_ref().is_some_and(is_wanted) {
             let target = self.group.successor_generation(now);
-            let target = target.or_else(|| self.group.generation_with_writers());
             let target = target.or_else(|| self.group.next_switch_target(now));
             self.switch = target.map(|to| self.start_switch(now, to));
         }
@@ -113,7 +112,7 @@ impl GroupMachine {
         };
         let above = match switch.target.reason {
             SwitchReason::Sealed(seal) => Some(seal.summary),
-            SwitchReason::Recovered | SwitchReason::NoWriters => None,
+            SwitchReason::Recovered => None,
         };
         while let Some((peer, message)) = switch.catch_up.poll_message() {
             let message = match message {
@@ -179,7 +178,7 @@ impl GroupMachine {
             {
                 return self.try_next_source(now);
             }
-            SwitchReason::Sealed(_) | SwitchReason::NoWriters => None,
+            SwitchReason::Sealed(_) => None,
         };
         let goal = Goal::Switch(Box::new((target, downloaded, ancestor)));
         self.begin_transition(now, goal);

@@ -304,7 +304,7 @@ fn a_voter_stops_if_a_majority_of_its_generation_has_another_state() {
 }
 
 #[test]
-fn versions_are_exchanged_on_connection_and_those_from_readers_are_ignored() {
+fn versions_are_exchanged_on_connection_and_forwarded() {
     let announced = |outputs| -> Vec<(PeerId, PeerId)> {
         let versions = messages(outputs).into_iter().filter_map(|sent| match sent {
             (to, Message::AppVersion(version)) => Some((to, version.of.peer)),
@@ -319,12 +319,8 @@ fn versions_are_exchanged_on_connection_and_those_from_readers_are_ignored() {
     }));
     let mut subject = start(Storage::InMemory);
     assert_eq!(announced(subject.input(Input::Bonded(A))), [(A, ME)]);
-    assert_eq!(announced(subject.input(Input::BondedReader(B))), [(B, ME)]);
+    assert_eq!(announced(subject.input(Input::Bonded(B))), [(B, ME)]);
 
-    assert_eq!(
-        announced(receive(&mut subject, B, version_of_a.clone())),
-        []
-    );
     assert!(subject.machine.poll_version_limit().is_none());
     let outputs = receive(&mut subject, A, version_of_a);
     assert_eq!(announced(outputs), [(A, ME), (B, A)]);

@@ -3,7 +3,6 @@ mod departures;
 mod hostile;
 mod lifecycle;
 mod partial_partitions;
-mod readers;
 mod regressions;
 mod smoke;
 

@@ -8,7 +8,7 @@ use smalti_consensus::testing::{Hooks, Ledger, node_of};
 use smalti_consensus::{Event, Job, Outcome, Output, ReadError};
 
 use super::jobs::kind_of;
-use crate::raft::names::{Names, name};
+use crate::raft::names::Names;
 use crate::raft::show::{list, text};
 
 /// The verbosity of the trace.
@@ -105,9 +105,6 @@ impl Hooks for Trace {
             Output::ReadFailed(read, error) => {
                 let read = &self.reads[read.0 as usize - 1];
                 (Detail::Events, format!("read {read} fails: {error}"))
-            }
-            Output::AccessViolation(peer) => {
-                (Detail::Events, format!("rejects {}", name(node_of(peer))))
             }
             Output::Stopped(reason) => (Detail::Events, format!("stops: {reason:?}")),
         };

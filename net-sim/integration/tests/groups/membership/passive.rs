@@ -66,7 +66,7 @@ fn a_node_without_a_handle_stays_a_member_until_it_leaves() {
 }
 
 #[test]
-fn a_passive_member_votes_only_with_a_persisted_write_key() {
+fn a_passive_member_runs_only_with_a_persisted_write_key() {
     let config = || durable().with_write_secret(WriteKey::from_bytes([2; 32]));
     run(SHOP, async move |shop| {
         restart_without(shop, config().persist_write_secret()).await;
@@ -80,6 +80,10 @@ fn a_passive_member_votes_only_with_a_persisted_write_key() {
         let map = builder.with_config(config()).writer().await.unwrap();
         shop.sleep(30).await;
         assert!(!map.status().is_online);
+        assert!(shop.group("shop-2", SEGMENTS).is_none());
+        let refused = shop.node("shop-2").groups().leave(map.group_id()).await;
+        let refused = refused.unwrap_err().to_string();
+        assert!(refused.contains("write key is not stored"), "{refused}");
         let other = shop.open("shop-1", SEGMENTS, config()).await;
         assert_eq!(other.strong().await.unwrap().len(), 1);
     });
