@@ -138,6 +138,7 @@ mutants! {
     RecoveryWithoutProof:
         "a group recovers automatically only with proof that the old generation cannot \
              continue",
+    DurableRecoveryWithoutOperator: "only an operator recovers a durable group",
     PromiseBroken: "a participant in a recovery no longer acts for the previous generation",
     PromiseDigestNotChecked:
         "a member switches generation without returning its state only if it made its \
@@ -261,7 +262,6 @@ mutants! {
     SourceDigestIgnored: "a consumer verifies that a new source has the events that it received",
     ReadErrorIsDamage: "a read error that may be transient does not count as damage",
     SuspendedMemberVotes: "a member that may have forgotten a promise does not vote",
-    SuspensionProvesEnd: "no group recovers automatically without the data of a suspended member",
     DamagedDataDiscarded: "a suspended member retains its files until a leader repairs it",
     DamageNotRepaired: "a member repairs the damage that it finds",
     LeaveUnverified: "one of the last copies is deleted only after a remaining one is verified",

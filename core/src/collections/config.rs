@@ -175,9 +175,11 @@ impl CollectionConfig {
         self
     }
 
-    /// Sets how long a collection that has [lost quorum](crate::groups::GroupStatus::quorum_lost)
-    /// waits before it [recovers](crate::groups::GroupAdmin::recover) without the missing writers.
-    /// Acknowledged writes that only those writers stored are lost.
+    /// Sets how long an in-memory collection that has
+    /// [lost quorum](crate::groups::GroupStatus::quorum_lost) waits before it
+    /// [recovers](crate::groups::GroupAdmin::recover) without the missing writers. Acknowledged
+    /// writes that only those writers stored are lost. A durable collection with this setting fails
+    /// to open, because only an operator may recover durable data.
     ///
     /// The default is [`recover_after`](Config::recover_after) of the consensus settings, which
     /// disables automatic recovery.
@@ -491,6 +493,22 @@ mod tests {
             assert_eq!(config.consensus(&node), expected(&own));
         }
         assert_eq!(overrides(default()).consensus(&node), expected(&node));
+    }
+
+    #[test]
+    fn settings_that_the_storage_does_not_support_are_rejected() {
+        let runtime = Arc::new(IsolatedRuntime::default());
+        let network = runtime.node();
+        let durable = CollectionConfig::default().with_storage(Storage::Durable);
+        let assert_rejected = |config: CollectionConfig, setting: &str| {
+            let hosted = network.host::<Cell<u64>>("cell", config.clone());
+            let builder = Cell::<u64>::builder(&network, "cell").with_config(config);
+            for error in [hosted.err(), runtime.run(builder.writer()).err()] {
+                let error = error.expect("the settings are invalid").to_string();
+                assert!(error.contains(setting), "{error}");
+            }
+        };
+        assert_rejected(durable.with_recover_after(COMMAND_TIMEOUT), "recover_after");
     }
 
     #[test]

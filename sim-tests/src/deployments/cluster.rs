@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use smalti_core::Network;
-use smalti_core::groups::{GroupStatus, Storage};
+use smalti_core::groups::{GenerationChangeCause, GroupStatus, Storage};
 use smalti_sim::{Control, Orchestrator};
 
 use super::app::{DeploymentBoard, Keys};
@@ -180,8 +180,8 @@ impl DeploymentChecker {
     /// `limits` permits.
     ///
     /// # Errors
-    /// Fails if an outage exceeds its limit, a replica does not recover, or a write was lost
-    /// although its loss was not permitted.
+    /// Fails if an outage exceeds its limit, a replica does not recover, a durable group recovers
+    /// without an operator, or a write was lost although its loss was not permitted.
     pub async fn check(&self, limits: impl Into<Limits>) -> Result<Vec<Measurement>, String> {
         let Limits { memory, durable } = limits.into();
         let groups = 0..self.setup.groups.len();
@@ -233,6 +233,9 @@ impl DeploymentChecker {
         for group in groups.clone() {
             measured[group].lost = self.count_lost(group)?;
         }
+        for group in self.groups(true) {
+            self.check_recoveries(group)?;
+        }
         self.board.get().winners = None;
         for group in groups {
             let (limit, outage) = (limits[group].outage, self.outage(group, limits[group].from));
@@ -261,6 +264,20 @@ impl DeploymentChecker {
         generations
             .iter()
             .all(|it| it.is_some() && *it == generations[0])
+    }
+
+    /// Checks that the durable `group` has not been recovered without an operator.
+    fn check_recoveries(&self, group: usize) -> Result<(), String> {
+        let (name, board) = (self.name(group), self.board.get());
+        let processes = board.processes.values();
+        for change in processes.flat_map(|it| it.maps[group].take_generation_changes()) {
+            if let GenerationChangeCause::LostQuorum { is_proved, .. } = change.cause
+                && (is_proved || !board.groups[group].was_forced)
+            {
+                return Err(format!("{name} was recovered without an operator"));
+            }
+        }
+        Ok(())
     }
 
     /// Counts and forgets the lost writes.

@@ -201,7 +201,7 @@ impl DeploymentChecker {
     fn with_operator(&self, remedy: Remedy) -> Limit {
         Limit {
             remedy: Some(remedy),
-            // The group may instead recover automatically while the operator waits.
+            // An in-memory group may instead recover automatically while the operator waits.
             ..self.limit(RECOVERY.max(self.setup().intervention_delay))
         }
     }

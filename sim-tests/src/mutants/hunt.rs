@@ -75,7 +75,6 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::LeavesBeforeCommit => Some(MERGES),
         Mutant::OutcomeBeforeEffect
         | Mutant::MissingEventsNotReported
-        | Mutant::SuspensionProvesEnd
         | Mutant::DamagedDataDiscarded
         | Mutant::LeaveUnverified
         | Mutant::ContradictionIgnored
@@ -236,6 +235,8 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::SealNeverReopened
         | Mutant::LeavesAfterReopening
         | Mutant::LeavesWithLosingState
+        // Durable members must provably lose their quorum, but the campaigns wipe no disk.
+        | Mutant::DurableRecoveryWithoutOperator
         // Two members must restart while a particular hello is in flight.
         | Mutant::EarlierRunAcknowledged
         // A majority of the voters must have left a generation and returned to it.

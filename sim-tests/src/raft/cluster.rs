@@ -15,7 +15,8 @@ use smalti_consensus::testing::{
 };
 use smalti_consensus::{
     Config, Creation, Discarded, Envelope, Event, Generation, GenerationPhase, Index, Input, JobId,
-    LeadershipPreference, Member, Message, Outcome, Output, StopReason, StorageError, Vote,
+    LeadershipPreference, Member, Message, Outcome, Output, StopReason, Storage, StorageError,
+    Vote,
 };
 use smalti_sim::faults::Fault;
 use smalti_sim::rng::Streams;
@@ -121,6 +122,8 @@ pub(super) struct RaftCluster {
     candidates: BTreeMap<NodeIndex, SimTime>,
     /// The nodes that have received SIGTERM since their last start.
     pub(super) stopping: BTreeSet<NodeIndex>,
+    /// Whether the faults have ended.
+    pub(super) is_healed: bool,
     /// The promises that members have made in recoveries.
     pub(super) promises: RecoveryPromises,
     pub(super) stores: RollbackState,
@@ -159,6 +162,7 @@ impl RaftCluster {
             coverage: Coverage::default(),
             candidates: BTreeMap::new(),
             stopping: BTreeSet::new(),
+            is_healed: false,
             promises: RecoveryPromises::default(),
             stores: RollbackState::default(),
             departed_rng: streams.stream("formers"),
@@ -246,6 +250,7 @@ impl RaftCluster {
             if ctx.is_up(node) {
                 self.answer_claim(node, ctx);
                 self.resolve_conflict(node, ctx);
+                self.recover_durable(node, ctx);
             }
         }
     }
@@ -263,6 +268,19 @@ impl RaftCluster {
                 || (is_running(second) && seeks(second, first))
         };
         self.network.update(want, ctx);
+    }
+
+    /// Simulates an operator who recovers a durable group after the faults, as soon as a member
+    /// reports that the loss of the quorum is permanent. The liveness checks can then apply the
+    /// same time limits as to an in-memory group, which recovers automatically in that case.
+    fn recover_durable(&mut self, node: NodeIndex, ctx: &mut RaftContext) {
+        if self.is_healed
+            && self.config().storage == Storage::Durable
+            && self.watches[node.0 as usize].reports_permanent_loss
+            && !self.node(node).is_stopped()
+        {
+            submit(node, Input::Recover, &mut self.harness, ctx);
+        }
     }
 
     /// Simulates an operator who resolves a conflict. The operator chooses each of the two
@@ -608,7 +626,7 @@ impl Environment<MemberDriver> for RaftCluster {
             }
             RaftEvent::ForceRecovery(node) => {
                 if ctx.is_up(node) {
-                    ctx.deliver(node, Input::Recover);
+                    submit(node, Input::Recover, &mut self.harness, ctx);
                 }
             }
             RaftEvent::CopyStore(node) => self.copy_store(node, ctx),

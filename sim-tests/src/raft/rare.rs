@@ -54,8 +54,7 @@ pub(super) const DISCARDED_EARLY: &str =
 pub(super) const CALL_DISCARDED: &str = "a call ended because its generation was discarded";
 pub(super) const INEFFECTIVE_SEAL: &str = "a `Sealed` entry did not make the members switch";
 pub(super) const MERGED: &str = "two available generations merged";
-pub(super) const QUORUM_LOST: &str =
-    "a group lost quorum without proof that the loss was permanent";
+pub(super) const QUORUM_LOST: &str = "a member reported a lost quorum";
 pub(super) const RECOVERED: &str = "a group was recovered with proof";
 pub(super) const RECOVERY_FORCED: &str = "a group was recovered without proof";
 pub(super) const RECOVERED_WITH_UNKNOWN_VOTERS: &str =

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use smalti_base::id::PeerId;
 use smalti_consensus::testing::{
-    Command, CommandId, Harness, Image, LastStatus, Ledger, Recorded as _, Registers, value_of,
+    Command, CommandId, Harness, LastStatus, Ledger, Recorded as _, Registers, value_of,
 };
 use smalti_consensus::{
     Configuration, Envelope, Generation, Index, Member, Message, Position, ProbeMessage, Recovery,
@@ -299,8 +299,8 @@ pub(super) fn recovered(cluster: &mut RaftCluster, node: NodeIndex, recovered: &
     }
 }
 
-/// Checks that the generation `of` can never have a leader again, as `creator` claims to have
-/// proved.
+/// Checks that the in-memory generation `of` can never have a leader again, as `creator` claims to
+/// have proved.
 ///
 /// Returns `false` if the generation can continue with voters that joined while all participants of
 /// the recovery were partitioned. The participants have never heard of those voters, so no proof
@@ -313,30 +313,12 @@ fn is_over(creator: NodeIndex, of: Generation, harness: &Harness) -> bool {
         members.filter_map(|node| Some((node.seen.me?, &node.seen)))
     };
     let known = &harness.node(&peers::peer(creator)).seen.configuration;
-    for voter in &known.voters {
-        let disk = harness.node(&voter.peer).durable();
-        let state = disk.and_then(Image::hard_state);
-        let is_on_disk = state.is_some_and(|state| {
-            state.incarnation == voter.incarnation && state.generation == Some(of)
-        });
-        assert!(
-            !is_on_disk || members().any(|(me, _)| me == *voter),
-            "{creator} has proved that {of} has ended, but its voter {voter} is only down"
-        );
-    }
-    // A member whose store was rolled back does not count, because the other members neither elect
-    // it nor count its vote. If a bug makes them do so, the ledger detects it from the writes that
-    // the resulting leader acknowledges.
-    let counts = |me: &Member, configuration: &Configuration| {
-        configuration.voters.contains(me) && !harness.ledger.was_rolled_back(me)
-    };
     // A member starts an election only if it is a voter according to its own log.
     let could_win = |candidate: &LastStatus, configuration: &Configuration| {
         let would_vote = |voter: &Member| {
-            counts(voter, configuration)
-                && members().any(|(me, seen)| me == *voter && seen.last <= candidate.last)
+            members().any(|(me, seen)| me == *voter && seen.last <= candidate.last)
         };
-        let is_eligible = candidate.me.is_some_and(|me| counts(&me, configuration));
+        let is_eligible = candidate.me.is_some_and(|me| configuration.is_voter(&me));
         is_eligible && configuration.is_quorum(would_vote)
     };
     let leads = |me: &Member, seen: &LastStatus| {

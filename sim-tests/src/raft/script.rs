@@ -124,7 +124,6 @@ impl ScriptHeader {
             *config.log_window_mut() %= config.snapshot_interval * 2;
         }
         let recover_after = below(rng, 16).checked_sub(12);
-        config.recover_after = recover_after.map(|timeouts| unit * (1 + timeouts as u32));
         let seed = below(rng, 256);
         let separated = below(rng, 8).saturating_sub(5) as u32;
         let actions_at = SimTime::from(match (chance(rng, 750_000), separated) {
@@ -135,7 +134,9 @@ impl ScriptHeader {
         let has_rollbacks = below(rng, 8) == 7 && separated == 0;
         if has_rollbacks {
             config.storage = Storage::Durable;
-            config.recover_after = None;
+        }
+        if config.storage == Storage::InMemory {
+            config.recover_after = recover_after.map(|timeouts| unit * (1 + timeouts as u32));
         }
         let rollbacks = has_rollbacks.then(|| {
             let period = (actions_at, actions_at + unit * ROLLBACK_TIMEOUTS);

@@ -36,6 +36,7 @@ pub(super) fn heal(
     breaks_minority: bool,
     rng: &mut ChaCha8Rng,
 ) -> BTreeSet<NodeIndex> {
+    sim.environment_mut().0.is_healed = true;
     sim.apply(Fault::RepairAll);
     sim.apply(Fault::Links(healthy_links()));
     let paths = sim.recorded_faults().iter();
@@ -344,8 +345,9 @@ fn is_caught_in_a_change(
 /// covers establishing that there is no leader, several probe rounds, and the snapshot transfer.
 const RECOVERY_TIMEOUTS: u32 = 30;
 
-/// Waits until generations that have lost their voters are recovered. Recovery must be automatic if
-/// the loss can be proved. Otherwise, an operator forces it.
+/// Waits until generations that have lost their voters are recovered. If the loss can be proved, an
+/// in-memory group must recover automatically, and a durable group must report the proof, on which
+/// the environment's operator acts. Otherwise, this function forces the recovery.
 fn wait_for_recovery(
     sim: &mut RaftSim,
     broken: &BTreeSet<NodeIndex>,

@@ -82,7 +82,7 @@ impl ExtraFaults {
                 forced_recoveries.push((SimTime::from(at), node));
             }
         }
-        if chance(rng, 50_000) {
+        if chance(rng, 50_000) && config.storage == Storage::InMemory {
             config.recover_after = Some(between(rng, unit * 2, unit * 30));
         }
         let rng = &mut streams.stream("plan/snapshots");

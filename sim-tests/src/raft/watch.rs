@@ -28,6 +28,8 @@ pub(super) struct Watch {
     pub(super) served: Option<(Generation, Index)>,
     /// The peers that the member has been looking for since its group lost its quorum.
     pub(super) missing_peers: BTreeSet<PeerId>,
+    /// Whether the member reports a lost quorum without any member that could still return.
+    pub(super) reports_permanent_loss: bool,
 }
 
 impl Watch {
@@ -55,6 +57,7 @@ impl RaftCluster {
                 status.commit
             );
         }
+        watch.reports_permanent_loss = status.quorum_loss.is_some_and(|it| it.missing.is_empty());
         watch.missing_peers.clear();
         if !host.has_left() {
             watch.missing_peers.extend(status.missing_peers);

@@ -11,6 +11,7 @@
 //!   memory. It has a copy again once it is healthy.
 //! - Acknowledged writes may be lost only if more servers have failed than the table tolerates, and
 //!   the servers that have lost their copy can be a majority of the voters.
+//! - A durable group is recovered only by the operator, who acts after the faults have ended.
 //! - A server whose files are damaged has failed until it has repaired them. Damage on a majority
 //!   may require an operator, but only the operator's command permits a loss.
 //! - Writes must succeed while no more servers have failed than the table tolerates, or while all

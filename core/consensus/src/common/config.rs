@@ -179,13 +179,14 @@ pub struct Config {
     /// than 64 MiB. Default: 1 MiB.
     #[serde(skip)]
     pub(crate) session_bytes_max: u32,
-    /// The time after which a group that has lost its quorum forces a recovery without its
-    /// unreachable voters.
+    /// The time after which an in-memory group that has lost its quorum forces a recovery without
+    /// its unreachable voters. A durable group with this setting fails to open, because only an
+    /// operator may recover durable data.
     ///
     /// A forced recovery loses the writes that only those voters have stored, and causes a split
     /// brain if they are still running. With `None`, the group waits for the voters or for an
-    /// operator. If the voters are proved to have failed permanently, the group recovers
-    /// immediately regardless of this setting. Default: `None`.
+    /// operator. If the voters of an in-memory group are proved to have failed permanently, the
+    /// group recovers immediately regardless of this setting. Default: `None`.
     #[serde(with = "humantime_serde")]
     pub recover_after: Option<Duration>,
     /// Whether commands are applied on a blocking thread instead of the group's async task.
@@ -379,6 +380,24 @@ impl Config {
         }
         Ok(())
     }
+
+    /// Checks that the storage supports the settings. This is separate from
+    /// [`validate`](Self::validate), because the storage is known only once a group is opened.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a durable group has `recover_after`.
+    #[doc(hidden)]
+    pub fn validate_storage(&self) -> Result<(), Error> {
+        if self.storage == Storage::Durable && self.recover_after.is_some() {
+            return Err(invalid_input(
+                "recover_after is set, but only an operator may recover a durable group; remove \
+                 the setting from this group and from the node's consensus settings, and run \
+                 `smalti group recover` if the group loses its quorum",
+            ));
+        }
+        Ok(())
+    }
 }
 
 #[cfg(test)]
@@ -410,6 +429,16 @@ mod tests {
         };
         assert_eq!(config.validate(), Ok(()));
     }
+
+    #[test]
+    fn only_an_in_memory_group_accepts_recover_after() {
+        let config = Config::default().with_recover_after(Duration::from_secs(1));
+        assert_eq!(config.validate_storage(), Ok(()));
+        let error = config.with_storage(Storage::Durable).validate_storage();
+        let error = error.unwrap_err().to_string();
+        assert!(error.contains("smalti group recover"), "{error}");
+    }
+
     #[test]
     fn fetch_batch_size_is_validated_and_capped() {
         let batch = |fetch_batch_size| Config {

@@ -110,8 +110,8 @@ pub enum Input {
     /// The node is exiting and will never return as the same member. This is the last input.
     Depart,
     /// An operator forces the recovery of a group that [has lost its quorum](Event::QuorumLost),
-    /// without proof that the missing voters have failed. Ignored if the group is available, or if
-    /// it recovers automatically.
+    /// even without proof that the missing voters have failed. Ignored if the group is available,
+    /// or if it recovers automatically.
     Recover,
     /// An operator keeps this generation of a [conflict](crate::Status::conflict) and discards the
     /// other generation. Ignored if the generation to keep has no reachable leader.
@@ -394,9 +394,9 @@ pub enum Event {
     /// The member has discarded its generation and joined another one. Its application state is
     /// reset to the initial state, and pending calls and reads end as discarded.
     Discarded(Box<Discarded>),
-    /// The group has lost its quorum. Too many voters are unreachable to elect a leader, and there
-    /// is no proof that they have failed permanently. Reported once, although the set of missing
-    /// voters may change.
+    /// The group has lost its quorum. Too many voters are missing to elect a leader, and either the
+    /// group is durable or there is no proof that they have failed permanently. Reported once,
+    /// although the set of missing voters may change.
     QuorumLost(Box<QuorumLoss>),
     /// The group has recovered into a new generation from the surviving state of the previous one.
     /// Calls that were already sent end as unknown, and reads are retried.
@@ -419,8 +419,8 @@ pub struct Recovery {
     pub generation: Generation,
     /// The end of the recovered log. Later or conflicting entries in other logs are lost.
     pub at: Position,
-    /// Whether it was proved that the parent cannot regain its quorum. If not, an operator forced
-    /// the recovery or `recover_after` elapsed.
+    /// Whether an in-memory group has recovered on proof that the parent cannot regain its quorum.
+    /// If not, an operator forced the recovery or `recover_after` elapsed.
     pub is_proved: bool,
     /// The member's previous state, as chunks for
     /// [`ReplicatedState::restore`](crate::ReplicatedState::restore). It is `None` if the new

@@ -298,7 +298,7 @@ pub enum ProbeMessage {
         floor: Position,
         /// Set if the group must recover even without proof that its quorum is permanently lost.
         forced: Option<ForceReason>,
-        /// The promise that the addressee must make if it is a participant.
+        /// The promise that the addressee must make if it is an in-memory participant.
         promise: Option<RecoveryPromise>,
     },
     /// The response to a probe.
@@ -333,7 +333,7 @@ impl RecoveryPromise {
 /// The reason why a group recovers without proof that its quorum is permanently lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum ForceReason {
-    /// [`recover_after`](crate::Config::recover_after) has elapsed.
+    /// [`recover_after`](crate::Config::recover_after) has elapsed. Durable members ignore this.
     Timeout,
     /// An operator has requested the recovery, which increments the epoch.
     Operator,

@@ -13,8 +13,8 @@ pub struct QuorumLoss {
     /// The member's generation.
     pub generation: Generation,
     /// The unresponsive members that could still continue the generation, because there is no proof
-    /// that their incarnations have ended, and the suspended members. The list is empty if none of
-    /// the surviving members has a log from which to learn who is missing.
+    /// that their incarnations have ended, and the suspended members. The list is empty if no such
+    /// member is known, in particular if a durable group has proved that the loss is permanent.
     pub missing: Vec<Member>,
 }
 

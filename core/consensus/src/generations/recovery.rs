@@ -3,8 +3,8 @@
 //! A member that has had no leader for a long time probes all bonded members for the surviving
 //! state of the generation. If the answers prove that no leader can ever be elected, the member
 //! with the most up-to-date log creates a new generation from its state, as the only voter. The
-//! other members fetch that state and join as learners. The book's page on consensus describes the
-//! protocol.
+//! other members fetch that state and join as learners. A durable group does so only at an
+//! operator's request. The book's page on consensus describes the protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ use super::recovery_probe::{ProbeAnswer, ProbeOutcome, RecoveryProbe, Survivors}
 use crate::group::state::{ForcedRecovery, Group, ProbeRound, RecoveryDecision, RecoveryState};
 use crate::{
     Event, ForceReason, Generation, Member, Message, NAMED_MAX, Position, ProbeMessage, QuorumLoss,
-    RecoveryPromise, SurvivingLog, SurvivingState,
+    RecoveryPromise, Storage, SurvivingLog, SurvivingState,
 };
 
 /// A member starts probing after this many maximum election timeouts without a leader.
@@ -98,6 +98,15 @@ impl Group {
         delay
             .zip(reported_at)
             .is_some_and(|(delay, at)| now.since(at) >= delay)
+    }
+
+    /// Returns whether the group may be recovered without an operator.
+    ///
+    /// Safety: a recovery can lose acknowledged writes. Even if it is proved that the voters have
+    /// lost those writes, an operator may have a backup or a disk that contains them.
+    fn recovers_automatically(&self) -> bool {
+        self.config.storage == Storage::InMemory
+            || mutant!(self.config, DurableRecoveryWithoutOperator)
     }
 
     /// Requests a forced recovery, which needs no proof. The request has no effect if the
@@ -241,15 +250,18 @@ impl Group {
         // Safety: any other log may lack entries that were acknowledged.
         let is_ours =
             survivors.candidate == self.raft.me() || mutant!(self.config, RecoveryFromAnyLog);
-        let is_due = is_proved || self.recovering.forced.is_some();
+        let is_automatic = is_proved && self.recovers_automatically();
+        let is_due = is_automatic || self.recovering.forced.is_some();
         self.recovering.needs_state_machine |= is_ours && is_due && self.keeps_generation();
         let is_ours = is_ours && !self.keeps_generation();
-        if is_proved {
-            if has_successor {
-                // The quorum is proved to be permanently lost, so switching to the recovered
-                // generation loses no additional data.
-                self.recovering.may_switch = true;
-            } else if is_ours {
+        if is_proved && has_successor {
+            // The quorum is proved to be permanently lost, so switching to the recovered generation
+            // loses no additional data.
+            self.recovering.may_switch = true;
+            return;
+        }
+        if is_automatic {
+            if is_ours {
                 self.advance_proven_recovery(now, of, promise, survivors);
             } else {
                 self.recovering.rounds = self.recovering.rounds.saturating_add(1);
@@ -423,6 +435,9 @@ impl Group {
                 promise,
             } => {
                 if self.raft.generation() == Some(of) && !self.raft.has_live_leader(now) {
+                    let is_automatic = self.recovers_automatically();
+                    let promise = promise.filter(|_| is_automatic);
+                    let forced = forced.filter(|it| is_automatic || *it == ForceReason::Operator);
                     if let Some(promise) =
                         promise.filter(|it| it.participants.contains(&self.raft.me()))
                     {

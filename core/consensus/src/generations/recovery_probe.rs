@@ -124,18 +124,14 @@ impl RecoveryProbe<'_> {
         let (ended, mut missing): (_, BTreeSet<Member>) = absent
             .into_iter()
             .partition(|incarnation| self.has_ended(incarnation, trusts_departed));
-        // Safety: the damaged files of a suspended member may hold acknowledged writes that no
-        // other member has. Only an operator may decide to continue without them.
-        if !mutant!(self.config, SuspensionProvesEnd) {
-            let others = self
-                .answers
-                .values()
-                .map(|it| (it.member, &it.surviving_state));
-            let all = others.chain([(self.me, self.ours)]);
-            for (member, _) in all.filter(|(_, state)| state.is_suspended) {
-                missing.retain(|other| other.peer != member.peer);
-                missing.insert(member);
-            }
+        // The damaged files of a suspended member may hold acknowledged writes that no other member
+        // has, so the report for the operator names that member.
+        let others = self.answers.values();
+        let others = others.map(|it| (it.member, &it.surviving_state));
+        let all = others.chain([(self.me, self.ours)]);
+        for (member, _) in all.filter(|(_, state)| state.is_suspended) {
+            missing.retain(|other| other.peer != member.peer);
+            missing.insert(member);
         }
         ProbeOutcome::QuorumLost(Survivors {
             knows_voters: parts.values().any(|part| !part.voters.is_empty()),

@@ -164,6 +164,7 @@ impl Harness {
                 node.bonds.remove(other);
             }
             Input::Remove(voter) => ledger.record_removal(*voter),
+            Input::Recover => ledger.is_recovery_requested = true,
             _ => {}
         }
     }
@@ -204,7 +205,13 @@ impl Harness {
                     node.seen.discarded = generation;
                 }
             }
-            Output::Event(Event::Recovered(recovery)) if is_honest => ledger.recovered(recovery),
+            Output::Event(Event::Recovered(recovery)) if is_honest => {
+                assert!(
+                    !node.is_durable || (ledger.is_recovery_requested && !recovery.is_proved),
+                    "{peer} recovers a durable generation without an operator"
+                );
+                ledger.recovered(recovery);
+            }
             Output::Ended(..) => {
                 for (call, outcome) in output.completions() {
                     let Some(command) = node.calls.remove(&call) else {

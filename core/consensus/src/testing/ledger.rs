@@ -33,6 +33,8 @@ pub struct Ledger {
     pub(super) generations: BTreeMap<Generation, GenerationHistory>,
     /// Commands that were reported as cancelled or rejected, and must never be applied.
     pub(super) never_applied: BTreeSet<Bytes>,
+    /// Whether an operator has requested a recovery.
+    pub(super) is_recovery_requested: bool,
     departures: Departures,
     /// Members that have left.
     left: BTreeSet<Member>,

@@ -117,6 +117,7 @@ impl Interpreter {
             "config" => self.configure(&words),
             "start" | "restart" => self.start(&words),
             "crash" => self.crash(&words),
+            "wipe" => self.wipe(&words),
             "backup" | "restore" => self.backup_or_restore(name, &words),
             "bond" | "unbond" => self.bond(name, &words),
             "hear" | "miss" => self.set_reachable(name == "hear", &words),
@@ -254,7 +255,8 @@ impl Interpreter {
                 _ => return Err(format!("unknown setting {word}")),
             }
         }
-        self.config.validate().map_err(|error| error.to_string())
+        let valid = config.validate().and_then(|()| config.validate_storage());
+        valid.map_err(|error| error.to_string())
     }
 
     /// Starts members from their disks, and bonds them with all running members unless `apart` is
@@ -312,6 +314,14 @@ impl Interpreter {
             let is_held = |packet: &_| self.held.iter().any(|it| it.matches(packet));
             self.cluster.wire.retain(|it| it.to != node || is_held(it));
             self.cluster.disconnect(node);
+        }
+        Ok(())
+    }
+
+    /// Replaces the disks of crashed nodes with empty ones. The nodes keep their keys.
+    fn wipe(&mut self, words: &[&str]) -> CommandResult {
+        for node in self.started(words)? {
+            self.cluster.node_mut(node).disk.image = Image::default();
         }
         Ok(())
     }

@@ -220,6 +220,8 @@ scripts! {
     }
     recovery {
         returning_voters_look_for_a_newer_generation
+        a_durable_group_waits_for_an_operator_despite_proof
+        a_durable_member_switches_on_proof
         a_name_proves_nothing_in_a_durable_group
         a_name_proves_nothing_about_a_reachable_member
         a_shared_name_proves_nothing

@@ -68,9 +68,9 @@ const CAUGHT: &[(Mutant, &str, &str)] = &[
         "a node starts with",
     ),
     (
-        Mutant::SuspensionProvesEnd,
-        "repair/suspended_voters_wait_for_an_operator",
-        "+   n1' recovers X",
+        Mutant::DurableRecoveryWithoutOperator,
+        "recovery/a_durable_group_waits_for_an_operator_despite_proof",
+        "recovers a durable generation without an operator",
     ),
     (
         Mutant::DamagedDataDiscarded,
@@ -350,7 +350,7 @@ const CAUGHT: &[(Mutant, &str, &str)] = &[
     (
         Mutant::DurableSuccessorByName,
         "recovery/a_name_proves_nothing_in_a_durable_group",
-        "+ n1' Leader of Y",
+        "-   n1 has lost quorum in X, waits for n2 n3",
     ),
     (
         Mutant::SealNeverReopened,
@@ -389,7 +389,7 @@ const CAUGHT: &[(Mutant, &str, &str)] = &[
     ),
     (
         Mutant::RecoveryWithoutProof,
-        "recovery/without_proof_the_group_waits",
+        "recovery/recover_after",
         "+   n1' recovers X at 8 into Y from 8@1, proved",
     ),
     (
@@ -450,7 +450,7 @@ const CAUGHT: &[(Mutant, &str, &str)] = &[
     (
         Mutant::UnknownLeaderIgnored,
         "recovery/a_member_that_is_catching_up_waits_for_its_leader",
-        "+   n1'' recovers X",
+        "-   n1' has lost quorum in X, waits for n3",
     ),
     (
         Mutant::ChangeWithoutQuorum,

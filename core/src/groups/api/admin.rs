@@ -219,6 +219,8 @@ impl GroupAdmin {
     /// generations have new writes when they reconnect, they [conflict](GroupStatus::conflict). The
     /// recovered generation wins, because it has the higher epoch.
     ///
+    /// A durable group never recovers without this call, even if its voters have provably failed.
+    ///
     /// The method returns once the request is accepted, and a [`GenerationChange`] reports the
     /// recovery. No recovery takes place if the group elects a leader first.
     ///

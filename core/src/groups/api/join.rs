@@ -242,6 +242,7 @@ impl JoinOptions {
         self.config.storage = self.storage;
         self.config
             .validate()
+            .and_then(|()| self.config.validate_storage())
             .map_err(|error| context("invalid consensus configuration", error))?;
         let access = match (self.verifier()?, self.write_key.take()) {
             (_, Some(key)) => WriteAccess::Writer(key),

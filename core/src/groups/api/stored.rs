@@ -90,7 +90,9 @@ impl GroupDescriptor {
     }
 
     async fn join(self, groups: &Groups) -> Result<(), Error> {
-        let config = groups.default_config().clone();
+        let mut config = groups.default_config().clone();
+        // The node's default is meant for in-memory groups, and must not cost this group a voter.
+        config.recover_after = None;
         let options = JoinOptions {
             groups: groups.clone(),
             name: Some(self.name.into()),

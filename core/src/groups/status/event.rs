@@ -39,13 +39,14 @@ pub enum GroupEvent {
     GenerationChanged(GenerationChange),
     /// The group has lost its quorum.
     ///
-    /// Too many voters are unreachable to elect a leader, and there is no proof that they have
-    /// failed permanently. The group resumes when they return, or when an operator calls
-    /// [`recover`](crate::groups::GroupAdmin::recover).
+    /// Too many voters are missing to elect a leader. The group resumes when they return, or when
+    /// an operator calls [`recover`](crate::groups::GroupAdmin::recover). An in-memory group also
+    /// recovers once it has proof that they have failed permanently.
     QuorumLost {
         /// The generation of the group that the node belongs to.
         generation: Generation,
-        /// The unreachable peers. Empty if no remaining member has a log that lists the voters.
+        /// The unreachable peers. Empty if the missing voters have left or lost their data, or if
+        /// no remaining member has a log that lists the voters.
         missing: Vec<PeerId>,
     },
     /// A peer that knows the group's key has an incompatible option, so the two nodes ignore each

@@ -63,9 +63,9 @@ pub enum GenerationChangeCause {
     /// The group has lost its quorum, and has recovered from the surviving state. Commands in
     /// flight fail with an unknown outcome.
     LostQuorum {
-        /// Whether it was proved that the previous generation could not continue. If `false`, an
-        /// operator forced the recovery or [`recover_after`](consensus::Config::recover_after)
-        /// expired.
+        /// Whether an in-memory group has recovered on proof that the previous generation could not
+        /// continue. If `false`, an operator forced the recovery or
+        /// [`recover_after`](consensus::Config::recover_after) expired.
         is_proved: bool,
     },
 }

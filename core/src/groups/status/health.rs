@@ -38,7 +38,8 @@ pub enum Unavailable {
     DiskStalled(Duration),
     /// The node has not joined or created a generation of the group yet.
     Forming(Option<Waiting>),
-    /// The node cannot reach a majority of the voters. These voters are unreachable.
+    /// The node cannot reach a majority of the voters. These voters are unreachable. The list is
+    /// empty if the missing voters have left or lost their data.
     QuorumLost(Arc<[PeerId]>),
     /// The node's generation has lost this conflict, and is sealed until an operator resolves it.
     Conflict(Conflict),
@@ -196,12 +197,13 @@ impl Unavailable {
 
     /// Returns advice for the operator. The wording may change between releases.
     #[must_use]
-    pub const fn remedy(&self) -> &'static str {
+    pub fn remedy(&self) -> &'static str {
         match self {
             Self::Stopped(_) => "fix the cause, then restart this node",
             Self::DiskStalled(_) => "check the disk of this node, or replace the node",
             // The message of a `Waiting` contains the specific remedy.
             Self::Forming(_) => "if this persists, see \"Backup and recovery\" in the user guide",
+            Self::QuorumLost(voters) if voters.is_empty() => "run `smalti group recover`",
             Self::QuorumLost(_) => {
                 "restart or reconnect the unreachable voters; if they are permanently lost or \
                  suspended, run `smalti group recover`"
@@ -238,7 +240,9 @@ impl fmt::Display for Unavailable {
             }
             Self::Forming(None) => f.write_str("forming"),
             Self::Forming(Some(waiting)) => write!(f, "forming: {waiting}"),
-            Self::QuorumLost(voters) if voters.is_empty() => f.write_str("quorum lost"),
+            Self::QuorumLost(voters) if voters.is_empty() => {
+                f.write_str("quorum lost: too many voters have left or lost their data")
+            }
             Self::QuorumLost(voters) => {
                 let voters: Vec<String> = voters.iter().map(PeerId::short).collect();
                 write!(f, "quorum lost: cannot reach {}", voters.join(", "))
@@ -294,5 +298,7 @@ mod tests {
 
         status.quorum_lost = Some([peer].into());
         check(&status, Some("quorum_lost"), false);
+        let permanent = Unavailable::QuorumLost([].into());
+        assert_eq!(permanent.remedy(), "run `smalti group recover`");
     }
 }

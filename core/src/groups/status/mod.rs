@@ -112,7 +112,8 @@ pub struct GroupStatus {
     /// once all members run a version of Smalti that supports it.
     pub release: u16,
     /// The unreachable or [suspended](Self::is_suspended) peers, if the group [has lost its
-    /// quorum](crate::groups::GroupEvent::QuorumLost).
+    /// quorum](crate::groups::GroupEvent::QuorumLost). The list is empty if the missing voters have
+    /// left or lost their data.
     pub quorum_lost: Option<Arc<[PeerId]>>,
     /// The conflict between two generations of a durable group, until an operator calls
     /// [`resolve`](crate::groups::GroupAdmin::resolve). One generation stays active, and the other

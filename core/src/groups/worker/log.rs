@@ -134,6 +134,10 @@ impl GroupLog {
         } else if after.has_quorum() && std::mem::take(&mut self.is_quorum_lost) {
             tracing::info!(%group, "quorum restored");
         }
+        let awaits_operator = |it: &GroupStatus| it.quorum_lost.as_deref() == Some(&[]);
+        if awaits_operator(after) && !awaits_operator(before) {
+            tracing::error!(%group, "quorum is permanently lost; run `smalti group recover`");
+        }
         match after.conflict {
             unchanged if unchanged == before.conflict => {}
             Some(conflict) if after.is_sealed() => {

@@ -64,7 +64,12 @@ fn recovery_effect(group: &Group, survivors: &[PeerId], missing: &[PeerId]) -> S
             list(&suspended)
         ));
     }
-    if suspended.is_empty() || !failed.is_empty() {
+    if missing.is_empty() {
+        lines.push(
+            "The other voters have left or lost their data. Writes that only they had stored will be LOST, even if they were acknowledged.".to_owned(),
+        );
+    }
+    if !failed.is_empty() {
         let failed = list(&failed);
         lines.push(format!(
             "Writes that are stored only on {failed} will be LOST, even if they were acknowledged.\n\
@@ -453,6 +458,15 @@ mod tests {
                 "done: 0101010101 leads group prices; its voters are 0101010101, 0202020202";
             assert_eq!(plan.outcome(&after).as_deref(), Some(outcome));
         }
+    }
+
+    #[test]
+    fn recover_names_no_voter_if_the_loss_is_proved() {
+        let mut before = report(false);
+        before.groups[0].missing = Some(Vec::new());
+        let effect = Plan::new(&before, PRICES, &Action::Recover).unwrap().effect;
+        assert!(effect.contains("have left or lost their data"), "{effect}");
+        assert!(!effect.contains("partitioned"), "{effect}");
     }
 
     #[test]

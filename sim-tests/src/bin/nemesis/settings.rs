@@ -1,4 +1,5 @@
-//! All node settings, each of which can be changed while the other nodes are running.
+//! All node settings of durable groups, each of which can be changed while the other nodes are
+//! running.
 
 use smalti::Tag;
 use smalti::discovery::Config;
@@ -47,7 +48,6 @@ const ALL: &[SettingChange] = changes! {
         log_window_mut() = 500,
         sessions_max_mut() = 200,
         session_bytes_max_mut() = 64 << 10,
-        recover_after = Some(Duration::from_secs(600)),
     }
     groups {
         heartbeat_interval = millis(700),

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use smalti_core::collections::{
     Changed, CollectionClient, CollectionView, Lagged, Map, MapChange, Reader, Writer,
 };
-use smalti_core::groups::{Generation, Index, QueryError, Version};
+use smalti_core::groups::{Generation, GenerationChangeCause, Index, QueryError, Version};
 use smalti_core::{Error, Network, select};
 use smalti_sim::history::ClientId;
 use smalti_sim::linearizability::{
@@ -104,6 +104,18 @@ impl MapWorkload {
         }
     }
 
+    /// Checks that a durable map has not been recovered without the operator.
+    fn check_recoveries(&self, map: &Reader<Entries>) {
+        for change in map.take_generation_changes() {
+            if let GenerationChangeCause::LostQuorum { is_proved, .. } = change.cause {
+                assert!(
+                    !self.run.setup.is_durable() || (self.run.has_operator.get() && !is_proved),
+                    "a durable map was recovered without the operator"
+                );
+            }
+        }
+    }
+
     async fn operate(
         &self,
         replica: &Replica,
@@ -115,6 +127,7 @@ impl MapWorkload {
         wait_for_phase(Phase::Faults).await;
         loop {
             self.run.pause().await;
+            self.check_recoveries(map);
             let written = match (writer.filter(|_| phase() < Phase::Check), self.run.roll(10)) {
                 (Some(writer), 0..=3) => self.write_register(client, writer, local).await,
                 (Some(writer), 4) => self.write_pair(writer, local).await,

@@ -415,3 +415,33 @@ fn assert_stale_round_is_not_echoed(config: Config) {
     assert_eq!(reply.term, Term(3));
     assert_eq!(reply.round, Append::NO_ROUND, "the round was echoed");
 }
+
+#[test]
+fn a_peer_cannot_start_an_automatic_recovery_on_a_durable_member() {
+    for storage in [Storage::InMemory, Storage::Durable] {
+        for forced in [None, Some(ForceReason::Timeout)] {
+            let (mut subject, _) = follower_with(Config::default().with_storage(storage));
+            subject.advance(3 * SECOND);
+            let promise = RecoveryPromise {
+                participants: [subject.machine.status().me, member(A), member(B)].into(),
+                ended: [].into(),
+            };
+            let request = ProbeMessage::Request {
+                of: GENERATION,
+                round: 1,
+                floor: Position::ZERO,
+                forced,
+                promise: forced.is_none().then_some(promise),
+            };
+            receive(&mut subject, B, Message::Recovery(Box::new(request)));
+            subject.advance(10 * SECOND);
+            receive(&mut subject, A, append(Vec::new(), false));
+            let follows = subject.machine.status().leader == Some(member(A));
+            assert_eq!(
+                follows,
+                storage == Storage::Durable,
+                "{storage:?}, {forced:?}"
+            );
+        }
+    }
+}
