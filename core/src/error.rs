@@ -113,7 +113,7 @@ classify! {
         Self::Conflict { .. } | Self::NotLeader(_) => FailedPrecondition,
         Self::TimedOut(_) => TimedOut,
         Self::Stopped { .. } => Stopped,
-        Self::Unknown | Self::Discarded { .. } | Self::NotEnoughReplicas(_) => Unavailable,
+        Self::Unknown | Self::Discarded { .. } | Self::NotEnoughVoters(_) => Unavailable,
         Self::OutputLost | Self::UnencodableOutput(_) => ResultLost,
     } applied if |error| error.may_have_applied();
 

@@ -185,7 +185,6 @@ mutants! {
     LeafRecoversAlone: "a reader waits for its bonds with the other readers before it recovers",
     LeafLeads: "a reader that votes or leads bonds with the other readers",
     LeafMissesReplicas: "a reader counts the other readers before it reports a lost replica",
-    LeafWrites: "a member that executes commands bonds with all members",
     TicketNotRequired: "a group that requires a ticket admits no member without one",
     LostCallRetried: "a non-idempotent call is not retried if it may have run",
     CallRerunAfterRestart:
@@ -274,7 +273,7 @@ mutants! {
     PassiveRecovers: "a passive member neither recovers a group nor switches generations",
     PassiveCompactsWithoutEvents: "a passive member stores a snapshot's events before it compacts",
     NewerGenerationNotSought: "a restarted group looks for a newer generation before it serves",
-    MinReplicasIgnored: "a command is committed only on the minimum number of replicas",
+    MinVotersIgnored: "a leader appends commands only with the minimum number of voters",
     ReadyOnProbation: "a member is not ready while its promotion is delayed",
     ReserveIgnored: "commands that add data do not use the reserve of the disk",
     RestoreIntoMessages: "a backup is not restored into a log that has other messages",

@@ -33,7 +33,7 @@ pub(crate) const LOG_KIND: &str = "log 1";
 pub struct CollectionConfig {
     consensus: Option<Config>,
     voters: Option<u32>,
-    min_replicas: Option<u32>,
+    min_voters: Option<u32>,
     recover_after: Option<Duration>,
     pub(super) storage: Storage,
     pub(super) command_timeout: Duration,
@@ -53,7 +53,7 @@ impl Default for CollectionConfig {
         Self {
             consensus: None,
             voters: None,
-            min_replicas: None,
+            min_voters: None,
             recover_after: None,
             storage: Storage::InMemory,
             command_timeout: COMMAND_TIMEOUT,
@@ -74,7 +74,7 @@ impl CollectionConfig {
     /// Sets the consensus settings of this collection. The default is the
     /// [node's settings](crate::network::Config::consensus).
     ///
-    /// [`with_voters`](Self::with_voters), [`with_min_replicas`](Self::with_min_replicas) and
+    /// [`with_voters`](Self::with_voters), [`with_min_voters`](Self::with_min_voters) and
     /// [`with_recover_after`](Self::with_recover_after) take precedence, regardless of the order of
     /// the calls.
     #[must_use]
@@ -142,12 +142,14 @@ impl CollectionConfig {
         self
     }
 
-    /// Sets the number of nodes that must store a write before it is acknowledged. The default is
-    /// [`min_replicas`](Config::min_replicas) of the consensus settings, which is 1.
+    /// Sets the number of voters that a durable collection needs to accept writes: 1, 3 or 5. Three
+    /// voters guarantee two copies of each acknowledged write. The default is
+    /// [`min_voters`](Config::min_voters) of the consensus settings, which is 1.
     ///
-    /// With fewer reachable replicas, writes fail with
-    /// [`NotEnoughReplicas`](crate::groups::CommandError::NotEnoughReplicas). Reads and readiness
-    /// are not affected.
+    /// With fewer voters, writes fail with
+    /// [`NotEnoughVoters`](crate::groups::CommandError::NotEnoughVoters). Reads and readiness are
+    /// not affected. The collection fails to open if the number is invalid, exceeds the
+    /// [maximum](Self::with_voters), or is above 1 although the collection is in memory.
     ///
     /// # Examples
     /// ```
@@ -156,11 +158,11 @@ impl CollectionConfig {
     ///
     /// // A canary that is the only node to open the collection cannot write to it.
     /// let config = CollectionConfig::default().with_storage(Storage::Durable);
-    /// let config = config.with_min_replicas(2);
+    /// let config = config.with_min_voters(3);
     /// ```
     #[must_use]
-    pub const fn with_min_replicas(mut self, replicas: u32) -> Self {
-        self.min_replicas = Some(replicas);
+    pub const fn with_min_voters(mut self, voters: u32) -> Self {
+        self.min_voters = Some(voters);
         self
     }
 
@@ -353,7 +355,7 @@ impl CollectionConfig {
     pub(crate) fn consensus(&self, default: &Config) -> Config {
         let mut config = self.consensus.as_ref().unwrap_or(default).clone();
         config.max_voters = self.voters.unwrap_or(config.max_voters);
-        config.min_replicas = self.min_replicas.unwrap_or(config.min_replicas);
+        config.min_voters = self.min_voters.unwrap_or(config.min_voters);
         config.recover_after = self.recover_after.or(config.recover_after);
         config
     }
@@ -509,6 +511,7 @@ mod tests {
             }
         };
         assert_rejected(durable.with_recover_after(COMMAND_TIMEOUT), "recover_after");
+        assert_rejected(CollectionConfig::default().with_min_voters(3), "min_voters");
     }
 
     #[test]

@@ -105,9 +105,9 @@ pub enum CommandError<C> {
     /// removals, acknowledgements, leases, backups and deletions continue to work, and the group
     /// accepts data again within seconds after space has been freed.
     DiskFull(C),
-    /// This node reaches fewer replicas than
-    /// [`min_replicas`](crate::groups::ConsensusConfig::min_replicas). The command was not sent.
-    NotEnoughReplicas(C),
+    /// The group has fewer voters than [`min_voters`](crate::groups::ConsensusConfig::min_voters).
+    /// The command was not applied.
+    NotEnoughVoters(C),
     /// This client is read-only, because it has the write verifier but not the write key. The
     /// command was not sent.
     ReadOnly(C),
@@ -194,7 +194,7 @@ impl<C> CommandError<C> {
             | Self::TooLong { command, .. }
             | Self::Busy(command)
             | Self::DiskFull(command)
-            | Self::NotEnoughReplicas(command)
+            | Self::NotEnoughVoters(command)
             | Self::ReadOnly(command)
             | Self::NotLeader(command)
             | Self::Conflict { command, .. }
@@ -265,7 +265,7 @@ impl<C> CommandError<C> {
             },
             Self::Busy(command) => CommandError::Busy(change(command)),
             Self::DiskFull(command) => CommandError::DiskFull(change(command)),
-            Self::NotEnoughReplicas(command) => CommandError::NotEnoughReplicas(change(command)),
+            Self::NotEnoughVoters(command) => CommandError::NotEnoughVoters(change(command)),
             Self::NotLeader(command) => CommandError::NotLeader(change(command)),
             Self::ReadOnly(command) => CommandError::ReadOnly(change(command)),
             Self::Conflict { command, conflict } => CommandError::Conflict {
@@ -323,9 +323,9 @@ impl<C> fmt::Display for CommandError<C> {
             Self::Busy(_) => {
                 f.write_str("too many commands are pending; wait for some of them to complete")
             }
-            Self::NotEnoughReplicas(_) => f.write_str(
-                "the command was not applied: fewer replicas than min_replicas are reachable; open \
-                 or host the group on more nodes",
+            Self::NotEnoughVoters(_) => f.write_str(
+                "the command was not applied: the group has fewer voters than min_voters; open or \
+                 host the group on more nodes",
             ),
             Self::DiskFull(_) => f.write_str(
                 "the command was not applied: the disk of this node or of a voter is full; remove \

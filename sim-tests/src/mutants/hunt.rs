@@ -103,7 +103,6 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::LeafRecoversAlone
         | Mutant::LeafLeads
         | Mutant::LeafMissesReplicas
-        | Mutant::LeafWrites
         | Mutant::LostCallRetried
         | Mutant::CallRerunAfterRestart
         | Mutant::ProbesDespiteHeartbeats
@@ -198,7 +197,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::LastCopyDeleted
         | Mutant::ReadyOnProbation
         | Mutant::NewerGenerationNotSought
-        // They also delete no group, and have neither passive members nor a minimum of replicas.
+        // They also delete no group, and have no passive members.
         | Mutant::DeletedBeforeCommit
         | Mutant::DeletionNotRecorded
         | Mutant::DeletionLostInRecovery
@@ -206,7 +205,6 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::TombstoneSentWithoutQuorum
         | Mutant::PassiveRecovers
         | Mutant::PassiveCompactsWithoutEvents
-        | Mutant::MinReplicasIgnored
         // No campaign checks which voter leads, or in which term a command is applied.
         | Mutant::PreferenceNotAnnounced
         | Mutant::TransferIgnoresPreference

@@ -53,12 +53,8 @@ impl Scenario for RaftChaos {
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         let streams = Streams::new(seed);
-        run_plan(
-            seed,
-            &streams,
-            &RaftPlan::generate(&streams, options),
-            options,
-        )
+        let plan = RaftPlan::generate(&streams, options).with_min_voters(&streams);
+        run_plan(seed, &streams, &plan, options)
     }
 }
 

@@ -189,6 +189,16 @@ impl RaftPlan {
         }
     }
 
+    /// Makes some durable groups refuse commands while they have fewer than three voters.
+    pub(super) fn with_min_voters(mut self, streams: &Streams) -> Self {
+        let config = &mut self.setup.config;
+        let is_possible = config.storage == Storage::Durable && config.max_voters >= 3;
+        if is_possible && chance(&mut streams.stream("plan/min voters"), 200_000) {
+            config.min_voters = 3;
+        }
+        self
+    }
+
     /// Adds rollbacks of one member's store, and removes the faults that would make other members
     /// lose state.
     pub(super) fn with_rollbacks(mut self, streams: &Streams) -> Self {

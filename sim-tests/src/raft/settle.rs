@@ -14,7 +14,7 @@ use smalti_sim::faults::{Fault, FaultEvent};
 use smalti_sim::rng::{below, chance};
 use smalti_sim::time::SimTime;
 
-use super::clients::CallOutcome;
+use super::clients::{CallOutcome, WriteCall};
 use super::cluster::{RaftEvent, RaftSim, creation_delay};
 use super::driven::MemberDriver;
 use super::plan::healthy_links;
@@ -632,7 +632,17 @@ impl Deadline {
     }
 }
 
-/// Checks that a write is acknowledged within the limit, and returns its latency.
+/// Returns whether the latest configuration of `node` has fewer voters than `min_voters`.
+pub(super) fn lacks_voters(sim: &RaftSim, node: NodeIndex) -> bool {
+    sim.machine(node).is_some_and(|machine| {
+        let voters = machine.status().configuration;
+        let count = voters.old_voters().count().min(voters.new_voters().count());
+        (1..machine.config().min_voters as usize).contains(&count)
+    })
+}
+
+/// Checks that a write is acknowledged within the limit, and returns its latency. A group that has
+/// too few voters must instead keep rejecting writes for that time.
 fn wait_for_write(
     sim: &mut RaftSim,
     survivor: &LiveGeneration,
@@ -651,9 +661,17 @@ fn wait_for_write(
     let mut call = write(sim, survivor, rng);
     loop {
         let is_in_time = !deadline.has_passed(sim);
-        match sim.environment().clients.calls[call.0 as usize].end {
+        let WriteCall { node, end, .. } = sim.environment().clients.calls[call.0 as usize];
+        match end {
             CallOutcome::Applied { .. } | CallOutcome::OutputLost(_) => {
                 return Ok(sim.now().since(begun));
+            }
+            CallOutcome::NotApplied if lacks_voters(sim, node) => {
+                if sim.now() >= begun + limit {
+                    return Ok(sim.now().since(begun));
+                }
+                deadline = Deadline::after(sim, limit);
+                call = write(sim, survivor, rng);
             }
             CallOutcome::Pending if is_in_time => {}
             // The write can fail without a bug. Its session may have expired with all pending
@@ -665,9 +683,8 @@ fn wait_for_write(
             end => {
                 let states = describe(sim);
                 return Err(format!(
-                    "{limit:?} after the last fault, a write of {} is {end:?} although a \
-                     majority is alive; {states}",
-                    sim.environment().clients.calls[call.0 as usize].node,
+                    "{limit:?} after the last fault, a write of {node} is {end:?} although a \
+                     majority is alive; {states}"
                 ));
             }
         }

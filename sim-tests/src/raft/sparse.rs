@@ -15,7 +15,7 @@ use smalti_sim::rng::{below, chance};
 use super::clients::CallOutcome;
 use super::cluster::{RaftCluster, RaftSim};
 use super::rare;
-use super::settle::{POLL_INTERVAL, describe, limit};
+use super::settle::{POLL_INTERVAL, describe, lacks_voters, limit};
 
 /// The largest ring in which any two nodes are connected through at most one other node. In a
 /// larger ring, a member may reach no follower of the leader, and may then recover the group.
@@ -92,6 +92,9 @@ pub(super) fn check_availability(
 ) -> Result<(), String> {
     let nodes = sim.context().nodes_count();
     if nodes < 3 || available.len() != 1 || !is_whole(sim, available) {
+        return Ok(());
+    }
+    if (0..nodes).any(|node| lacks_voters(sim, NodeIndex(node))) {
         return Ok(());
     }
     let mut order = shuffled(rng, nodes);

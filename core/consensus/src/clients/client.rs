@@ -328,8 +328,8 @@ impl ClientMachine {
                 self.answers.push_back((id, Err(ReadFailure::TimedOut)));
             }
         }
-        if self.status.is_some_and(|status| status.lacks_replicas) {
-            self.session.reject_queued(Rejection::NotEnoughReplicas);
+        if self.status.is_some_and(|status| status.lacks_voters) {
+            self.session.withdraw();
         }
         // A client that only reads opens no session, and therefore writes nothing to the log.
         let writes = self.session.session().is_some() || !self.session.is_idle();

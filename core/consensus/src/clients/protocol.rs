@@ -146,8 +146,8 @@ pub struct GatewayStatus {
     pub signature: UniqueId,
     /// The leader and its term, if the gateway can submit commands.
     pub leader: Option<(Member, Term)>,
-    /// Whether commands are rejected, because too few replicas are reachable.
-    pub lacks_replicas: bool,
+    /// Whether commands are rejected, because the group has too few voters.
+    pub lacks_voters: bool,
     /// The limit for the application version of commands.
     pub versions: VersionLimit,
 }

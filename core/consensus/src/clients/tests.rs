@@ -41,7 +41,7 @@ impl TestGateway {
                 generation: Generation(Digest::from_bytes([1; 32])),
                 signature: "list".into(),
                 leader: Some((owner(1).member, Term(1))),
-                lacks_replicas: false,
+                lacks_voters: false,
                 versions: VersionLimit::unknown(CLIENT),
             },
             applied: 0,
@@ -124,6 +124,30 @@ fn interrupted(config: &Config) -> (Vec<Entry>, ClientMachine) {
     gateway.turn(&mut log, client.poll_messages(NOW));
     client.attach(NOW, true);
     (log, client)
+}
+
+#[test]
+fn a_lack_of_voters_rejects_only_the_commands_that_are_not_in_the_log() {
+    let config = &Config::default();
+    let (mut log, mut client) = interrupted(config);
+    let mut gateway = TestGateway::new(config, true);
+    // The leader drops the second command again, and the third one too.
+    execute(&mut client, 2);
+    for reply in gateway.turn(&mut log, client.poll_messages(NOW)) {
+        client.receive(NOW, reply);
+    }
+    assert_eq!(client.poll_messages(NOW).len(), 2);
+    gateway.status.lacks_voters = true;
+    client.receive(NOW, GatewayMessage::Status(gateway.status));
+    gateway.serve(&mut log, &mut client);
+    assert_eq!(next_position(&mut client), 1);
+    execute(&mut client, 3);
+    gateway.serve(&mut log, &mut client);
+    for call in [2, 3] {
+        let rejected = Outcome::Rejected(crate::Rejection::NotEnoughVoters);
+        assert_eq!(client.poll_ended(), Some((CallId(call), rejected)));
+    }
+    assert_eq!(gateway.replica.commands(), 2);
 }
 
 fn assert_lagging_gateway_waits(config: Config) {

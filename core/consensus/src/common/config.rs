@@ -146,13 +146,14 @@ pub struct Config {
     pub snapshot_ttl: Duration,
     /// The maximum number of voters, from 1 to 7. Additional members are learners. Default: 5.
     pub max_voters: u32,
-    /// The number of replicas that must store a command before it is acknowledged, like Kafka's
-    /// `min.insync.replicas`. Every member that may write counts, even if it does not vote.
+    /// The number of voters that a durable group needs to accept commands: 1, 3 or 5, and at most
+    /// `max_voters`. A majority of the voters stores each acknowledged command, so three voters
+    /// guarantee two copies. An in-memory group with a value above 1 fails to open.
     ///
-    /// While this node has reached fewer replicas for two election timeouts, it rejects commands.
-    /// Reads, elections and readiness are not affected. Set the same value on all members.
-    /// Default: 1, so that a majority of the voters always suffices.
-    pub min_replicas: u32,
+    /// With fewer voters, commands wait, and fail once that state has lasted for two election
+    /// timeouts. Membership changes, reads, readiness, deletions and restores are not affected. Set
+    /// the same value on all members. Default: 1.
+    pub min_voters: u32,
     /// The storage, which the group builder derives from its storage.
     #[doc(hidden)]
     #[serde(skip)]
@@ -223,7 +224,7 @@ impl Default for Config {
             snapshot_request_timeout: Duration::from_secs(15),
             snapshot_ttl: Duration::from_secs(10),
             max_voters: 5,
-            min_replicas: 1,
+            min_voters: 1,
             storage: Storage::InMemory,
             snapshot_interval: 16_384,
             snapshot_bytes: 64 << 20,
@@ -266,7 +267,7 @@ impl Config {
         with_snapshot_request_timeout(snapshot_request_timeout: Duration);
         with_snapshot_ttl(snapshot_ttl: Duration);
         with_max_voters(max_voters: u32);
-        with_min_replicas(min_replicas: u32);
+        with_min_voters(min_voters: u32);
         with_snapshot_interval(snapshot_interval: u64);
         with_recover_after(recover_after: Duration);
         with_blocking_apply(blocking_apply: bool);
@@ -310,7 +311,8 @@ impl Config {
     ///
     /// Fails if a timeout, an interval or a required count is zero, if a duration other than
     /// `recover_after` exceeds one year, if the election timeout is less than twice the sum of the
-    /// heartbeat interval and its jitter, or if `max_voters` is not between 1 and 7.
+    /// heartbeat interval and its jitter, if `max_voters` is not between 1 and 7, or if
+    /// `min_voters` is not 1, 3 or 5 or exceeds `max_voters`.
     ///
     /// # Examples
     ///
@@ -364,6 +366,18 @@ impl Config {
                 self.max_voters
             )));
         }
+        let (min, max) = (self.min_voters, self.max_voters);
+        if ![1, 3, 5].contains(&min) {
+            return Err(invalid_input(format!(
+                "min_voters is {min}; it must be 1, 3 or 5"
+            )));
+        }
+        if min > max {
+            return Err(invalid_input(format!(
+                "min_voters ({min}) exceeds max_voters ({max}); reduce min_voters, or allow more \
+                 voters"
+            )));
+        }
         let counts = [
             (
                 "max_missed_heartbeats",
@@ -372,7 +386,6 @@ impl Config {
             ("fetch_batch_size", u64::from(self.fetch_batch_size)),
             ("snapshot_interval", self.snapshot_interval),
             ("snapshot_bytes", self.snapshot_bytes),
-            ("min_replicas", u64::from(self.min_replicas)),
             ("sessions_max", u64::from(self.sessions_max)),
         ];
         if let Some((field, _)) = counts.into_iter().find(|(_, count)| *count == 0) {
@@ -386,7 +399,8 @@ impl Config {
     ///
     /// # Errors
     ///
-    /// Fails if a durable group has `recover_after`.
+    /// Fails if a durable group has `recover_after`, or if an in-memory group has a `min_voters`
+    /// above 1.
     #[doc(hidden)]
     pub fn validate_storage(&self) -> Result<(), Error> {
         if self.storage == Storage::Durable && self.recover_after.is_some() {
@@ -394,6 +408,12 @@ impl Config {
                 "recover_after is set, but only an operator may recover a durable group; remove \
                  the setting from this group and from the node's consensus settings, and run \
                  `smalti group recover` if the group loses its quorum",
+            ));
+        }
+        if self.storage == Storage::InMemory && self.min_voters > 1 {
+            return Err(invalid_input(
+                "min_voters above 1 requires a durable group; use Storage::Durable, or remove the \
+                 setting from this group and from the node's consensus settings",
             ));
         }
         Ok(())
@@ -437,6 +457,19 @@ mod tests {
         let error = config.with_storage(Storage::Durable).validate_storage();
         let error = error.unwrap_err().to_string();
         assert!(error.contains("smalti group recover"), "{error}");
+    }
+
+    #[test]
+    fn min_voters_is_odd_within_the_maximum_and_durable() {
+        let config = |min| Config::default().with_min_voters(min);
+        for min in 0..=7 {
+            let is_valid = config(min).with_max_voters(7).validate().is_ok();
+            assert_eq!(is_valid, matches!(min, 1 | 3 | 5), "{min}");
+        }
+        assert!(config(5).with_max_voters(4).validate().is_err());
+        assert!(config(3).validate_storage().is_err());
+        let durable = config(3).with_storage(Storage::Durable);
+        assert_eq!(durable.validate_storage(), Ok(()));
     }
 
     #[test]

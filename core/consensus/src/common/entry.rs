@@ -307,6 +307,13 @@ impl Commands {
         commands.any(|command| self.kind.adds_data(command, adds_data))
     }
 
+    /// Returns whether the commands require [`min_voters`](crate::Config::min_voters). Placeholders
+    /// do not, so that pending calls can end. Neither does a restore, because the backup is another
+    /// copy of its data, and it may be the way to bring the group back.
+    pub(crate) fn need_min_voters(&self) -> bool {
+        self.kind != CommandKind::Restore && self.iter().any(|command| command.is_some())
+    }
+
     /// Replaces the commands that add data with the placeholders of cancelled commands.
     pub(crate) fn without_data(&self, adds_data: fn(&[u8]) -> bool) -> Self {
         let mut commands = CommandsBuilder::with_kind(self.kind);

@@ -244,9 +244,9 @@ pub enum Rejection {
     /// The command adds data, and this member or too many voters lack the space for it.
     #[error("the disk is full")]
     DiskFull,
-    /// This member reaches fewer replicas than [`min_replicas`](crate::Config::min_replicas).
-    #[error("too few replicas are reachable")]
-    NotEnoughReplicas,
+    /// The group has fewer voters than [`min_voters`](crate::Config::min_voters).
+    #[error("the group has fewer voters than min_voters")]
+    NotEnoughVoters,
     /// The gateway of a client cannot decode the command.
     #[error("the members cannot decode the command: {0}")]
     Invalid(String),

@@ -82,9 +82,8 @@ pub struct GroupMachine {
     client: SessionClient,
     gateway: GatewayMachine,
     term_bound: TermBound,
-    /// The time until which commands wait for the minimum number of replicas, while there are
-    /// fewer.
-    replica_wait: Option<Instant>,
+    /// The time until which commands wait for the minimum number of voters, while there are fewer.
+    voter_wait: Option<Instant>,
     transfer: Option<TransferRequest>,
     reads: PendingReads,
     catch_up: Option<CatchUp>,
@@ -233,7 +232,7 @@ impl GroupMachine {
             client: SessionClient::new(owner, forward_timeout),
             gateway: GatewayMachine::default(),
             term_bound: TermBound::default(),
-            replica_wait: None,
+            voter_wait: None,
             transfer: None,
             reads: PendingReads::new(group.raft.run().id),
             catch_up: None,
@@ -440,6 +439,7 @@ impl GroupMachine {
     /// Submits this node's commands to the leader, which may be this member.
     fn submit_calls(&mut self, now: Instant) {
         self.fence_calls();
+        self.wait_for_voters(now);
         let reachable = self.group.raft.reachable_leader(&self.group.ctx);
         let must_wait = match reachable {
             Some(leader) if leader == self.group.raft.me() => {
@@ -450,7 +450,7 @@ impl GroupMachine {
             Some(_) => !self.replica.conflict_state().is_confirmed(),
             None => false,
         };
-        if self.waits_for_replicas(now) || must_wait {
+        if must_wait {
             self.client.postpone(now);
             return;
         }
@@ -626,15 +626,6 @@ impl GroupMachine {
         self.sources_changed(now);
     }
 
-    /// Turns a reader into a writer, because a writer's handle may share its member. Commands wait
-    /// for the minimum number of replicas, and a leaf cannot count the other readers.
-    fn become_writer(&mut self) {
-        if self.group.is_reader && !mutant!(self.group.config, LeafWrites) {
-            self.group.is_reader = false;
-            self.replica_wait = None;
-        }
-    }
-
     fn on_peer_unresponsive(&mut self, now: Instant, peer: PeerId) {
         let (raft, ctx) = (&mut self.group.raft, &mut self.group.ctx);
         raft.on_unreachable(ctx, now, peer);
@@ -715,9 +706,6 @@ impl Machine for GroupMachine {
         }
         if !self.participates() && concerns_generation(&input) {
             return;
-        }
-        if matches!(input, Input::Execute(..) | Input::ExecuteMany(..)) {
-            self.become_writer();
         }
         self.wake_on_input(now, &input);
         match input {
@@ -822,7 +810,7 @@ impl Machine for GroupMachine {
         }
         let own = earliest([
             (self.client.poll_timeout(), "calls"),
-            (self.replica_wait.filter(|at| *at > self.now), "replicas"),
+            (self.voters_due_at(), "minimum of voters"),
             (self.deletion.due_at(), "deletion"),
             (self.refresh_due_at(), "snapshot refresh"),
             (self.tick_due_at(), "timer of the state machine"),

@@ -44,8 +44,7 @@ pub(crate) struct Group {
     pub(crate) left: Vec<Generation>,
     /// See [`MemberOptions::is_passive`](crate::MemberOptions::is_passive).
     pub(crate) is_passive: bool,
-    /// Whether the member was started as a [reader](crate::MemberOptions::is_reader), and has not
-    /// executed a command since.
+    /// Whether the member was started as a [reader](crate::MemberOptions::is_reader).
     pub(super) is_reader: bool,
     pub(super) topology: Topology,
     pub(crate) search: GenerationSearch,

@@ -6,7 +6,7 @@ use smalti_base::time::Instant;
 use super::context::Context;
 use super::leader::LeaderState;
 use super::state::{Raft, RoleState};
-use crate::{Configuration, Index, Member, Payload};
+use crate::{Configuration, Index, Member};
 
 /// The number of election timeouts for which commits skip a learner that has timed out.
 const LEARNER_PAUSE: u32 = 10;
@@ -20,7 +20,7 @@ impl Raft {
             return;
         };
         leading.backlog.settled(commit.min(own));
-        let index = self.limit_to_min_replicas(ctx, self.reached_by_quorum(ctx));
+        let index = self.reached_by_quorum(ctx);
         if index <= commit || !self.is_from_current_term(index) {
             if let RoleState::Leader(leading) = &mut self.state {
                 leading.held = None;
@@ -56,35 +56,6 @@ impl Raft {
             let progress = leading.progress.get(voter);
             progress.map_or(0, |it| if it.is_suspect { 0 } else { it.matched.0 })
         }))
-    }
-
-    /// Lowers `index` to the entry before the first command that too few replicas store.
-    ///
-    /// The commands of earlier terms are exempt. They may have been committed already, and the
-    /// leader could otherwise neither commit an entry of the current term nor serve reads.
-    fn limit_to_min_replicas(&self, ctx: &Context, index: Index) -> Index {
-        let required = self.config.min_replicas as usize;
-        let is_checked = required > 1 && !mutant!(self.config, MinReplicasIgnored);
-        let Some(leading) = self.leader_state().filter(|_| is_checked) else {
-            return index;
-        };
-        let copies = leading
-            .progress
-            .iter()
-            .filter(|(member, progress)| !progress.is_suspect && ctx.last_known(member).is_some());
-        let copies = copies.map(|(_, progress)| progress.matched);
-        let mut copies: Vec<Index> = copies.chain([ctx.disk.durable_last()]).collect();
-        copies.sort_unstable();
-        let replicated = copies.iter().rev().nth(required - 1).copied();
-        let first = replicated.unwrap_or(Index::ZERO).max(self.commit).next();
-        let mut entries = (first.0..=index.0).filter_map(|index| self.log.entry(Index(index)));
-        let command = entries.find(|entry| match &entry.payload {
-            Payload::Commands(batch) if entry.term == self.term => {
-                batch.commands.iter().any(|command| command.is_some())
-            }
-            _ => false,
-        });
-        command.map_or(index, |entry| entry.index.previous())
     }
 
     /// Returns whether the entry at `index` is from the current term. An older entry can be

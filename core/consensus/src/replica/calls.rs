@@ -134,6 +134,8 @@ enum SentState {
     Waiting,
     /// The call was cancelled. The log determines whether the command or its cancellation wins.
     Cancelled,
+    /// Like `Cancelled`, but because the group has too few voters.
+    Withdrawn,
     Ended,
 }
 
@@ -486,6 +488,35 @@ impl SessionClient {
         self.end_queued(&Outcome::Rejected(reason));
     }
 
+    /// Withdraws the commands that require [`min_voters`](crate::Config::min_voters). Unsent ones
+    /// are rejected immediately. Sent ones may be in the log already, so they are resent as
+    /// placeholders, and are rejected only if the placeholder is applied.
+    pub(crate) fn withdraw(&mut self) {
+        for queued in std::mem::take(&mut self.queue) {
+            if !queued.commands.need_min_voters() {
+                self.queue.push_back(queued);
+                continue;
+            }
+            self.queue_count -= queued.commands.count() as usize;
+            self.queue_bytes -= queued.commands.len_bytes();
+            for call in (queued.first.0..=queued.last()).map(CallId) {
+                self.end(call, Outcome::Rejected(Rejection::NotEnoughVoters));
+            }
+        }
+        let flights = self.flights.iter_mut();
+        for flight in flights.filter(|flight| flight.batch.commands.need_min_voters()) {
+            let start = flight.batch.first.0.saturating_sub(self.front.0) as usize;
+            let last = (flight.batch.last().0 - self.front.0) as usize;
+            for sent in self.sent.range_mut(start..=last) {
+                if sent.state == SentState::Waiting {
+                    sent.state = SentState::Withdrawn;
+                }
+            }
+            self.due += usize::from(!flight.due);
+            (flight.due, flight.outdated) = (true, true);
+        }
+    }
+
     /// Ends all calls that were never sent.
     fn end_queued(&mut self, outcome: &Outcome) {
         for queued in std::mem::take(&mut self.queue) {
@@ -569,7 +600,7 @@ impl SessionClient {
                 },
                 // The evicted output would have shown whether the command or its cancellation took
                 // effect.
-                SentState::Cancelled | SentState::Ended => Outcome::Unknown,
+                SentState::Cancelled | SentState::Withdrawn | SentState::Ended => Outcome::Unknown,
             });
             return;
         };
@@ -589,6 +620,7 @@ impl SessionClient {
                 // A placeholder for a command that was not cancelled is a rejection.
                 self.end_sent(sequence, |state| match state {
                     SentState::Waiting => Outcome::Rejected(reason),
+                    SentState::Withdrawn => Outcome::Rejected(Rejection::NotEnoughVoters),
                     SentState::Cancelled | SentState::Ended => Outcome::Cancelled,
                 });
                 offset += 1;
@@ -665,7 +697,7 @@ impl SessionClient {
     }
 
     /// Marks all in-flight batches for resending.
-    fn resend(&mut self) {
+    pub(crate) fn resend(&mut self) {
         for flight in &mut self.flights {
             flight.due = true;
         }
@@ -816,17 +848,17 @@ fn index_of(sent: &VecDeque<SentCall>, call: CallId) -> Option<usize> {
 }
 
 impl InFlightBatch {
-    /// Replaces cancelled commands with placeholders. `front` is the sequence number of the first
-    /// call in `sent`.
+    /// Replaces the commands that are cancelled, withdrawn or complete with placeholders. `front`
+    /// is the sequence number of the first call in `sent`.
     fn remove_cancelled(&mut self, front: Sequence, sent: &VecDeque<SentCall>) {
         let mut commands = CommandsBuilder::with_kind(self.batch.commands.kind());
         let numbers = self.batch.first.0..;
         for (number, command) in numbers.zip(self.batch.commands.iter()) {
             let at = number.checked_sub(front.0).map(|at| at as usize);
             let sent = at.and_then(|at| sent.get(at));
-            let is_cancelled = sent.is_some_and(|sent| sent.state == SentState::Cancelled);
+            let is_waiting = sent.is_some_and(|sent| sent.state == SentState::Waiting);
             match command {
-                Some(command) if !is_cancelled => commands.push(command),
+                Some(command) if is_waiting => commands.push(command),
                 Some(_) | None => commands.push_cancelled(),
             }
         }

@@ -215,7 +215,7 @@ impl Ledger {
                 && status.role == Role::Leader
                 && disk(&status.me.peer).is_some()
             {
-                self.check_durable_on_quorum(&status, seen, newest, disk);
+                self.check_durable_on_quorum(machine, seen, newest, disk);
             }
             self.record_phase(&status, seen);
         }
@@ -237,14 +237,16 @@ impl Ledger {
         }
     }
 
-    /// Checks that an entry is durable on a quorum when the leader first reports it as committed.
+    /// Checks that an entry is durable on a quorum when the leader first reports it as committed,
+    /// and that commands have the copies that `min_voters` promises.
     fn check_durable_on_quorum<'a>(
         &self,
-        status: &Status<'_>,
+        machine: &GroupMachine,
         seen: &LastStatus,
         newest: Position,
         disk: impl Fn(&PeerId) -> Option<&'a Image>,
     ) {
+        let status = machine.status();
         let agreed = status.generation.and_then(|of| self.find(&of));
         let seal = agreed.and_then(|agreed| agreed.merging.sealed());
         // Voters that acknowledged entries after a seal may have switched generation since.
@@ -281,6 +283,19 @@ impl Ledger {
             "{} commits {newest}, which no quorum has on disk",
             status.me
         );
+        let payload = machine.entry(newest.index).map(|entry| &entry.payload);
+        if matches!(payload, Some(Payload::Commands(batch)) if batch.commands.need_min_voters()) {
+            let voters = status
+                .configuration
+                .voters
+                .union(&seen.configuration.voters);
+            let copies = voters.filter(|voter| has_it(voter)).count();
+            assert!(
+                copies > machine.config().min_voters as usize / 2,
+                "{} commits the commands at {newest} with only {copies} copies",
+                status.me
+            );
+        }
     }
 
     /// Runs the checks that require the complete run.

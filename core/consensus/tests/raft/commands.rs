@@ -18,7 +18,7 @@ use smalti_consensus::testing::{
 };
 use smalti_consensus::{
     CallId, CommandsBuilder, Config, Index, Input, LeadershipPreference, LocalName, NodeName,
-    RULES_RELEASE, ReadId, Role, Storage, Term, Zone,
+    RULES_RELEASE, ReadId, RestoreStep, Role, Storage, Term, Zone,
 };
 
 use self::trace::{Detail, Trace};
@@ -147,6 +147,7 @@ impl Interpreter {
             "paused" => self.report_pause(&words),
             "execute" | "giveup" | "read" => self.calls(name, &words),
             "many" => self.many(&words),
+            "restorestep" => self.each(&words, Self::restore_step),
             "transfer" => self.transfer(&words),
             "prefer" => self.prefer(&words),
             "interm" => self.execute_in_term(&words),
@@ -235,7 +236,7 @@ impl Interpreter {
                 "snapshot_ttl" => config.snapshot_ttl = time(value)?,
                 "query_timeout" => config.query_timeout = time(value)?,
                 "max_voters" => config.max_voters = count()? as u32,
-                "min_replicas" => config.min_replicas = count()? as u32,
+                "min_voters" => config.min_voters = count()? as u32,
                 "snapshot_interval" => config.snapshot_interval = count()?,
                 "log_window" => *config.log_window_mut() = count()?,
                 "sessions_max" => *config.sessions_max_mut() = count()? as u32,
@@ -527,6 +528,16 @@ impl Interpreter {
         let call = CallId(calls.len() as u64);
         let input = Input::ExecuteInTerm(Term(term as u64), call, commands.take());
         self.input(number(node)?, [input])
+    }
+
+    /// Submits the first step of a restore.
+    fn restore_step(&mut self, node: usize) -> CommandResult {
+        let (after, bytes) = (0, Bytes::new());
+        let step = RestoreStep::Part { after, bytes }.command();
+        let calls = &mut self.cluster.hooks.calls;
+        calls.push(Bytes::from_static(b"restore"));
+        let call = CallId(calls.len() as u64);
+        self.input(node, [Input::ExecuteMany(call, step)])
     }
 
     /// Returns the input for a command. The word is either the command itself or `name*len`, which

@@ -272,7 +272,9 @@ scripts! {
         the_last_voter_is_verified_before_another_leaves
     }
     replication {
-        commands_wait_for_the_minimum_of_replicas
+        commands_wait_for_the_minimum_of_voters
+        a_shrinking_group_refuses_commands_before_the_change_commits
+        too_few_voters_refuse_only_commands
         a_flapping_bond_loses_nothing
         a_heartbeat_precedes_a_large_command_that_wakes_the_group
         an_acknowledgement_is_durable

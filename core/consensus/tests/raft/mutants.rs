@@ -48,9 +48,9 @@ const CAUGHT: &[(Mutant, &str, &str)] = &[
         "+ n2' Leader of Y",
     ),
     (
-        Mutant::MinReplicasIgnored,
-        "replication/commands_wait_for_the_minimum_of_replicas",
-        "+   n1 call a applied",
+        Mutant::MinVotersIgnored,
+        "replication/commands_wait_for_the_minimum_of_voters",
+        "with only 1 copies",
     ),
     (
         Mutant::NewerGenerationNotSought,

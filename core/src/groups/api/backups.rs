@@ -405,9 +405,9 @@ fn outcome(outcomes: Outcomes) -> Result<Version, BackupError> {
             Some(Err(Outcome::Cancelled)) => {
                 Err(BackupError::Unavailable("the command timed out".to_owned()))
             }
-            Some(Err(Outcome::Rejected(
-                it @ (Rejection::Conflict(_) | Rejection::DiskFull | Rejection::NotEnoughReplicas),
-            ))) => Err(BackupError::Unavailable(it.to_string())),
+            Some(Err(Outcome::Rejected(it @ (Rejection::Conflict(_) | Rejection::DiskFull)))) => {
+                Err(BackupError::Unavailable(it.to_string()))
+            }
             Some(Err(Outcome::Rejected(_) | Outcome::Discarded { .. })) => {
                 Err(BackupError::Interrupted)
             }

@@ -124,7 +124,7 @@ pub(super) fn error(group: &CommandQueue, outcome: Outcome) -> CommandError<()> 
                 error: smalti_base::value::EncodeError::custom(reason),
             },
             Rejection::DiskFull => CommandError::DiskFull(()),
-            Rejection::NotEnoughReplicas => CommandError::NotEnoughReplicas(()),
+            Rejection::NotEnoughVoters => CommandError::NotEnoughVoters(()),
             Rejection::NotLeader => CommandError::NotLeader(()),
             Rejection::ReadOnly => CommandError::ReadOnly(()),
             Rejection::Conflict(conflict) => CommandError::Conflict {

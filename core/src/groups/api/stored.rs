@@ -45,7 +45,7 @@ pub(crate) struct GroupDescriptor {
     #[serde(with = "smalti_consensus::stored")]
     preference: LeadershipPreference,
     max_voters: u32,
-    min_replicas: u32,
+    min_voters: u32,
     /// Whether the group requires tickets. It then has no passive member, because only the
     /// application can validate them, and a member must not serve peers without that check.
     requires_tickets: bool,
@@ -72,7 +72,7 @@ impl GroupDescriptor {
             signature: replica.state.signature(),
             preference: replica.preference,
             max_voters: options.config.max_voters,
-            min_replicas: options.config.min_replicas,
+            min_voters: options.config.min_voters,
             requires_tickets: options.validators != Validators::default(),
             is_deleted: false,
         }
@@ -103,7 +103,7 @@ impl GroupDescriptor {
             joiner: Joiner::Store,
             config: config
                 .with_max_voters(self.max_voters)
-                .with_min_replicas(self.min_replicas),
+                .with_min_voters(self.min_voters),
             storage: Storage::Durable,
             retention: Retention::default(),
             counts_downtime: false,

@@ -252,21 +252,16 @@ fn a_reader_reports_no_lost_replica_if_other_readers_have_the_copies() {
     assert_readers_count_as_replicas(ConsensusConfig::default());
 }
 
-fn assert_shared_member_writes(config: ConsensusConfig) {
-    let config = with(config).with_min_replicas(3);
+#[test]
+fn a_reader_that_starts_to_write_stays_a_leaf() {
+    let config = CollectionConfig::default();
     run((1, &config), (2, &config), |_, cluster| async move {
         cluster.opens_writer.set(true);
         sleep(2 * SECOND).await;
-        let written = cluster.writer("r0").insert(1, 1).await;
-        written.expect("a member that was a leaf can write");
-        assert_eq!(cluster.replicas(), [3; 2]);
+        cluster.writer("r0").insert(1, 1).await?;
+        assert_eq!(cluster.replicas(), [2; 2]);
         Ok(())
     });
-}
-
-#[test]
-fn a_reader_that_starts_to_write_counts_the_other_readers() {
-    assert_shared_member_writes(ConsensusConfig::default());
 }
 
 #[test]
@@ -292,11 +287,6 @@ fn deliberate_bugs_are_detected() {
                 Mutant::LeafMissesReplicas,
                 assert_readers_count_as_replicas,
                 "the readers count as replicas",
-            ),
-            (
-                Mutant::LeafWrites,
-                assert_shared_member_writes,
-                "a member that was a leaf can write",
             ),
         ],
         |mutant| ConsensusConfig::default().with_mutant(Some(mutant)),

@@ -64,7 +64,7 @@ impl DynamicWorkload {
         let config = match prefix {
             TENANTS => setup
                 .collection_config()
-                .with_min_replicas(1 + run.roll(2) as u32),
+                .with_min_voters(1 + 2 * u32::from(run.roll(2) == 1 && setup.is_durable())),
             // A group that requires tickets has no passive members, which a rollback relies on.
             _ => setup.access.without_tickets().writer(setup.open_config()),
         };

@@ -59,7 +59,7 @@ impl GroupMachine {
             leader: self
                 .leader_for_clients()
                 .map(|it| (it, self.group.raft.term())),
-            lacks_replicas: self.replica_wait.is_some_and(|until| until <= self.now),
+            lacks_voters: self.voter_wait.is_some_and(|until| until <= self.now),
             versions: self.version_limit(),
         });
         self.gateway
@@ -73,7 +73,7 @@ impl GroupMachine {
         let is_usable = !group.is_stopped()
             && self.participates()
             && self.replica.generation() == raft.generation()
-            && self.replica_wait.is_none();
+            && self.voter_wait.is_none_or(|until| until <= self.now);
         let leader = raft.reachable_leader(&group.ctx).filter(|_| is_usable)?;
         let state = self.replica.conflict_state();
         let accepts = match leader == raft.me() {

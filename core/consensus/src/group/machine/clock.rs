@@ -78,8 +78,16 @@ impl GroupMachine {
         time
     }
 
-    /// Appends commands to this leader's log.
+    /// Appends commands to this leader's log, unless the group has too few voters.
     pub(super) fn append_commands(&mut self, mut batch: Batch) {
+        // Safety: a majority of too few voters would acknowledge the commands with too few copies.
+        // The sender notices the lack of voters too, and then resends or withdraws its commands.
+        if self.lacks_voters()
+            && batch.commands.need_min_voters()
+            && !mutant!(self.group.config, MinVotersIgnored)
+        {
+            return;
+        }
         // A placeholder lets the log decide the outcome, even if another leader has the command.
         if self.lacks_space_for(&batch.commands) {
             batch.commands = batch.commands.without_data(self.adds_data);

@@ -6,14 +6,16 @@ use smalti_base::mutant;
 use smalti_base::time::Instant;
 
 use super::GroupMachine;
-use crate::{Batch, CallId, Commands, Member, Message, Outcome, Output, Rejection, Term};
+use crate::{
+    Batch, CallId, Commands, Configuration, Member, Message, Outcome, Output, Rejection, Term,
+};
 
 /// The size of commands, in bytes, that may take a noticeable time to cross a slow link.
 const BULK_BYTES: usize = 32 << 10;
 
-/// The number of election timeouts for which commands wait for the minimum number of replicas. The
-/// wait covers a reconnection, and the time in which other nodes join a new group.
-const REPLICA_WAIT_TIMEOUTS: u32 = 2;
+/// The number of election timeouts for which commands wait for the minimum number of voters. The
+/// wait covers the time in which other nodes join a new group.
+const VOTER_WAIT_TIMEOUTS: u32 = 2;
 
 /// The pending calls that are bound to a term. They may be appended only while this member leads
 /// that term.
@@ -66,23 +68,49 @@ impl GroupMachine {
         }
     }
 
-    /// Returns whether commands must wait, because too few replicas are reachable. Rejects the
-    /// commands that were not sent once the wait has expired.
-    pub(super) fn waits_for_replicas(&mut self, now: Instant) -> bool {
-        let config = &self.group.config;
-        let required = config.min_replicas as usize;
-        let has_leader = self.group.raft.leader().is_some();
-        if required <= 1 || !has_leader || self.group.replicas() >= required {
-            self.replica_wait = None;
-            return false;
+    /// Returns whether a command that is appended now could be committed by fewer than
+    /// [`min_voters`](crate::Config::min_voters) voters.
+    ///
+    /// The committed configuration alone does not decide this. If a change is in progress, its new
+    /// voters may commit the command without the old ones.
+    pub(super) fn lacks_voters(&self) -> bool {
+        let (min, raft) = (self.group.config.min_voters as usize, &self.group.raft);
+        let is_too_small =
+            |it: &Configuration| it.old_voters().count().min(it.new_voters().count()) < min;
+        min > 1
+            && (is_too_small(raft.log().configuration_as_of(raft.commit()))
+                || is_too_small(raft.log().configuration()))
+    }
+
+    /// Resends the commands that the leader has dropped for lack of voters once there are enough,
+    /// or withdraws them if the wait expires first.
+    pub(super) fn wait_for_voters(&mut self, now: Instant) {
+        if !self.lacks_voters() {
+            if self.voter_wait.take().is_some() {
+                self.client.resend();
+            }
+            return;
         }
-        let deadline = now + REPLICA_WAIT_TIMEOUTS * config.election_timeout;
-        if now < *self.replica_wait.get_or_insert(deadline) {
-            return true;
+        // The wait starts only once this member's configuration is likely to be the group's.
+        let is_current = self.group.raft.leader().is_some()
+            && self.group.raft.has_committed_in_term()
+            && self.catch_up.is_none()
+            && !self.is_installing();
+        let until = self.voter_wait.get_or_insert(Instant::FAR_FUTURE);
+        *until = match is_current {
+            true => (*until).min(now + VOTER_WAIT_TIMEOUTS * self.group.config.election_timeout),
+            false => Instant::FAR_FUTURE,
+        };
+        if *until <= now {
+            self.client.withdraw();
+            self.complete_calls();
         }
-        self.client.reject_queued(Rejection::NotEnoughReplicas);
-        self.complete_calls();
-        false
+    }
+
+    /// Returns the end of the wait for voters, if that wait is running.
+    pub(super) fn voters_due_at(&self) -> Option<Instant> {
+        self.voter_wait
+            .filter(|until| self.now < *until && *until < Instant::FAR_FUTURE)
     }
 
     /// Starts to wait for a quiescent leader, which wakes when the new commands arrive.

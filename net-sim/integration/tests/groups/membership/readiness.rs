@@ -78,20 +78,23 @@ fn a_single_copy_is_logged_once() {
 }
 
 #[test]
-fn too_few_replicas_refuse_writes_but_stay_ready() {
+fn too_few_voters_refuse_writes_but_stay_ready() {
     run(SHOP, async |shop| {
-        let config = durable().with_min_replicas(2);
+        let config = durable().with_min_voters(3);
         let map = shop.open("shop-0", "segments", config.clone()).await;
         let error = smalti_core::Error::from(map.insert(1, 1).await.unwrap_err());
         assert_eq!(
             (error.kind(), error.may_have_applied()),
             (ErrorKind::Unavailable, false)
         );
+        assert!(error.to_string().contains("min_voters"), "{error}");
+        assert!(map.strong().await.unwrap().is_empty());
         assert_eq!(shop.ready_count(), 3);
         let others = HOSTS[1..]
             .iter()
             .map(|host| shop.open(host, "segments", config.clone()));
         let _others = join_all(others).await;
+        shop.sleep(1).await;
         map.insert(2, 2).await.unwrap();
         assert_eq!(map.len(), 1);
     });
