@@ -11,14 +11,14 @@ use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
 use smalti_base::id::{Digest, GroupId, Incarnation};
-use smalti_base::time::Duration;
+use smalti_base::time::{Duration, WallTime};
 use smalti_consensus::InternalSettings;
 use smalti_consensus::testing::{
     Boot, Cluster, Harness, Image, LedgerOptions, List, MemberBehavior, peer,
 };
 use smalti_consensus::{
-    CallId, CommandsBuilder, Config, Index, Input, LeadershipPreference, LocalName, NodeName,
-    RULES_RELEASE, ReadId, RestoreStep, Role, Storage, Term, Zone,
+    CallId, CommandsBuilder, Config, Creation, Index, Input, LeadershipPreference, LocalName,
+    NodeName, RULES_RELEASE, ReadId, RestoreStep, Role, Storage, Term, Zone,
 };
 
 use self::trace::{Detail, Trace};
@@ -575,8 +575,10 @@ impl Interpreter {
     }
 
     /// Acts as the bootstrap quorum. `manual` makes the named nodes wait for explicit `create` and
-    /// `confirm` commands, and `automatic` reverts that.
+    /// `confirm` commands, and `automatic` reverts that. `create` accepts the `epoch=N` that the
+    /// bootstrap peers would assign after deletions.
     fn creation(&mut self, command: &str, words: &[&str]) -> CommandResult {
+        let epoch = value(words, "epoch")?;
         for node in numbers(words)? {
             match command {
                 "manual" => {
@@ -584,6 +586,14 @@ impl Interpreter {
                 }
                 "automatic" => {
                     self.cluster.manual.remove(&node);
+                }
+                "create" if epoch.is_some() => {
+                    let creation = Creation {
+                        epoch: epoch.unwrap_or(0) as u32,
+                        time: WallTime::from_micros(self.cluster.now.as_nanos() / 1_000),
+                        is_restore: false,
+                    };
+                    self.input(node, [Input::Create(creation)])?;
                 }
                 "create" => self.require_up(node).map(|()| self.cluster.create(node))?,
                 _ => self.require_up(node).map(|()| self.cluster.confirm(node))?,
