@@ -1,7 +1,13 @@
 //! Helpers for testing a [`Machine`] without a runtime.
 //!
+//! A [`Driver`] runs one state machine, whose peers the test impersonates. A [`Network`] connects
+//! several state machines through the [`Adapter`] of their protocol.
+//!
 //! This module requires the `testing` feature. Applications do not need it.
 
+mod network;
+
+pub use self::network::{Adapter, Network, Packet};
 use crate::Machine;
 use crate::time::{Duration, Instant};
 
