@@ -41,17 +41,17 @@ fn act(cluster: &mut CreationCluster, script: &mut Script<'_>) {
         }
         3 => cluster.group_input(node, GroupInput::ForceDelete(None)),
         4 => cluster.leave(node),
-        5 if script.below(2) == 0 => cluster.input(node, Input::Disconnected(peer)),
-        5 => cluster.input(node, Input::SessionClosed(peer)),
+        5 if script.below(2) == 0 => cluster.queue(node, Input::Disconnected(peer)),
+        5 => cluster.queue(node, Input::SessionClosed(peer)),
         6 => cluster.alter_message(node, other, |bytes| alter(bytes, script)),
         7 => {
             if let Ok(request) = decode(script.bytes()) {
-                cluster.input(node, Input::Request(peer, request));
+                cluster.queue(node, Input::Request(peer, request));
             }
         }
         8 => {
             if let Ok(reply) = decode(script.bytes()) {
-                cluster.input(node, Input::Reply(peer, reply));
+                cluster.queue(node, Input::Reply(peer, reply));
             }
         }
         _ => {
@@ -60,7 +60,7 @@ fn act(cluster: &mut CreationCluster, script: &mut Script<'_>) {
             alter(&mut bytes, script);
             *stored = decode(&bytes).unwrap_or_default();
             cluster.start(&[node]);
-            cluster.input(node, Input::CatalogSynced);
+            cluster.queue(node, Input::CatalogSynced);
         }
     }
 }
@@ -78,7 +78,7 @@ fn simulate(input: &[u8]) -> CreationCluster {
     for node in 0..NODES {
         cluster.nodes[node].config.list.clone_from(&peers);
         cluster.start(&[node]);
-        cluster.input(node, Input::CatalogSynced);
+        cluster.queue(node, Input::CatalogSynced);
     }
     let mut script = Script::new(input);
     for _ in 0..ACTIONS_MAX {

@@ -1,22 +1,23 @@
-//! Runs creation state machines over a scripted network, with a stand-in for one group.
+//! Runs creation state machines on the test network, with a stand-in for one group.
 //!
-//! Unit tests and the `registrations` fuzz target share this network. Methods identify nodes by
+//! Unit tests and the `registrations` fuzz target share this adapter. Methods identify nodes by
 //! index, and panic if a state machine violates an invariant or does not become idle. This module
 //! requires the `testing` feature. Applications do not need it.
 
 #![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use smalti_base::Mutant;
 use smalti_base::id::{Digest, GroupId, Incarnation, PeerId, SecretKey};
-use smalti_base::time::{Duration, Instant};
+use smalti_base::testing::{Adapter, Network, Packet};
+use smalti_base::time::Duration;
 use smalti_base::wire::{decode, encode};
-use smalti_base::{Machine, Mutant};
 
 use crate::creation::messages::ToRegistrar;
 use crate::creation::*;
@@ -25,8 +26,6 @@ use crate::{Claim, Generation, Registration, Storage, Unconfirmed};
 
 const KEY: GroupKey = GroupKey::from_bytes([1; 32]);
 const WRITE_KEY: WriteKey = WriteKey::from_bytes([2; 32]);
-/// The maximum number of outputs per step, of steps per instant, and of timeouts per call.
-const STEPS_MAX: usize = 10_000;
 
 fn address(node: usize) -> SocketAddr {
     ([10, 0, 0, node as u8], 4433).into()
@@ -63,33 +62,25 @@ pub struct CreationNode {
     pub registration: Option<Registration>,
     /// The durable table, with which the node restarts.
     pub stored: StoredTable,
-    machine: Option<Bootstrap>,
     saving: Option<StoredTable>,
 }
 
-/// The messages in flight on a link, in each direction.
-#[derive(Default)]
-struct Link {
-    requests: VecDeque<RegistrarRequest>,
-    replies: VecDeque<RegistrarReply>,
-}
-
-/// Nodes that run [`Bootstrap`], and the messages between them.
+/// The [`Adapter`] for [`Bootstrap`]. Its packets are the inputs of their receivers.
 pub struct CreationCluster {
     /// The nodes.
     pub nodes: Vec<CreationNode>,
-    /// The pairs of nodes whose messages are delayed.
-    pub partitions: BTreeSet<(usize, usize)>,
     /// The link on which an attempt and all later requests are delayed.
     pub holds_attempt: Option<(usize, usize)>,
     /// The creator of each generation, and whether another generation had a member at the time.
     pub created: Vec<(usize, bool)>,
     group: GroupId,
-    now: Instant,
+    network: Network<Bootstrap, Input>,
     starts: u64,
-    links: BTreeMap<(usize, usize), Link>,
-    inputs: VecDeque<(usize, Input)>,
+    /// The open links, as pairs of client and registrar.
+    links: BTreeSet<(usize, usize)>,
 }
+
+smalti_base::deref_to!(CreationCluster, network: Network<Bootstrap, Input>);
 
 impl CreationCluster {
     /// Creates `count` stopped nodes with the same bootstrap list.
@@ -115,20 +106,17 @@ impl CreationCluster {
             outputs: Vec::new(),
             waiting: None,
             registration: None,
-            machine: None,
             stored: StoredTable::default(),
             saving: None,
         };
         Self {
             nodes: (0..count).map(node).collect(),
-            partitions: BTreeSet::new(),
             holds_attempt: None,
             created: Vec::new(),
             group: KEY.group_id(Some(&WRITE_KEY.verifier())),
-            now: Instant::ZERO,
+            network: Network::default(),
             starts: 0,
-            links: BTreeMap::new(),
-            inputs: VecDeque::new(),
+            links: BTreeSet::new(),
         }
     }
 
@@ -172,7 +160,8 @@ impl CreationCluster {
             node.config.incarnation =
                 Incarnation::from_bytes(u128::from(self.starts).to_le_bytes());
             let (config, rng) = (node.config.clone(), ChaCha8Rng::seed_from_u64(self.starts));
-            node.machine = Some(Bootstrap::new(self.now, config, node.stored.clone(), rng));
+            let machine = Bootstrap::new(self.network.now, config, node.stored.clone(), rng);
+            self.machines.insert(index, machine);
             self.rank(index, &[index]);
         }
     }
@@ -188,13 +177,13 @@ impl CreationCluster {
             unlisted: with(Eligibility::Unlisted),
             fallback: with(Eligibility::Fallback),
         };
-        self.input(node, Input::Ranking(ranking));
+        self.queue(node, Input::Ranking(ranking));
     }
 
     /// Joins `nodes`, oldest first, into a network in which each node knows all others.
     pub fn join_network(&mut self, nodes: &[usize]) {
         for &node in nodes {
-            self.input(node, Input::CatalogSynced);
+            self.queue(node, Input::CatalogSynced);
             self.rank(node, nodes);
         }
     }
@@ -202,19 +191,18 @@ impl CreationCluster {
     /// Stops a node without closing its links.
     pub fn crash(&mut self, index: usize) {
         let node = &mut self.nodes[index];
-        node.machine = None;
         node.saving = None;
         node.registration = None;
         node.waiting = None;
-        self.links
-            .retain(|link, _| link.0 != index && link.1 != index);
-        self.inputs.retain(|(to, _)| *to != index);
+        self.links.retain(|link| link.0 != index && link.1 != index);
+        self.lose(|it| it.from == index || it.to == index);
+        self.stop(index);
     }
 
     /// Joins the group with an initial claim.
     pub fn open(&mut self, node: usize, claim: Claim) {
         let settings = Box::new(self.nodes[node].settings.clone());
-        self.input(node, Input::Join(self.group, settings));
+        self.queue(node, Input::Join(self.group, settings));
         self.claim(node, claim);
     }
 
@@ -230,23 +218,23 @@ impl CreationCluster {
     /// Leaves the group.
     pub fn leave(&mut self, node: usize) {
         self.nodes[node].registration = None;
-        self.input(node, Input::Leave(self.group));
+        self.queue(node, Input::Leave(self.group));
     }
 
     /// Queues an input from the group on `node`.
     pub fn group_input(&mut self, node: usize, input: GroupInput) {
-        self.input(node, Input::Group(self.group, input));
+        self.queue(node, Input::Group(self.group, input));
     }
 
     /// Queues an input.
-    pub fn input(&mut self, node: usize, input: Input) {
-        self.inputs.push_back((node, input));
+    pub fn queue(&mut self, node: usize, input: Input) {
+        self.post(node, node, input);
     }
 
     /// Delays all messages between two sets of nodes.
     pub fn partition(&mut self, one: &[usize], other: &[usize]) {
         let pairs = one.iter().flat_map(|a| other.iter().map(move |b| (*a, *b)));
-        self.partitions
+        self.held_links
             .extend(pairs.flat_map(|(a, b)| [(a, b), (b, a)]));
     }
 
@@ -258,35 +246,12 @@ impl CreationCluster {
 
     /// Delivers messages and expires timers for `seconds`.
     pub fn run(&mut self, seconds: f64) {
-        self.advance(seconds, |cluster| {
-            let is_idle = (0..STEPS_MAX).any(|_| !cluster.step(0));
-            assert!(is_idle, "the nodes exchange messages without end");
-        });
+        Adapter::run(self, Duration::from_secs_f64(seconds));
     }
 
     /// Expires timers for `seconds`, while all inputs and messages are delayed.
     pub fn stall(&mut self, seconds: f64) {
-        self.advance(seconds, |_| {});
-    }
-
-    fn advance(&mut self, seconds: f64, before_timeout: impl Fn(&mut Self)) {
-        let until = self.now + Duration::from_secs_f64(seconds);
-        for _ in 0..STEPS_MAX {
-            before_timeout(self);
-            let timers = self.nodes.iter().enumerate().filter_map(|(index, node)| {
-                let (at, _) = node.machine.as_ref()?.poll_timeout()?;
-                Some((at, index))
-            });
-            let Some((at, node)) = timers.min().filter(|(at, _)| *at <= until) else {
-                self.now = until;
-                return;
-            };
-            self.now = self.now.max(at);
-            let machine = self.nodes[node].machine.as_mut().unwrap();
-            machine.handle_timeout(self.now);
-            self.drain(node);
-        }
-        panic!("too many timeouts");
+        self.run_timers(Duration::from_secs_f64(seconds), &self.running());
     }
 
     /// Alters the encoding of the next request or reply on the link from `client` to `registrar`.
@@ -297,80 +262,62 @@ impl CreationCluster {
         registrar: usize,
         alter: impl FnOnce(&mut Vec<u8>),
     ) {
-        match self.links.get_mut(&(client, registrar)) {
-            Some(link) if link.requests.is_empty() => alter_first(&mut link.replies, alter),
-            Some(link) => alter_first(&mut link.requests, alter),
-            None => {}
+        let (heads, link) = (self.heads(), (client, registrar));
+        let Some(&index) = heads.get(&(link, false)).or(heads.get(&(link, true))) else {
+            return;
+        };
+        let is_decoded = match &mut self.wire[index].payload {
+            Input::Request(_, request) => alter_encoding(request, alter),
+            Input::Reply(_, reply) => alter_encoding(reply, alter),
+            _ => unreachable!("a link carries only requests and replies"),
+        };
+        if !is_decoded {
+            self.wire.remove(index);
         }
     }
 
     /// Handles a pending input or save, or delivers one message on the link that `choice` selects.
     /// Returns `false` if nothing is pending.
     pub fn step(&mut self, choice: usize) -> bool {
-        for (index, node) in self.nodes.iter_mut().enumerate() {
-            if let Some(stored) = node.saving.take_if(|_| !node.is_disk_stalled) {
-                node.stored = stored;
-                self.inputs.push_back((index, Input::Saved));
-            }
-        }
-        let Some((node, input)) = self
-            .inputs
-            .pop_front()
-            .or_else(|| self.next_message(choice))
-        else {
-            return false;
-        };
-        if let Some(machine) = &mut self.nodes[node].machine {
-            machine.handle(self.now, input);
-            self.drain(node);
-        }
-        true
+        let index = self.choose(choice);
+        index.map(|index| self.transfer(index)).is_some()
     }
 
-    fn next_message(&mut self, choice: usize) -> Option<(usize, Input)> {
-        let mut ready = Vec::new();
-        for (ends, link) in self
-            .links
-            .iter()
-            .filter(|(ends, _)| !self.partitions.contains(ends))
-        {
-            let is_held = |request: &RegistrarRequest| {
-                let is_attempt =
-                    matches!(&request.0, ToRegistrar::State(_, state) if state.attempt.is_some());
-                is_attempt && self.holds_attempt == Some(*ends)
-            };
-            ready.extend(
-                link.requests
-                    .front()
-                    .filter(|request| !is_held(request))
-                    .map(|_| (*ends, true)),
-            );
-            ready.extend(link.replies.front().map(|_| (*ends, false)));
-        }
-        let ((client, registrar), is_request) = *ready.get(choice.checked_rem(ready.len())?)?;
-        let (from_client, from_registrar) = (self.id(client), self.id(registrar));
-        let link = self.links.get_mut(&(client, registrar))?;
-        Some(match is_request {
-            true => (
-                registrar,
-                Input::Request(from_client, link.requests.pop_front()?),
-            ),
-            false => (
-                client,
-                Input::Reply(from_registrar, link.replies.pop_front()?),
-            ),
+    /// Returns the index on the wire of the packet that [`step`](Self::step) delivers.
+    fn choose(&self, choice: usize) -> Option<usize> {
+        let is_free = |index: &usize| !self.holds(&self.wire[*index]);
+        let mut local = (0..self.wire.len()).filter(|it| link_of(&self.wire[*it]).is_none());
+        local.find(is_free).or_else(|| {
+            let ready: Vec<usize> = self.heads().into_values().filter(is_free).collect();
+            Some(ready[choice.checked_rem(ready.len())?])
         })
     }
 
-    fn drain(&mut self, node: usize) {
-        for _ in 0..STEPS_MAX {
-            let machine = self.nodes[node].machine.as_mut().unwrap();
-            let Some(output) = machine.poll_output() else {
-                return machine.check_invariants();
-            };
-            self.handle_output(node, output);
+    /// Returns the index of the oldest message on each link. The flag is `true` for the replies.
+    fn heads(&self) -> BTreeMap<((usize, usize), bool), usize> {
+        let mut heads = BTreeMap::new();
+        for (index, packet) in self.wire.iter().enumerate() {
+            if let Some(link) = link_of(packet) {
+                heads.entry((link, link.0 == packet.to)).or_insert(index);
+            }
         }
-        panic!("a step has too many outputs");
+        heads
+    }
+
+    fn holds(&self, packet: &Packet<Input>) -> bool {
+        self.is_held(packet)
+            || match &packet.payload {
+                Input::Saved => self.nodes[packet.to].is_disk_stalled,
+                Input::Request(_, RegistrarRequest(ToRegistrar::State(_, state))) => {
+                    state.attempt.is_some() && self.holds_attempt == Some((packet.from, packet.to))
+                }
+                _ => false,
+            }
+    }
+
+    fn close(&mut self, link: (usize, usize)) {
+        self.links.remove(&link);
+        self.lose(|packet| link_of(packet) == Some(link));
     }
 
     fn index_of(&self, peer: PeerId) -> usize {
@@ -381,58 +328,7 @@ impl CreationCluster {
     }
 
     fn reaches(&self, from: usize, to: usize) -> bool {
-        let is_up = self
-            .nodes
-            .get(to)
-            .is_some_and(|node| node.machine.is_some());
-        is_up && !self.partitions.contains(&(from, to))
-    }
-
-    fn handle_output(&mut self, node: usize, output: Output) {
-        match output {
-            Output::Resolve(hosts) => {
-                let found = self.nodes[node].dns.iter().copied().map(address).collect();
-                self.input(node, Input::Resolved(hosts, found));
-            }
-            Output::Identify(at) => {
-                let other =
-                    (0..self.nodes.len()).find(|other| at.first() == Some(&address(*other)));
-                if let Some(other) = other.filter(|other| self.reaches(node, *other)) {
-                    self.input(node, Input::Identified(at, self.id(other)));
-                }
-            }
-            Output::Connect(peer) if self.reaches(node, self.index_of(peer)) => {
-                self.links
-                    .insert((node, self.index_of(peer)), Link::default());
-                self.input(node, Input::Connected(peer));
-            }
-            Output::Disconnect(peer) => {
-                let ends = (node, self.index_of(peer));
-                let link = self
-                    .links
-                    .remove(&ends)
-                    .filter(|_| self.reaches(ends.0, ends.1));
-                for request in link.unwrap_or_default().requests {
-                    self.input(ends.1, Input::Request(self.id(node), request));
-                }
-            }
-            Output::CloseSession(peer) => drop(self.links.remove(&(self.index_of(peer), node))),
-            Output::Request(peer, request) => {
-                assert_eq!(decode(&encode(&request).unwrap()).as_ref(), Ok(&request));
-                if let Some(link) = self.links.get_mut(&(node, self.index_of(peer))) {
-                    link.requests.push_back(request);
-                }
-            }
-            Output::Reply(peer, reply) => {
-                assert_eq!(decode(&encode(&reply).unwrap()).as_ref(), Ok(&reply));
-                if let Some(link) = self.links.get_mut(&(self.index_of(peer), node)) {
-                    link.replies.push_back(reply);
-                }
-            }
-            Output::Save(stored) => assert!(self.nodes[node].saving.replace(stored).is_none()),
-            Output::Group(_, output) => self.group_output(node, output),
-            Output::Connect(_) => {}
-        }
+        self.is_up(to) && !self.held_links.contains(&(from, to))
     }
 
     fn group_output(&mut self, node: usize, output: GroupOutput) {
@@ -454,7 +350,9 @@ impl CreationCluster {
                 }
                 // The group may have withdrawn its claim with an input that is still queued.
                 None => assert!(
-                    self.inputs.iter().any(|(to, _)| *to == node),
+                    self.wire.iter().any(|it| it.to == node
+                        && it.from == node
+                        && !matches!(it.payload, Input::Saved)),
                     "a confirmation without a registration"
                 ),
             },
@@ -478,17 +376,93 @@ impl CreationCluster {
     }
 }
 
-fn alter_first<T: Serialize + DeserializeOwned>(
-    queue: &mut VecDeque<T>,
-    alter: impl FnOnce(&mut Vec<u8>),
-) {
-    if let Some(message) = queue.pop_front() {
-        let mut bytes = encode(&message).unwrap();
-        alter(&mut bytes);
-        if let Ok(altered) = decode(&bytes) {
-            queue.push_front(altered);
+impl Adapter<Bootstrap, Input> for CreationCluster {
+    const EVENTS_MAX: usize = 10_000;
+
+    fn output(&mut self, node: usize, output: Output) {
+        match output {
+            Output::Resolve(hosts) => {
+                let found = self.nodes[node].dns.iter().copied().map(address).collect();
+                self.queue(node, Input::Resolved(hosts, found));
+            }
+            Output::Identify(at) => {
+                let other =
+                    (0..self.nodes.len()).find(|other| at.first() == Some(&address(*other)));
+                if let Some(other) = other.filter(|other| self.reaches(node, *other)) {
+                    self.queue(node, Input::Identified(at, self.id(other)));
+                }
+            }
+            Output::Connect(peer) if self.reaches(node, self.index_of(peer)) => {
+                let link = (node, self.index_of(peer));
+                assert_ne!(link.0, link.1, "a node connects to itself");
+                self.close(link);
+                self.links.insert(link);
+                self.queue(node, Input::Connected(peer));
+            }
+            Output::Disconnect(peer) => {
+                let to = self.index_of(peer);
+                // The requests in flight survive the link, as local inputs of the registrar.
+                if self.reaches(node, to) {
+                    let is_flushed =
+                        |it: &Packet<Input>| it.to == to && link_of(it) == Some((node, to));
+                    let flushed = self.wire.iter_mut().filter(|it| is_flushed(it));
+                    flushed.for_each(|request| request.from = to);
+                }
+                self.close((node, to));
+            }
+            Output::CloseSession(peer) => self.close((self.index_of(peer), node)),
+            Output::Request(peer, request) => {
+                assert_eq!(decode(&encode(&request).unwrap()).as_ref(), Ok(&request));
+                let (id, to) = (self.id(node), self.index_of(peer));
+                if self.links.contains(&(node, to)) {
+                    self.post(node, to, Input::Request(id, request));
+                }
+            }
+            Output::Reply(peer, reply) => {
+                assert_eq!(decode(&encode(&reply).unwrap()).as_ref(), Ok(&reply));
+                let (id, to) = (self.id(node), self.index_of(peer));
+                if self.links.contains(&(to, node)) {
+                    self.post(node, to, Input::Reply(id, reply));
+                }
+            }
+            Output::Save(stored) => {
+                assert!(self.nodes[node].saving.replace(stored).is_none());
+                self.queue(node, Input::Saved);
+            }
+            Output::Group(_, output) => self.group_output(node, output),
+            Output::Connect(_) => {}
         }
     }
+
+    fn arrive(&mut self, Packet { to, payload, .. }: Packet<Input>) {
+        if matches!(payload, Input::Saved) {
+            self.nodes[to].stored = self.nodes[to].saving.take().unwrap();
+        }
+        self.input(to, payload);
+    }
+
+    fn next_packet(&self) -> Option<usize> {
+        self.choose(0)
+    }
+}
+
+/// Returns the client and the registrar whose link carries a packet, or `None` for a local input.
+const fn link_of(packet: &Packet<Input>) -> Option<(usize, usize)> {
+    match packet.payload {
+        _ if packet.from == packet.to => None,
+        Input::Reply(..) => Some((packet.to, packet.from)),
+        _ => Some((packet.from, packet.to)),
+    }
+}
+
+/// Alters the encoding of a message. Returns `false` if the result cannot be decoded.
+fn alter_encoding<T: Serialize + DeserializeOwned>(
+    message: &mut T,
+    alter: impl FnOnce(&mut Vec<u8>),
+) -> bool {
+    let mut bytes = encode(message).unwrap();
+    alter(&mut bytes);
+    decode(&bytes).map(|altered| *message = altered).is_ok()
 }
 
 /// Returns the confirmed registration of the generation with this number.

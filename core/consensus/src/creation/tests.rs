@@ -186,7 +186,7 @@ fn a_node_that_has_just_joined_does_not_fall_back(mutant: Option<Mutant>) {
     (1..3).for_each(|node| cluster.open(node, Claim::Candidate));
     cluster.run(100.0);
     cluster.start(&[0]);
-    (1..3).for_each(|node| cluster.input(node, Input::CatalogSynced));
+    (1..3).for_each(|node| cluster.queue(node, Input::CatalogSynced));
     cluster.run(5.0);
     assert_created_once(&cluster);
 }
@@ -346,7 +346,7 @@ fn random_restarts_and_delays_never_split_a_group() {
                     cluster.open(node, Claim::Candidate);
                 }
                 1 => cluster.partition(&[node], &[(node + 1) % 3]),
-                2 => cluster.partitions.clear(),
+                2 => cluster.held_links.clear(),
                 3 => cluster.run(rng.random_range(0.0..4.0)),
                 _ => {}
             }
@@ -354,7 +354,7 @@ fn random_restarts_and_delays_never_split_a_group() {
                 cluster.step(rng.random_range(0..64));
             }
         }
-        cluster.partitions.clear();
+        cluster.held_links.clear();
         cluster.run(80.0);
         assert!(
             cluster.created.iter().all(|(_, has_rival)| !has_rival),
@@ -446,7 +446,7 @@ fn the_departure_of_a_node_ends_its_in_memory_registration() {
     let (peer, incarnation) = (cluster.id(1), cluster.nodes[1].config.incarnation);
     cluster.crash(1);
     assert_waits(&mut cluster, 2, 10.0);
-    cluster.input(0, Input::Departed(peer, incarnation));
+    cluster.queue(0, Input::Departed(peer, incarnation));
     cluster.run(1.0);
     assert!(cluster.is_serving(2));
 }
@@ -491,7 +491,7 @@ fn a_creator_whose_attempt_has_expired_is_not_confirmed() {
     cluster.run(61.0);
     create(&mut cluster, 2);
     cluster.crash(2);
-    cluster.partitions.clear();
+    cluster.held_links.clear();
     cluster.run(200.0);
     assert_eq!(
         cluster.nodes[1].waiting,
@@ -660,7 +660,7 @@ fn a_node_that_has_lost_its_only_peer_creates_only_new_in_memory_groups() {
             cluster.make_durable();
         }
         cluster.start(&[1]);
-        cluster.input(1, Input::CatalogSynced);
+        cluster.queue(1, Input::CatalogSynced);
         assert_waits(&mut cluster, 1, 59.0);
         cluster.group_input(1, GroupInput::Advertised(case == "registered"));
         cluster.run(30.0);
