@@ -139,12 +139,12 @@ fn the_target_moves_with_the_leader() {
     let mut world = CatchUpSim::new(1, &truth, 0, true, 1, sources);
     assert!(world.run(LIMIT));
     assert_eq!(world.have, 1_000);
-    assert_eq!(world.catch_up.poll_timeout(), None);
+    assert_eq!(world.catch_up().poll_timeout(), None);
     if let Some(leader) = world.sources.get_mut(&peer(1)) {
         leader.commit = Index(5_000);
     }
     world.report_leader();
-    assert!(!world.catch_up.is_complete());
+    assert!(!world.catch_up().is_complete());
     assert!(world.run(LIMIT));
     assert_eq!(world.have, 5_000);
 }
@@ -155,8 +155,7 @@ fn entries_obtained_by_other_means_are_not_yielded() {
     let sources = vec![SimSource::new(1, &truth, 1, 3_000)];
     let mut world = CatchUpSim::new(1, &truth, 0, true, 1, sources);
     // The responses to the pending requests become useless.
-    world.catch_up.advance(at(0), entry(1_300).position());
-    world.have = 1_300;
+    world.advance(1_300);
     assert!(world.run(LIMIT));
     assert_eq!(world.have, 3_000);
 }
@@ -240,7 +239,7 @@ fn new_incarnation_is_a_new_source() {
     ];
     let mut world = CatchUpSim::new(1, &truth, 0, true, 1, sources);
     assert!(!world.run(LIMIT));
-    assert!(world.catch_up.has_sources());
+    assert!(world.catch_up().has_sources());
     if let Some(source) = world.sources.get_mut(&peer(1)) {
         source.member.incarnation = smalti_base::id::Incarnation::from_bytes([100; 16]);
         source.faults.lie = None;
@@ -441,6 +440,6 @@ fn catch_up_fails_without_an_honest_source() {
     let sources = vec![SimSource::new(1, &truth, 1, 400).with_faults(lies)];
     let mut world = CatchUpSim::new(1, &truth, 0, true, 1, sources);
     assert!(!world.run(LIMIT));
-    assert!(!world.catch_up.has_sources());
-    assert_eq!(world.catch_up.poll_timeout(), None);
+    assert!(!world.catch_up().has_sources());
+    assert_eq!(world.catch_up().poll_timeout(), None);
 }

@@ -5,9 +5,7 @@ use bytes::Bytes;
 use smalti_base::time::Duration;
 
 use super::LIMIT;
-use super::world::{
-    CatchUpSim, Faults, Lie, SimSource, at, committed_log, entry, millis, peer, snapshot,
-};
+use super::world::{CatchUpSim, Faults, Lie, SimSource, at, committed_log, millis, peer, snapshot};
 use crate::CHUNK_LEN_MAX;
 use crate::CHUNKS_MAX;
 use crate::snapshots::SnapshotCache;
@@ -217,10 +215,11 @@ fn lost_snapshot_is_replaced_and_equal_chunks_are_reused() {
         assert!(world.step());
     }
     let before: BTreeSet<_> = world.source(1).chunks().into_iter().collect();
+    let now = world.now;
     if let Some(source) = world.sources.get_mut(&peer(1)) {
         source.cache = SnapshotCache::new(&Config::default());
         let newer = snapshot(5_000, CHUNKS, None);
-        source.compact(world.now, 8_000, newer, 5_001, false);
+        source.compact(now, 8_000, newer, 5_001, false);
         source.requests.clear();
     }
     world.report_leader();
@@ -283,9 +282,10 @@ fn manifest_request_is_retried_until_a_snapshot_exists() {
         (5..=15).contains(&request_count),
         "{request_count} in ten seconds"
     );
+    let now = world.now;
     if let Some(source) = world.sources.get_mut(&peer(1)) {
         let snapshot = snapshot(5_000, CHUNKS, None);
-        source.cache.put(world.now, Arc::new(snapshot));
+        source.cache.put(now, Arc::new(snapshot));
     }
     assert!(world.run(LIMIT));
 }
@@ -312,9 +312,10 @@ fn source_that_lacked_a_snapshot_is_retried() {
     }
     assert!(!world.run(Duration::from_secs(3)));
     for number in [1, 2] {
+        let now = world.now;
         if let Some(source) = world.sources.get_mut(&peer(number)) {
             let snapshot = snapshot(5_000, CHUNKS, None);
-            source.cache.put(world.now, Arc::new(snapshot));
+            source.cache.put(now, Arc::new(snapshot));
         }
     }
     assert!(world.run(LIMIT));
@@ -327,8 +328,7 @@ fn obsolete_snapshot_is_abandoned() {
     while world.source(1).chunks().len() < 5 {
         assert!(world.step());
     }
-    world.catch_up.advance(world.now, entry(5_000).position());
-    world.have = 5_000;
+    world.advance(5_000);
     assert!(world.run(LIMIT));
     assert_eq!(world.restored, []);
 }
@@ -348,16 +348,17 @@ fn catches_up(is_pinning: bool) -> (bool, CatchUpSim) {
     let mut world = CatchUpSim::new(1, &truth, 0, true, 1, vec![leader]);
     for second in 1..=120 {
         while world.now < at(1_000 * second) && world.step() {}
-        if world.catch_up.is_complete() {
+        if world.catch_up().is_complete() {
             return (true, world);
         }
+        let now = world.now;
         if let Some(leader) = world.sources.get_mut(&peer(1)) {
             let commit = PACE * (10 + second);
             if !is_pinning {
                 leader.cache.forget(&super::world::FETCHER);
             }
             let snapshot = snapshot(commit, 160, None);
-            leader.compact(world.now, commit, snapshot, commit - PACE + 1, is_pinning);
+            leader.compact(now, commit, snapshot, commit - PACE + 1, is_pinning);
         }
         world.report_leader();
     }

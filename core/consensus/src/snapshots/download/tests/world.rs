@@ -1,4 +1,4 @@
-//! Simulates one member that catches up, its sources and the network between them.
+//! Runs one member that catches up on the test network, and simulates its sources.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -7,7 +7,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use smalti_base::Machine;
 use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
+use smalti_base::testing::{Adapter, Network, Packet};
 use smalti_base::time::{Duration, Instant};
 
 use super::super::ranges::RANGES_MAX;
@@ -19,7 +21,9 @@ use crate::{
     SessionId, Snapshot, StorageError, Term, chunk_digest,
 };
 
-pub(crate) const FETCHER: PeerId = PeerId::from_bytes([255; 32]);
+/// The node of the member that catches up. The node of a source is its number.
+const NODE: usize = 255;
+pub(crate) const FETCHER: PeerId = peer(NODE as u8);
 
 /// The number of entries per request.
 const BATCH: u64 = 512;
@@ -293,11 +297,9 @@ impl SimSource {
     }
 }
 
-enum SimEvent {
-    /// A request arrives at a source, unless its incarnation has changed.
-    Request(Member, Message),
-    /// A response arrives from a source.
-    Response(Member, Message),
+pub(crate) enum SimEvent {
+    /// A request or a response arrives.
+    Message(Message),
     /// The bonds have changed.
     Bonds,
     /// The store has written a part of the download.
@@ -341,9 +343,54 @@ fn read_back(Snapshot { manifest, chunks }: Snapshot) -> Snapshot {
     )
 }
 
+impl Machine for CatchUp {
+    /// A response, and its source.
+    type Input = (PeerId, Message);
+    type Output = CatchUpOutput;
+
+    fn handle(&mut self, now: Instant, (from, message): Self::Input) {
+        match message {
+            Message::Fetched {
+                first,
+                entries,
+                commit,
+            } => self.fetched(now, from, first, entries, commit),
+            Message::EntriesUnavailable {
+                first,
+                first_retained,
+                commit,
+            } => self.entries_unavailable(now, from, first, first_retained, commit),
+            Message::Manifest(manifest) => {
+                self.manifest(now, from, manifest.map(|manifest| *manifest));
+            }
+            Message::Chunk {
+                position,
+                number,
+                bytes,
+            } => self.chunk(now, from, position, number, bytes),
+            other => panic!("{other:?} is not a response"),
+        }
+    }
+
+    fn handle_timeout(&mut self, now: Instant) {
+        self.handle_timeout(now);
+        let is_pending = self.poll_timeout().is_some_and(|again| again <= now);
+        assert!(!is_pending, "the expired deadline is still pending");
+    }
+
+    fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
+        Some((self.poll_timeout()?, "catch-up"))
+    }
+
+    fn poll_output(&mut self) -> Option<CatchUpOutput> {
+        self.poll_output()
+    }
+
+    fn check_invariants(&self) {}
+}
+
 pub(crate) struct CatchUpSim {
-    pub(crate) now: Instant,
-    pub(crate) catch_up: CatchUp,
+    network: Network<CatchUp, SimEvent>,
     pub(crate) sources: BTreeMap<PeerId, SimSource>,
     pub(crate) leader: PeerId,
     pub(crate) committed_log: Rc<Vec<Entry>>,
@@ -359,10 +406,10 @@ pub(crate) struct CatchUpSim {
     pub(crate) write_millis: u64,
     is_writing: bool,
     at_source: BTreeMap<PeerId, usize>,
-    wire: BTreeMap<(Instant, u64), SimEvent>,
-    sent: u64,
     rng: ChaCha8Rng,
 }
+
+smalti_base::deref_to!(CatchUpSim, network: Network<CatchUp, SimEvent>);
 
 impl CatchUpSim {
     /// Creates a simulation in which the member has the entries up to `have` and lacks the rest of
@@ -400,8 +447,7 @@ impl CatchUpSim {
             leads.first_retained,
         );
         let mut world = Self {
-            now: Instant::ZERO,
-            catch_up,
+            network: Network::default(),
             sources,
             leader: peer(leader),
             committed_log: committed_log.clone(),
@@ -412,165 +458,69 @@ impl CatchUpSim {
             write_millis: 0,
             is_writing: false,
             at_source: BTreeMap::new(),
-            wire: BTreeMap::new(),
-            sent: 0,
             rng: ChaCha8Rng::seed_from_u64(seed),
         };
-        let changes: Vec<_> = world
+        let outages = world
             .sources
             .values()
-            .filter_map(|source| source.faults.disconnects)
-            .flat_map(|(from, to)| [from, to])
-            .collect();
-        for change in changes {
-            world.put(change, SimEvent::Bonds);
+            .filter_map(|it| it.faults.disconnects);
+        for change in outages.flat_map(|(from, to)| [from, to]) {
+            world.network.post_at(change, NODE, NODE, SimEvent::Bonds);
         }
-        world.drain();
+        world.machines.insert(NODE, catch_up);
+        world.drain(NODE);
         world
     }
 
-    fn put(&mut self, at: Instant, event: SimEvent) {
-        self.wire.insert((at, self.sent), event);
-        self.sent += 1;
+    pub(crate) fn catch_up(&self) -> &CatchUp {
+        &self.machines[&NODE]
     }
 
-    fn send(&mut self, faults: &Faults, make: impl Fn() -> SimEvent) {
+    /// Runs a step in which `change` calls the catch-up.
+    fn update(&mut self, change: impl FnOnce(&mut CatchUp, Instant)) {
+        let network = &mut self.network;
+        change(network.machines.get_mut(&NODE).unwrap(), network.now);
+        self.drain(NODE);
+    }
+
+    /// Sends a message to or from a source, with the faults of that source's link.
+    fn send(&mut self, from: usize, to: usize, message: &Message) {
+        let faults = self.source(from.min(to) as u8).faults.clone();
         if self.rng.random_range(0..100_u32) < faults.lost {
             return;
         }
         let copies = 1 + u32::from(self.rng.random_range(0..100_u32) < faults.duplicated);
         for _ in 0..copies {
-            let delay = self.rng.random_range(faults.delay.0..=faults.delay.1);
-            self.put(self.now + millis(delay), make());
+            let at = self.now + millis(self.rng.random_range(faults.delay.0..=faults.delay.1));
+            self.post_at(at, from, to, SimEvent::Message(message.clone()));
         }
     }
 
-    /// Drains and checks the outputs of the catch-up.
-    fn drain(&mut self) {
-        while let Some(gained) = self.catch_up.poll_output() {
-            match gained {
-                CatchUpOutput::Entries(entries) => {
-                    assert!(!entries.is_empty());
-                    for entry in entries {
-                        assert_eq!(
-                            Some(&entry),
-                            self.committed_log.get(self.have as usize),
-                            "after {}",
-                            self.have
-                        );
-                        self.have += 1;
-                    }
-                }
-                CatchUpOutput::Snapshot(snapshot) => {
-                    let position = snapshot.manifest.position;
-                    assert!(position.index.0 > self.have, "{position} <= {}", self.have);
-                    self.have = position.index.0;
-                    self.restored.push(read_back(snapshot));
-                }
-            }
+    /// Checks a request and sends it.
+    fn request(&mut self, peer: PeerId, message: &Message) {
+        self.trace.push((self.network.now, peer, message.clone()));
+        if let Message::Fetch { first, last } = *message {
+            assert!(first.0 > self.have && first <= last, "{first} to {last}");
+            assert!(last.0 - first.0 < BATCH);
+            assert!(last.0 <= self.have + RANGES_MAX as u64 * BATCH);
         }
-        assert_eq!(self.catch_up.ranges.have().0, self.have);
-        if !self.is_writing
-            && let Some(mut part) = self.catch_up.unwritten_part()
-        {
-            for (_, chunk) in &mut part.chunks {
-                *chunk =
-                    Chunk::Stored(Arc::new(WrittenChunk(part.snapshot, chunk.read().unwrap())));
-            }
-            self.is_writing = true;
-            self.put(
-                self.now + millis(self.write_millis),
-                SimEvent::Written(part),
-            );
-        }
-        while let Some((peer, message)) = self.catch_up.poll_message() {
-            self.trace.push((self.now, peer, message.clone()));
-            if let Message::Fetch { first, last } = message {
-                assert!(first.0 > self.have && first <= last, "{first} to {last}");
-                assert!(last.0 - first.0 < BATCH);
-                assert!(last.0 <= self.have + RANGES_MAX as u64 * BATCH);
-            }
-            let Some(source) = self.sources.get(&peer) else {
-                panic!("{peer:?} is not a source");
-            };
-            assert!(source.is_connected, "requests only go to bonded sources");
-            let (to, faults) = (source.member, source.faults.clone());
-            let at_source = self.at_source.entry(peer).or_default();
-            *at_source += 1;
-            self.peak_requests = self.peak_requests.max(*at_source);
-            self.send(&faults, || SimEvent::Request(to, message.clone()));
-        }
+        let is_connected = self.sources[&peer].is_connected;
+        assert!(is_connected, "requests only go to bonded sources");
+        let at_source = self.at_source.entry(peer).or_default();
+        *at_source += 1;
+        self.peak_requests = self.peak_requests.max(*at_source);
+        self.send(NODE, peer.as_bytes()[0].into(), message);
     }
 
     /// Processes the next event. Returns `false` if there is none.
     pub(crate) fn step(&mut self) -> bool {
-        let due = self.catch_up.poll_timeout();
-        let next = self.wire.first_key_value().map(|((at, _), _)| *at);
-        let Some(now) = due.into_iter().chain(next).min() else {
-            return false;
-        };
-        assert!(
-            now > self.now || next.is_some_and(|next| next <= now) || due == Some(self.now),
-            "time does not advance"
-        );
-        self.now = now.max(self.now);
-        if next.is_some_and(|next| next <= now) {
-            if let Some((_, event)) = self.wire.pop_first() {
-                self.handle(event);
-            }
-        } else {
-            self.catch_up.handle_timeout(self.now);
-            let again = self.catch_up.poll_timeout();
-            assert!(
-                again.is_none_or(|again| again > self.now),
-                "the expired deadline is still pending"
-            );
-        }
-        self.drain();
-        true
+        self.run_next(Instant::FAR_FUTURE)
     }
 
-    fn handle(&mut self, event: SimEvent) {
-        let now = self.now;
-        match event {
-            SimEvent::Request(to, message) => {
-                let Some(source) = self.sources.get_mut(&to.peer) else {
-                    return;
-                };
-                let is_unresponsive = source
-                    .faults
-                    .stalls
-                    .is_some_and(|(from, to)| (from..to).contains(&now));
-                if source.member != to || !source.is_connected || is_unresponsive {
-                    return;
-                }
-                let faults = source.faults.clone();
-                let answer = source.answer(now, &message);
-                self.send(&faults, || SimEvent::Response(to, answer.clone()));
-            }
-            SimEvent::Response(from, message) => {
-                let source = &self.sources[&from.peer];
-                if source.member != from || !source.is_connected {
-                    return;
-                }
-                self.deliver(from.peer, message);
-            }
-            SimEvent::Written(part) => {
-                self.is_writing = false;
-                self.catch_up.part_written(self.now, &part);
-            }
-            SimEvent::Bonds => {
-                for source in self.sources.values_mut() {
-                    let outage = source.faults.disconnects;
-                    let is_connected = outage.is_none_or(|(from, to)| !(from..to).contains(&now));
-                    if is_connected && !source.is_connected {
-                        source.member.incarnation = Incarnation::from_bytes([200; 16]);
-                    }
-                    source.is_connected = is_connected;
-                }
-                self.bonds_changed();
-            }
-        }
+    /// Reports that the member has obtained the entries up to `index` by other means.
+    pub(crate) fn advance(&mut self, index: u64) {
+        self.have = index;
+        self.update(|catch_up, now| catch_up.advance(now, entry(index).position()));
     }
 
     /// Delivers a response from `from` to the catch-up.
@@ -578,31 +528,7 @@ impl CatchUpSim {
         if let Some(at_source) = self.at_source.get_mut(&from) {
             *at_source = at_source.saturating_sub(1);
         }
-        let now = self.now;
-        match message {
-            Message::Fetched {
-                first,
-                entries,
-                commit,
-            } => self.catch_up.fetched(now, from, first, entries, commit),
-            Message::EntriesUnavailable {
-                first,
-                first_retained,
-                commit,
-            } => self
-                .catch_up
-                .entries_unavailable(now, from, first, first_retained, commit),
-            Message::Manifest(manifest) => {
-                self.catch_up
-                    .manifest(now, from, manifest.map(|manifest| *manifest));
-            }
-            Message::Chunk {
-                position,
-                number,
-                bytes,
-            } => self.catch_up.chunk(now, from, position, number, bytes),
-            other => panic!("{other:?} is not a response"),
-        }
+        self.input(NODE, (from, message));
     }
 
     pub(crate) fn bonds_changed(&mut self) {
@@ -612,27 +538,98 @@ impl CatchUpSim {
             .filter(|source| source.is_connected)
             .map(|source| (source.member, Index::ZERO))
             .collect();
-        self.catch_up
-            .sources_changed(self.now, &present, self.leader);
+        let leader = self.leader;
+        self.update(|catch_up, now| catch_up.sources_changed(now, &present, leader));
     }
 
     /// Reports the leader's current log bounds to the catch-up.
     pub(crate) fn report_leader(&mut self) {
         let leader = &self.sources[&self.leader];
         let (commit, first_retained) = (leader.commit, leader.first_retained);
-        self.catch_up
-            .update_leader(self.now, commit, first_retained);
-        self.drain();
+        self.update(|catch_up, now| catch_up.update_leader(now, commit, first_retained));
     }
 
     /// Runs until the catch-up completes or `limit` elapses. Returns whether it has completed.
     pub(crate) fn run(&mut self, limit: Duration) -> bool {
         let end = self.now + limit;
-        while !self.catch_up.is_complete() && self.now < end && self.step() {}
-        self.catch_up.is_complete()
+        while !self.catch_up().is_complete() && self.now < end && self.step() {}
+        self.catch_up().is_complete()
     }
 
     pub(crate) fn source(&self, number: u8) -> &SimSource {
         &self.sources[&peer(number)]
+    }
+}
+
+impl Adapter<CatchUp, SimEvent> for CatchUpSim {
+    fn output(&mut self, _: usize, output: CatchUpOutput) {
+        match output {
+            CatchUpOutput::Entries(entries) => {
+                assert!(!entries.is_empty());
+                for entry in entries {
+                    let expected = self.committed_log.get(self.have as usize);
+                    assert_eq!(Some(&entry), expected, "after {}", self.have);
+                    self.have += 1;
+                }
+            }
+            CatchUpOutput::Snapshot(snapshot) => {
+                let position = snapshot.manifest.position;
+                assert!(position.index.0 > self.have, "{position} <= {}", self.have);
+                self.have = position.index.0;
+                self.restored.push(read_back(snapshot));
+            }
+        }
+    }
+
+    /// Checks the step, and performs its write and its requests.
+    fn after_outputs(&mut self, _: usize) {
+        assert_eq!(self.catch_up().ranges.have().0, self.have);
+        let deadline = self.catch_up().poll_timeout();
+        assert!(deadline.is_none_or(|at| at >= self.now), "a past deadline");
+        if !self.is_writing
+            && let Some(mut part) = self.catch_up().unwritten_part()
+        {
+            for (_, chunk) in &mut part.chunks {
+                *chunk =
+                    Chunk::Stored(Arc::new(WrittenChunk(part.snapshot, chunk.read().unwrap())));
+            }
+            self.is_writing = true;
+            let at = self.now + millis(self.write_millis);
+            self.post_at(at, NODE, NODE, SimEvent::Written(part));
+        }
+        while let Some((peer, message)) = self.machines.get_mut(&NODE).unwrap().poll_message() {
+            self.request(peer, &message);
+        }
+    }
+
+    fn arrive(&mut self, Packet { from, to, payload }: Packet<SimEvent>) {
+        let now = self.now;
+        let is_now = |during: Option<_>| during.is_some_and(|(from, to)| (from..to).contains(&now));
+        match payload {
+            SimEvent::Message(response) if to == NODE => self.deliver(peer(from as u8), response),
+            SimEvent::Message(request) => {
+                let source = self.sources.get_mut(&peer(to as u8)).unwrap();
+                if !is_now(source.faults.stalls) {
+                    let response = source.answer(now, &request);
+                    self.send(to, from, &response);
+                }
+            }
+            SimEvent::Written(part) => {
+                self.is_writing = false;
+                self.update(|catch_up, now| catch_up.part_written(now, &part));
+            }
+            SimEvent::Bonds => {
+                for (peer, source) in &mut self.sources {
+                    let is_connected = !is_now(source.faults.disconnects);
+                    if is_connected != source.is_connected {
+                        let node = usize::from(peer.as_bytes()[0]);
+                        self.network.lose(|it| it.from == node || it.to == node);
+                        source.member.incarnation = Incarnation::from_bytes([200; 16]);
+                    }
+                    source.is_connected = is_connected;
+                }
+                self.bonds_changed();
+            }
+        }
     }
 }
