@@ -6,6 +6,7 @@
 //! they were sent, then unbonded.
 
 use bytes::Bytes;
+use smalti_base::testing::Adapter;
 use smalti_base::time::Duration;
 use smalti_consensus::bonds::Input;
 use smalti_consensus::bonds::testing::{BY_TICKET, BondNetwork, group};
@@ -59,9 +60,8 @@ pub fn seeds() -> Vec<Seed> {
         ("restarts", restart),
     ];
     let seed = |(name, script): (&str, Vec<u8>)| {
-        let network = simulate(&script);
-        let received = &network.node(0).received;
-        assert!(!received.is_empty(), "{name} delivers no message");
+        let received = simulate(&script).node(0).received;
+        assert!(received > 0, "{name} delivers no message");
         (name.to_owned(), script)
     };
     scripts.map(seed).into()

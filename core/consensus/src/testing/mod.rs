@@ -1,4 +1,4 @@
-//! The test kit for consensus: a driver for `GroupMachine`, application state machines, and safety
+//! The test kit for consensus: a cluster of `GroupMachine`s, application state machines, and safety
 //! checks.
 //!
 //! Unit tests, scripts, simulation campaigns and fuzz targets all run their nodes in a [`Harness`],
@@ -8,7 +8,7 @@
 //!
 //! | Module | Contents |
 //! | --- | --- |
-//! | `cluster` | state machines, clock and network for tests outside the simulator |
+//! | `cluster` | runs a group on the test network of [`smalti_base::testing`] |
 //! | `harness` | starts and crashes nodes, and checks their inputs and outputs |
 //! | `node` | start parameters, and the state that surrounds a `GroupMachine` |
 //! | `disk` | unsynced writes and disk failures |
@@ -25,16 +25,14 @@
 //! | `seen` | the status of a member after its last step |
 //! | `promises` | the rules for messages that require durable state |
 //! | `calls` | the rules for the results of commands and reads |
-//! | `bonds` | a bonds state machine that checks its own events and frames |
 //! | `formats` | the encoded types, for the tests of the frozen formats |
 //!
-//! The networks for bonds and for group creation are in [`crate::bonds::testing`] and
+//! The adapters for bonds and for group creation are in [`crate::bonds::testing`] and
 //! [`crate::creation::testing`].
 //!
 //! This module requires the `testing` feature. Applications do not need it.
 
 mod agreed;
-mod bonds;
 mod calls;
 mod cluster;
 mod disk;
@@ -56,7 +54,6 @@ mod seen;
 mod tests;
 
 pub use agreed::GenerationHistory;
-pub use bonds::{BondsNode, instant_transport};
 use calls::ReadFloor;
 pub use cluster::{Cluster, Hooks, Packet, node_of, peer};
 pub use disk::Disk;

@@ -1,5 +1,6 @@
 //! Scripted tests of whole networks.
 
+use smalti_base::testing::Adapter;
 use smalti_base::time::Duration;
 use smalti_base::wire::CloseCode;
 
@@ -65,7 +66,7 @@ fn two_leaves_are_bonded_only_while_one_of_them_wants_it() {
     let assert_star = |net: &BondNetwork| {
         for index in [1, 2] {
             assert!(net.are_bonded(1, 0, index));
-            let bonds = &net.node(index).machine;
+            let bonds = net.node(index);
             assert_eq!((bonds.links(), bonds.topology(group(1)).count()), (1, 1));
         }
     };
@@ -87,7 +88,7 @@ fn two_hundred_groups_share_their_links_and_their_heartbeats() {
     net.run(SECOND * 2);
     assert_mesh(&net, &numbers);
     for index in 0..5 {
-        assert_eq!(net.node(index).machine.links(), 4);
+        assert_eq!(net.node(index).links(), 4);
     }
     let before = net.frames;
     net.run(SECOND * 60);
@@ -194,7 +195,7 @@ fn heartbeats_of_many_groups_share_frames() {
         net.run(Duration::from_millis(1));
     }
     net.run(SECOND / 10);
-    assert_eq!(net.node(1).received.len(), 100);
+    assert_eq!(net.node(1).received, 100);
     assert!(net.frames - before < 10, "{} frames", net.frames - before);
 }
 
@@ -205,10 +206,10 @@ fn urgent_message_flushes_batched_messages() {
     net.latency = Duration::ZERO;
     net.send(0, 1, 1, true);
     net.run(Duration::from_millis(6));
-    assert_eq!(net.node(1).received.len(), 0);
+    assert_eq!(net.node(1).received, 0);
     net.send(0, 2, 1, false);
     net.run(Duration::from_millis(6));
-    assert_eq!(net.node(1).received.len(), 2);
+    assert_eq!(net.node(1).received, 2);
 }
 
 #[test]
@@ -227,8 +228,8 @@ fn simultaneous_dials_leave_one_link() {
         }
         net.run(SECOND * 6);
         assert_mesh(&net, &[1]);
-        assert_eq!(net.node(0).machine.links(), 1);
-        assert_eq!(net.node(1).machine.links(), 1);
+        assert_eq!(net.node(0).links(), 1);
+        assert_eq!(net.node(1).links(), 1);
         let before = net.dials;
         net.run(SECOND * 60);
         assert_eq!(net.dials, before);
@@ -269,7 +270,7 @@ fn leaving_a_group_ends_only_its_bonds() {
     assert_mesh(&net, &[2]);
     assert_eq!(losses(&net, 0), [UnbondReason::Departed]);
     assert_eq!(losses(&net, 2), [UnbondReason::Left, UnbondReason::Left]);
-    assert_eq!(net.node(0).received.len(), 1);
+    assert_eq!(net.node(0).received, 1);
     net.join(2, 1, 1);
     net.run(SECOND);
     assert_mesh(&net, &[1, 2]);
@@ -281,8 +282,8 @@ fn a_link_that_no_group_needs_is_closed() {
     net.run(SECOND);
     net.leave(0, 1);
     net.run(SECOND * 10);
-    assert_eq!(net.node(0).machine.links(), 0);
-    assert_eq!(net.node(1).machine.links(), 0);
+    assert_eq!(net.node(0).links(), 0);
+    assert_eq!(net.node(1).links(), 0);
     let before = net.dials;
     net.run(SECOND * 60);
     assert_eq!(net.dials, before);
@@ -315,7 +316,7 @@ fn nodes_with_different_keys_never_bond_and_stop_trying() {
         assert!((1..=2).contains(&times), "{index} of {peer}: {times}");
         assert!(!net.is_bonded(index, 1, peer));
     }
-    assert_eq!(net.node(2).machine.links(), 0, "unused links are closed");
+    assert_eq!(net.node(2).links(), 0, "unused links are closed");
     let before = net.dials;
     net.run(SECOND * 60);
     assert_eq!(net.dials, before);
@@ -365,7 +366,7 @@ fn the_round_trip_time_is_measured() {
     let mut net = BondNetwork::with_groups(1, 2, &[1]);
     net.latency = Duration::from_millis(40);
     net.run(SECOND * 20);
-    let bonds: Vec<_> = net.node(0).machine.topology(group(1)).collect();
+    let bonds: Vec<_> = net.node(0).topology(group(1)).collect();
     let [info] = bonds[..] else {
         panic!("{bonds:?}");
     };
@@ -384,7 +385,7 @@ fn topology_reports_each_bond_state() {
     net.join(0, 1, 1);
     net.join(1, 1, 1);
     let state = |net: &BondNetwork| {
-        let mut bonds = net.node(0).machine.topology(group(1));
+        let mut bonds = net.node(0).topology(group(1));
         bonds.next().map(|info| info.state)
     };
     assert_eq!(state(&net), None);
@@ -408,8 +409,8 @@ fn shutdown_announces_departure_and_closes_gracefully() {
     net.input(0, Input::Close);
     net.run(SECOND / 10);
     assert_eq!(losses(&net, 1), [UnbondReason::Departed; 2]);
-    assert_eq!(net.node(1).received.len(), 1);
-    assert_eq!(net.node(0).machine.links(), 0);
+    assert_eq!(net.node(1).received, 1);
+    assert_eq!(net.node(0).links(), 0);
     net.run(SECOND * 60);
     assert!(net.are_bonded(1, 1, 2) && net.are_bonded(2, 1, 2));
     assert_eq!(CloseCode::GRACEFUL_SHUTDOWN.as_u32(), 204);

@@ -15,9 +15,8 @@ use super::super::proof::{ChannelBinding, ProofKey};
 use super::super::transmitter::FRAMES_IN_FLIGHT_MAX;
 use super::super::*;
 use crate::Priority;
-use crate::bonds::testing::{SECOND, group, key};
+use crate::bonds::testing::{BondsNode, SECOND, group, key};
 use crate::keys::WriteAccess;
-use crate::testing::BondsNode;
 
 pub(super) const LOCAL: PeerId = PeerId::from_bytes([5; 32]);
 pub(super) const PEER: PeerId = PeerId::from_bytes([9; 32]);

@@ -2,6 +2,7 @@
 //! the state machines check their invariants after each step.
 
 use proptest::prelude::*;
+use smalti_base::testing::Adapter;
 use smalti_base::time::Duration;
 
 use crate::bonds::testing::{self, BY_TICKET, BondNetwork, SECOND};
@@ -152,10 +153,10 @@ fn check(seed: u64, size: usize, ops: &[(u64, Op)]) -> Result<(), TestCaseError>
                     b
                 );
                 if expected {
-                    let before = net.node(b).received.len();
+                    let before = net.node(b).received;
                     prop_assert!(net.send(a, group, b, false));
                     net.run(SECOND / 5);
-                    prop_assert_eq!(net.node(b).received.len(), before + 1);
+                    prop_assert_eq!(net.node(b).received, before + 1);
                 }
             }
         }

@@ -1,6 +1,7 @@
 //! Tests of groups that require tickets.
 
 use smalti_base::id::Incarnation;
+use smalti_base::testing::Adapter;
 use smalti_base::time::Duration;
 use smalti_base::wire::{CloseCode, Side};
 

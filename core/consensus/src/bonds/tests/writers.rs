@@ -3,7 +3,7 @@
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{Incarnation, PeerId, Signature};
-use smalti_base::testing::Driver;
+use smalti_base::testing::{Adapter, Driver};
 use smalti_base::time::Instant;
 use smalti_base::wire::{CloseCode, Side};
 
@@ -11,9 +11,8 @@ use super::super::link::{WASTED_OFFERS_MAX, WRITE_PROOF_COST};
 use super::super::messages::FrameBuilder;
 use super::super::proof::{ChannelBinding, ProofKey, WriteGuard};
 use super::super::*;
-use crate::bonds::testing::{BondNetwork, SECOND, group, key};
+use crate::bonds::testing::{BondNetwork, BondsNode, SECOND, group, instant_transport, key};
 use crate::keys::{WriteAccess, WriteKey};
-use crate::testing::{BondsNode, instant_transport};
 
 const LOCAL: PeerId = PeerId::from_bytes([5; 32]);
 const PEER: PeerId = PeerId::from_bytes([9; 32]);

@@ -17,7 +17,12 @@ use crate::bonds::{Bonds, Config, Event, Input, Item, LinkId, Output, decode};
 /// [`poll_output`](Machine::poll_output) panics if an output violates a rule.
 pub struct BondsNode {
     machine: Bonds,
-    groups: BTreeSet<GroupId>,
+    /// The groups in which the node is a member or answers as a departed member.
+    pub groups: BTreeSet<GroupId>,
+    /// All events of the node.
+    pub events: Vec<Event>,
+    /// The number of messages that the node has received.
+    pub received: usize,
     /// The bonds that the node has reported.
     bonds: BTreeSet<(GroupId, PeerId)>,
     /// The groups in which the node has sent a proof on a link and has not withdrawn it.
@@ -33,6 +38,8 @@ impl BondsNode {
         Self {
             machine: Bonds::new(local, config, rng),
             groups: BTreeSet::new(),
+            events: Vec::new(),
+            received: 0,
             bonds: BTreeSet::new(),
             proofs_sent: BTreeSet::new(),
             proofs_received: BTreeSet::new(),
@@ -76,6 +83,7 @@ impl BondsNode {
             }
             Event::Refused { .. } => {}
         }
+        self.events.push(event.clone());
     }
 }
 
@@ -126,6 +134,7 @@ impl Machine for BondsNode {
             Output::Send { link, frame } => self.check_frame(*link, &frame.body()),
             Output::Message { group, peer, .. } | Output::Receiving(group, peer) => {
                 assert!(self.has_bond(*group, *peer), "a message without a bond");
+                self.received += usize::from(matches!(output, Output::Message { .. }));
             }
             Output::Event(event) => self.check_event(event),
             Output::Dial(_) | Output::ValidateTickets { .. } | Output::Close { .. } => {}
