@@ -11,6 +11,7 @@ use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
 use smalti_base::id::{GroupId, Incarnation};
+use smalti_base::testing::Adapter;
 use smalti_base::time::Duration;
 use smalti_consensus::testing::{
     Boot, Cluster, Command, CommandId, Harness, Hooks, LedgerOptions, MemberBehavior, Operation,
@@ -79,7 +80,7 @@ struct Headers(BTreeMap<usize, (Incarnation, Run, Option<Generation>)>);
 
 impl Hooks for Headers {
     fn send(&mut self, packet: Packet, wire: &mut VecDeque<Packet>) {
-        let envelope = &packet.envelope;
+        let envelope = &packet.payload;
         let header = (envelope.from, envelope.run, envelope.generation);
         self.0.insert(packet.from, header);
         if wire.len() == MESSAGES_MAX {
@@ -261,12 +262,13 @@ impl Group {
             self.deliver(packet);
         } else if let Some(node) = writing {
             self.cluster.sync(node, usize::MAX);
-        } else if let Some((at, node)) = self.cluster.deadlines().min() {
+        } else if let Some((at, node)) = self.cluster.deadlines().into_iter().min() {
             let now = self.cluster.now.max(at);
             let mut timeouts = 0;
             while self
                 .cluster
                 .deadlines()
+                .into_iter()
                 .any(|(at, of)| of == node && at <= now)
             {
                 timeouts += 1;

@@ -49,7 +49,7 @@ pub(super) fn message(
 /// message.
 pub(super) fn answer(group: &Group, incoming: &Packet, script: &mut Script<'_>) -> Option<Packet> {
     let mut forger = Forger::new(group, incoming.to, incoming.from, script)?;
-    let message = forger.answer(&incoming.envelope.message)?;
+    let message = forger.answer(&incoming.payload.message)?;
     Some(forger.packet(incoming.from, message))
 }
 
@@ -64,8 +64,8 @@ pub(super) fn decoded(
     let len = script.below(DECODED_MAX);
     let bytes = script.take(len);
     if is_whole {
-        let envelope = decode(bytes).ok()?;
-        return Some(Packet { from, to, envelope });
+        let payload = decode(bytes).ok()?;
+        return Some(Packet { from, to, payload });
     }
     let message = decode(bytes).ok()?;
     Some(Forger::new(group, from, to, script)?.packet(to, message))
@@ -73,7 +73,7 @@ pub(super) fn decoded(
 
 /// Mutates a few bytes of a message. Returns `None` if the result cannot be decoded.
 pub(super) fn mutated(packet: &Packet, script: &mut Script<'_>) -> Option<Packet> {
-    let mut bytes = encode(&packet.envelope).expect("the envelope can be encoded");
+    let mut bytes = encode(&packet.payload).expect("the envelope can be encoded");
     for _ in 0..=script.below(3) {
         // Count the offset from the end, where the message is. Most of an envelope consists of the
         // ids at its start.
@@ -81,9 +81,8 @@ pub(super) fn mutated(packet: &Packet, script: &mut Script<'_>) -> Option<Packet
         let at = bytes.len().saturating_sub(back);
         bytes[at] ^= script.byte();
     }
-    let envelope: Envelope = decode(&bytes).ok()?;
     Some(Packet {
-        envelope,
+        payload: decode(&bytes).ok()?,
         from: packet.from,
         to: packet.to,
     })
@@ -134,7 +133,7 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
         Packet {
             from: self.from,
             to,
-            envelope,
+            payload: envelope,
         }
     }
 

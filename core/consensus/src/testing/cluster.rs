@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use smalti_base::Machine;
 use smalti_base::id::PeerId;
+use smalti_base::testing::{Adapter, Network};
 use smalti_base::time::{Duration, Instant, WallTime};
 
 use super::{
@@ -11,9 +11,6 @@ use super::{
     Recorded, RestoreError, StorageError,
 };
 use crate::{Job, JobId};
-
-/// The maximum number of outputs of one step.
-const OUTPUTS_MAX: usize = 4_096;
 
 /// How long a node is a candidate before the cluster lets it create the group.
 const CREATION_DELAY: Duration = Duration::from_secs(3);
@@ -31,15 +28,7 @@ pub fn node_of(peer: &PeerId) -> usize {
 }
 
 /// A message in flight.
-#[derive(Clone, Debug)]
-pub struct Packet {
-    /// The sending node.
-    pub from: usize,
-    /// The receiving node.
-    pub to: usize,
-    /// The message.
-    pub envelope: Envelope,
-}
+pub type Packet = smalti_base::testing::Packet<Envelope>;
 
 /// Callbacks with which a test observes and influences a [`Cluster`].
 pub trait Hooks {
@@ -52,6 +41,17 @@ pub trait Hooks {
     /// Puts a message in flight. An implementation may also modify or drop the message.
     fn send(&mut self, packet: Packet, wire: &mut VecDeque<Packet>) {
         wire.push_back(packet);
+    }
+
+    /// Returns whether a message stays in flight when the cluster runs.
+    fn holds(&self, _packet: &Packet) -> bool {
+        false
+    }
+
+    /// Called when the cluster is about to deliver a message, and returns `false` to lose it.
+    /// `is_up` is whether the receiver is running.
+    fn arrives(&mut self, _packet: &Packet, _is_up: bool) -> bool {
+        true
     }
 
     /// Returns whether the writes of a node become durable at the end of each step. If not, the
@@ -67,9 +67,7 @@ pub trait Hooks {
     }
 }
 
-/// The state machines of a group, with their [`Harness`], a clock and the messages in flight.
-///
-/// Like a real network, the cluster ignores inputs and messages for a node that is down.
+/// The [`Adapter`] that runs the members of a group in their [`Harness`].
 ///
 /// The cluster stands in for the bootstrap quorum. It lets the [first
 /// candidate](Harness::is_first_candidate) create the group after 3 s, and confirms every
@@ -78,32 +76,29 @@ pub trait Hooks {
 /// # Panics
 /// Every method that runs a state machine panics if it detects a safety violation.
 pub struct Cluster<H> {
-    /// The time on all nodes.
-    pub now: Instant,
+    /// The clock, the state machines and the messages in flight.
+    pub network: Network<GroupMachine, Envelope>,
     /// The disks and the safety checks.
     pub harness: Harness,
-    /// The messages in flight, oldest first.
-    pub wire: VecDeque<Packet>,
     /// The callbacks of the test.
     pub hooks: H,
     /// The nodes for which the test itself decides when to create and confirm a generation.
     pub manual: BTreeSet<usize>,
-    machines: BTreeMap<usize, GroupMachine>,
     /// The time at which each candidate may create the group.
     candidates: BTreeMap<usize, Instant>,
 }
 
+smalti_base::deref_to!(Cluster<H>, network: Network<GroupMachine, Envelope>);
+
 impl<H: Hooks> Cluster<H> {
     /// Creates a cluster without nodes.
     #[must_use]
-    pub const fn new(harness: Harness, hooks: H) -> Self {
+    pub fn new(harness: Harness, hooks: H) -> Self {
         Self {
-            now: Instant::ZERO,
+            network: Network::default(),
             harness,
-            wire: VecDeque::new(),
             hooks,
             manual: BTreeSet::new(),
-            machines: BTreeMap::new(),
             candidates: BTreeMap::new(),
         }
     }
@@ -119,24 +114,6 @@ impl<H: Hooks> Cluster<H> {
         self.harness.add(peer(node))
     }
 
-    /// Returns the state machine of a node, or `None` if the node is down.
-    #[must_use]
-    pub fn machine(&self, node: usize) -> Option<&GroupMachine> {
-        self.machines.get(&node)
-    }
-
-    /// Returns whether a node is running. Its state machine may have stopped.
-    #[must_use]
-    pub fn is_up(&self, node: usize) -> bool {
-        self.machines.contains_key(&node)
-    }
-
-    /// Returns the running nodes in ascending order.
-    #[must_use]
-    pub fn running(&self) -> Vec<usize> {
-        self.machines.keys().copied().collect()
-    }
-
     /// Starts the node with the [`peer`] id in `boot`. The node has no bonds.
     ///
     /// # Errors
@@ -144,7 +121,7 @@ impl<H: Hooks> Cluster<H> {
     pub fn start(&mut self, boot: Boot<impl Recorded>) -> Result<(), RestoreError> {
         let node = node_of(&boot.identity.peer);
         assert!(!self.is_up(node), "node {node} is already running");
-        let machine = self.harness.start(self.now, boot)?;
+        let machine = self.harness.start(self.network.now, boot)?;
         self.machines.insert(node, machine);
         self.drain(node);
         Ok(())
@@ -153,7 +130,7 @@ impl<H: Hooks> Cluster<H> {
     /// Crashes a node without notifying its peers. The oldest `surviving_writes` unsynced writes
     /// survive.
     pub fn crash(&mut self, node: usize, surviving_writes: usize) {
-        if self.machines.remove(&node).is_some() {
+        if self.stop(node) {
             self.harness.crash(&peer(node), surviving_writes);
             self.candidates.remove(&node);
         }
@@ -184,30 +161,13 @@ impl<H: Hooks> Cluster<H> {
         }
     }
 
-    /// Runs one step of a node with a single input.
-    pub fn input(&mut self, node: usize, input: Input) {
-        self.inputs(node, [input]);
-    }
-
-    /// Runs one step of a node, which handles all inputs before it emits any output.
-    pub fn inputs(&mut self, node: usize, inputs: impl IntoIterator<Item = Input>) {
-        if let Some(machine) = self.machines.get_mut(&node) {
-            for input in inputs {
-                self.harness.input(&peer(node), &input);
-                machine.handle(self.now, input);
-            }
-            self.drain(node);
-        }
-    }
-
     /// Delivers a message, which the caller has removed from the wire or made up.
-    pub fn deliver(&mut self, Packet { from, to, envelope }: Packet) {
+    pub fn deliver(&mut self, Packet { from, to, payload }: Packet) {
         let Some(departed) = &self.node_mut(to).departed else {
-            return self.input(to, Input::Message(peer(from), envelope));
+            return self.input(to, Input::Message(peer(from), payload));
         };
-        if let DepartedReply::Send(reply) = departed.handle(&envelope) {
-            let (from, to, envelope) = (to, from, *reply);
-            self.post(Packet { from, to, envelope });
+        if let DepartedReply::Send(reply) = departed.handle(&payload) {
+            self.send(to, from, *reply);
         }
     }
 
@@ -228,21 +188,6 @@ impl<H: Hooks> Cluster<H> {
         self.input(node, input);
     }
 
-    /// Returns the deadline of every running node that has one, with the node.
-    pub fn deadlines(&self) -> impl Iterator<Item = (Instant, usize)> {
-        self.machines.iter().filter_map(|(node, machine)| {
-            let timeout = machine.poll_timeout().map(|(at, _)| at);
-            let deadlines = timeout.into_iter().chain(self.creation_due_at(*node));
-            Some((deadlines.min()?, *node))
-        })
-    }
-
-    fn creation_due_at(&self, node: usize) -> Option<Instant> {
-        let is_chosen =
-            !self.manual.contains(&node) && self.harness.is_first_candidate(&peer(node));
-        self.candidates.get(&node).copied().filter(|_| is_chosen)
-    }
-
     /// Lets a node create the group, if the node is a candidate.
     pub fn create(&mut self, node: usize) {
         // Of two generations that are created at the same time, the lower node's is older.
@@ -257,18 +202,6 @@ impl<H: Hooks> Cluster<H> {
     pub fn confirm(&mut self, node: usize) {
         if let Some(generation) = self.node(node).unconfirmed() {
             self.input(node, Input::Confirm(generation));
-        }
-    }
-
-    /// Advances the clock to `at` if that is later, and runs the expired timers of one node.
-    pub fn fire(&mut self, at: Instant, node: usize) {
-        self.now = self.now.max(at);
-        if self.creation_due_at(node).is_some_and(|at| at <= self.now) {
-            self.candidates.remove(&node);
-            self.create(node);
-        } else if let Some(machine) = self.machines.get_mut(&node) {
-            machine.handle_timeout(self.now);
-            self.drain(node);
         }
     }
 
@@ -294,42 +227,52 @@ impl<H: Hooks> Cluster<H> {
 
     /// Checks that every running node has the acknowledged commands up to its applied index.
     pub fn check_acknowledged(&mut self) {
-        for machine in self.machines.values() {
+        for machine in self.network.machines.values() {
             self.harness.check_acknowledged(machine);
         }
     }
 
-    fn post(&mut self, packet: Packet) {
-        self.hooks.send(packet, &mut self.wire);
+    fn send(&mut self, from: usize, to: usize, payload: Envelope) {
+        let packet = Packet { from, to, payload };
+        self.hooks.send(packet, &mut self.network.wire);
+    }
+}
+
+impl<H: Hooks> Adapter<GroupMachine, Envelope> for Cluster<H> {
+    fn output(&mut self, node: usize, output: Output) {
+        let machine = &self.network.machines[&node];
+        self.hooks
+            .output(machine, &output, &mut self.harness.ledger);
+        self.harness.output(&peer(node), &output);
+        match output {
+            Output::Send(to, envelope) => self.send(node, node_of(&to), envelope),
+            Output::Job(id, job) => self.harness.start_job(&peer(node), id, job),
+            _ => {}
+        }
     }
 
-    /// Performs the outputs of a step, checks the step, and runs the steps that follow from it.
-    fn drain(&mut self, node: usize) {
-        let machine = self.machines.get_mut(&node).expect("the node is running");
-        let mut count = 0;
-        self.hooks.step(machine);
-        while let Some(output) = machine.poll_output() {
-            count += 1;
-            assert!(count <= OUTPUTS_MAX, "a step has too many outputs");
-            let ledger = &mut self.harness.ledger;
-            self.hooks.output(machine, &output, ledger);
-            self.harness.output(&peer(node), &output);
-            match output {
-                Output::Send(to, envelope) => {
-                    let (from, to) = (node, node_of(&to));
-                    let packet = Packet { from, to, envelope };
-                    self.hooks.send(packet, &mut self.wire);
-                }
-                Output::Job(id, job) => self.harness.start_job(&peer(node), id, job),
-                _ => {}
-            }
+    fn arrive(&mut self, packet: Packet) {
+        if self.hooks.arrives(&packet, self.network.is_up(packet.to)) {
+            self.deliver(packet);
         }
+    }
+
+    fn before_input(&mut self, node: usize, input: &Input) {
+        self.harness.input(&peer(node), input);
+    }
+
+    fn before_outputs(&mut self, node: usize) {
+        self.hooks.step(&self.network.machines[&node]);
+    }
+
+    /// Checks the step, and runs the steps that follow from it.
+    fn after_outputs(&mut self, node: usize) {
+        let machine = &self.network.machines[&node];
         self.harness.begin_check(machine);
         self.harness.finish_check(machine);
         if self.node(node).is_candidate() {
-            self.candidates
-                .entry(node)
-                .or_insert(self.now + CREATION_DELAY);
+            let due = self.now + CREATION_DELAY;
+            self.candidates.entry(node).or_insert(due);
         } else {
             self.candidates.remove(&node);
         }
@@ -340,5 +283,21 @@ impl<H: Hooks> Cluster<H> {
         if !self.manual.contains(&node) {
             self.confirm(node);
         }
+    }
+
+    fn next_packet(&self) -> Option<usize> {
+        let is_free = |packet| !self.is_held(packet) && !self.hooks.holds(packet);
+        self.wire.iter().position(is_free)
+    }
+
+    fn alarm(&self, node: usize) -> Option<Instant> {
+        let is_chosen =
+            !self.manual.contains(&node) && self.harness.is_first_candidate(&peer(node));
+        self.candidates.get(&node).copied().filter(|_| is_chosen)
+    }
+
+    fn ring(&mut self, node: usize) {
+        self.candidates.remove(&node);
+        self.create(node);
     }
 }

@@ -11,10 +11,11 @@ use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
 use smalti_base::id::{Digest, GroupId, Incarnation};
+use smalti_base::testing::Adapter;
 use smalti_base::time::{Duration, WallTime};
 use smalti_consensus::InternalSettings;
 use smalti_consensus::testing::{
-    Boot, Cluster, Harness, Image, LedgerOptions, List, MemberBehavior, peer,
+    Boot, Cluster, Harness, Hooks, Image, LedgerOptions, List, MemberBehavior, peer,
 };
 use smalti_consensus::{
     CallId, CommandsBuilder, Config, Creation, Index, Input, LeadershipPreference, LocalName,
@@ -22,13 +23,9 @@ use smalti_consensus::{
 };
 
 use self::trace::{Detail, Trace};
-use self::wires::Pattern;
 use crate::raft::names::{self, Names, name};
 use crate::raft::show::list;
 use crate::raft::words::{number, numbers, time, value};
-
-/// The maximum number of deliveries or timeouts in one command. More indicate a livelock.
-const STEPS_MAX: usize = 200_000;
 
 /// The deadline of `leave` and `shutdown`, which equals the default of a node.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -47,11 +44,6 @@ pub(crate) struct Interpreter {
     /// The nodes that have been started, each with the last backup of its disk.
     backups: BTreeMap<usize, Image>,
     observers: BTreeSet<usize>,
-    /// Messages that stay in flight until `release`.
-    held: Vec<Pattern>,
-    /// Messages that are lost.
-    cut: Vec<Pattern>,
-    shows_hello: bool,
 }
 
 /// The result of a command. An error means that the script is invalid.
@@ -71,9 +63,6 @@ impl Interpreter {
             max_events: None,
             backups: BTreeMap::new(),
             observers: BTreeSet::new(),
-            held: Vec::new(),
-            cut: Vec::new(),
-            shows_hello: false,
         }
     }
 
@@ -126,22 +115,25 @@ impl Interpreter {
             "hold" => self.add_rule(&words, true),
             "cut" => self.add_rule(&words, false),
             "release" => {
-                self.held.clear();
+                self.cluster.hooks.held.clear();
                 Ok(())
             }
             "heal" => {
-                self.cut.clear();
+                self.cluster.hooks.cut.clear();
                 Ok(())
             }
             "hello" => {
-                self.shows_hello = words.first() == Some(&"shown");
+                self.cluster.hooks.shows_hello = words.first() == Some(&"shown");
                 Ok(())
             }
             "stall" | "unstall" | "persist" | "failwrite" => self.disk(name, &words),
             "defer" | "finish" | "failjob" | "failafter" => self.jobs(name, &words),
             "damage" | "lose" | "events" => self.events(name, &words),
             "corrupt" | "space" | "damaged" => self.storage(name, &words),
-            "settle" => self.settle(),
+            "settle" => {
+                self.cluster.settle();
+                Ok(())
+            }
             "run" => self.run(&words),
             "advance" => self.advance(&words),
             "paused" => self.report_pause(&words),
@@ -312,8 +304,8 @@ impl Interpreter {
         let written = value(words, "written")?.unwrap_or(0);
         for node in self.started(words)? {
             self.cluster.crash(node, written);
-            let is_held = |packet: &_| self.held.iter().any(|it| it.matches(packet));
-            self.cluster.wire.retain(|it| it.to != node || is_held(it));
+            let Cluster { network, hooks, .. } = &mut self.cluster;
+            network.lose(|it| it.to == node && !hooks.holds(it));
             self.cluster.disconnect(node);
         }
         Ok(())
@@ -433,17 +425,16 @@ impl Interpreter {
 
     /// Advances time on all nodes, and delivers messages.
     fn run(&mut self, words: &[&str]) -> CommandResult {
-        self.pass(
-            words.first().ok_or("missing duration")?,
-            &self.cluster.running(),
-            true,
-        )
+        self.cluster
+            .run(time(words.first().ok_or("missing duration")?)?);
+        Ok(())
     }
 
     /// Advances time without delivering messages. Only the timers of the named nodes expire.
     fn advance(&mut self, words: &[&str]) -> CommandResult {
         let (duration, nodes) = words.split_first().ok_or("missing duration")?;
-        self.pass(duration, &numbers(nodes)?, false)
+        self.cluster.run_timers(time(duration)?, &numbers(nodes)?);
+        Ok(())
     }
 
     /// `paused NODE DURATION` reports a pause of the node's process that has just ended.
@@ -453,25 +444,6 @@ impl Interpreter {
         };
         let pause = self.cluster.now - time(duration)?..self.cluster.now;
         self.input(number(node)?, [Input::Paused(pause)])
-    }
-
-    fn pass(&mut self, duration: &str, nodes: &[usize], delivers: bool) -> CommandResult {
-        let until = self.cluster.now + time(duration)?;
-        for _ in 0..STEPS_MAX {
-            if delivers {
-                self.settle()?;
-            }
-            let cluster = &mut self.cluster;
-            let members = cluster.deadlines().filter(|(_, node)| nodes.contains(node));
-            match members.min().filter(|(at, _)| *at <= until) {
-                Some((at, node)) => cluster.fire(at, node),
-                None => {
-                    cluster.now = until;
-                    return Ok(());
-                }
-            }
-        }
-        Err("livelock: timers keep expiring".to_owned())
     }
 
     // ---- Calls ----
@@ -569,7 +541,7 @@ impl Interpreter {
         for i in 1..=count {
             let input = self.execute(&format!("{prefix}{i}"));
             self.input(node, [input])?;
-            self.settle()?;
+            self.cluster.settle();
         }
         Ok(())
     }

@@ -4,6 +4,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use smalti_base::testing::Adapter;
 use smalti_base::time::Duration;
 
 use super::Net;

@@ -7,13 +7,12 @@ mod regressions;
 mod smoke;
 
 use std::collections::BTreeSet;
-use std::ops::{Deref, DerefMut};
 
 use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
 use smalti_base::id::{GroupId, Incarnation, PeerId};
-use smalti_base::testing::Driver;
+use smalti_base::testing::{Adapter, Driver};
 use smalti_base::time::{Duration, Instant};
 
 use super::GroupMachine;
@@ -46,8 +45,6 @@ impl Hooks for Results {
 struct Net {
     cluster: Cluster<Results>,
     config: Config,
-    /// Links that lose all messages, as pairs of sender and receiver.
-    blocked_links: BTreeSet<(usize, usize)>,
 }
 
 impl Net {
@@ -57,7 +54,6 @@ impl Net {
         let mut net = Self {
             cluster: Cluster::new(harness, Results::default()),
             config,
-            blocked_links: BTreeSet::new(),
         };
         (0..count).for_each(|node| net.join(node, node as u64));
         net
@@ -73,22 +69,6 @@ impl Net {
         boot.identity.preference = preference;
         self.start(boot).unwrap();
         self.connect(node);
-    }
-
-    fn run(&mut self, time: Duration) {
-        let until = self.now + time;
-        loop {
-            while let Some(packet) = self.wire.pop_front() {
-                if !self.blocked_links.contains(&(packet.from, packet.to)) {
-                    self.deliver(packet);
-                }
-            }
-            let Some((at, node)) = self.deadlines().min().filter(|(at, _)| *at <= until) else {
-                break;
-            };
-            self.fire(at, node);
-        }
-        self.now = until;
     }
 
     /// Submits a command that is unique to `call`, and returns the command.
@@ -118,19 +98,7 @@ impl Net {
     }
 }
 
-impl Deref for Net {
-    type Target = Cluster<Results>;
-
-    fn deref(&self) -> &Self::Target {
-        &self.cluster
-    }
-}
-
-impl DerefMut for Net {
-    fn deref_mut(&mut self) -> &mut Self::Target {
-        &mut self.cluster
-    }
-}
+smalti_base::deref_to!(Net, cluster: Cluster<Results>);
 
 /// A single member, whose peers the test impersonates.
 type Single = Driver<GroupMachine>;

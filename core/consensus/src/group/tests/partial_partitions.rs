@@ -1,5 +1,6 @@
 //! Tests that a group stays available if some of its members are not connected to each other.
 
+use smalti_base::testing::Adapter;
 use smalti_base::time::Duration;
 
 use super::Net;

@@ -1,6 +1,7 @@
 //! Regression tests for bugs that the simulation campaign has found.
 
 use smalti_base::Machine;
+use smalti_base::testing::Adapter;
 use smalti_base::time::Duration;
 
 use super::Net;

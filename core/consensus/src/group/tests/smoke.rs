@@ -1,5 +1,6 @@
 //! Basic operation of a group.
 
+use smalti_base::testing::Adapter;
 use smalti_base::time::Duration;
 
 use super::Net;

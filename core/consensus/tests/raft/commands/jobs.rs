@@ -1,5 +1,6 @@
 //! The commands that delay and fail jobs, and that damage and show events.
 
+use smalti_base::testing::Adapter;
 use smalti_base::value;
 use smalti_consensus::events::EventBatch;
 use smalti_consensus::testing::peer;

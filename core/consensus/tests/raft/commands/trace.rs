@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use smalti_consensus::group::GroupMachine;
-use smalti_consensus::testing::{Hooks, Ledger, node_of};
+use smalti_consensus::testing::{Hooks, Ledger, Packet, node_of};
 use smalti_consensus::{Event, Job, Outcome, Output, ReadError};
 
 use super::jobs::kind_of;
+use super::wires::Pattern;
 use crate::raft::names::Names;
 use crate::raft::show::{list, text};
 
@@ -36,6 +37,11 @@ pub(super) struct Trace {
     pub(super) stalled: BTreeSet<usize>,
     /// The kinds of jobs that each node only runs with the `finish` command.
     pub(super) deferred: BTreeSet<(usize, String)>,
+    /// Messages that stay in flight until `release`.
+    pub(super) held: Vec<Pattern>,
+    /// Messages that are lost.
+    pub(super) cut: Vec<Pattern>,
+    pub(super) shows_hello: bool,
 }
 
 impl Trace {
@@ -109,6 +115,18 @@ impl Hooks for Trace {
             Output::Stopped(reason) => (Detail::Events, format!("stops: {reason:?}")),
         };
         self.line(detail, &format!("  {me} {line}"));
+    }
+
+    fn holds(&self, packet: &Packet) -> bool {
+        self.held.iter().any(|it| it.matches(packet))
+    }
+
+    fn arrives(&mut self, packet: &Packet, is_up: bool) -> bool {
+        let is_cut = self.cut.iter().any(|it| it.matches(packet));
+        let mut rules = self.cut.iter().chain(&self.held);
+        let arrives = is_up && !is_cut && !rules.any(|it| it.silences(packet));
+        self.show_packet(packet, if arrives { "->" } else { "-x" });
+        arrives
     }
 
     fn syncs_immediately(&self, node: usize) -> bool {

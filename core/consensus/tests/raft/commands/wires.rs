@@ -3,7 +3,7 @@
 use smalti_consensus::testing::{Packet, peer};
 use smalti_consensus::{Member, Message};
 
-use super::{CommandResult, Detail, Interpreter, STEPS_MAX};
+use super::{CommandResult, Detail, Interpreter, Trace};
 use crate::raft::names::name;
 use crate::raft::show::{KINDS, kind};
 use crate::raft::words::{number, value};
@@ -18,13 +18,13 @@ pub(super) struct Pattern {
 
 impl Pattern {
     pub(super) fn matches(&self, sent: &Packet) -> bool {
-        self.matches_as(sent, kind(&sent.envelope.message))
+        self.matches_as(sent, kind(&sent.payload.message))
     }
 
     /// Returns whether `sent` is a heartbeat or its reply, and the filter matches the appends or
     /// acknowledgements on its path.
-    fn silences(&self, sent: &Packet) -> bool {
-        match sent.envelope.message {
+    pub(super) fn silences(&self, sent: &Packet) -> bool {
+        match sent.payload.message {
             Message::Heartbeat { .. } => self.matches_as(sent, "append"),
             Message::HeartbeatReply { .. } => self.matches_as(sent, "acked"),
             _ => false,
@@ -89,9 +89,9 @@ impl Interpreter {
     pub(super) fn add_rule(&mut self, words: &[&str], holds: bool) -> CommandResult {
         let patterns = Self::patterns(words)?;
         if holds {
-            self.held.extend(patterns);
+            self.cluster.hooks.held.extend(patterns);
         } else {
-            self.cut.extend(patterns);
+            self.cluster.hooks.cut.extend(patterns);
         }
         Ok(())
     }
@@ -127,68 +127,42 @@ impl Interpreter {
             wire.remove(at);
         }
         for sent in selected {
-            self.deliver(sent, name == "drop");
+            if name == "drop" || !self.cluster.is_up(sent.to) {
+                self.cluster.hooks.show_packet(&sent, "-x");
+            } else {
+                self.cluster.hooks.show_packet(&sent, "->");
+                self.cluster.deliver(sent);
+            }
         }
         Ok(())
-    }
-
-    fn describe(&mut self, sent: &Packet, arrow: &str) -> String {
-        let names = &mut self.cluster.hooks.names;
-        let member = |node, incarnation| Member {
-            peer: peer(node),
-            incarnation,
-        };
-        let from = names.member(&member(sent.from, sent.envelope.from));
-        let to = sent.envelope.to.map_or_else(
-            || name(sent.to),
-            |incarnation| names.member(&member(sent.to, incarnation)),
-        );
-        let message = names.message(&sent.envelope.message);
-        format!("{from} {arrow} {to} {message}")
-    }
-
-    fn show_packet(&mut self, sent: &Packet, arrow: &str) {
-        if self.shows_hello || kind(&sent.envelope.message) != "hello" {
-            let line = self.describe(sent, arrow);
-            self.cluster.hooks.line(Detail::All, &line);
-        }
-    }
-
-    fn deliver(&mut self, sent: Packet, is_lost: bool) {
-        if is_lost || !self.cluster.is_up(sent.to) {
-            self.show_packet(&sent, "-x");
-        } else {
-            self.show_packet(&sent, "->");
-            self.cluster.deliver(sent);
-        }
     }
 
     pub(super) fn show_flight(&mut self, words: &[&str]) -> CommandResult {
         let patterns = Self::patterns(words)?;
         for sent in self.cluster.wire.clone() {
             if patterns.iter().any(|it| it.matches(&sent)) {
-                self.show_packet(&sent, "..");
+                self.cluster.hooks.show_packet(&sent, "..");
             }
         }
         Ok(())
     }
+}
 
-    /// Delivers messages without advancing time, until only held messages are in flight.
-    pub(super) fn settle(&mut self) -> CommandResult {
-        for _ in 0..STEPS_MAX {
-            let wire = &mut self.cluster.wire;
-            let is_free = |sent: &Packet| !self.held.iter().any(|it| it.matches(sent));
-            let Some(sent) = wire.iter().position(is_free).and_then(|at| wire.remove(at)) else {
-                return Ok(());
-            };
-            let is_partitioned = self.cut.iter().any(|it| it.matches(&sent))
-                || self
-                    .cut
-                    .iter()
-                    .chain(&self.held)
-                    .any(|it| it.silences(&sent));
-            self.deliver(sent, is_partitioned);
+impl Trace {
+    pub(super) fn show_packet(&mut self, sent: &Packet, arrow: &str) {
+        if !self.shows_hello && kind(&sent.payload.message) == "hello" {
+            return;
         }
-        Err("livelock: messages keep being exchanged".to_owned())
+        let member = |node, incarnation| Member {
+            peer: peer(node),
+            incarnation,
+        };
+        let from = self.names.member(&member(sent.from, sent.payload.from));
+        let to = sent.payload.to.map_or_else(
+            || name(sent.to),
+            |incarnation| self.names.member(&member(sent.to, incarnation)),
+        );
+        let message = self.names.message(&sent.payload.message);
+        self.line(Detail::All, &format!("{from} {arrow} {to} {message}"));
     }
 }
