@@ -1,4 +1,5 @@
-//! The Raft scripts and the model checks of the protocols.
+//! The tests of whole groups, the Raft scripts, and the model checks of the protocols.
 
+mod group;
 mod models;
 mod raft;

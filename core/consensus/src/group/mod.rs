@@ -37,6 +37,3 @@ mod versions;
 pub use self::departed::{DepartedMember, DepartedReply};
 pub use self::machine::GroupMachine;
 pub use self::versions::{MemberVersion, VersionLimit};
-
-#[cfg(test)]
-mod tests;

@@ -1,9 +1,9 @@
 //! Tests that a member rejects protocol violations without panicking.
 
 use smalti_base::id::{Digest, PeerId};
+use smalti_consensus::*;
 
 use super::{Single, blank, hello, position, receive_in, single};
-use crate::*;
 
 const HOSTILE: PeerId = PeerId::from_bytes([2; 32]);
 

@@ -3,9 +3,9 @@
 use smalti_base::Machine;
 use smalti_base::testing::Adapter;
 use smalti_base::time::Duration;
+use smalti_consensus::*;
 
 use super::Net;
-use crate::*;
 
 #[test]
 fn hello_is_resent_to_a_peer_that_has_forgotten_it() {
@@ -50,11 +50,9 @@ fn leader_defers_its_own_commands_during_a_transfer() {
 
 #[test]
 fn follower_that_conflicts_at_the_leaders_first_index_catches_up() {
-    let config = Config {
-        snapshot_interval: 10,
-        log_window: 0,
-        ..Config::default()
-    };
+    let config = Config::default()
+        .with_snapshot_interval(10)
+        .with_log_window(0);
     let mut cluster = Net::new(3, config);
     cluster.run(Duration::from_secs(5));
     let leader = cluster.leader().unwrap();

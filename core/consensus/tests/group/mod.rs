@@ -1,3 +1,5 @@
+//! Tests of `GroupMachine`, in a cluster without latency or alone with impersonated peers.
+
 mod background;
 mod departures;
 mod hostile;
@@ -14,12 +16,11 @@ use rand_chacha::rand_core::SeedableRng;
 use smalti_base::id::{GroupId, Incarnation, PeerId};
 use smalti_base::testing::{Adapter, Driver};
 use smalti_base::time::{Duration, Instant};
-
-use super::GroupMachine;
-use crate::testing::{
+use smalti_consensus::group::GroupMachine;
+use smalti_consensus::testing::{
     Boot, Cluster, Harness, Hooks, Ledger, LedgerOptions, List, MemberBehavior, peer,
 };
-use crate::*;
+use smalti_consensus::*;
 
 /// The calls and reads that have completed.
 #[derive(Default)]

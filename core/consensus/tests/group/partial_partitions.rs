@@ -2,9 +2,9 @@
 
 use smalti_base::testing::Adapter;
 use smalti_base::time::Duration;
+use smalti_consensus::*;
 
 use super::Net;
-use crate::*;
 
 /// The pairs of node indexes that are not connected.
 type DisconnectedPairs = &'static [(usize, usize)];

@@ -8,11 +8,11 @@ use smalti_base::Machine;
 use smalti_base::id::{Digest, GroupId, PeerId};
 use smalti_base::testing::Driver;
 use smalti_base::time::{Duration, Instant};
+use smalti_consensus::group::GroupMachine;
+use smalti_consensus::testing::{Boot, List};
+use smalti_consensus::*;
 
 use super::{hello, incarnation};
-use crate::group::GroupMachine;
-use crate::testing::{Boot, List};
-use crate::*;
 
 const ME: PeerId = PeerId::from_bytes([1; 32]);
 const A: PeerId = PeerId::from_bytes([2; 32]);
@@ -79,10 +79,7 @@ fn stop_reason(outputs: &[Output]) -> Option<StopReason> {
 type Subject = Driver<GroupMachine>;
 
 fn start(storage: Storage) -> Subject {
-    start_with(Config {
-        storage,
-        ..Config::default()
-    })
+    start_with(Config::default().with_storage(storage))
 }
 
 fn start_with(config: Config) -> Subject {
@@ -257,14 +254,13 @@ fn a_durable_member_keeps_its_store_unless_it_leaves() {
     }
 }
 
-#[cfg(feature = "testing")]
 #[test]
 fn deliberate_bugs_are_detected() {
-    let mut subject = start_with(Config {
-        storage: Storage::Durable,
-        mutant: Some(smalti_base::Mutant::StoreRetainedAfterLeave),
-        ..Config::default()
-    });
+    let mut subject = start_with(
+        Config::default()
+            .with_storage(Storage::Durable)
+            .with_mutant(Some(smalti_base::Mutant::StoreRetainedAfterLeave)),
+    );
     subject.input(Input::Leave);
     assert!(
         subject.machine.status().ends_permanently && !subject.machine.status().must_delete_store
@@ -360,7 +356,6 @@ fn a_message_of_another_generation_is_ignored() {
     assert_other_generation_is_ignored(Config::default());
 }
 
-#[cfg(feature = "testing")]
 #[test]
 #[should_panic(expected = "another generation has changed the term")]
 fn a_processed_message_of_another_generation_is_detected() {
@@ -386,7 +381,6 @@ fn a_round_of_an_earlier_term_is_not_echoed() {
     assert_stale_round_is_not_echoed(Config::default());
 }
 
-#[cfg(feature = "testing")]
 #[test]
 #[should_panic(expected = "the round was echoed")]
 fn an_echoed_round_of_an_earlier_term_is_detected() {

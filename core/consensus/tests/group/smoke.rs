@@ -2,17 +2,14 @@
 
 use smalti_base::testing::Adapter;
 use smalti_base::time::Duration;
+use smalti_consensus::*;
 
 use super::Net;
-use crate::*;
 
 #[test]
 fn three_nodes_create_a_group_and_replicate() {
     for storage in [Storage::InMemory, Storage::Durable] {
-        let config = Config {
-            storage,
-            ..Config::default()
-        };
+        let config = Config::default().with_storage(storage);
         let mut cluster = Net::new(3, config);
         cluster.run(Duration::from_secs(5));
         assert!(cluster.leader().is_some(), "{storage:?}");
@@ -33,11 +30,9 @@ fn three_nodes_create_a_group_and_replicate() {
 fn a_dead_leader_is_replaced_and_a_late_node_catches_up() {
     let mut cluster = Net::new(
         3,
-        Config {
-            snapshot_interval: 100,
-            log_window: 10,
-            ..Config::default()
-        },
+        Config::default()
+            .with_snapshot_interval(100)
+            .with_log_window(10),
     );
     cluster.run(Duration::from_secs(5));
     let leader = cluster.leader().unwrap();

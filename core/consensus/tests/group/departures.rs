@@ -6,9 +6,9 @@ use std::ops::Range;
 use bytes::Bytes;
 use smalti_base::testing::Adapter;
 use smalti_base::time::Duration;
+use smalti_consensus::*;
 
 use super::Net;
-use crate::*;
 
 /// The time that a leaving node may take to transfer its responsibilities.
 const WINDOW: Duration = Duration::from_secs(15);
@@ -51,10 +51,7 @@ enum CaseOutcome {
 
 impl DepartureCase {
     fn new(members: usize, observers: usize, storage: Storage) -> Self {
-        let config = Config {
-            storage,
-            ..Config::default()
-        };
+        let config = Config::default().with_storage(storage);
         let mut cluster = Net::new(members, config);
         let observers = members..members + observers;
         for n in observers.clone() {
