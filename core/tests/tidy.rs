@@ -182,24 +182,82 @@ fn root_module(name: &str) -> &str {
     }
 }
 
+const CONSENSUS: &str = "core/consensus/src";
+
+/// Returns `text` without its comment lines.
+fn code_of(text: &str) -> String {
+    let lines = text.lines();
+    let code = lines.filter(|line| !line.trim_start().starts_with("//"));
+    code.collect::<Vec<_>>().join("\n")
+}
+
+/// Splits `text` into identifiers.
+fn identifiers(text: &str) -> impl Iterator<Item = &str> {
+    let words = text.split(|it: char| !it.is_alphanumeric() && it != '_');
+    words.filter(|word| !word.is_empty())
+}
+
 #[test]
-fn raft_does_not_import_from_replica_or_group() {
-    for (folder, above) in [
-        ("common", &["raft", "replica", "group"][..]),
-        ("raft", &["replica", "group"]),
-        ("replica", &["group"]),
-    ] {
-        let sources = files(&format!("core/consensus/src/{folder}"), &[".rs"]);
-        for room in above {
-            let paths = [format!("crate::{room}::"), format!("crate::{{{room}")];
-            let paths = [paths[0].as_str(), &paths[1], &format!("super::{room}::")];
-            assert_eq!(
-                lines_with(&sources, &paths),
-                [""; 0],
-                "{folder} is below {room}"
-            );
+fn folders_of_consensus_have_no_import_cycle() {
+    let sources = files(CONSENSUS, &[".rs"]);
+    let mut imports = BTreeMap::<&str, BTreeSet<String>>::new();
+    for File { path, text } in &sources {
+        let code = code_of(text);
+        let Some((folder, file)) = path[CONSENSUS.len() + 1..].split_once('/') else {
+            // Any other re-export would hide the folder from which a name is imported.
+            let exports = code.lines().filter(|line| line.contains("use "));
+            assert_eq!(Vec::from_iter(exports), ["pub use self::common::*;"]);
+            continue;
+        };
+        let code = match file {
+            "mod.rs" => code.replace("super::", "crate::"),
+            _ => code.replace("super::super::", "crate::"),
+        };
+        for rest in code.split("crate::").skip(1) {
+            let path = match rest.starts_with('{') {
+                true => rest.split(';').next(),
+                false => identifiers(rest).next(),
+            };
+            for name in identifiers(path.unwrap_or_default()) {
+                let is_folder = root().join(CONSENSUS).join(name).is_dir();
+                let imported = if is_folder { name } else { "common" };
+                let others = imports.entry(folder).or_default();
+                others.extend((imported != folder).then(|| imported.to_owned()));
+            }
         }
     }
+    assert!(imports["group"].contains("raft"), "{imports:#?}");
+    // Remove the folders that import no remaining one. What is left contains a cycle.
+    while let Some((&lowest, _)) = (imports.iter())
+        .find(|(_, others)| others.iter().all(|it| !imports.contains_key(it.as_str())))
+    {
+        imports.remove(lowest);
+    }
+    assert!(
+        imports.is_empty(),
+        "these folders have a cycle: {imports:#?}"
+    );
+}
+
+#[test]
+fn types_of_consensus_have_methods_in_at_most_four_files() {
+    let sources = files(CONSENSUS, &[".rs"]);
+    let mut files_of = BTreeMap::<&str, BTreeSet<&str>>::new();
+    for File { path, text } in &sources {
+        let lines = text.lines().map(str::trim_start);
+        for line in lines.filter(|line| line.starts_with("impl ") || line.starts_with("impl<")) {
+            let target = match line.split_once(" for ") {
+                Some((_, target)) => Some(target),
+                None => (line.strip_prefix("impl ")).or_else(|| Some(line.split_once("> ")?.1)),
+            };
+            if let Some(name) = identifiers(target.unwrap_or_default()).next() {
+                files_of.entry(name).or_default().insert(path);
+            }
+        }
+    }
+    files_of.retain(|_, files| files.len() > 4);
+    // Each file of `raft` implements one section of the paper, on the same state.
+    assert_eq!(Vec::from_iter(files_of.keys()), [&"Raft"], "{files_of:#?}");
 }
 
 /// The table at the top of the `raft` module maps each section of the paper to functions and test

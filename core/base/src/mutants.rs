@@ -248,8 +248,6 @@ mutants! {
     MissingEventsNotReported: "a member that lacks events does not count towards a departure",
     IntactEventsDeclaredLost: "events are declared lost only if no connected member has them",
     ReplayedEventsNotCompared: "a member stops if a replay changes its stored events",
-    ParticipatesWhileReplacing:
-        "a member that has decided to leave its generation neither votes nor acknowledges",
     EventsNotCopied: "a member copies the retained events before it installs a snapshot",
     EventEpochIgnored: "a consumer is notified if the offsets before its position were reused",
     StaleSourceRetained: "a member without a leader makes its consumers switch to another member",

@@ -3,11 +3,14 @@
 //! | Module | Contents |
 //! | --- | --- |
 //! | [`group`] | One group on one node. Drivers run [`GroupMachine`](group::GroupMachine). |
-//! | `generations` | Creates, recovers and merges the generations of a group. |
+//! | `member` | The node's member in one generation. |
+//! | `generations` | Confirms, recovers and merges the generations of a group. |
+//! | `node` | The state of the node that outlives a generation. |
 //! | `snapshots` | Encodes, saves, serves and downloads snapshots, and catches up with the log. |
 //! | [`clients`] | Clients without a replica, and the gateways that serve them. |
 //! | `replica` | Applies the log to the application's state machine, with exactly-once sessions. |
 //! | [`raft`] | Elections, log replication and membership changes. |
+//! | `context` | The node's identity, peers, disk, jobs and outputs. |
 //! | [`creation`] | Creates each group once, through a quorum of the bootstrap peers. |
 //! | [`events`] | The events that state machines emit, and the protocol that reads them. |
 //! | [`bonds`], [`keys`] | Authenticated connections between members, and the keys of a group. |
@@ -47,17 +50,18 @@ macro_rules! internal_settings {
 pub mod bonds;
 pub mod clients;
 mod common;
+mod context;
 pub mod creation;
 pub mod events;
 mod generations;
 pub mod group;
 pub mod keys;
+mod member;
+mod node;
 pub mod raft;
 mod replica;
 mod snapshots;
-pub mod stored;
 #[cfg(feature = "testing")]
 pub mod testing;
 
 pub use self::common::*;
-pub use self::group::jobs::{Computation, Computed, Job, JobId, JobResult};

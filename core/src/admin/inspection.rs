@@ -186,7 +186,7 @@ pub struct GroupReport {
     pub unavailable: Option<Unavailable>,
     /// The kind of the collection, or `None` for a group with a custom state machine.
     pub(crate) collection: Option<CollectionKind>,
-    /// Whether the node is a [passive](crate::groups::GroupStatus::is_passive) member.
+    /// Whether the node is a [passive](crate::groups::MemberFlags::is_passive) member.
     pub is_passive: bool,
     /// The number of [replicas](crate::groups::GroupStatus::replicas) that the node can reach.
     pub replicas: u32,
@@ -227,7 +227,7 @@ impl GroupReport {
             is_online: status.is_online,
             missing: status.quorum_lost,
             conflict: status.conflict,
-            is_passive: status.is_passive,
+            is_passive: status.flags.is_passive,
             replicas: status.replicas,
             is_under_replicated: metrics.is_under_replicated,
             retention: groups.retention(metrics.group),

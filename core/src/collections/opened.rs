@@ -246,7 +246,7 @@ impl OpenCollection {
     async fn wait_online(&self) -> Result<(), Error> {
         wait_until_joined(&self.group).await?;
         let reason = loop {
-            let online = Condition::when(self.group.watched(), |status| status.is_ready);
+            let online = Condition::when(self.group.watched(), |status| status.flags.is_ready);
             if let Err(reason) = online.await {
                 break reason;
             }

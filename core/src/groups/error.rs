@@ -5,7 +5,7 @@ use std::fmt;
 use smalti_base::error::{Error, invalid_input};
 use smalti_base::id::PeerId;
 use smalti_base::value::{DecodeError, EncodeError};
-use smalti_consensus::group::VersionLimit;
+use smalti_consensus::VersionLimit;
 use smalti_consensus::{
     COMMAND_LEN_MAX, Conflict, Generation, ReadError, StateRefusal, StopReason,
 };

@@ -96,8 +96,8 @@ pub use smalti_consensus::creation::Waiting;
 pub use smalti_consensus::keys::{GroupKey, WriteKey, WriteVerifier};
 pub use smalti_consensus::{
     ApplyContext, ChunkReader, Config as ConsensusConfig, Conflict, Difference, Effects,
-    Generation, Index, LeadershipPreference, Position as Cursor, RestoreError, Role, Storage, Term,
-    Version,
+    Generation, Index, LeadershipPreference, MemberFlags, Position as Cursor, RestoreError, Role,
+    Storage, Term, Version,
 };
 pub(crate) use state::codec::{CommandCodec, push_output, push_refusal};
 pub use state::harness::StateMachineHarness;

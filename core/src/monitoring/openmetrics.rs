@@ -331,7 +331,7 @@ fn encode_groups(metrics: &mut MetricsWriter<'_, '_>, groups: &[GroupMetrics]) -
         (
             "group_passive",
             "1 if this node stores the group without its state machine.",
-            |it| it.status.is_passive.into(),
+            |it| it.status.flags.is_passive.into(),
         ),
         (
             "group_term",

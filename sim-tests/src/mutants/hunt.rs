@@ -84,7 +84,6 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::SuspendedMemberVotes
         | Mutant::IntactEventsDeclaredLost
         | Mutant::ReplayedEventsNotCompared
-        | Mutant::ParticipatesWhileReplacing
         | Mutant::TornStateReported
         | Mutant::QueryWithinTurn
         | Mutant::RequiredVersionIgnored

@@ -151,7 +151,7 @@ impl Workload for DiskWorkload {
         loop {
             sleep(self.run.duration(SECOND / 2, 2 * SECOND)).await;
             let metrics = network.metrics().read();
-            if metrics.groups.iter().any(|it| it.status.is_suspended) {
+            if metrics.groups.iter().any(|it| it.status.flags.is_suspended) {
                 reached(SUSPENDED);
             }
             if metrics.disk.is_some_and(|disk| disk.is_full) {

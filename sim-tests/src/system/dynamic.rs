@@ -118,7 +118,7 @@ impl DynamicGroups {
     }
 
     pub(super) fn report(&self, host: NodeIndex, groups: &[GroupMetrics]) {
-        if groups.iter().any(|it| it.status.is_passive) {
+        if groups.iter().any(|it| it.status.flags.is_passive) {
             reached(PASSIVE);
         }
         let awaits_sync =

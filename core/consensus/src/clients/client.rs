@@ -303,7 +303,7 @@ impl ClientMachine {
             // Safety: the new generation may include the sent commands, but has no record of them.
             // The id of the session may also belong to another one there.
             if !mutant!(self.config, SessionOutlivesGeneration) {
-                self.session.reset_as(self.session.owner());
+                self.session.continue_as(self.session.owner());
                 self.opening = self.opening.wrapping_add(1);
             }
         }

@@ -9,11 +9,11 @@ use smalti_base::id::{GroupId, UniqueId};
 use smalti_base::time::Duration;
 use smalti_base::wire::Alpn;
 
-use crate::events::{EventStart, PositionError};
-use crate::group::VersionLimit;
+use crate::VersionLimit;
 use crate::keys::{MemberProof, OperatorProof};
 use crate::replica::Applied;
 use crate::{Batch, COMMAND_LEN_MAX, Generation, Member, Sequence, SessionId, Term, Version};
+use crate::{EventStart, PositionError};
 
 /// The ALPN of the protocol.
 pub const CLIENTS_ALPN: Alpn = Alpn::new("/smalti/clients/1");

@@ -6,7 +6,7 @@ use smalti_base::{Mutant, assert_noticed};
 
 use super::*;
 use crate::InternalSettings;
-use crate::group::VersionLimit;
+use crate::VersionLimit;
 use crate::replica::Replica;
 use crate::replica::testing::{TestList, batch, entry, genesis_with, owner};
 use crate::{

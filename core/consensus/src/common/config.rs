@@ -295,6 +295,11 @@ impl Config {
         self.fetch_batch_size.min(FETCH_BATCH_MAX).into()
     }
 
+    /// Returns the longest time that a voter waits before it starts an election.
+    pub(crate) fn max_election_timeout(&self) -> Duration {
+        self.election_timeout + self.election_timeout_jitter
+    }
+
     /// Returns the minimum time that followers must wait for this member's heartbeats. This is four
     /// heartbeat intervals, or two intervals with maximum jitter if that is longer.
     pub(crate) fn min_leader_timeout(&self) -> Duration {

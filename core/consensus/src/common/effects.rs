@@ -14,11 +14,11 @@ use smalti_base::{value, wire};
 
 use super::apply_context::{ApplyContext, TIMERS_MAX};
 use super::entry::{EventLimits, LogTime};
-use super::retention::Retention;
-use super::types::{Index, Term};
-use crate::events::{
+use super::events::{
     BatchDigests, EVENT_LEN_MAX, EventBatch, EventDigest, EventEpoch, EventLineage,
 };
+use super::retention::Retention;
+use super::types::{Index, Term};
 
 /// The size in bytes at which a batch takes no further event.
 const BATCH_LEN: usize = 64 << 10;

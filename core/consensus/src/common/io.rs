@@ -9,6 +9,7 @@ use super::conflict::Conflict;
 use super::creation::{Claim, Creation};
 use super::deletions::Deletions;
 use super::entry::{Commands, SessionId};
+use super::events::{EventBatch, EventStatus};
 use super::limits::NodeLimits;
 use super::messages::Envelope;
 use super::outputs::Outputs;
@@ -16,7 +17,6 @@ use super::rules::Difference;
 use super::store::{Damage, StorageError, Write};
 use super::surviving_state::QuorumLoss;
 use super::types::{Generation, Index, Member, Position, Sequence, Term, Version};
-use crate::events::{EventBatch, EventStatus};
 use crate::{Job, JobId, JobResult};
 
 /// An input to a group's state machine.

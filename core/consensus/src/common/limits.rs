@@ -2,6 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+/// The lowest limit on the pending entries, the snapshot distance and the state's cache, in bytes.
+pub(crate) const LIMIT_MIN: u64 = 256 << 10;
+
 /// How much of its reserve a node's disk has left.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,

@@ -12,13 +12,13 @@ use super::conflict::{Seal, Summary, Winner};
 use super::deletions::Deletions;
 use super::effects::EventCheckpoint;
 use super::entry::{Batch, Entry};
+use super::events::{EventBatch, EventRange};
 use super::limits::DiskLevel;
 use super::name::{NodeName, Zone};
 use super::rules::SharedOptions;
 use super::store::Manifest;
 use super::surviving_state::SurvivingState;
 use super::types::{Generation, Index, Member, Position, Run, Runs, Term};
-use crate::events::{EventBatch, EventRange};
 
 /// A message together with its sender and addressee.
 ///

@@ -9,7 +9,9 @@ mod creation;
 mod deletions;
 mod effects;
 mod entry;
+pub(crate) mod events;
 mod io;
+mod jobs;
 mod limits;
 mod messages;
 mod name;
@@ -20,9 +22,12 @@ mod retention;
 mod rules;
 mod status;
 mod store;
+pub mod stored;
 mod surviving_state;
 mod types;
+mod version_limit;
 
+pub(crate) use self::events::*;
 pub use apply_context::ApplyContext;
 pub use chunk::{Chunk, ChunkHandle, ChunkReader, InstallError};
 pub(crate) use config::TIME_MAX;
@@ -46,6 +51,9 @@ pub use io::{
     CallId, Discarded, Event, Input, LeaveRefusal, Outcome, Output, ReadError, ReadId, Recovery,
     Rejection, Replaced, StopReason, TransferError, WriteId,
 };
+pub(crate) use jobs::ComputeWork;
+pub use jobs::{Computation, Computed, Job, JobId, JobResult};
+pub(crate) use limits::LIMIT_MIN;
 pub use limits::{DiskLevel, DiskLimits, NodeLimits};
 pub use messages::{
     Append, AppendOutcome, AppendReply, ClockReport, Envelope, EventsReply, ForceReason, Hello,
@@ -60,8 +68,9 @@ pub use replicated_state::{
 };
 pub use restoring::{RestoreOutcome, RestoreStep};
 pub use retention::Retention;
+pub(crate) use rules::Capabilities;
 pub use rules::{Difference, RULES_RELEASE, Rules, SharedOptions};
-pub use status::{Identity, MemberOptions, Redundancy, Role, Status};
+pub use status::{Identity, MemberFlags, MemberOptions, Redundancy, Role, Status};
 pub(crate) use store::chunk_digest;
 pub use store::{
     CHUNK_LEN, CHUNK_LEN_MAX, CHUNKS_MAX, Damage, DownloadPart, HardState, Manifest, Recovered,
@@ -71,3 +80,4 @@ pub(crate) use surviving_state::NAMED_MAX;
 pub use surviving_state::{QuorumLoss, SurvivingLog, SurvivingState};
 pub(crate) use types::TERM_MAX;
 pub use types::{Generation, Genesis, Index, Member, Position, Run, Runs, Sequence, Term, Version};
+pub use version_limit::{MemberVersion, VersionLimit};

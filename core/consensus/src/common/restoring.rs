@@ -14,7 +14,7 @@ use smalti_base::id::Digest;
 use smalti_base::{text, wire};
 
 use super::entry::{CommandKind, Commands, CommandsBuilder};
-use crate::events::EventBatch;
+use super::events::EventBatch;
 
 /// One step of a restore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,10 +8,10 @@ use smalti_base::id::{GroupId, PeerId};
 use super::config::LeadershipPreference;
 use super::configuration::Configuration;
 use super::conflict::{Conflict, GenerationPhase};
+use super::events::EventRange;
 use super::name::{LocalName, Zone};
 use super::surviving_state::QuorumLoss;
 use super::types::{Generation, Index, Member, Position, Run, Term};
-use crate::events::EventRange;
 
 /// The identity and leadership preference of a member.
 #[derive(Clone, Copy, Debug)]
@@ -38,7 +38,7 @@ pub struct MemberOptions {
     /// Whether the application only reads. Such an observer is normally a
     /// [leaf](crate::group::GroupMachine::is_leaf).
     pub is_reader: bool,
-    /// Whether to compute [`Status::is_ready`], which costs one strong read for each new leader.
+    /// Whether to compute [`MemberFlags::is_ready`], which costs one strong read for each new leader.
     pub checks_readiness: bool,
     /// Whether to delay each event that reports a generation change until the change is durable.
     /// Otherwise, an event is reported in the turn that causes it, as invariant checkers require.
@@ -97,39 +97,16 @@ pub struct Status<'a> {
     pub applied: Index,
     /// The number of applied client commands, which is equal on all members at the same index.
     pub commands: u64,
-    /// Whether the member is fetching missing entries from other members.
-    pub is_catching_up: bool,
+    /// The conditions of the member.
+    pub flags: MemberFlags,
     /// The progress in percent, if the member is downloading a snapshot.
     pub download_percent: Option<usize>,
     /// The number of events that the member must copy for the snapshot that it has downloaded.
     pub events_to_copy: u64,
-    /// The retained events that the member lacks, although it is [current](Self::is_current).
+    /// The retained events that the member lacks, although it is [current](MemberFlags::is_current).
     pub missing_events: &'a [EventRange],
-    /// Whether the member has started with damaged data, and no leader has restored it yet.
-    pub is_suspended: bool,
-    /// Whether the member is writing damaged entries or a damaged snapshot again.
-    pub is_repairing: bool,
-    /// Whether the group has some of the events of a backup, and rejects commands until the restore
-    /// is complete.
-    pub is_restoring: bool,
-    /// Whether this member's disk is full while a quorum of the other voters has space.
-    pub is_left_behind: bool,
     /// The total size in bytes of the entries that were applied in this generation.
     pub log_bytes: u64,
-    /// Whether the member has a leader and has applied all writes that were acknowledged before it
-    /// found that leader. The first time, there is one more condition: a member that is eligible to
-    /// vote must have become a voter, unless the group does not need its vote. Always `false` if
-    /// the readiness check is disabled.
-    pub is_current: bool,
-    /// Whether the member is current and has all retained events.
-    pub is_ready: bool,
-    /// Whether the member is caught up, and the group may need its vote. This applies after the
-    /// member's start, and after a demotion.
-    pub awaits_vote: bool,
-    /// Whether the member is [passive](MemberOptions::is_passive).
-    pub is_passive: bool,
-    /// Whether the member is passive, and cannot follow the group without the state machine.
-    pub needs_state_machine: bool,
     /// The release of the rules under which the next entry is applied.
     pub release: u16,
     /// The generation's phase, according to the applied log.
@@ -143,17 +120,47 @@ pub struct Status<'a> {
     /// surviving members still name as members. The node tries to stay connected to these peers,
     /// although they may have left the group.
     pub missing_peers: &'a BTreeSet<PeerId>,
-    /// Whether this member can never return once it has ended.
-    pub ends_permanently: bool,
-    /// Whether the stored state must be deleted once this member has ended.
-    pub must_delete_store: bool,
-    /// Whether the member has ended because the group was deleted. Its last write replaces the log
-    /// with a record of the deletion, and its events must be deleted once that write is durable.
-    pub is_deleted: bool,
     /// The first log index that has not been compacted.
     pub first_retained: Index,
     /// The current configuration.
     pub configuration: &'a Configuration,
+}
+
+/// The conditions of a node in a group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MemberFlags {
+    /// Whether the node has a leader, and has applied all writes that were acknowledged before it
+    /// found that leader. A node that has just joined also [awaits its vote](Self::awaits_vote).
+    pub is_current: bool,
+    /// Whether the node is current and has all retained events.
+    pub is_ready: bool,
+    /// Whether the node is caught up, and the group may need it as a voter. A node that has just
+    /// joined is not online until then, although commands and queries already work. This usually
+    /// lasts a few round trips, up to 5 s if a voter is unreachable, and 8 s if this node has lost
+    /// its vote because it had failed.
+    pub awaits_vote: bool,
+    /// Whether the node is fetching entries or a snapshot, because it lags far behind.
+    pub is_catching_up: bool,
+    /// Whether the node has found damage in its stored data when it joined, and may have lost a
+    /// vote or an acknowledged write. It catches up like a new member, and votes again once a
+    /// majority of the other voters has promoted it. Without such a majority, it waits for an
+    /// operator.
+    pub is_suspended: bool,
+    /// Whether the node is replacing a damaged log or snapshot on its disk with the copy in memory.
+    pub is_repairing: bool,
+    /// Whether the group has some of the messages of a backup. It rejects commands until the
+    /// restore is complete.
+    pub is_restoring: bool,
+    /// Whether the node's disk is so full that it has stopped to replicate new data, while the
+    /// other voters continue.
+    pub is_left_behind: bool,
+    /// Whether the node runs the group from its data directory, because the application has not
+    /// opened the group since the node started. A passive member votes and stores the log, but
+    /// applies no entries.
+    pub is_passive: bool,
+    /// Whether the node is passive, and cannot follow the group until the application opens it.
+    pub needs_state_machine: bool,
 }
 
 /// The copies of a group's log, as far as one member can tell.

@@ -11,11 +11,11 @@ use smalti_base::wire;
 
 use super::chunk::Chunk;
 use super::configuration::Configuration;
-use super::conflict::Seals;
+use super::conflict::{Seal, Seals};
 use super::deletions::Deletions;
 use super::entry::Entry;
+use super::events::EventRange;
 use super::types::{Generation, Index, Member, Position, Runs, Term};
-use crate::events::EventRange;
 
 /// The state that must be durable before a member sends a vote or an acknowledgement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,6 +58,43 @@ impl HardState {
         is_suspended: true,
         deletions: Deletions::NONE,
     };
+
+    /// Returns the hard state of a node that starts without a store.
+    pub(crate) const fn new(incarnation: Incarnation) -> Self {
+        Self {
+            incarnation,
+            is_suspended: false,
+            ..Self::LOST
+        }
+    }
+
+    /// Returns the hard state of the node's next incarnation, which has no generation and no vote.
+    pub(crate) const fn succeeded_by(&self, incarnation: Incarnation) -> Self {
+        Self {
+            incarnation,
+            generation: None,
+            term: Term::ZERO,
+            vote: None,
+            ..*self
+        }
+    }
+
+    /// Records that the node leaves its generation under `seal`.
+    pub(crate) fn record_seal(&mut self, seal: Seal) {
+        self.seals.rotate_right(1);
+        self.seals[0] = Some(seal);
+    }
+
+    /// Returns the seal of `generation`, if the node has left it because it was sealed.
+    pub(crate) fn seal_of(&self, generation: &Generation) -> Option<Seal> {
+        let mut all = self.seals.iter().flatten();
+        all.find(|seal| seal.generation() == *generation).copied()
+    }
+
+    /// Returns the generations that the node has most recently left because they were sealed.
+    pub(crate) fn sealed_generations(&self) -> impl Iterator<Item = Generation> {
+        self.seals.iter().flatten().map(Seal::generation)
+    }
 }
 
 /// The approximate size of a snapshot chunk in bytes.

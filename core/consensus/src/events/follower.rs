@@ -2,11 +2,9 @@
 
 use smalti_base::mutant;
 
-use super::batch::EventBatch;
-use super::digest::EventDigest;
-use super::lineage::{EventEpoch, EventPosition, PositionError};
-use super::protocol::{EventReply, EventStart};
+use super::protocol::EventReply;
 use crate::clients::GatewayRefusal;
+use crate::{EventBatch, EventDigest, EventEpoch, EventPosition, EventStart, PositionError};
 
 /// The progress that a reply has made.
 #[derive(Clone, Debug, PartialEq, Eq)]

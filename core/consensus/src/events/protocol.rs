@@ -5,20 +5,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::batch::EventBatch;
-use super::lineage::EventPosition;
 use crate::clients::GatewayRefusal;
-
-/// The first event of a subscription.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum EventStart {
-    /// This many events before the end, according to a linearizable read.
-    Last(u64),
-    /// The oldest retained event.
-    Oldest,
-    /// The event at this position.
-    At(EventPosition),
-}
+use crate::{EventBatch, EventPosition};
 
 /// A message from the member.
 #[derive(Clone, Debug, Serialize, Deserialize)]

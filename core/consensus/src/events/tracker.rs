@@ -4,25 +4,14 @@
 //! After a restart, the member emits the events after that snapshot again. The stored events may
 //! have been delivered, so they take precedence, and the new ones are only compared with them.
 
-use super::batch::EventBatch;
-use super::lineage::{EventLineage, EventPosition};
-use super::ranges::{EventRange, EventSet};
-use super::store::{EventStatus, EventWrite, EventsWritten, ExcessEvents, ForeignEvents};
-use crate::{Generation, Index, Position, Retention, Term};
+use crate::{
+    EventBatch, EventHistory, EventPosition, EventRange, EventSet, EventStatus, EventWrite,
+    EventsWritten, ExcessEvents, ForeignEvents, Generation, Index, Position, Term,
+};
 
 /// The size in bytes of the queued events above which no further entry is applied and no further
 /// event is fetched. This is the backpressure that bounds the memory if the disk is slow.
 const QUEUED_MAX: usize = 32 << 20;
-
-/// The events that a state has emitted and still retains.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct EventHistory {
-    pub(crate) generation: Option<Generation>,
-    pub(crate) lineage: EventLineage,
-    /// The first retained offset.
-    pub(crate) first: u64,
-    pub(crate) retention: Retention,
-}
 
 /// Identifies the events that were queued up to some time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

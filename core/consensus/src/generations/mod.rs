@@ -1,4 +1,4 @@
-//! The rules by which a node creates, joins, recovers and merges the generations of a group.
+//! The rules by which a member confirms, recovers, merges and leaves its generation.
 //!
 //! A new generation starts when a group is created or recovers from quorum loss. Members also
 //! switch generations when two generations of one group meet. Each generation has its own log and
@@ -7,21 +7,41 @@
 //!
 //! | Subject | Module |
 //! | --- | --- |
-//! | Creating a generation | `creating` |
-//! | Joining and leaving generations | `forming` |
-//! | Merging two generations | `merging` |
-//! | Conflicts that need an operator | `conflicts` |
+//! | Confirming a new generation | `confirmation` |
+//! | Merging two generations, and conflicts that need an operator | `merging` |
+//! | The seals under which a member may leave | `seals` |
 //! | Recovering from quorum loss | `recovery`, `recovery_probe` |
-//! | Looking for a newer generation after a restart | `search` |
 //! | Recognizing a restarted node by its name | `successors` |
+//! | Downloading the snapshot of another generation | `switching` |
 //!
-//! These modules make the decisions. `group::machine::stages` then replaces the member's state.
+//! These modules make the decisions. `member::replacement` then replaces the member's state.
 
-mod conflicts;
-pub(crate) mod creating;
-mod forming;
-pub(crate) mod merging;
+mod confirmation;
+mod merging;
 mod recovery;
-pub(crate) mod recovery_probe;
-pub(crate) mod search;
+mod recovery_probe;
+mod seals;
 mod successors;
+mod switching;
+
+use smalti_base::time::Instant;
+
+pub(crate) use self::confirmation::GenerationConfirmation;
+pub(crate) use self::merging::MergeState;
+pub(crate) use self::recovery::{EmptyLog, RecoveryDecision, RecoveryState};
+pub(crate) use self::seals::on_seal_reported;
+pub(crate) use self::successors::voter_names;
+pub(crate) use self::switching::{DownloadedSwitch, GenerationSwitch, SwitchReason};
+use crate::Generation;
+use crate::node::LocalNode;
+use crate::raft::Raft;
+use crate::replica::AppliedLog;
+
+/// The components of a member on which the rules of this module act.
+pub(crate) struct GenerationScope<'a> {
+    pub(crate) now: Instant,
+    pub(crate) generation: Generation,
+    pub(crate) node: &'a mut LocalNode,
+    pub(crate) raft: &'a mut Raft,
+    pub(crate) applied: AppliedLog<'a>,
+}

@@ -1,23 +1,28 @@
 //! Recovers a group that has permanently lost its quorum.
 //!
-//! A member that has had no leader for a long time probes all bonded members for the surviving
-//! state of the generation. If the answers prove that no leader can ever be elected, the member
-//! with the most up-to-date log creates a new generation from its state, as the only voter. The
-//! other members fetch that state and join as learners. A durable group does so only at an
-//! operator's request. The book's page on consensus describes the protocol.
+//! A member that has had no leader for a long time probes all bonded peers for the surviving state
+//! of the generation. If the answers prove that no leader can ever be elected, the member with the
+//! most up-to-date log creates a new generation from its state, as the only voter. The other
+//! members fetch that state and join as learners. A durable group does so only at an operator's
+//! request. The book's page on consensus describes the protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use smalti_base::id::PeerId;
+use smalti_base::id::{Digest, PeerId};
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
-use super::merging::{SwitchReason, SwitchTarget};
+use super::GenerationScope;
 use super::recovery_probe::{ProbeAnswer, ProbeOutcome, RecoveryProbe, Survivors};
-use crate::group::state::{ForcedRecovery, Group, ProbeRound, RecoveryDecision, RecoveryState};
+use super::seals::on_seal_reported;
+use super::successors::{known_successors, successors};
+use super::switching::{SwitchReason, SwitchTarget};
+use crate::context::{Context, RaftPeer};
+use crate::node::LocalNode;
+use crate::raft::Raft;
 use crate::{
-    Event, ForceReason, Generation, Member, Message, NAMED_MAX, Position, ProbeMessage, QuorumLoss,
-    RecoveryPromise, Storage, SurvivingLog, SurvivingState,
+    Config, Event, ForceReason, Generation, Index, Member, Message, NAMED_MAX, Position,
+    ProbeMessage, QuorumLoss, RecoveryPromise, Storage, SurvivingLog, SurvivingState,
 };
 
 /// A member starts probing after this many maximum election timeouts without a leader.
@@ -28,99 +33,190 @@ const FORCED_RECOVERY_TIMEOUTS: u32 = 8;
 /// probe rounds.
 const ROUNDS_MAX: u32 = 5;
 
-impl Group {
+/// The recovery state of a member that has no leader. The member replaces it with a new one
+/// whenever it has had a leader.
+#[derive(Debug, Default)]
+pub(crate) struct RecoveryState {
+    /// The time since which the member has had no leader.
+    since: Instant,
+    /// The earliest time of the next probe.
+    request_at: Instant,
+    attempt: Option<ProbeRound>,
+    /// The members that were named in the last round.
+    known: BTreeSet<Member>,
+    /// The position that probes query, which is the highest commit position of any participant.
+    floor: Position,
+    /// The number of consecutive rounds that selected another member as the candidate.
+    rounds: u32,
+    /// The reported quorum loss, and the time of the first report.
+    quorum_loss: Option<(QuorumLoss, Instant)>,
+    /// The peers that were missing in any round, and that the answers still name as members.
+    missing_peers: BTreeSet<PeerId>,
+    /// The pending request for a forced recovery.
+    forced: Option<ForcedRecovery>,
+    /// Whether this member has agreed to switch to a generation that was recovered from its own.
+    may_switch: bool,
+    promised: Option<RecoveryPromise>,
+    /// Whether this passive member has the best log, and was therefore selected to recover.
+    needs_state_machine: bool,
+    /// The decision to create the next generation in this turn.
+    decided: Option<RecoveryDecision>,
+}
+
+/// A decision to create a generation that continues the current one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct RecoveryDecision {
+    /// The digest of the promise that proves the recovery safe, or `None` for a forced recovery.
+    pub(crate) promise_digest: Option<Digest>,
+    pub(crate) by_operator: bool,
+}
+
+/// The member must leave its generation, which has lost its quorum while the member's log is empty.
+///
+/// The member has acknowledged nothing, so its departure is equivalent to a crash. Without this
+/// rule, a node that joined a dying generation would wait forever.
+pub(crate) struct EmptyLog;
+
+/// A request to recover without proof.
+#[derive(Clone, Copy, Debug)]
+struct ForcedRecovery {
+    until: Instant,
+    /// Whether the request originated on this member. Members do not forward a request that they
+    /// received from a peer, because the request would then never expire.
+    is_own: bool,
+    cause: ForceReason,
+}
+
+/// One round of recovery probes.
+#[derive(Debug)]
+struct ProbeRound {
+    round: u64,
+    probed: BTreeSet<PeerId>,
+    answers: BTreeMap<PeerId, ProbeAnswer>,
+    until: Instant,
+    promise: Option<RecoveryPromise>,
+}
+
+/// Returns whether the group may be recovered without an operator.
+///
+/// Safety: a recovery can lose acknowledged writes. Even if it is proved that the voters have lost
+/// those writes, an operator may have a backup or a disk that contains them.
+fn recovers_automatically(config: &Config) -> bool {
+    config.storage == Storage::InMemory || mutant!(config, DurableRecoveryWithoutOperator)
+}
+
+/// Returns the time without a leader after which a member starts to probe.
+fn probe_delay(ctx: &Context, raft: &Raft) -> Duration {
+    let configuration = raft.configuration();
+    let surviving = |voter: &Member| !ctx.departed.contains(voter);
+    if !configuration.voters.iter().all(surviving) && !configuration.is_quorum(surviving) {
+        // The remaining voters form no quorum, so no leader can ever be elected.
+        return Duration::ZERO;
+    }
+    PROBE_AFTER_TIMEOUTS * ctx.config.max_election_timeout()
+}
+
+impl RecoveryState {
+    /// Returns the initial state, for a member that has just had a leader or entered a generation.
+    pub(crate) fn new(now: Instant) -> Self {
+        Self {
+            since: now,
+            request_at: now,
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn quorum_loss(&self) -> Option<&QuorumLoss> {
+        self.quorum_loss.as_ref().map(|(loss, _)| loss)
+    }
+
+    pub(crate) const fn missing_peers(&self) -> &BTreeSet<PeerId> {
+        &self.missing_peers
+    }
+
+    pub(crate) const fn needs_state_machine(&self) -> bool {
+        self.needs_state_machine
+    }
+
+    /// Takes the pending decision to create the next generation.
+    pub(crate) const fn take_decision(&mut self) -> Option<RecoveryDecision> {
+        self.decided.take()
+    }
+
     // ---- Timers ----
 
-    pub(crate) fn max_election_timeout(&self) -> Duration {
-        self.config.election_timeout + self.config.election_timeout_jitter
+    /// Returns when the absence of a leader exceeds a normal election, or when probing starts if
+    /// that is earlier. Returns `None` if no heartbeat is expected.
+    pub(crate) fn leaderless_at(&self, ctx: &Context, raft: &Raft) -> Option<Instant> {
+        let delay = || probe_delay(ctx, raft).min(ctx.config.max_election_timeout());
+        raft.expects_heartbeats().then(|| self.since + delay())
     }
 
-    pub(crate) fn probe_delay(&self) -> Duration {
-        let configuration = self.raft.configuration();
-        let surviving = |voter: &Member| !self.ctx.departed.contains(voter);
-        if !configuration.voters.iter().all(surviving) && !configuration.is_quorum(surviving) {
-            // The remaining voters form no quorum, so no leader can ever be elected.
-            return Duration::ZERO;
-        }
-        PROBE_AFTER_TIMEOUTS * self.max_election_timeout()
-    }
-
-    /// Returns the next deadline of the recovery protocol.
-    pub(crate) fn recovery_due_at(&self) -> Option<Instant> {
-        // A quiescent leader is not expected to send heartbeats.
-        if !self.waits_for_leader() || self.raft.follows_quiescent_leader() {
+    /// Returns the next deadline. Only a forced recovery starts before `not_before`.
+    pub(crate) fn poll_timeout(
+        &self,
+        node: &LocalNode,
+        raft: &Raft,
+        not_before: Instant,
+    ) -> Option<Instant> {
+        if !raft.expects_heartbeats() {
             return None;
         }
-        let recovering = &self.recovering;
-        if let Some(attempt) = &recovering.attempt {
+        if let Some(attempt) = &self.attempt {
             return Some(attempt.until);
         }
-        if self.awaits_bonds() {
+        if node.topology.awaits_bonds(&node.ctx.config) {
             return None;
         }
-        if recovering.forced.is_some() {
-            return Some(recovering.request_at);
+        if self.forced.is_some() {
+            return Some(self.request_at);
         }
-        let stalled_at = recovering.since + self.probe_delay();
-        Some(
-            recovering
-                .request_at
-                .max(stalled_at)
-                .max(self.abandoned_at()),
-        )
+        let stalled_at = self.since + probe_delay(&node.ctx, raft);
+        Some(self.request_at.max(stalled_at).max(not_before))
     }
 
     /// Concludes an expired probe round, and starts the next round if it is due.
-    pub(crate) fn handle_recovery_timeout(&mut self, now: Instant) {
-        if self.recovery_due_at().is_none_or(|at| at > now) {
-            return;
+    pub(crate) fn handle_timeout(
+        &mut self,
+        scope: &mut GenerationScope<'_>,
+        not_before: Instant,
+    ) -> Result<(), EmptyLog> {
+        let now = scope.now;
+        let is_due = |recovery: &Self, scope: &GenerationScope<'_>| {
+            let due_at = recovery.poll_timeout(scope.node, scope.raft, not_before);
+            due_at.is_some_and(|at| at <= now)
+        };
+        if !is_due(self, scope) {
+            return Ok(());
         }
-        if self.recovering.attempt.is_some() {
-            self.conclude_probe(now);
+        self.conclude_probe(scope)?;
+        if self.attempt.is_some() || self.decided.is_some() {
+            return Ok(());
         }
-        if self.recovering.attempt.is_some() || self.recovering.decided.is_some() {
-            return;
+        self.forced.take_if(|it| it.until <= now);
+        let reported_at = self.quorum_loss.as_ref().map(|(_, at)| *at);
+        let timeout = scope.node.ctx.config.recover_after.zip(reported_at);
+        if timeout.is_some_and(|(delay, at)| now.since(at) >= delay) {
+            self.force(scope, ForceReason::Timeout, true);
         }
-        if self.recovering.forced.is_some_and(|it| it.until <= now) {
-            self.recovering.forced = None;
+        if is_due(self, scope) {
+            self.probe(scope, None)?;
         }
-        if self.is_forced_recovery_due(now) {
-            self.force_recovery(now, ForceReason::Timeout, true);
-        }
-        if self.recovery_due_at().is_some_and(|at| at <= now) {
-            self.probe(now, None);
-        }
-    }
-
-    fn is_forced_recovery_due(&self, now: Instant) -> bool {
-        let reported_at = self.recovering.quorum_loss.as_ref().map(|(_, at)| *at);
-        let delay = self.config.recover_after;
-        delay
-            .zip(reported_at)
-            .is_some_and(|(delay, at)| now.since(at) >= delay)
-    }
-
-    /// Returns whether the group may be recovered without an operator.
-    ///
-    /// Safety: a recovery can lose acknowledged writes. Even if it is proved that the voters have
-    /// lost those writes, an operator may have a backup or a disk that contains them.
-    fn recovers_automatically(&self) -> bool {
-        self.config.storage == Storage::InMemory
-            || mutant!(self.config, DurableRecoveryWithoutOperator)
+        Ok(())
     }
 
     /// Requests a forced recovery, which needs no proof. The request has no effect if the
     /// generation can still elect a leader.
-    pub(crate) fn force_recovery(&mut self, now: Instant, cause: ForceReason, is_own: bool) {
-        if self.raft.generation().is_none() || self.raft.has_live_leader(now) {
+    pub(crate) fn force(&mut self, scope: &GenerationScope<'_>, cause: ForceReason, is_own: bool) {
+        let (now, before) = (scope.now, self.forced);
+        if scope.raft.has_live_leader(now) {
             return;
         }
-        let before = self.recovering.forced;
         if before.is_none() {
-            self.recovering.request_at = now;
+            self.request_at = now;
         }
-        self.recovering.forced = Some(ForcedRecovery {
-            until: now + FORCED_RECOVERY_TIMEOUTS * self.config.election_timeout,
+        self.forced = Some(ForcedRecovery {
+            until: now + FORCED_RECOVERY_TIMEOUTS * scope.node.ctx.config.election_timeout,
             is_own: is_own || before.is_some_and(|before| before.is_own),
             cause: before.map_or(cause, |before| before.cause.max(cause)),
         });
@@ -128,102 +224,109 @@ impl Group {
 
     // ---- Sending probes ----
 
-    fn probe(&mut self, now: Instant, promise: Option<RecoveryPromise>) {
-        let Some(of) = self.raft.generation() else {
-            return;
-        };
-        let peers = self.ctx.peers.iter();
+    fn probe(
+        &mut self,
+        scope: &mut GenerationScope<'_>,
+        promise: Option<RecoveryPromise>,
+    ) -> Result<(), EmptyLog> {
+        let peers = scope.node.ctx.peers.iter();
         let probed = peers.filter(|(_, peer)| peer.incarnation.is_some());
         let probed: BTreeSet<PeerId> = probed.map(|(id, _)| *id).collect();
-        let round = self.ctx.random();
-        let timeout = self.config.election_timeout;
+        let round = scope.node.ctx.random();
         if let Some(promise) = &promise {
-            self.promise(now, promise);
+            self.promise(scope, promise);
         }
-        let own_request = self.recovering.forced.filter(|it| it.is_own);
         let probe = ProbeMessage::Request {
-            of,
+            of: scope.generation,
             round,
-            floor: self.recovering.floor,
-            forced: own_request.map(|it| it.cause),
+            floor: self.floor,
+            forced: self.forced.filter(|it| it.is_own).map(|it| it.cause),
             promise: promise.clone(),
         };
+        let ctx = &mut scope.node.ctx;
         for peer in &probed {
-            self.send(*peer, Message::Recovery(Box::new(probe.clone())));
+            ctx.send(*peer, Message::Recovery(Box::new(probe.clone())));
         }
-        let pause = self.jittered(timeout, timeout / 2);
-        self.recovering.request_at = now + pause;
-        self.recovering.attempt = Some(ProbeRound {
+        let timeout = ctx.config.election_timeout;
+        self.request_at = scope.now + ctx.jittered(timeout, timeout / 2);
+        self.attempt = Some(ProbeRound {
             round,
             probed,
             answers: BTreeMap::new(),
-            until: now + timeout,
+            until: scope.now + timeout,
             promise,
         });
-        self.conclude_if_complete(now);
+        self.conclude_if_complete(scope)
     }
 
-    fn on_answer(&mut self, now: Instant, answer: ProbeAnswer, of: Generation, round: u64) {
+    fn on_answer(
+        &mut self,
+        scope: &mut GenerationScope<'_>,
+        answer: ProbeAnswer,
+        (of, round): (Generation, u64),
+    ) -> Result<(), EmptyLog> {
         if let Some(seal) = answer.surviving_state.sealed {
-            self.on_seal_reported(answer.member.peer, seal);
+            on_seal_reported(scope, answer.member.peer, seal);
         }
-        if self.raft.generation() != Some(of) || !answer.surviving_state.is_valid() {
-            return;
+        if scope.generation != of || !answer.surviving_state.is_valid() {
+            return Ok(());
         }
         self.revoke_promise_if_invalid(&answer);
-        let Some(attempt) = &mut self.recovering.attempt else {
-            return;
-        };
-        if attempt.round == round && attempt.probed.contains(&answer.member.peer) {
+        if let Some(attempt) = &mut self.attempt
+            && attempt.round == round
+            && attempt.probed.contains(&answer.member.peer)
+        {
             attempt.answers.insert(answer.member.peer, answer);
-            self.conclude_if_complete(now);
+            self.conclude_if_complete(scope)?;
         }
+        Ok(())
     }
 
-    fn conclude_if_complete(&mut self, now: Instant) {
-        let attempt = self.recovering.attempt.as_ref();
+    fn conclude_if_complete(&mut self, scope: &mut GenerationScope<'_>) -> Result<(), EmptyLog> {
+        let attempt = self.attempt.as_ref();
         if attempt.is_some_and(|attempt| attempt.answers.len() == attempt.probed.len()) {
-            self.conclude_probe(now);
+            self.conclude_probe(scope)?;
         }
+        Ok(())
     }
 
-    /// Evaluates the answers of the current probe round, and acts on the result.
-    fn conclude_probe(&mut self, now: Instant) {
-        let (Some(attempt), Some(of)) = (self.recovering.attempt.take(), self.raft.generation())
-        else {
-            return;
+    /// Evaluates the answers of the current probe round, if there is one, and acts on the result.
+    fn conclude_probe(&mut self, scope: &mut GenerationScope<'_>) -> Result<(), EmptyLog> {
+        let Some(attempt) = self.attempt.take() else {
+            return Ok(());
         };
-        let ours = self.surviving(now, of, self.recovering.floor);
-        let unresponsive = self.members().map(|(member, _)| member);
-        let unresponsive =
-            unresponsive.filter(|member| !attempt.answers.contains_key(&member.peer));
+        let ctx = &scope.node.ctx;
+        let ours = self.surviving_state(scope, scope.generation, self.floor);
+        let members = ctx.members().map(|(member, _)| member);
+        let unresponsive = members.filter(|member| !attempt.answers.contains_key(&member.peer));
         let outcome = RecoveryProbe {
-            config: &self.config,
-            of,
-            me: self.raft.me(),
+            config: &ctx.config,
+            of: scope.generation,
+            me: ctx.me(),
             ours: &ours,
-            floor: self.recovering.floor,
-            known: &self.recovering.known,
+            floor: self.floor,
+            known: &self.known,
             answers: &attempt.answers,
             unresponsive: &unresponsive.collect(),
-            successors: &self.successors(now, &attempt.answers),
+            successors: &successors(scope, &self.known, &attempt.answers),
         }
         .evaluate();
         match outcome {
             ProbeOutcome::Available => {
-                self.recovering.quorum_loss = None;
-                self.recovering.missing_peers.clear();
-                self.recovering.rounds = 0;
+                self.quorum_loss = None;
+                self.missing_peers.clear();
+                self.rounds = 0;
+                Ok(())
             }
             ProbeOutcome::RetryWithFloor(floor) => {
-                self.recovering.floor = floor;
-                self.probe(now, None);
+                self.floor = floor;
+                self.probe(scope, None)
             }
             ProbeOutcome::QuorumLost(survivors) => {
                 let mut answers = attempt.answers.values();
                 let has_successor = answers.any(|answer| answer.surviving_state.has_switched)
-                    || self.has_successor();
-                self.on_quorum_lost(now, of, attempt.promise, survivors, has_successor);
+                    || scope.node.has_successor();
+                self.on_quorum_lost(scope, attempt.promise, survivors, has_successor)
             }
         }
     }
@@ -232,67 +335,69 @@ impl Group {
     /// generation has already been recovered from this one.
     fn on_quorum_lost(
         &mut self,
-        now: Instant,
-        of: Generation,
+        scope: &mut GenerationScope<'_>,
         promise: Option<RecoveryPromise>,
         survivors: Survivors,
         has_successor: bool,
-    ) {
+    ) -> Result<(), EmptyLog> {
         let named = survivors.ended.iter().chain(&survivors.missing);
         let named: BTreeSet<Member> = named.chain(&survivors.participants).copied().collect();
-        let has_new_members = !named.is_subset(&self.recovering.known);
+        let has_new_members = !named.is_subset(&self.known);
         if has_new_members {
-            self.recovering.known = named;
+            self.known = named;
         }
+        let (ctx, keeps_generation) = (&scope.node.ctx, scope.node.keeps_generation());
         // Safety: without a proof, a recovery would fork a group whose majority is only
         // unreachable.
-        let is_proved = survivors.is_proved() || mutant!(self.config, RecoveryWithoutProof);
+        let is_proved = survivors.is_proved() || mutant!(ctx.config, RecoveryWithoutProof);
         // Safety: any other log may lack entries that were acknowledged.
-        let is_ours =
-            survivors.candidate == self.raft.me() || mutant!(self.config, RecoveryFromAnyLog);
-        let is_automatic = is_proved && self.recovers_automatically();
-        let is_due = is_automatic || self.recovering.forced.is_some();
-        self.recovering.needs_state_machine |= is_ours && is_due && self.keeps_generation();
-        let is_ours = is_ours && !self.keeps_generation();
+        let is_ours = survivors.candidate == ctx.me() || mutant!(ctx.config, RecoveryFromAnyLog);
+        let is_automatic = is_proved && recovers_automatically(&ctx.config);
+        let is_due = is_automatic || self.forced.is_some();
+        self.needs_state_machine |= is_ours && is_due && keeps_generation;
+        let is_ours = is_ours && !keeps_generation;
         if is_proved && has_successor {
             // The quorum is proved to be permanently lost, so switching to the recovered generation
             // loses no additional data.
-            self.recovering.may_switch = true;
-            return;
+            self.may_switch = true;
+            return Ok(());
+        }
+        if is_automatic && is_ours {
+            return self.advance_proven_recovery(scope, promise, survivors);
         }
         if is_automatic {
-            if is_ours {
-                self.advance_proven_recovery(now, of, promise, survivors);
-            } else {
-                self.recovering.rounds = self.recovering.rounds.saturating_add(1);
-                if self.recovering.rounds > ROUNDS_MAX {
-                    self.report_quorum_loss(now, of, Vec::new());
-                }
+            self.rounds = self.rounds.saturating_add(1);
+            if self.rounds > ROUNDS_MAX {
+                self.report_quorum_loss(scope, Vec::new());
             }
-            return;
+            return Ok(());
         }
-        self.recovering.rounds = 0;
+        self.rounds = 0;
         if has_new_members {
             // Probe again, because the participants may know more about the newly named
             // incarnations.
-            self.probe(now, None);
-            return;
+            return self.probe(scope, None);
         }
-        self.report_quorum_loss(now, of, survivors.missing.iter().copied().collect());
-        self.leave_if_empty(now, !survivors.knows_voters);
-        if self.raft.generation().is_none() {
-            return;
+        self.report_quorum_loss(scope, survivors.missing.iter().copied().collect());
+        // A member without a log leaves if no survivor has one, or if another generation has data.
+        let has_data_elsewhere = |peer: &RaftPeer| {
+            peer.generation.is_some_and(|it| it != scope.generation) && peer.commit > Index::ZERO
+        };
+        if scope.raft.last() == Position::ZERO
+            && (!survivors.knows_voters || scope.node.ctx.peers.values().any(has_data_elsewhere))
+        {
+            return Err(EmptyLog);
         }
-        let request = self.recovering.forced;
-        let is_forced = request.is_some_and(|it| now < it.until);
-        if is_forced && has_successor {
-            self.recovering.may_switch = true;
-        } else if is_forced && is_ours {
-            self.recovering.decided = Some(RecoveryDecision {
+        let request = self.forced.filter(|it| scope.now < it.until);
+        if request.is_some() && has_successor {
+            self.may_switch = true;
+        } else if let Some(request) = request.filter(|_| is_ours) {
+            self.decided = Some(RecoveryDecision {
                 promise_digest: None,
-                by_operator: request.is_some_and(|it| it.cause == ForceReason::Operator),
+                by_operator: request.cause == ForceReason::Operator,
             });
         }
+        Ok(())
     }
 
     /// Advances a recovery after this member has proved the loss of the quorum and was selected to
@@ -302,131 +407,90 @@ impl Group {
     /// answers in this round remain valid.
     fn advance_proven_recovery(
         &mut self,
-        now: Instant,
-        of: Generation,
+        scope: &mut GenerationScope<'_>,
         promise: Option<RecoveryPromise>,
         survivors: Survivors,
-    ) {
+    ) -> Result<(), EmptyLog> {
         let size = survivors.participants.len().max(survivors.ended.len());
         if size > NAMED_MAX {
             // Recovery is not possible. No member accepts a promise that names so many members, and
             // without a promise the participants' answers may change.
-            self.report_quorum_loss(now, of, Vec::new());
-            return;
+            self.report_quorum_loss(scope, Vec::new());
+            return Ok(());
         }
         // Check that this member's own promise still holds. Since the round began, a message from
         // an unknown member may have revoked the promise, even if that member is no longer
         // connected.
-        let has_promised = self.recovering.has_promised() || mutant!(self.config, PromiseBroken);
+        let has_promised = self.has_promised() || mutant!(scope.node.ctx.config, PromiseBroken);
         // The promise must list exactly the current participants. A listed member that did not
         // answer in this round may know of members that the others do not know.
         let valid_promise = promise.filter(|promise| {
             survivors.participants == promise.participants
                 && survivors.ended.is_subset(&promise.ended)
         });
-        if let Some(promise) = valid_promise
-            && has_promised
-        {
-            let word = Some(promise.digest());
-            self.recovering.decided = Some(RecoveryDecision {
-                promise_digest: word,
+        if let Some(promise) = valid_promise.filter(|_| has_promised) {
+            self.decided = Some(RecoveryDecision {
+                promise_digest: Some(promise.digest()),
                 by_operator: false,
             });
-            return;
+            return Ok(());
         }
         let promise = RecoveryPromise {
             participants: survivors.participants,
             ended: survivors.ended,
         };
-        self.probe(now, Some(promise));
+        self.probe(scope, Some(promise))
     }
 
-    fn report_quorum_loss(&mut self, now: Instant, generation: Generation, missing: Vec<Member>) {
-        let before = self.recovering.quorum_loss.as_ref();
-        let since = before.map_or(now, |(_, since)| *since);
-        let is_new = before.is_none();
+    fn report_quorum_loss(&mut self, scope: &mut GenerationScope<'_>, missing: Vec<Member>) {
+        let ctx = &mut scope.node.ctx;
         // Accumulate the missing peers across rounds, so that their connections stay open even
         // after they have answered. A proof requires answers from all members in the same round. If
         // each departed node were disconnected as soon as it had answered, two such nodes could
         // answer in alternating rounds forever, and no round would be complete.
-        let RecoveryState {
-            missing_peers,
-            known,
-            ..
-        } = &mut self.recovering;
+        let (known, missing_peers) = (&self.known, &mut self.missing_peers);
         missing_peers.retain(|peer| known.iter().any(|member| member.peer == *peer));
         missing_peers.extend(missing.iter().map(|member| member.peer));
-        missing_peers.remove(&self.raft.me().peer);
-        let stalled = QuorumLoss {
-            generation,
+        missing_peers.remove(&ctx.me().peer);
+        let loss = QuorumLoss {
+            generation: scope.generation,
             missing,
         };
-        self.recovering.quorum_loss = Some((stalled.clone(), since));
-        if is_new {
-            self.event(Event::QuorumLost(Box::new(stalled)));
+        let since = self.quorum_loss.take().map(|(_, since)| since);
+        if since.is_none() {
+            ctx.event(Event::QuorumLost(Box::new(loss.clone())));
         }
+        self.quorum_loss = Some((loss, since.unwrap_or(scope.now)));
     }
 
     // ---- Answering probes ----
 
     /// Returns this member's knowledge of the generation `of`.
-    fn surviving(&self, now: Instant, of: Generation, floor: Position) -> SurvivingState {
-        let is_ours = self.raft.generation() == Some(of);
-        let peers = self.ctx.peers.iter();
-        let knows = peers.filter_map(|(id, peer)| {
-            let incarnation = peer.incarnation?;
-            (peer.generation == Some(of)).then_some(Member {
-                peer: *id,
-                incarnation,
-            })
-        });
+    fn surviving_state(
+        &self,
+        scope: &GenerationScope<'_>,
+        of: Generation,
+        floor: Position,
+    ) -> SurvivingState {
+        let is_ours = scope.generation == of;
         SurvivingState {
-            has_leader: is_ours && self.raft.has_live_leader(now),
-            has_switched: self.generation_status.descends_from(&of),
-            is_suspended: self.raft.is_suspended(),
-            sealed: self.raft.seal_of(&of),
-            log: is_ours.then(|| self.log_summary(floor)),
-            bonded: knows.collect(),
-            departed: self.ctx.departed.iter().copied().collect(),
-            rolled_back: self.raft.all_rolled_back().into_iter().collect(),
-            successors: self.known_successors(now).collect(),
+            has_leader: is_ours && scope.raft.has_live_leader(scope.now),
+            has_switched: scope.applied.status.descends_from(&of),
+            log: is_ours.then(|| log_summary(&scope.node.ctx, scope.raft, floor)),
+            rolled_back: scope.raft.all_rolled_back().into_iter().collect(),
+            successors: known_successors(scope, &self.known),
+            ..scope.node.surviving_state(of)
         }
     }
 
-    fn log_summary(&self, floor: Position) -> SurvivingLog {
-        let term = self
-            .raft
-            .log()
-            .term_at(self.raft.commit())
-            .unwrap_or_default();
-        let mut named = self.raft.log().voters_since(self.raft.commit());
-        // Safety: a member that is catching up may know only of voters that were replaced long ago.
-        // Their end would then count as proof, although the member has seen a later leader.
-        if !mutant!(self.config, UnknownLeaderIgnored) {
-            named.extend(self.raft.newer_voter());
-        }
-        SurvivingLog {
-            last: self.raft.last(),
-            commit: Position {
-                term,
-                index: self.raft.commit(),
-            },
-            has_floor: floor.index <= self.raft.commit() || self.raft.log().has(floor),
-            voters: self.raft.configuration().voters.iter().copied().collect(),
-            change: self.raft.configuration().change.clone(),
-            named: named.into_iter().collect(),
-            is_observer: self.raft.is_observer() || !self.raft.intent().stays() || self.is_passive,
-        }
-    }
-
-    pub(crate) fn on_recovery(
+    /// Handles a probe or an answer from a member of the generation `theirs`.
+    pub(crate) fn on_message(
         &mut self,
-        now: Instant,
-        from: Member,
-        theirs: Option<Generation>,
-        recover: ProbeMessage,
-    ) {
-        match recover {
+        scope: &mut GenerationScope<'_>,
+        (from, theirs): (Member, Option<Generation>),
+        message: ProbeMessage,
+    ) -> Result<(), EmptyLog> {
+        match message {
             ProbeMessage::Request {
                 of,
                 round,
@@ -434,33 +498,24 @@ impl Group {
                 forced,
                 promise,
             } => {
-                if self.raft.generation() == Some(of) && !self.raft.has_live_leader(now) {
-                    let is_automatic = self.recovers_automatically();
+                if scope.generation == of && !scope.raft.has_live_leader(scope.now) {
+                    let me = scope.node.ctx.me();
+                    let is_automatic = recovers_automatically(&scope.node.ctx.config);
                     let promise = promise.filter(|_| is_automatic);
                     let forced = forced.filter(|it| is_automatic || *it == ForceReason::Operator);
-                    if let Some(promise) =
-                        promise.filter(|it| it.participants.contains(&self.raft.me()))
-                    {
-                        self.promise(now, &promise);
+                    if let Some(promise) = promise.filter(|it| it.participants.contains(&me)) {
+                        self.promise(scope, &promise);
                     }
                     if let Some(cause) = forced {
                         // The member with the best log will create the next generation, and the
                         // others will join it.
-                        self.force_recovery(now, cause, false);
-                        self.recovering.may_switch = true;
+                        self.force(scope, cause, false);
+                        self.may_switch = true;
                     }
                 }
-                let surviving = self.surviving(now, of, floor);
-                if surviving.is_valid() {
-                    let answer = ProbeMessage::Response {
-                        of,
-                        round,
-                        surviving,
-                    };
-                    // Send the answer only after earlier writes are durable. The answer binds this
-                    // incarnation to its generation, and a crash must not undo that.
-                    self.send_durably(from.peer, Message::Recovery(Box::new(answer)));
-                }
+                let surviving = self.surviving_state(scope, of, floor);
+                scope.node.answer_probe(from.peer, (of, round), surviving);
+                Ok(())
             }
             ProbeMessage::Response {
                 of,
@@ -472,7 +527,7 @@ impl Group {
                     generation: theirs,
                     surviving_state: surviving,
                 };
-                self.on_answer(now, answer, of, round);
+                self.on_answer(scope, answer, (of, round))
             }
         }
     }
@@ -485,31 +540,44 @@ impl Group {
     /// The next generation continues from the state that the participants reported, so that state
     /// must not change. Without the promise, a delayed message from a failed leader could still
     /// commit an entry, and an acknowledged write could be lost.
-    fn promise(&mut self, now: Instant, promise: &RecoveryPromise) {
-        if mutant!(self.config, PromiseBroken) {
-            return;
-        }
+    fn promise(&mut self, scope: &mut GenerationScope<'_>, promise: &RecoveryPromise) {
+        let ctx = &mut scope.node.ctx;
         let size = promise.participants.len().max(promise.ended.len());
-        if size > NAMED_MAX {
+        if size > NAMED_MAX || mutant!(ctx.config, PromiseBroken) {
             return;
         }
-        let term = self.raft.term();
-        self.raft.become_follower(&mut self.ctx, now, term, None);
-        let before = self.recovering.promised.take();
+        let term = scope.raft.term();
+        scope.raft.become_follower(ctx, scope.now, term, None);
         let mut promise = promise.clone();
-        if let Some(before) = before {
+        if let Some(before) = self.promised.take() {
             // An incarnation that has ended never returns.
             promise.ended.extend(before.ended);
             promise.ended = promise.ended.into_iter().take(NAMED_MAX).collect();
         }
-        self.recovering.promised = Some(promise);
-        self.recovering.may_switch = true;
+        self.promised = Some(promise);
+        self.may_switch = true;
+    }
+
+    /// Returns whether this member has promised to stop participating in the generation.
+    pub(crate) const fn has_promised(&self) -> bool {
+        self.promised.is_some()
+    }
+
+    /// Returns the digest of this member's promise.
+    pub(crate) fn promise_digest(&self) -> Option<Digest> {
+        self.promised.as_ref().map(RecoveryPromise::digest)
+    }
+
+    /// Returns whether the incarnation of `member` is known to have ended.
+    pub(crate) fn has_ended(&self, member: &Member) -> bool {
+        let promised = self.promised.as_ref();
+        promised.is_some_and(|promise| promise.ended.contains(member))
     }
 
     /// Returns whether a Raft message from `from` must be dropped because of this member's promise.
     /// Revokes the promise if `from` is not one of its participants.
-    pub(crate) fn is_blocked_by_promise(&mut self, from: &Member) -> bool {
-        let Some(promise) = &self.recovering.promised else {
+    pub(crate) fn blocks(&mut self, from: &Member) -> bool {
+        let Some(promise) = &self.promised else {
             return false;
         };
         if promise.participants.contains(from) {
@@ -517,7 +585,7 @@ impl Group {
         }
         // The sender is alive, but the participants did not know of it. The generation may
         // therefore still reach a quorum, and may need this member for it.
-        self.recovering.revoke_promise();
+        self.revoke_promise();
         false
     }
 
@@ -525,57 +593,65 @@ impl Group {
     /// promise was made.
     fn revoke_promise_if_invalid(&mut self, answer: &ProbeAnswer) {
         let has_log = |log_summary: &SurvivingLog| log_summary.last > Position::ZERO;
-        let is_wrong = self.recovering.promised.as_ref().is_some_and(|promise| {
+        let is_wrong = self.promised.as_ref().is_some_and(|promise| {
             answer.surviving_state.log.as_ref().is_some_and(has_log)
                 && !promise.participants.contains(&answer.member)
         });
         if is_wrong {
-            self.recovering.revoke_promise();
+            self.revoke_promise();
         }
+    }
+
+    /// Revokes the promise, and any decision to recover in this turn.
+    fn revoke_promise(&mut self) {
+        self.promised = None;
+        self.decided = None;
     }
 
     // ---- Switching generations ----
 
     /// Returns a generation that was recovered from this one, if this member may switch to it.
-    pub(crate) fn successor_generation(&self, now: Instant) -> Option<SwitchTarget> {
-        let ours = self.raft.generation()?;
+    pub(super) fn switch_target(&self, scope: &GenerationScope<'_>) -> Option<SwitchTarget> {
+        let (ctx, raft) = (&scope.node.ctx, &scope.raft);
         // Two kinds of members may switch without proof, because no quorum depends on them. A
         // member with an empty log has nothing to lose, and a suspended member could never obtain a
         // proof.
-        let may_go = self.recovering.may_switch
-            || self.raft.last() == Position::ZERO
-            || (self.raft.is_suspended() && !self.raft.is_voter());
-        if !may_go || self.raft.has_live_leader(now) {
+        let may_go = self.may_switch
+            || raft.last() == Position::ZERO
+            || (ctx.hard_state().is_suspended && !raft.is_voter());
+        if !may_go || raft.has_live_leader(scope.now) {
             return None;
         }
-        let handshakes = self.handshakes.iter();
-        let mut successors = handshakes.filter(|(_, handshake)| handshake.succeeds == Some(ours));
-        successors.find_map(|(id, _)| {
-            let peer = self.ctx.peers.get(id)?;
-            let source = Member {
-                peer: *id,
-                incarnation: peer.incarnation?,
-            };
+        scope.node.handshakes.successors(ctx).find_map(|id| {
+            let peer = ctx.peers.get(&id)?;
             Some(SwitchTarget {
-                source,
-                generation: peer.generation.filter(|of| *of != ours)?,
+                source: Member {
+                    peer: id,
+                    incarnation: peer.incarnation?,
+                },
+                generation: peer.generation.filter(|it| *it != scope.generation)?,
                 reason: SwitchReason::Recovered,
             })
         })
     }
+}
 
-    /// Returns whether `target` is still a valid switch target.
-    pub(crate) fn is_valid_switch_target(&self, now: Instant, target: &SwitchTarget) -> bool {
-        match target.reason {
-            SwitchReason::Recovered => self.successor_generation(now).as_ref() == Some(target),
-            SwitchReason::Sealed(seal) => {
-                let peer = self.ctx.peers.get(&target.source.peer);
-                let is_there = peer.is_some_and(|peer| {
-                    peer.incarnation == Some(target.source.incarnation)
-                        && peer.generation == Some(target.generation)
-                });
-                is_there && self.seal_to_leave_by(now) == Some(seal)
-            }
-        }
+fn log_summary(ctx: &Context, raft: &Raft, floor: Position) -> SurvivingLog {
+    let (log, index) = (raft.log(), raft.commit());
+    let term = log.term_at(index).unwrap_or_default();
+    let mut named = log.voters_since(index);
+    // Safety: a member that is catching up may know only of voters that were replaced long ago.
+    // Their end would then count as proof, although the member has seen a later leader.
+    if !mutant!(ctx.config, UnknownLeaderIgnored) {
+        named.extend(raft.newer_voter());
+    }
+    SurvivingLog {
+        last: raft.last(),
+        commit: Position { term, index },
+        has_floor: floor.index <= index || log.has(floor),
+        voters: raft.configuration().voters.iter().copied().collect(),
+        change: raft.configuration().change.clone(),
+        named: named.into_iter().collect(),
+        is_observer: ctx.profile.is_observer() || !ctx.profile.intent.stays() || ctx.is_passive,
     }
 }

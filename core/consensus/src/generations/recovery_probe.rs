@@ -14,11 +14,11 @@ use crate::{Config, Generation, Member, Position, SurvivingLog, SurvivingState};
 
 /// A peer's answer to a probe.
 #[derive(Clone, Debug)]
-pub(crate) struct ProbeAnswer {
-    pub(crate) member: Member,
+pub(super) struct ProbeAnswer {
+    pub(super) member: Member,
     /// The generation to which the peer belongs.
-    pub(crate) generation: Option<Generation>,
-    pub(crate) surviving_state: SurvivingState,
+    pub(super) generation: Option<Generation>,
+    pub(super) surviving_state: SurvivingState,
 }
 
 impl ProbeAnswer {
@@ -30,28 +30,28 @@ impl ProbeAnswer {
 }
 
 /// The results of one probe round.
-pub(crate) struct RecoveryProbe<'a> {
-    pub(crate) config: &'a Config,
-    pub(crate) of: Generation,
-    pub(crate) me: Member,
+pub(super) struct RecoveryProbe<'a> {
+    pub(super) config: &'a Config,
+    pub(super) of: Generation,
+    pub(super) me: Member,
     /// The local member's own answer.
-    pub(crate) ours: &'a SurvivingState,
+    pub(super) ours: &'a SurvivingState,
     /// The log position that the probe queried. Each participant reports whether it has this entry.
-    pub(crate) floor: Position,
+    pub(super) floor: Position,
     /// The incarnations that were known before the round began. If a peer answers as another
     /// incarnation, its known incarnation has ended. The same does not hold for an incarnation that
     /// became known during the round, because the answer may come from an older incarnation.
-    pub(crate) known: &'a BTreeSet<Member>,
-    pub(crate) answers: &'a BTreeMap<PeerId, ProbeAnswer>,
+    pub(super) known: &'a BTreeSet<Member>,
+    pub(super) answers: &'a BTreeMap<PeerId, ProbeAnswer>,
     /// The members that were probed and have not answered.
-    pub(crate) unresponsive: &'a BTreeSet<Member>,
+    pub(super) unresponsive: &'a BTreeSet<Member>,
     /// Maps each peer to the process that has replaced it under the same node name.
-    pub(crate) successors: &'a BTreeMap<PeerId, PeerId>,
+    pub(super) successors: &'a BTreeMap<PeerId, PeerId>,
 }
 
 /// The outcome of a probe round.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum ProbeOutcome {
+pub(super) enum ProbeOutcome {
     /// The generation has a leader or can elect one.
     Available,
     /// The probe must be repeated for this position. Either a member knows of a later committed
@@ -63,29 +63,29 @@ pub(crate) enum ProbeOutcome {
 
 /// The surviving members of a generation that cannot elect a leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Survivors {
+pub(super) struct Survivors {
     /// The members of the generation that answered, including the local member.
-    pub(crate) participants: BTreeSet<Member>,
+    pub(super) participants: BTreeSet<Member>,
     /// The incarnations that have certainly ended.
-    pub(crate) ended: BTreeSet<Member>,
+    pub(super) ended: BTreeSet<Member>,
     /// The members that neither participate nor have certainly ended, and the suspended ones.
-    pub(crate) missing: BTreeSet<Member>,
+    pub(super) missing: BTreeSet<Member>,
     /// Whether any participant has a log, and therefore knows the voters.
-    pub(crate) knows_voters: bool,
+    pub(super) knows_voters: bool,
     /// The recovery candidate, from whose log the next generation would continue.
-    pub(crate) candidate: Member,
+    pub(super) candidate: Member,
 }
 
 impl Survivors {
     /// Returns whether the generation can certainly never elect a leader again.
-    pub(crate) fn is_proved(&self) -> bool {
+    pub(super) fn is_proved(&self) -> bool {
         self.knows_voters && self.missing.is_empty()
     }
 }
 
 impl RecoveryProbe<'_> {
     /// Determines the outcome of the round.
-    pub(crate) fn evaluate(&self) -> ProbeOutcome {
+    pub(super) fn evaluate(&self) -> ProbeOutcome {
         let parts = self.parts();
         let rolled_back = self.rolled_back();
         let continues = |answer: &ProbeAnswer| answer.surviving_state.has_leader;

@@ -16,7 +16,9 @@ use smalti_base::id::Incarnation;
 use smalti_base::mutant;
 use smalti_base::time::Duration;
 
-use super::state::Group;
+use crate::member::GroupMember;
+use crate::node::LocalNode;
+use crate::raft::Raft;
 use crate::{
     Deletions, Envelope, Generation, Hello, Index, Intent, LeadershipPreference, Message,
     ProbeMessage, Run, Runs, SharedOptions, Storage, SurvivingState,
@@ -49,40 +51,38 @@ pub enum DepartedReply {
     Unbond,
 }
 
-impl Group {
-    /// Returns this node as a departed member, or `None` if no member could wait for it.
-    /// `incarnation` must never have been used.
-    pub(super) fn departed_member(
-        &self,
+impl DepartedMember {
+    /// Describes `node` after its `member` has ended. `incarnation` must never have been used.
+    pub(super) fn new(
+        node: &LocalNode,
+        member: Option<&GroupMember>,
         incarnation: Incarnation,
         is_deleted: bool,
-    ) -> Option<DepartedMember> {
-        if self.raft.generation().is_none() && !is_deleted {
-            return None;
-        }
-        let me = self.raft.me();
-        let mut voters = self.raft.log().voters_since(self.raft.commit());
+    ) -> Self {
+        let (ctx, raft) = (&node.ctx, member.map(GroupMember::raft));
+        let (me, commit) = (ctx.me(), raft.map_or(Index::ZERO, Raft::commit));
+        let mut voters = raft.map_or_else(BTreeSet::new, |it| it.log().voters_since(commit));
         voters.retain(|it| it.peer != me.peer);
         // Also name the connected members. They may have joined while the requester was
         // unreachable, and may store writes that were acknowledged in that time.
-        voters.extend(self.members().map(|(member, _)| member));
-        if mutant!(self.config, DepartedOmitsVoters) {
+        voters.extend(ctx.members().map(|(member, _)| member));
+        if mutant!(ctx.config, DepartedOmitsVoters) {
             voters.clear();
         }
         let mut departed = BTreeSet::from([me]);
-        if self.config.storage == Storage::InMemory {
+        if ctx.config.storage == Storage::InMemory {
             // Only an in-memory member also reports the departures of other members. A durable
             // member sends its leave message before it deletes its store, so the message does not
             // prove that the store is deleted. Each durable member therefore reports only its own
             // departure, once it has deleted its store.
-            departed.extend(&self.ctx.departed);
+            departed.extend(&ctx.departed);
         }
-        Some(DepartedMember {
+        Self {
             me: incarnation,
-            deletions: is_deleted.then(|| Box::new(*self.raft.deletions())),
-            options: self.shared_options(),
-            leader_timeout: self.config.min_leader_timeout(),
-            commit: self.raft.commit(),
+            deletions: is_deleted.then(|| Box::new(ctx.hard_state().deletions)),
+            options: node.shared_options(member.and_then(|it| it.applied().rules)),
+            leader_timeout: ctx.config.min_leader_timeout(),
+            commit,
             surviving_state: SurvivingState {
                 has_leader: false,
                 has_switched: false,
@@ -94,11 +94,9 @@ impl Group {
                 rolled_back: Vec::new(),
                 successors: Vec::new(),
             },
-        })
+        }
     }
-}
 
-impl DepartedMember {
     /// Returns the members that this node lists in its answers.
     #[cfg(feature = "testing")]
     #[must_use]

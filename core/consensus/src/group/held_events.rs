@@ -5,7 +5,10 @@
 
 use std::collections::VecDeque;
 
-use crate::{Event, WriteId};
+use smalti_base::mutant;
+
+use crate::context::Context;
+use crate::{Event, Output, WriteId};
 
 /// The held events in order, each with the write that it waits for.
 ///
@@ -15,9 +18,28 @@ use crate::{Event, WriteId};
 pub(super) struct HeldEvents(VecDeque<(WriteId, Event)>);
 
 impl HeldEvents {
+    /// Returns the next output that does not wait for a write.
+    pub(super) fn next_output(&mut self, ctx: &mut Context) -> Option<Output> {
+        loop {
+            // Safety: a crash must not undo a change on which the application has acted.
+            let is_early = mutant!(ctx.config, GenerationReportedBeforeDurable);
+            if let Some(event) = self.pop(|write| is_early || ctx.disk.is_durable(write)) {
+                return Some(Output::Event(event));
+            }
+            match ctx.outputs.pop_front()? {
+                Output::Event(event) => {
+                    if let Some(event) = self.hold(event, ctx.disk.latest()) {
+                        return Some(Output::Event(event));
+                    }
+                }
+                output => return Some(output),
+            }
+        }
+    }
+
     /// Queues `event`, or returns it if its order does not matter. `latest` is the write that
     /// includes all changes so far.
-    pub(super) fn hold(&mut self, event: Event, latest: WriteId) -> Option<Event> {
+    fn hold(&mut self, event: Event, latest: WriteId) -> Option<Event> {
         let write = match event {
             Event::Joined(_)
             | Event::LeftGeneration(_)

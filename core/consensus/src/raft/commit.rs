@@ -3,9 +3,9 @@
 use smalti_base::mutant;
 use smalti_base::time::Instant;
 
-use super::context::Context;
 use super::leader::LeaderState;
 use super::state::{Raft, RoleState};
+use crate::context::Context;
 use crate::{Configuration, Index, Member};
 
 /// The number of election timeouts for which commits skip a learner that has timed out.

@@ -6,10 +6,10 @@ use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
-use super::context::Context;
 use super::leader::LeaderState;
 use super::progress::Progress;
 use super::state::{Ballot, Raft, RoleState};
+use crate::context::Context;
 use crate::{
     LeadershipPreference, Member, Message, Payload, Position, Term, Vote, VoteRequest, WriteId,
 };
@@ -29,7 +29,7 @@ impl Raft {
         let voters = self.configuration().voters.iter();
         let others: BTreeSet<Member> = voters.chain(learners).copied().collect();
         for other in others.into_iter().filter(|other| *other != self.me) {
-            self.send_to(ctx, other, message.clone());
+            ctx.send_to(other, message.clone());
         }
     }
 
@@ -40,7 +40,10 @@ impl Raft {
             self.become_follower(ctx, now, term, None);
             // Jitter prevents the followers from starting their elections simultaneously.
             let mut soon = ctx.jittered(Duration::ZERO, self.config.heartbeat_interval);
-            if matches!(self.preference, LeadershipPreference::Reluctant { .. }) {
+            if matches!(
+                ctx.profile.preference,
+                LeadershipPreference::Reluctant { .. }
+            ) {
                 soon += self.config.heartbeat_interval;
             }
             self.election_at = self.election_at.min(now + soon);
@@ -54,7 +57,9 @@ impl Raft {
     /// pre-vote, so it cannot depose a leader that neither member has reached yet.
     pub(crate) fn on_peer_without_leader(&mut self, ctx: &mut Context, now: Instant) {
         let is_waiting = self.leader.is_none() && !matches!(self.state, RoleState::Candidate(_));
-        if is_waiting && ctx.disk.is_persistent() && self.preference == LeadershipPreference::Normal
+        if is_waiting
+            && ctx.disk.is_persistent()
+            && ctx.profile.preference == LeadershipPreference::Normal
         {
             let interval = self.config.heartbeat_interval;
             let soon = ctx.jittered(interval / 20, interval / 5);
@@ -86,7 +91,7 @@ impl Raft {
         now: Instant,
         may_campaign: bool,
     ) -> bool {
-        if now < self.election_at || self.generation.is_none() || self.leader_state().is_some() {
+        if now < self.election_at || self.leader_state().is_some() {
             return false;
         }
         self.suspect_quiescent_leader(ctx);
@@ -132,7 +137,7 @@ impl Raft {
         }
         self.term = self.term.next();
         self.vote = Some(self.me);
-        self.persist_hard_state(ctx);
+        self.persist_vote(ctx);
         let ballot = Ballot {
             term: self.term,
             granted: BTreeSet::from([self.me]),
@@ -161,12 +166,12 @@ impl Raft {
                 continue;
             }
             if pre {
-                self.send(ctx, voter.peer, Message::PreVote(request));
+                ctx.send(voter.peer, Message::PreVote(request));
             } else {
                 // The term must be durable first. After a crash, this member could otherwise
                 // campaign in the same term with a shorter log, and count the votes that were
                 // granted to this request.
-                self.send_durably(ctx, voter.peer, Message::RequestVote(request));
+                ctx.send_durably(voter.peer, Message::RequestVote(request));
             }
         }
     }
@@ -192,7 +197,7 @@ impl Raft {
         }
         if is_granted && !pre {
             self.vote = Some(candidate);
-            self.persist_hard_state(ctx);
+            self.persist_vote(ctx);
             self.reset_election_timer(ctx, now);
         }
         if !is_granted && request.term == self.term {
@@ -212,11 +217,11 @@ impl Raft {
             is_granted,
         });
         if pre || mutant!(self.config, VoteNotPersisted) {
-            self.send(ctx, candidate.peer, reply);
+            ctx.send(candidate.peer, reply);
         } else {
             // A vote that is lost in a restart could be granted twice in one term, and elect two
             // leaders.
-            self.send_durably(ctx, candidate.peer, reply);
+            ctx.send_durably(candidate.peer, reply);
         }
     }
 
@@ -230,7 +235,9 @@ impl Raft {
         let is_willing = |preference| preference == LeadershipPreference::Normal;
         let peer = ctx.peers.get(&rival.peer);
         let is_rival_willing = peer.is_some_and(|peer| is_willing(peer.preference));
-        if (last, is_rival_willing, rival) > (self.last(), is_willing(self.preference), self.me) {
+        if (last, is_rival_willing, rival)
+            > (self.last(), is_willing(ctx.profile.preference), self.me)
+        {
             self.has_yielded = true;
             self.state = RoleState::Follower;
         }
@@ -254,7 +261,7 @@ impl Raft {
         // needed before it learns of its promotion. An observer is never promoted, so it normally
         // refuses. The exception is an observer that may still be a voter from before it became an
         // observer. The other voters may need its vote to elect the leader that replaces it.
-        if self.is_observer() && !self.is_voter() && request.last <= self.last() {
+        if ctx.profile.is_observer() && !self.is_voter() && request.last <= self.last() {
             return false;
         }
         if mutant!(self.config, PromotedLearnerRefusesVote) && !self.is_voter() {
@@ -344,7 +351,7 @@ impl Raft {
         self.prune_rolled_back();
         let mut leading = LeaderState::new(now, self.term);
         let last = self.last().index;
-        let bonded = ctx.members_of(self.generation);
+        let bonded = ctx.members();
         let bonded: Vec<_> = bonded
             .map(|(member, peer)| (member, Some(peer.run)))
             .collect();
@@ -376,7 +383,7 @@ impl Raft {
     ) {
         let is_from_leader = self.leader.is_some_and(|leader| leader.peer == from);
         // A delayed message would depose a leader that has been elected since.
-        if term == self.term && is_from_leader && self.is_voter() && !self.is_observer() {
+        if term == self.term && is_from_leader && self.is_voter() && !ctx.profile.is_observer() {
             self.start_election(ctx, now, true);
         }
     }

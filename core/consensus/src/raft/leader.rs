@@ -9,28 +9,28 @@ use crate::{Index, Intent, Member, Run, Runs, Term};
 
 /// A leadership transfer in progress.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct LeadershipTransfer {
-    pub(crate) target: Member,
+pub(super) struct LeadershipTransfer {
+    pub(super) target: Member,
     /// The deadline at which the leader aborts the transfer.
-    pub(crate) until: Instant,
+    pub(super) until: Instant,
     /// Whether `TimeoutNow` has been sent to the target.
-    pub(crate) is_timeout_now_sent: bool,
+    pub(super) is_timeout_now_sent: bool,
 }
 
 /// The sizes of the leader's entries that are not yet both committed and locally durable.
 #[derive(Debug, Default)]
-pub(crate) struct Backlog {
+pub(super) struct Backlog {
     entries: VecDeque<(Index, usize)>,
     bytes: usize,
 }
 
 impl Backlog {
-    pub(crate) fn appended(&mut self, index: Index, bytes: usize) {
+    pub(super) fn appended(&mut self, index: Index, bytes: usize) {
         self.entries.push_back((index, bytes));
         self.bytes += bytes;
     }
 
-    pub(crate) fn settled(&mut self, through: Index) {
+    pub(super) fn settled(&mut self, through: Index) {
         while let Some((index, bytes)) = self.entries.front()
             && *index <= through
         {
@@ -40,7 +40,7 @@ impl Backlog {
     }
 
     /// Returns the approximate total size in bytes.
-    pub(crate) const fn bytes(&self) -> usize {
+    pub(super) const fn bytes(&self) -> usize {
         self.bytes
     }
 }
@@ -56,7 +56,7 @@ pub(crate) enum ReadIndexOrigin {
 
 /// The read index requests that a leader has not answered yet.
 #[derive(Debug, Default)]
-pub(crate) struct ReadIndexQueue {
+pub(super) struct ReadIndexQueue {
     /// The reads that arrived before an entry of the leader's term was committed.
     pub(super) early: Vec<ReadIndexOrigin>,
     /// The other reads, each with the round that confirms it and the commit index at its arrival.
@@ -64,59 +64,57 @@ pub(crate) struct ReadIndexQueue {
 }
 
 impl ReadIndexQueue {
-    pub(crate) fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.early.is_empty() && self.waiting.is_empty()
     }
 }
 
 /// The state of a leader, which is dropped at the end of its term.
-pub(crate) struct LeaderState {
+pub(super) struct LeaderState {
     /// The replication progress of all other voters and known members.
-    pub(crate) progress: BTreeMap<Member, Progress>,
-    pub(crate) heartbeat_at: Instant,
+    pub(super) progress: BTreeMap<Member, Progress>,
+    pub(super) heartbeat_at: Instant,
     /// Whether the group is idle and the leader has suspended its regular heartbeats.
-    pub(crate) is_quiescent: bool,
+    pub(super) is_quiescent: bool,
     /// The time of the last activity.
-    pub(crate) active_at: Instant,
+    pub(super) active_at: Instant,
     /// Whether a heartbeat must be broadcast in this turn.
-    pub(crate) is_heartbeat_due: bool,
+    pub(super) is_heartbeat_due: bool,
     /// The number of the latest round of appends. A reply that echoes it was sent after the round
     /// began.
-    pub(crate) round: u64,
+    pub(super) round: u64,
     /// Whether a new round must start in this turn, for reads that arrived after the last one
     /// began.
-    pub(crate) is_round_due: bool,
-    pub(crate) reads: ReadIndexQueue,
-    pub(crate) transfer: Option<LeadershipTransfer>,
-    /// The index of the last rules entry that this leader has appended.
-    pub(crate) rules_index: Index,
+    pub(super) is_round_due: bool,
+    pub(super) reads: ReadIndexQueue,
+    pub(super) transfer: Option<LeadershipTransfer>,
     /// The earliest time at which the next transfer may start.
-    pub(crate) no_transfer_before: Instant,
+    pub(super) no_transfer_before: Instant,
     /// The durable index at the last check, and the time since which it has not advanced.
-    pub(crate) durable: (Index, Instant),
+    pub(super) durable: (Index, Instant),
     /// The index whose commit is delayed until the learners have replicated it, and the deadline of
     /// that delay. Only used with fewer than three voters.
-    pub(crate) held: Option<(Index, Instant)>,
-    pub(crate) since: Instant,
-    pub(crate) backlog: Backlog,
+    pub(super) held: Option<(Index, Instant)>,
+    pub(super) since: Instant,
+    pub(super) backlog: Backlog,
     /// Whether the voters must be reviewed in this turn.
-    pub(crate) is_review_due: bool,
+    pub(super) is_review_due: bool,
     /// The next voter set and a heartbeat round. The leader proposes the set only after a majority
     /// of the set, including all new voters, has replied to that round.
-    pub(crate) proposal: Option<(BTreeSet<Member>, u64)>,
+    pub(super) proposal: Option<(BTreeSet<Member>, u64)>,
     /// The members to which `Message::Cleared` was sent since the last heartbeat.
-    pub(crate) notified: BTreeSet<(Member, Intent)>,
+    pub(super) notified: BTreeSet<(Member, Intent)>,
     /// The failed voters that an operator wants to remove.
-    pub(crate) removed: BTreeSet<Member>,
+    pub(super) removed: BTreeSet<Member>,
     /// The leaving members that wait for a verification of the leader's stored data.
-    pub(crate) unverified: BTreeSet<Member>,
+    pub(super) unverified: BTreeSet<Member>,
     /// The members for which that verification is complete, each with the time at which it expires.
-    pub(crate) verified: BTreeMap<Member, Instant>,
-    pub(crate) term: Term,
+    pub(super) verified: BTreeMap<Member, Instant>,
+    pub(super) term: Term,
 }
 
 impl LeaderState {
-    pub(crate) fn new(now: Instant, term: Term) -> Self {
+    pub(super) fn new(now: Instant, term: Term) -> Self {
         Self {
             progress: BTreeMap::new(),
             heartbeat_at: now,
@@ -127,7 +125,6 @@ impl LeaderState {
             is_round_due: false,
             reads: ReadIndexQueue::default(),
             transfer: None,
-            rules_index: Index::ZERO,
             no_transfer_before: now,
             durable: (Index::ZERO, now),
             held: None,
@@ -144,7 +141,7 @@ impl LeaderState {
     }
 
     /// Starts a round of appends in this turn, and returns its number.
-    pub(crate) const fn next_round(&mut self) -> u64 {
+    pub(super) const fn next_round(&mut self) -> u64 {
         self.is_round_due = true;
         self.round + 1
     }
@@ -154,7 +151,7 @@ impl LeaderState {
     ///
     /// `last` is the leader's last index, and `recovered` is the member's last index at the start
     /// of `run`.
-    pub(crate) fn joined(
+    pub(super) fn joined(
         &mut self,
         now: Instant,
         member: Member,
@@ -192,7 +189,7 @@ impl LeaderState {
     }
 
     /// Handles the end of a member's bond or incarnation.
-    pub(crate) fn lost(&mut self, member: Member, last: Index) {
+    pub(super) fn lost(&mut self, member: Member, last: Index) {
         if let Some(progress) = self.progress.get_mut(&member) {
             progress.reconnected(last);
             progress.caught_up_since = None;
@@ -201,7 +198,7 @@ impl LeaderState {
     }
 
     /// Records that the store of `member` was rolled back.
-    pub(crate) fn suspect(&mut self, member: Member) {
+    pub(super) fn suspect(&mut self, member: Member) {
         if let Some(progress) = self.progress.get_mut(&member) {
             progress.rolled_back();
         }

@@ -1,7 +1,7 @@
 //! The in-memory Raft log.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use crate::{
     Configuration, Entry, Genesis, Index, Manifest, Member, Payload, Position, Recovered, Term,
@@ -23,6 +23,12 @@ pub(crate) struct Log {
 }
 
 impl Log {
+    /// Returns the log of a node without a generation.
+    pub(crate) fn empty() -> &'static Self {
+        static EMPTY: LazyLock<Log> = LazyLock::new(Log::default);
+        &EMPTY
+    }
+
     /// Creates an empty log that follows the snapshot of `manifest`.
     pub(crate) fn after(manifest: &Manifest) -> Self {
         let configuration = Arc::new(manifest.configuration.clone());

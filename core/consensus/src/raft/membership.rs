@@ -9,19 +9,22 @@ use std::collections::BTreeSet;
 
 use smalti_base::id::PeerId;
 use smalti_base::mutant;
-use smalti_base::time::Instant;
+use smalti_base::time::{Duration, Instant};
 
-use super::context::{Context, Liveness};
 use super::leader::LeaderState;
 use super::progress::{Progress, ProgressState};
 use super::state::{Raft, RoleState};
 use super::target::{Contender, Rank, target};
 use crate::common::is_majority;
+use crate::context::{Context, Liveness};
 use crate::{Intent, LeadershipPreference, Member, Message, Payload};
 
 /// The number of election timeouts for which a member that was demoted must stay caught up before
 /// the voter set grows to include it.
 const PROBATION_TIMEOUTS: u32 = 4;
+/// The time for which a verification lets a member leave. A verification can take longer than a
+/// request to leave waits, in which case the next request succeeds.
+const VERIFIED_FOR: Duration = Duration::from_secs(60);
 /// The maximum number of entries that a caught-up member may lack.
 const LAG_MAX: u64 = 256;
 
@@ -89,7 +92,7 @@ impl Raft {
             return;
         };
         let peers = &ctx.peers;
-        let ours = self.generation;
+        let ours = ctx.generation();
         leading.progress.retain(|member, _| {
             let peer = peers.get(&member.peer);
             let is_connected = peer.is_some_and(|peer| {
@@ -134,7 +137,7 @@ impl Raft {
         }
         self.update_caught_up(ctx, now);
         let is_settled = self.change_voters(ctx, now);
-        let steps_down = self.is_observer() || self.intent == Intent::Stopping;
+        let steps_down = ctx.profile.is_observer() || ctx.profile.intent == Intent::Stopping;
         if (is_settled && steps_down) || (self.is_stable() && !self.is_voter()) {
             self.step_down(ctx, now);
         }
@@ -249,7 +252,7 @@ impl Raft {
         let contender = |member: &Member, rank| {
             let (zone, is_standby) = match ctx.last_known(member) {
                 Some(peer) => (peer.zone, peer.is_standby),
-                None if *member == self.me => (self.zone, self.is_standby),
+                None if *member == self.me => (ctx.profile.zone, ctx.profile.is_standby),
                 None => (None, false),
             };
             Contender {
@@ -355,7 +358,7 @@ impl Raft {
 
     fn intent_of(&self, ctx: &Context, member: &Member) -> Intent {
         if *member == self.me {
-            return self.intent;
+            return ctx.profile.intent;
         }
         match ctx.last_known(member).map(|it| it.intent) {
             // A member that was leaving when it disconnected has not deleted its data.
@@ -367,7 +370,7 @@ impl Raft {
     /// Returns whether `member` has announced that it does not want to vote.
     fn is_known_observer(&self, ctx: &Context, member: &Member) -> bool {
         let preference = ctx.peer(member).map(|it| it.preference);
-        (*member == self.me && self.is_observer())
+        (*member == self.me && ctx.profile.is_observer())
             || preference == Some(LeadershipPreference::Observer)
     }
 
@@ -393,9 +396,9 @@ impl Raft {
     /// Notifies each starting, stopping or leaving member once the voter changes that it waits for
     /// are complete. Returns whether a starting member still waits for replies from the voters.
     fn notify_members(&mut self, ctx: &mut Context, now: Instant, is_settled: bool) -> bool {
-        let others = ctx.members_of(self.generation);
+        let others = ctx.members();
         let others = others.map(|(member, peer)| (member, peer.intent));
-        let all = others.chain([(self.me, self.intent)]);
+        let all = others.chain([(self.me, ctx.profile.intent)]);
         let waiting: Vec<_> = all.filter(|(_, it)| *it != Intent::Running).collect();
         let is_stable = self.is_stable() && self.has_committed_in_term();
         let mut awaits_replies = false;
@@ -422,7 +425,7 @@ impl Raft {
                 Intent::Leaving => {
                     is_stable
                         && !votes
-                        && self.has_complete_quorum()
+                        && self.has_complete_quorum(ctx)
                         && self.has_verified_copy(ctx, now, member)
                 }
                 _ => is_stable && !votes,
@@ -434,12 +437,14 @@ impl Raft {
                 // During a leadership transfer, this member waits for the notification from the
                 // next leader.
                 let is_transferring = self.leader_state().is_some_and(|it| it.transfer.is_some());
-                self.is_cleared |= !is_transferring;
+                if !is_transferring {
+                    self.cleared = Some(intent);
+                }
             } else if self
                 .leader_state_mut()
                 .is_some_and(|it| it.notified.insert((member, intent)))
             {
-                self.send_to(ctx, member, Message::Cleared(intent));
+                ctx.send_to(member, Message::Cleared(intent));
             }
         }
         awaits_replies
@@ -456,14 +461,14 @@ impl Raft {
 
     /// Returns whether a majority of the voters has all retained events. Otherwise, a member that
     /// leaves could delete a copy from which the voters have yet to repair theirs.
-    fn has_complete_quorum(&self) -> bool {
+    fn has_complete_quorum(&self, ctx: &Context) -> bool {
         self.configuration().is_quorum(|voter| {
             let progress = self
                 .leader_state()
                 .and_then(|leading| leading.progress.get(voter));
             match progress {
                 Some(progress) => !progress.lacks_events,
-                None => *voter == self.me && !self.lacks_events,
+                None => *voter == self.me && !ctx.profile.lacks_events,
             }
         })
     }
@@ -486,6 +491,22 @@ impl Raft {
             leading.unverified.insert(leaver);
         }
         is_verified
+    }
+
+    /// Returns the leaving members that wait for a verification of this leader's data, if any.
+    pub(crate) fn unverified_leavers(&self) -> Option<&BTreeSet<Member>> {
+        Some(&self.leader_state()?.unverified).filter(|leavers| !leavers.is_empty())
+    }
+
+    /// Records the end of a verification that began while `leavers` were waiting.
+    pub(crate) fn record_verified(&mut self, now: Instant, leavers: BTreeSet<Member>) {
+        if let Some(leading) = self.leader_state_mut() {
+            for leaver in leavers {
+                leading.unverified.remove(&leaver);
+                leading.verified.insert(leaver, now + VERIFIED_FOR);
+            }
+            leading.is_review_due = true;
+        }
     }
 
     /// Returns whether the leader is still probing the log of `member`.
@@ -520,19 +541,22 @@ impl Raft {
         voters.all(|voter| *voter == me || has_replied(voter))
     }
 
-    /// Sets this member's intent. Returns whether it has changed.
-    pub(crate) fn set_intent(&mut self, intent: Intent) -> bool {
-        let has_changed = std::mem::replace(&mut self.intent, intent) != intent;
-        if has_changed {
-            self.is_cleared = false;
-            self.review_soon();
-        }
-        has_changed
+    /// Handles a change of this member's intent.
+    pub(crate) fn on_intent_changed(&mut self) {
+        self.cleared = None;
+        self.review_soon();
     }
 
     /// Handles the leader's notification that this member may proceed with `intent`.
-    pub(crate) fn on_cleared(&mut self, from: Member, intent: Intent) {
-        self.is_cleared |= self.leader == Some(from) && intent == self.intent;
+    pub(crate) fn on_cleared(&mut self, ctx: &Context, from: Member, intent: Intent) {
+        if self.leader == Some(from) && intent == ctx.profile.intent {
+            self.cleared = Some(intent);
+        }
+    }
+
+    /// Returns whether this member may proceed with `intent`.
+    pub(crate) fn is_cleared(&self, ctx: &Context, intent: Intent) -> bool {
+        ctx.profile.intent == intent && self.cleared == Some(intent)
     }
 
     /// Removes the voter at `peer` on behalf of an operator, unless that voter is healthy.

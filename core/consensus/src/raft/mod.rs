@@ -29,24 +29,20 @@
 //! - `rolled_back` tracks voters whose store has lost acknowledged writes.
 //! - `quiescence` suspends the heartbeats of idle groups.
 //! - `backoff` extends the timeouts after repeated elections.
-//! - `disk` holds back messages until the writes that they depend on are durable.
 //!
-//! `state` contains the shared Raft state, and `context` contains the state that a member retains
-//! when it switches generations.
+//! `state` contains the shared Raft state. The peers, the disk and the outputs are in the crate's
+//! `context` module.
 //!
 //! This module does not apply commands (see `replica`) and knows nothing of other generations (see
 //! [`group`](super::group)).
 
 mod backoff;
 mod commit;
-mod context;
-mod disk;
 mod election;
 mod leader;
 mod log;
 mod log_metadata;
 mod membership;
-mod names;
 mod progress;
 mod quiescence;
 mod read_index;
@@ -58,10 +54,7 @@ mod target;
 pub(crate) mod test_samples;
 mod transfer;
 
-pub(crate) use self::context::{Context, Liveness, RaftPeer};
-pub(crate) use self::disk::DiskWriter;
 pub(crate) use self::leader::ReadIndexOrigin;
 pub(crate) use self::log::Log;
 pub use self::log_metadata::LogMetadata;
-pub(crate) use self::names::Names;
-pub(crate) use self::state::{Raft, RoleState};
+pub(crate) use self::state::Raft;

@@ -14,9 +14,9 @@ use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
-use super::context::{Context, Liveness};
 use super::leader::LeaderState;
 use super::state::{Raft, RoleState};
+use crate::context::{Context, Liveness};
 use crate::{Intent, LeadershipPreference, Member, Message, Term};
 
 /// The number of idle heartbeat intervals after which a leader quiesces.
@@ -107,7 +107,7 @@ impl Raft {
             leader_timeout: interval.saturating_mul(MISSED_HEARTBEATS_MAX),
         };
         for member in members {
-            self.send_to(ctx, member, message.clone());
+            ctx.send_to(member, message.clone());
         }
     }
 
@@ -138,7 +138,7 @@ impl Raft {
         }
         // Every peer must be caught up and monitored. Without heartbeats, the failure of an
         // unmonitored peer would go unnoticed.
-        let is_caught_up = |(id, peer): (&PeerId, &super::RaftPeer)| {
+        let is_caught_up = |(id, peer): (&PeerId, &crate::context::RaftPeer)| {
             let member = peer.incarnation.map(|incarnation| Member {
                 peer: *id,
                 incarnation,
@@ -146,7 +146,7 @@ impl Raft {
             let progress = member.and_then(|member| leading.progress.get(&member));
             peer.liveness == Liveness::Reachable
                 && peer.intent == Intent::Running
-                && peer.generation == self.generation
+                && peer.generation == ctx.generation()
                 && progress.is_some_and(|it| {
                     it.matched == last
                         && it.round + u64::from(IDLE_INTERVALS) > leading.round
@@ -217,6 +217,11 @@ impl Raft {
         self.leader_quiesced_in.is_some()
     }
 
+    /// Returns whether this member neither leads nor follows a quiescent leader.
+    pub(crate) const fn expects_heartbeats(&self) -> bool {
+        !self.is_leader() && !self.follows_quiescent_leader()
+    }
+
     /// Records that a quiescent leader has timed out or has not woken for a request. The other
     /// members may not suspect the leader yet, so a failed election is retried soon.
     pub(super) fn suspect_quiescent_leader(&mut self, ctx: &Context) {
@@ -237,9 +242,6 @@ impl Raft {
 
     /// Handles a report that the node of a peer is reachable.
     pub(crate) fn on_reachable(&mut self, ctx: &mut Context, now: Instant, id: PeerId) {
-        if let Some(peer) = ctx.peers.get_mut(&id) {
-            peer.liveness = Liveness::Reachable;
-        }
         if self.follows(id) && self.last_leader_contact.is_none() {
             // The peer may still lead, in which case its heartbeat arrives soon.
             let (interval, jitter) = (self.config.heartbeat_interval, self.config.heartbeat_jitter);
@@ -252,10 +254,6 @@ impl Raft {
     /// If the peer is the leader, this member starts a pre-vote without waiting for the election
     /// timeout.
     pub(crate) fn on_unreachable(&mut self, ctx: &mut Context, now: Instant, id: PeerId) {
-        if let Some(peer) = ctx.peers.get_mut(&id) {
-            peer.last_contact = peer.alive_at(now);
-            peer.liveness = Liveness::Unreachable;
-        }
         self.review_soon();
         if !self.follows(id) || mutant!(self.config, SuspectedLeaderIgnored) {
             return;
@@ -269,7 +267,7 @@ impl Raft {
         // vote.
         let spread = self.config.heartbeat_interval / 8;
         let mut soon = ctx.jittered(spread / 4, spread);
-        if self.preference != LeadershipPreference::Normal {
+        if ctx.profile.preference != LeadershipPreference::Normal {
             soon += self.config.heartbeat_interval;
         }
         self.election_at = self.election_at.min(now + soon);

@@ -2,9 +2,9 @@
 
 use smalti_base::mutant;
 
-use super::context::Context;
 use super::leader::ReadIndexOrigin;
 use super::state::{Raft, RoleState};
+use crate::context::Context;
 use crate::{Index, Message};
 
 /// The maximum number of pending reads at a leader. Further reads are dropped, and their senders
@@ -109,7 +109,7 @@ impl Raft {
         match reader {
             ReadIndexOrigin::Local(id) => self.read_indexes.push((id, index)),
             ReadIndexOrigin::Remote(member, id) => {
-                self.send_to(ctx, member, Message::ReadIndexReply { id, index });
+                ctx.send_to(member, Message::ReadIndexReply { id, index });
             }
         }
     }

@@ -4,10 +4,10 @@ use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::Instant;
 
-use super::context::Context;
 use super::log::Log;
 use super::progress::{Progress, ProgressState};
 use super::state::{Raft, RoleState};
+use crate::context::Context;
 use crate::{
     Append, AppendOutcome, AppendReply, Entry, Envelope, Index, Member, Message, Output, Position,
     Term,
@@ -52,7 +52,7 @@ impl Raft {
         if is_heartbeat || is_round {
             leading.round += 1;
         }
-        let (from, run, generation) = (self.me.incarnation, self.run, self.generation);
+        let (from, run, generation) = (self.me.incarnation, ctx.run(), ctx.generation());
         let (term, round) = (self.term, leading.round);
         let is_idle_round = is_heartbeat && is_quiet;
         let can_wait = |progress: &Progress| {
@@ -188,6 +188,14 @@ impl Raft {
         })
     }
 
+    /// Handles the end of a member's bond or incarnation.
+    pub(crate) fn on_lost(&mut self, member: Member) {
+        let last = self.last().index;
+        if let Some(leading) = self.leader_state_mut() {
+            leading.lost(member, last);
+        }
+    }
+
     /// Handles the reply to an append.
     pub(crate) fn on_append_reply(
         &mut self,
@@ -262,7 +270,7 @@ impl Raft {
         if term >= self.term && self.follow(ctx, now, from, term, round) {
             // The reply waits for the disk like an acknowledgement. Otherwise, the leader would
             // never replace a voter whose disk is stuck.
-            self.send_durably(ctx, from.peer, Message::HeartbeatReply { term, round });
+            ctx.send_durably(from.peer, Message::HeartbeatReply { term, round });
         }
     }
 
@@ -320,7 +328,7 @@ impl Raft {
     ) -> bool {
         if append.term < self.term {
             let stale = AppendReply {
-                lacks_events: self.lacks_events,
+                lacks_events: ctx.profile.lacks_events,
                 term: self.term,
                 // Do not echo the round of this stale append. The sender may lead the current term
                 // by now, and could mistake the old round for the confirmation of a read.
@@ -335,7 +343,7 @@ impl Raft {
                 },
                 can_wait: false,
             };
-            self.send_durably(ctx, from.peer, Message::AppendReply(stale));
+            ctx.send_durably(from.peer, Message::AppendReply(stale));
             return false;
         }
         if !self.follow(ctx, now, from, append.term, append.round) {
@@ -368,14 +376,14 @@ impl Raft {
             round,
             outcome,
             can_wait: can_wait && matches!(outcome, AppendOutcome::Matched(_)),
-            lacks_events: self.lacks_events,
+            lacks_events: ctx.profile.lacks_events,
         });
         if mutant!(self.config, AckBeforeFsync) {
-            self.send(ctx, from.peer, reply);
+            ctx.send(from.peer, reply);
         } else {
             // The leader counts this acknowledgement towards a quorum, so the entries must survive
             // a crash.
-            self.send_durably(ctx, from.peer, reply);
+            ctx.send_durably(from.peer, reply);
         }
         is_gap && matches!(outcome, AppendOutcome::Conflict { .. })
     }

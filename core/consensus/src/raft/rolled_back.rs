@@ -3,15 +3,46 @@
 
 use std::collections::BTreeSet;
 
+use smalti_base::mutant;
+use smalti_base::time::Instant;
+
 use super::state::Raft;
-use crate::Member;
+use crate::{Hello, Member, Run};
 
 impl Raft {
-    /// Stops tracking members that no longer vote, because no quorum depends on them.
-    pub(crate) fn prune_rolled_back(&mut self) {
-        if self.log.configured_at() <= self.commit {
-            let voters = &self.log.configuration().voters;
+    /// Stops tracking members that no longer vote, because no quorum depends on them. Returns the
+    /// voters, unless a change of them is not committed yet.
+    pub(crate) fn prune_rolled_back(&mut self) -> Option<&BTreeSet<Member>> {
+        let voters = &self.log.configuration().voters;
+        (self.log.configured_at() <= self.commit).then(|| {
             self.rolled_back.retain(|member, _| voters.contains(member));
+            voters
+        })
+    }
+
+    /// Updates a leader's progress from the hello of `member`, which is in `run`. Returns whether
+    /// the member's store was certainly rolled back.
+    pub(crate) fn track(
+        &mut self,
+        now: Instant,
+        member: Member,
+        run: Run,
+        hello: &Hello,
+        is_new_run: bool,
+    ) -> bool {
+        let (last, known) = (self.last().index, (hello.recovered, self.commit));
+        let is_certain = self.leader_state_mut().is_some_and(|leading| {
+            leading.joined(now, member, last, is_new_run, (run, &hello.runs), known)
+        });
+        // Safety: the rollback is remembered in later terms, or the member could vote twice in one.
+        is_certain && !mutant!(self.config, SuspicionEndsWithTerm)
+    }
+
+    /// Makes a leader distrust `member`, which has returned to a run that had ended.
+    pub(crate) fn on_earlier_run(&mut self, member: Member) {
+        if let Some(leading) = self.leader_state_mut() {
+            leading.suspect(member);
+            self.record_rolled_back(member);
         }
     }
 

@@ -1,24 +1,20 @@
 //! The Raft state of a member in one generation, and its role transitions.
-//!
-//! A member that switches generations gets a new `Raft` value, so that no vote or other state is
-//! carried over by mistake.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use smalti_base::backoff::Backoff;
-use smalti_base::id::{Incarnation, PeerId};
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
 use super::backoff::ElectionBackoff;
-use super::context::Context;
 use super::leader::LeaderState;
 use super::log::Log;
+use super::progress::Progress;
+use crate::context::Context;
 use crate::{
-    Config, Configuration, Deletions, Entry, Envelope, Event, Generation, Genesis, HardState,
-    Index, Intent, LeadershipPreference, Manifest, Member, Message, Output, Payload, Position,
-    Recovered, Run, Runs, Seal, Seals, Term, WriteId, Zone,
+    Config, Configuration, Entry, Event, Genesis, Index, Intent, LeadershipPreference, Manifest,
+    Member, Payload, Position, Role, Term, WriteId,
 };
 
 /// The election timeout multiplier of a voter that has become an observer. Such a voter only
@@ -26,7 +22,7 @@ use crate::{
 const OBSERVER_FACTOR: u32 = 3;
 
 /// The role of a member, with its role-specific state.
-pub(crate) enum RoleState {
+pub(super) enum RoleState {
     Follower,
     PreCandidate(Ballot),
     Candidate(Ballot),
@@ -35,7 +31,7 @@ pub(crate) enum RoleState {
 
 /// The votes of one election or pre-vote.
 #[derive(Debug)]
-pub(crate) struct Ballot {
+pub(super) struct Ballot {
     /// The term for which the votes are requested.
     pub(super) term: Term,
     pub(super) granted: BTreeSet<Member>,
@@ -47,26 +43,9 @@ pub(crate) struct Ballot {
 /// The Raft state of the local member in one generation.
 pub(crate) struct Raft {
     pub(super) config: Config,
-    pub(super) preference: LeadershipPreference,
-    pub(super) intent: Intent,
-    pub(super) zone: Option<Zone>,
-    /// See [`Hello::is_standby`](crate::Hello::is_standby).
-    pub(super) is_standby: bool,
-    /// Whether a leader has confirmed that the voter changes that `intent` requires are complete.
-    pub(super) is_cleared: bool,
-    /// See [`AppendReply::lacks_events`](crate::AppendReply::lacks_events).
-    pub(super) lacks_events: bool,
-    /// See [`HardState::is_suspended`].
-    is_suspended: bool,
+    /// The intent for which a leader has confirmed that the required voter changes are complete.
+    pub(super) cleared: Option<Intent>,
     pub(super) me: Member,
-    pub(super) run: Run,
-    /// The recent runs of the store, including the current one.
-    runs: Runs,
-    /// The seals of the generations that the member has left.
-    seals: Seals,
-    deletions: Deletions,
-    /// The generation, or `None` while the group is forming. The member then has no leader or log.
-    pub(super) generation: Option<Generation>,
     /// The last log index at the start of this run.
     recovered: Index,
 
@@ -110,133 +89,25 @@ pub(crate) struct Raft {
 }
 
 impl Raft {
-    /// Starts a member from its recovered state, or a new member if there is none.
-    pub(crate) fn start(
-        ctx: &mut Context,
-        now: Instant,
-        config: Config,
-        (peer, preference): (PeerId, LeadershipPreference),
-        recovered: Option<&Recovered>,
-    ) -> Self {
-        let mut hard_state = recovered.map(|recovered| recovered.hard_state);
-        if let Some((recovered, hard_state)) = recovered.zip(hard_state.as_mut())
-            && recovered.damage.is_some()
-            && !mutant!(config, SuspendedMemberVotes)
-        {
-            // Safety: the member may have forgotten a vote or an acknowledgement. A new incarnation
-            // has made no promises, and votes only after a quorum of the others has promoted it.
-            hard_state.incarnation = Incarnation::from_rng(&mut ctx.rng);
-            hard_state.vote = None;
-            hard_state.is_suspended = true;
-            if !mutant!(config, DamagedDataDiscarded) {
-                ctx.disk.defer();
-            }
-            // Without a log, the member can only join again, or let an operator restore the group.
-            if recovered.last() == Index::ZERO {
-                (hard_state.generation, hard_state.term) = (None, Term::default());
-                ctx.disk.reset();
-            }
-        }
-        // An in-memory member loses its votes and log in a restart, so each start is a new
-        // incarnation.
-        let incarnation = hard_state.map_or_else(
-            || Incarnation::from_rng(&mut ctx.rng),
-            |hard| hard.incarnation,
-        );
-        let log = recovered.map_or_else(Log::default, Log::recovered);
-        let run = Run {
-            boot: hard_state.map_or(0, |hard| hard.boot) + u64::from(ctx.disk.is_persistent()),
-            id: 0,
-        };
+    /// Starts a follower with `log`, and with the term and the vote of the node's hard state.
+    pub(crate) fn new(ctx: &mut Context, now: Instant, log: Log) -> Self {
         let mut raft = Self {
+            config: ctx.config.clone(),
+            cleared: None,
+            me: ctx.me(),
             recovered: log.last().index,
-            ..Self::new(config, preference, Member { peer, incarnation }, run, log)
-        };
-        if let Some(hard_state) = hard_state {
-            raft.runs = hard_state.runs;
-            raft.seals = hard_state.seals;
-            raft.deletions = hard_state.deletions;
-            raft.generation = hard_state.generation;
-            raft.term = hard_state.term;
-            raft.vote = hard_state.vote;
-            raft.is_suspended = hard_state.is_suspended;
-        }
-        // Safety: a member that forgot its vote could elect two leaders in one term.
-        if mutant!(raft.config, ForgetVoteAtRestart) {
-            raft.vote = None;
-        }
-        if raft.configuration().voters.iter().eq([&raft.me]) {
-            // The only voter needs no other vote, and has no leader to wait for.
-            raft.election_at = now;
-        } else if raft.generation.is_some() {
-            raft.reset_election_timer(ctx, now);
-        }
-        raft.run.id = ctx.random();
-        raft.runs = raft.runs.then(raft.run.id);
-        raft.persist_hard_state(ctx);
-        raft
-    }
-
-    /// Returns the member that this node becomes after leaving its generation. The new member has
-    /// not voted. It starts from `snapshot`, or without a generation if that is `None`.
-    pub(crate) fn next(&self, incarnation: Incarnation, snapshot: Option<&Manifest>) -> Self {
-        let log = snapshot.map_or_else(Log::default, Log::after);
-        let me = Member {
-            peer: self.me.peer,
-            incarnation,
-        };
-        let mut next = Self {
-            intent: self.intent,
-            zone: self.zone,
-            is_standby: self.is_standby,
-            runs: self.runs,
-            seals: self.seals,
-            deletions: self.deletions,
-            is_suspended: self.is_suspended && snapshot.is_none(),
-            ..Self::new(self.config.clone(), self.preference, me, self.run, log)
-        };
-        if let Some(manifest) = snapshot {
-            next.enter(manifest.generation);
-        }
-        next
-    }
-
-    /// Creates a member with this log that has not voted and knows no leader.
-    fn new(
-        config: Config,
-        preference: LeadershipPreference,
-        me: Member,
-        run: Run,
-        log: Log,
-    ) -> Self {
-        Self {
-            leader_timeout: config.election_timeout,
-            leader_quiesced_in: None,
-            election_attempts: None,
-            is_awaited: false,
-            config,
-            preference,
-            intent: Intent::Running,
-            zone: None,
-            is_standby: false,
-            is_cleared: false,
-            lacks_events: false,
-            is_suspended: false,
-            me,
-            run,
-            runs: Runs::NONE,
-            seals: Seals::default(),
-            deletions: Deletions::NONE,
-            generation: None,
-            recovered: Index::ZERO,
-            term: log.base().term,
-            vote: None,
+            term: ctx.hard_state().term,
+            vote: ctx.hard_state().vote,
             commit: log.base().index,
             log,
             state: RoleState::Follower,
             leader: None,
             last_leader_contact: None,
-            election_at: Instant::FAR_FUTURE,
+            leader_timeout: ctx.config.election_timeout,
+            leader_quiesced_in: None,
+            election_attempts: None,
+            is_awaited: false,
+            election_at: now,
             backoff: ElectionBackoff::default(),
             rolled_back: BTreeMap::new(),
             creation_write: WriteId(0),
@@ -245,75 +116,15 @@ impl Raft {
             has_ended: false,
             had_leader: false,
             read_indexes: Vec::new(),
+        };
+        // The only voter needs no other vote, and has no leader to wait for.
+        if !raft.configuration().voters.iter().eq([&raft.me]) {
+            raft.reset_election_timer(ctx, now);
         }
-    }
-
-    pub(crate) const fn set_zone(&mut self, zone: Option<Zone>) {
-        self.zone = zone;
-    }
-
-    /// Sets whether the member is on standby. Returns whether that has changed.
-    pub(crate) fn set_standby(&mut self, is_standby: bool) -> bool {
-        self.review_soon();
-        std::mem::replace(&mut self.is_standby, is_standby) != is_standby
-    }
-
-    pub(crate) const fn set_lacks_events(&mut self, lacks_events: bool) {
-        self.lacks_events = lacks_events;
-    }
-
-    /// Records that the damage which the member has found at its start no longer matters.
-    pub(crate) fn end_suspension(&mut self, ctx: &mut Context) {
-        if std::mem::take(&mut self.is_suspended) {
-            self.persist_hard_state(ctx);
-        }
+        raft
     }
 
     // ---- Accessors ----
-
-    pub(crate) const fn is_suspended(&self) -> bool {
-        self.is_suspended
-    }
-
-    pub(crate) const fn me(&self) -> Member {
-        self.me
-    }
-
-    pub(crate) const fn run(&self) -> Run {
-        self.run
-    }
-
-    pub(crate) const fn runs(&self) -> Runs {
-        self.runs
-    }
-
-    pub(crate) const fn preference(&self) -> LeadershipPreference {
-        self.preference
-    }
-
-    pub(crate) const fn intent(&self) -> Intent {
-        self.intent
-    }
-
-    pub(crate) const fn zone(&self) -> Option<Zone> {
-        self.zone
-    }
-
-    pub(crate) const fn is_standby(&self) -> bool {
-        self.is_standby
-    }
-
-    pub(crate) const fn deletions(&self) -> &Deletions {
-        &self.deletions
-    }
-
-    pub(crate) const fn is_cleared(&self) -> bool {
-        self.is_cleared
-    }
-
-    pub(crate) const fn generation(&self) -> Option<Generation> {
-        self.generation
-    }
 
     pub(crate) const fn recovered(&self) -> Index {
         self.recovered
@@ -331,31 +142,51 @@ impl Raft {
         self.commit
     }
 
-    pub(crate) const fn state(&self) -> &RoleState {
-        &self.state
-    }
-
     pub(crate) const fn leader(&self) -> Option<Member> {
         self.leader
     }
 
+    pub(crate) const fn role(&self) -> Role {
+        match self.state {
+            RoleState::Follower => Role::Follower,
+            RoleState::PreCandidate(_) => Role::PreCandidate,
+            RoleState::Candidate(_) => Role::Candidate,
+            RoleState::Leader(_) => Role::Leader,
+        }
+    }
+
+    pub(crate) const fn is_leader(&self) -> bool {
+        matches!(self.state, RoleState::Leader(_))
+    }
+
+    /// Returns the progress of all other members, if this member leads.
+    pub(crate) fn followers(&self) -> impl Iterator<Item = (&Member, &Progress)> {
+        self.leader_state().into_iter().flat_map(|it| &it.progress)
+    }
+
+    pub(crate) fn progress_of(&self, member: &Member) -> Option<&Progress> {
+        self.leader_state()?.progress.get(member)
+    }
+
+    /// Returns the size in bytes of a leader's entries that are not both committed and durable.
+    pub(crate) fn unsettled_bytes(&self) -> u64 {
+        self.leader_state()
+            .map_or(0, |it| it.backlog.bytes() as u64)
+    }
+
     /// Returns the leader state, if this member leads.
-    pub(crate) fn leader_state(&self) -> Option<&LeaderState> {
+    pub(super) fn leader_state(&self) -> Option<&LeaderState> {
         match &self.state {
             RoleState::Leader(leader_state) => Some(leader_state),
             _ => None,
         }
     }
 
-    pub(crate) fn leader_state_mut(&mut self) -> Option<&mut LeaderState> {
+    pub(super) fn leader_state_mut(&mut self) -> Option<&mut LeaderState> {
         match &mut self.state {
             RoleState::Leader(leader_state) => Some(leader_state),
             _ => None,
         }
-    }
-
-    pub(crate) const fn is_observer(&self) -> bool {
-        matches!(self.preference, LeadershipPreference::Observer)
     }
 
     /// Returns the position of the last log entry.
@@ -419,7 +250,7 @@ impl Raft {
         std::mem::take(&mut self.read_indexes)
     }
 
-    // ---- Generation changes ----
+    // ---- The start and the end of the log ----
 
     /// Commits the entry at `position` if the log contains it. Another member has reported that it
     /// left the generation because that entry was committed.
@@ -434,81 +265,11 @@ impl Raft {
         self.has_ended = has_ended;
     }
 
-    /// Records that the member leaves its generation under `seal`.
-    pub(crate) fn record_left(&mut self, seal: Seal) {
-        self.seals.rotate_right(1);
-        self.seals[0] = Some(seal);
-    }
-
-    /// Adds deleted generations to the hard state. Returns whether any of them was unknown.
-    pub(crate) fn record_deletions(&mut self, ctx: &mut Context, deletions: &Deletions) -> bool {
-        let has_changed = self.deletions.merge(deletions);
-        if has_changed {
-            self.persist_hard_state(ctx);
-        }
-        has_changed
-    }
-
-    /// Replaces the stored state of a member that stops with the record of the deletions, in one
-    /// write. The node's next start uses `incarnation`, because this member's votes are erased.
-    pub(crate) fn erase(&self, ctx: &mut Context, incarnation: Incarnation) {
-        let erased = Self {
-            is_suspended: false,
-            ..self.next(incarnation, None)
-        };
-        ctx.disk.reset();
-        erased.persist_hard_state(ctx);
-        ctx.disk.flush(&mut ctx.outputs);
-    }
-
-    /// Returns the seal of `generation`, if this node has left it because it was sealed.
-    pub(crate) fn seal_of(&self, generation: &Generation) -> Option<Seal> {
-        let mut all = self.seals.iter().flatten();
-        all.find(|seal| seal.generation() == *generation).copied()
-    }
-
-    /// Returns the generations that this node has most recently left because they were sealed.
-    pub(crate) fn left(&self) -> impl Iterator<Item = Generation> {
-        self.seals.iter().flatten().map(Seal::generation)
-    }
-
-    /// Sets the member's generation, and forgets the seal under which the node once left it.
-    ///
-    /// The node may become a voter again. If it still reported the seal, the other members would
-    /// count that voter as having left. They could conclude that the generation was never reopened,
-    /// and discard the writes that it has acknowledged since.
-    fn enter(&mut self, generation: Generation) {
-        self.generation = Some(generation);
-        if !mutant!(self.config, SealReportedAfterReturn) {
-            for seal in &mut self.seals {
-                seal.take_if(|seal| seal.generation() == generation);
-            }
-        }
-    }
-
-    /// Becomes a learner of a generation.
-    pub(crate) fn join(&mut self, ctx: &mut Context, now: Instant, generation: Generation) {
-        self.enter(generation);
-        self.persist_hard_state(ctx);
-        self.reset_election_timer(ctx, now);
-    }
-
-    /// Writes the genesis entry and this member's vote for term 1.
-    pub(crate) fn create(&mut self, ctx: &mut Context, now: Instant, genesis: Genesis) {
-        self.generation = Some(genesis.generation());
-        self.term = Term(1);
-        self.vote = Some(self.me);
-        self.is_suspended = false;
-        self.persist_hard_state(ctx);
-        let entry = Entry {
-            term: Term(1),
-            index: Index(1),
-            payload: Payload::Genesis(Box::new(genesis)),
-        };
-        ctx.disk.append(&entry);
-        self.log.append(entry);
-        self.state = RoleState::Follower;
-        self.reset_election_timer(ctx, now);
+    /// Starts an empty log with the genesis entry, and votes for this member in term 1.
+    pub(crate) fn append_genesis(&mut self, ctx: &mut Context, genesis: Genesis) {
+        (self.term, self.vote) = (Term(1), Some(self.me));
+        self.persist_vote(ctx);
+        self.append_own(ctx, Payload::Genesis(Box::new(genesis)));
     }
 
     /// Becomes the leader of the generation that this run has created.
@@ -518,12 +279,6 @@ impl Raft {
     pub(crate) fn lead_as_creator(&mut self, ctx: &mut Context, now: Instant) {
         self.creation_write = ctx.disk.latest();
         self.become_leader(ctx, now);
-    }
-
-    /// Votes for this member in the current term, which no other member knows yet.
-    pub(crate) fn vote_for_self(&mut self, ctx: &mut Context) {
-        self.vote = Some(self.me);
-        self.persist_hard_state(ctx);
     }
 
     /// Replaces the log prefix that a snapshot covers. Returns whether the rest of the log was
@@ -576,11 +331,11 @@ impl Raft {
         }
         // Store an unknown leader as the vote, for `newer_voter`. The leader has won the term, so
         // the vote decides nothing. A suspended member must not overwrite its damaged files yet.
-        if self.vote.is_none() && !self.is_suspended {
+        if self.vote.is_none() && !ctx.hard_state().is_suspended {
             self.vote = leader.filter(|it| !self.configuration().voters.contains(it));
         }
         if (self.term, self.vote) != before {
-            self.persist_hard_state(ctx);
+            self.persist_vote(ctx);
         }
         if leader.is_some() || matches!(self.state, RoleState::Leader(_)) {
             self.record_leader();
@@ -650,7 +405,7 @@ impl Raft {
         {
             (base, jitter) = (soon, soon);
         }
-        let factor = match self.preference {
+        let factor = match ctx.profile.preference {
             LeadershipPreference::Reluctant { factor } => factor.max(1),
             LeadershipPreference::Observer => OBSERVER_FACTOR,
             LeadershipPreference::Normal => 1,
@@ -663,24 +418,10 @@ impl Raft {
         self.election_at = now + ctx.jittered(base, jitter).saturating_mul(factor);
     }
 
-    // ---- Persistence and messaging ----
+    // ---- Persistence and timers ----
 
-    pub(crate) fn persist_hard_state(&self, ctx: &mut Context) {
-        let hard_state = HardState {
-            incarnation: self.me.incarnation,
-            boot: self.run.boot,
-            runs: self.runs,
-            generation: self.generation,
-            term: self.term,
-            vote: self.vote,
-            seals: self.seals,
-            is_suspended: self.is_suspended,
-            deletions: match mutant!(self.config, DeletionNotRecorded) {
-                true => Deletions::NONE,
-                false => self.deletions,
-            },
-        };
-        ctx.disk.hard_state(hard_state);
+    pub(super) fn persist_vote(&self, ctx: &mut Context) {
+        ctx.persist(|hard| (hard.term, hard.vote) = (self.term, self.vote));
     }
 
     /// Appends an entry to the leader's own log.
@@ -699,42 +440,6 @@ impl Raft {
         index
     }
 
-    /// Addresses a message to the current incarnation of `peer`. Returns `None` if that incarnation
-    /// is unknown.
-    fn envelope(&self, ctx: &Context, peer: PeerId, message: Message) -> Option<Envelope> {
-        let to = ctx.peers.get(&peer)?.incarnation?;
-        Some(Envelope {
-            from: self.me.incarnation,
-            run: self.run,
-            to: Some(to),
-            generation: self.generation,
-            message,
-        })
-    }
-
-    /// Sends a message immediately. Use this for a leader's appends and for messages that promise
-    /// nothing.
-    pub(crate) fn send(&self, ctx: &mut Context, peer: PeerId, message: Message) {
-        if let Some(envelope) = self.envelope(ctx, peer, message) {
-            ctx.outputs.push_back(Output::Send(peer, envelope));
-        }
-    }
-
-    /// Sends a message once all previous writes are durable. Use this for promises, such as a vote,
-    /// an acknowledgement or the member's generation.
-    pub(crate) fn send_durably(&self, ctx: &mut Context, peer: PeerId, message: Message) {
-        if let Some(envelope) = self.envelope(ctx, peer, message) {
-            ctx.disk.send_durably(peer, envelope, &mut ctx.outputs);
-        }
-    }
-
-    /// Sends a message immediately, unless the peer now runs another incarnation.
-    pub(crate) fn send_to(&self, ctx: &mut Context, member: Member, message: Message) {
-        if ctx.is_connected(&member) {
-            self.send(ctx, member.peer, message);
-        }
-    }
-
     pub(crate) fn is_heartbeat_due(&self, now: Instant) -> bool {
         matches!(&self.state, RoleState::Leader(leader_state) if leader_state.heartbeat_at <= now)
     }
@@ -744,7 +449,7 @@ impl Raft {
         let leader_state = self.leader_state();
         let transfer = leader_state.and_then(|leader_state| leader_state.transfer);
         let held = leader_state.and_then(|leader_state| leader_state.held);
-        let waits = self.generation.is_some() && leader_state.is_none();
+        let waits = leader_state.is_none();
         let all = [
             (
                 leader_state.map(|leader_state| leader_state.heartbeat_at),

@@ -1,6 +1,5 @@
 //! Test fixtures.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
@@ -9,12 +8,13 @@ use rand_chacha::rand_core::SeedableRng;
 use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
 use smalti_base::time::Instant;
 
-use super::context::Context;
-use super::disk::DiskWriter;
+use super::log::Log;
 use super::state::Raft;
+use crate::context::Context;
 use crate::{
-    Config, Configuration, Entry, Generation, Genesis, HardState, Index, LeadershipPreference,
-    Manifest, Member, Payload, Position, Rules, Runs, SEALS, StagedChunk, Term,
+    Capabilities, Config, Configuration, Entry, Generation, Genesis, HardState, Identity, Index,
+    LeadershipPreference, Manifest, MemberOptions, Payload, Position, Rules, Runs, SEALS,
+    StagedChunk, Term,
 };
 
 pub(crate) fn hard_state(boot: u64) -> HardState {
@@ -67,33 +67,33 @@ pub(crate) fn manifest(index: u64, chunks: usize) -> Manifest {
 
 /// Returns a member whose log has the genesis entry followed by `entries`, none of them committed.
 pub(super) fn member(entries: &[Entry]) -> (Context, Raft) {
-    let me = Member {
+    let identity = Identity {
+        group: GroupId::from("test"),
         peer: PeerId::from_bytes([1; 32]),
-        incarnation: Incarnation::from_bytes([1; 16]),
+        preference: LeadershipPreference::Normal,
+        name: None,
     };
+    let capabilities = Capabilities {
+        machine: Rules::default().machine,
+        supported_release: 1,
+    };
+    let (local, rng) = (
+        (&identity, &MemberOptions::default()),
+        ChaCha8Rng::seed_from_u64(1),
+    );
+    let mut ctx = Context::new(Config::default(), local, capabilities, None, rng);
     let genesis = Genesis {
         retention: crate::Retention::default(),
         rules: Rules::default(),
-        group: GroupId::from("test"),
+        group: identity.group,
         nonce: [0; 32],
-        creator: me,
+        creator: ctx.me(),
         epoch: 0,
         created_at: smalti_base::time::WallTime::default(),
         parent: None,
     };
-    let mut ctx = Context {
-        limits: crate::NodeLimits::default(),
-        rng: ChaCha8Rng::seed_from_u64(1),
-        disk: DiskWriter::new(false, Index::ZERO),
-        peers: BTreeMap::new(),
-        absent_voters: BTreeMap::new(),
-        outputs: VecDeque::new(),
-        departed: BTreeSet::new(),
-        names: super::Names::default(),
-    };
-    let who = (me.peer, LeadershipPreference::Normal);
-    let mut raft = Raft::start(&mut ctx, Instant::ZERO, Config::default(), who, None);
-    raft.create(&mut ctx, Instant::ZERO, genesis);
+    let mut raft = Raft::new(&mut ctx, Instant::ZERO, Log::default());
+    raft.append_genesis(&mut ctx, genesis);
     assert!(
         raft.append_entries(&mut ctx, entries.to_vec()),
         "the entries follow the genesis entry"

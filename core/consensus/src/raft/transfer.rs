@@ -6,9 +6,9 @@ use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::Instant;
 
-use super::context::Context;
 use super::leader::LeadershipTransfer;
 use super::state::{Raft, RoleState};
+use crate::context::Context;
 use crate::{DiskLevel, LeadershipPreference, Member, Message, TransferError};
 
 /// The number of election timeouts between a failed transfer and the next one.
@@ -35,26 +35,16 @@ fn is_standby(ctx: &Context, member: &Member) -> bool {
 }
 
 impl Raft {
-    /// Changes the member's preference. Returns whether it has changed.
-    pub(crate) fn set_preference(
-        &mut self,
-        ctx: &mut Context,
-        now: Instant,
-        preference: LeadershipPreference,
-    ) -> bool {
-        if self.preference == preference {
-            return false;
-        }
-        self.preference = preference;
+    /// Handles a change of this member's preference.
+    pub(crate) fn on_preference_changed(&mut self, ctx: &mut Context, now: Instant) {
         self.review_soon();
-        if self.generation.is_some() && self.leader.is_none() {
+        if self.leader.is_none() {
             // A member that is no longer reluctant must not wait for its long timeout. The timer is
             // never extended, because frequent changes could then prevent an election.
             let before = self.election_at;
             self.reset_election_timer(ctx, now);
             self.election_at = self.election_at.min(before);
         }
-        true
     }
 
     /// Starts a transfer because this leader is stopping or must not lead. It cannot wait for a
@@ -82,7 +72,7 @@ impl Raft {
     ///
     /// Returns whether such a voter exists, in which case the leader must check again.
     pub(super) fn leave_standby(&mut self, ctx: &mut Context, now: Instant) -> bool {
-        if !self.is_standby {
+        if !ctx.profile.is_standby {
             return false;
         }
         let used: Vec<_> = self
@@ -133,8 +123,8 @@ impl Raft {
             None => {
                 // A reluctant leader only transfers to a more preferred voter. Otherwise, a group
                 // whose nodes are all unhealthy would pass the leadership around forever.
-                let is_normal = self.preference == LeadershipPreference::Normal;
-                let own = self.preference.reluctance();
+                let is_normal = ctx.profile.preference == LeadershipPreference::Normal;
+                let own = ctx.profile.preference.reluctance();
                 let better = successors.filter(|it| is_normal || it.reluctance < own);
                 best(better).ok_or(TransferError::NoCandidate)?
             }
@@ -157,7 +147,7 @@ impl Raft {
     fn may_succeed(&self, ctx: &Context, now: Instant, voter: &Member) -> bool {
         // A leader that has a full disk or is on standby would return the leadership.
         let would_return = (self.is_disk_full(ctx, voter) && !self.is_disk_full(ctx, &self.me))
-            || (is_standby(ctx, voter) && !self.is_standby && self.is_voter());
+            || (is_standby(ctx, voter) && !ctx.profile.is_standby && self.is_voter());
         self.is_reachable(ctx, now, voter)
             && self.is_willing(ctx, voter)
             && (!would_return || !self.is_willing(ctx, &self.me))
@@ -217,18 +207,19 @@ impl Raft {
             .is_some_and(|it| it.matched == last);
         if has_all && !transfer.is_timeout_now_sent {
             transfer.is_timeout_now_sent = true;
-            self.send_to(ctx, target, Message::TimeoutNow { term });
+            ctx.send_to(target, Message::TimeoutNow { term });
         }
+    }
+
+    pub(crate) fn leads_without_transfer(&self) -> bool {
+        self.leader_state().is_some_and(|it| it.transfer.is_none())
     }
 
     /// Returns whether this member leads and may append entries.
     ///
     /// The log must not grow during a transfer, because the target needs all of it. Entries after
     /// the end of a generation would have no effect.
-    pub(crate) const fn accepts_commands(&self) -> bool {
-        match &self.state {
-            RoleState::Leader(leading) => leading.transfer.is_none() && !self.has_ended,
-            _ => false,
-        }
+    pub(crate) fn accepts_commands(&self) -> bool {
+        self.leads_without_transfer() && !self.has_ended
     }
 }

@@ -7,20 +7,21 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use smalti_base::id::UniqueId;
 use smalti_base::mutant;
 
 use super::conflict_state::ConflictState;
 use super::restoring::PendingRestore;
 use super::sessions::{Session, Sessions};
 use super::snapshot::{Frozen, ParsedSnapshot, parse};
-use crate::events::{EventDigest, EventEpoch};
 use crate::{
     Ancestor, ApplyContext, Batch, CHUNK_LEN, ChunkReader, CommandsIter, Config, Configuration,
     ConflictDecision, Effects, EffectsState, Entry, Generation, Index, InstallError, LogTime,
-    Outputs, OutputsBuilder, Payload, Position, RULES_RELEASE, Replaced, ReplicatedState,
-    RestoreError, RestoreStep, Rules, Sequence, SessionId, SessionOwner, Snapshot, Storage,
-    Summary, Version,
+    Manifest, Member, Outputs, OutputsBuilder, Payload, Position, RULES_RELEASE, Replaced,
+    ReplicatedState, RestoreError, RestoreStep, Rules, Sequence, SessionId, SessionOwner, Snapshot,
+    Storage, Summary, Version,
 };
+use crate::{EventDigest, EventEpoch};
 
 /// The total output size at which one call of `run` stops applying commands. The session can then
 /// evict outputs that exceed its own limit before more are produced.
@@ -71,8 +72,8 @@ pub(crate) struct Replica {
 /// The parameters of a generation that continues the applied state.
 #[derive(Clone, Debug)]
 pub(crate) struct RecoveryStart {
-    /// The only voter, and its run.
-    pub(crate) owner: SessionOwner,
+    /// The only voter.
+    pub(crate) creator: Member,
     pub(crate) generation: Generation,
     /// The position of the generation's first snapshot.
     pub(crate) position: Position,
@@ -128,15 +129,29 @@ impl Replica {
         owner: SessionOwner,
         state: Box<dyn ReplicatedState>,
     ) -> Self {
+        let settings = (state.is_canonical(), state.encoding_version());
+        let machine = state.signature();
+        Self {
+            state: Some(state),
+            ..Self::without_state(config, owner, machine, settings)
+        }
+    }
+
+    fn without_state(
+        config: Config,
+        owner: SessionOwner,
+        machine: UniqueId,
+        (is_canonical, encoding_version): (bool, u32),
+    ) -> Self {
         // These placeholder rules apply until the genesis entry replaces them.
-        let rules = Rules::new(0, state.signature(), &config);
+        let rules = Rules::new(0, machine, &config);
         Self {
             config,
             owner,
-            is_canonical: state.is_canonical(),
-            encoding_version: state.encoding_version(),
+            is_canonical,
+            encoding_version,
             cache_limit: None,
-            state: Some(state),
+            state: None,
             sessions: Sessions::default(),
             restoring: PendingRestore::default(),
             effects: Effects::default(),
@@ -160,40 +175,59 @@ impl Replica {
         self
     }
 
-    /// Continues as `owner` in no generation. No command may have been applied.
-    pub(crate) fn leave_generation(&mut self, owner: SessionOwner) {
-        debug_assert_eq!(self.commands, 0, "applied commands are never dropped");
-        self.reset_as(owner);
+    /// Returns an empty replica without the application's state.
+    pub(crate) fn vacant(&self) -> Self {
+        let settings = (self.is_canonical, self.encoding_version);
+        Self::without_state(
+            self.config.clone(),
+            self.owner,
+            self.rules.machine,
+            settings,
+        )
+        .with_supported_release(self.supported_release)
+    }
+
+    /// Moves the application's state, which must not include any command, into an empty replica.
+    pub(crate) fn take_initial(&mut self) -> Self {
+        let state = self.state.take().expect(LENT);
+        Self::new(self.config.clone(), self.owner, state)
+            .with_supported_release(self.supported_release)
     }
 
     /// Undoes all commands of a deleted generation by restoring the `initial` state.
-    pub(crate) fn reset(&mut self, initial: &[Bytes]) -> Result<(), RestoreError> {
-        self.state
-            .as_mut()
-            .expect(LENT)
-            .restore(ChunkReader::new(initial))?;
-        self.reset_as(self.owner);
-        Ok(())
+    pub(crate) fn restore_state(&mut self, initial: &[Bytes]) -> Result<(), RestoreError> {
+        let state = self.state.as_mut().expect(LENT);
+        state.restore(ChunkReader::new(initial))
     }
 
-    /// Starts a recovered generation from the applied state. Returns its first snapshot, or `None`
-    /// if the state could not be restored from a snapshot.
-    pub(crate) fn recover(&mut self, start: &RecoveryStart) -> Option<Snapshot> {
-        // The sessions belong to incarnations that have ended.
-        self.sessions = Sessions::default();
-        self.restoring = PendingRestore::default();
-        self.conflict_state =
-            (self.conflict_state).recovered(&self.config, start.ancestor, start.by_operator);
-        self.applied = start.position;
-        self.generation = Some(start.generation);
-        let configuration = Configuration {
-            voters: [start.owner.member].into(),
-            ..Configuration::default()
+    /// Returns the first snapshot of a generation that continues the applied state, and continues
+    /// from it like any other member. Returns `None` if the state could not be restored from it.
+    pub(crate) fn start_generation(&mut self, start: &RecoveryStart) -> Option<Snapshot> {
+        let (ancestor, by_operator) = (start.ancestor, start.by_operator);
+        let first = Frozen {
+            generation: start.generation,
+            position: start.position,
+            configuration: Configuration {
+                voters: [start.creator].into(),
+                ..Configuration::default()
+            },
+            configured_at: start.position.index,
+            // The sessions belong to incarnations that have ended.
+            sessions: Sessions::default(),
+            restoring: PendingRestore::default(),
+            commands: self.commands,
+            conflict_state: self
+                .conflict_state
+                .recovered(&self.config, ancestor, by_operator),
+            rules: self.rules,
+            log_bytes: 0,
+            effects: self.effects.with_state(EffectsState::clone),
+            size_hint: self.state().size_hint(),
+            state: self.state().freeze(),
         };
-        self.configure(start.position.index, configuration);
-        self.log_bytes = 0;
-        self.freeze();
-        self.latest.as_ref()?.to_snapshot()
+        let snapshot = Arc::new(first).to_snapshot()?;
+        self.continue_from(&snapshot.manifest, parse(&snapshot).ok()?);
+        Some(snapshot)
     }
 
     /// Encodes the state as chunks. Returns no chunks if the state could not be restored from them.
@@ -207,21 +241,6 @@ impl Replica {
     /// Sets the owner whose session is reported, which is this node's current run.
     pub(crate) const fn set_owner(&mut self, owner: SessionOwner) {
         self.owner = owner;
-    }
-
-    fn reset_as(&mut self, owner: SessionOwner) {
-        self.owner = owner;
-        self.commands = 0;
-        self.conflict_state = ConflictState::default();
-        self.sessions = Sessions::default();
-        self.restoring = PendingRestore::default();
-        self.effects = Effects::default();
-        self.applied = Position::ZERO;
-        self.generation = None;
-        self.configuration = Configuration::default();
-        self.configured_at = Index::ZERO;
-        self.latest = None;
-        self.log_bytes = 0;
     }
 
     /// Returns the application's state. Panics if a background job holds the state.
@@ -664,29 +683,34 @@ impl Replica {
     /// Fails if a chunk cannot be read or does not match the manifest, or if the sessions or the
     /// state are invalid for this state machine. The member must stop in that case.
     pub(crate) fn install(&mut self, snapshot: &Snapshot) -> Result<(), InstallError> {
-        let manifest = &snapshot.manifest;
+        let parsed = parse(snapshot)?;
+        // The bytes of another state machine could decode successfully by accident.
+        let signature = self.state().signature();
+        let difference = parsed
+            .header
+            .rules
+            .difference(signature, self.supported_release);
+        if let Some(difference) = difference {
+            return Err(RestoreError(difference.to_string()).into());
+        }
+        let state = self.state.as_deref_mut().expect(LENT);
+        let restored = state.restore(parsed.state.clone());
+        // If the disk has failed, report that cause instead of the decoder's error.
+        parsed.state.check()?;
+        restored?;
+        self.continue_from(&snapshot.manifest, parsed);
+        Ok(())
+    }
+
+    /// Adopts all contents of a snapshot apart from the application's state.
+    fn continue_from(&mut self, manifest: &Manifest, parsed: ParsedSnapshot) {
         let ParsedSnapshot {
             header,
             sessions,
             restoring,
             mut effects,
-            state,
-        } = parse(snapshot)?;
-        // The bytes of another state machine could decode successfully by accident.
-        let difference = header
-            .rules
-            .difference(self.state().signature(), self.supported_release);
-        if let Some(difference) = difference {
-            return Err(RestoreError(difference.to_string()).into());
-        }
-        let restored = self
-            .state
-            .as_deref_mut()
-            .expect(LENT)
-            .restore(state.clone());
-        // If the disk has failed, report that cause instead of the decoder's error.
-        state.check()?;
-        restored?;
+            state: _,
+        } = parsed;
         // Without the sessions, a command that the state already includes could be applied again.
         self.sessions = if mutant!(self.config, SessionsLostInSnapshot) {
             Sessions::default()
@@ -716,7 +740,6 @@ impl Replica {
         self.configure(manifest.configured_at, manifest.configuration.clone());
         self.log_bytes = header.log_bytes;
         self.freeze();
-        Ok(())
     }
 }
 
@@ -789,7 +812,7 @@ pub(crate) mod testing {
     use smalti_base::wire;
 
     use super::*;
-    use crate::{CommandsBuilder, FrozenState, Genesis, Member, Run, Term};
+    use crate::{CommandsBuilder, FrozenState, Genesis, Run, Term};
 
     /// A state machine that appends each command to a list, and outputs its position in the list.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -1324,23 +1347,6 @@ mod tests {
         assert_eq!(served(rival(0, Position::ZERO)), Some(4), "the latest one");
         assert_eq!(served(rival(0, position(2))), Some(5), "the current state");
         assert_eq!(served(rival(1, position(2))), None);
-    }
-
-    #[test]
-    fn leaving_a_generation_resets_the_replica() {
-        let mut replica = replica(1, 1);
-        apply_first(&mut replica);
-        assert!(replica.snapshot().is_some());
-        replica.leave_generation(owner(9));
-        assert_eq!(replica.applied(), Position::ZERO);
-        assert_eq!(replica.generation, None);
-        assert_eq!(replica.snapshot(), None);
-        apply_first(&mut replica);
-        let opened = apply_all(
-            &mut replica,
-            vec![Payload::Open(owner(1)), Payload::Open(owner(9))],
-        );
-        assert_eq!(opened, [Applied::Opened(SessionId(Index(3)))]);
     }
 
     /// An entry of a random log.

@@ -228,7 +228,7 @@ impl SessionClient {
 
     /// Continues as `owner` in a new generation, in which the old session is invalid. Sent commands
     /// end as unknown, and queued commands are sent to the new generation.
-    pub(crate) fn reset_as(&mut self, owner: SessionOwner) {
+    pub(crate) fn continue_as(&mut self, owner: SessionOwner) {
         self.lose_session();
         self.owner = owner;
     }

@@ -5,11 +5,11 @@ use bytes::Bytes;
 use smalti_base::id::Digest;
 use smalti_base::{mutant, wire};
 
-use crate::events::{EventBatch, EventEpoch};
 use crate::{
     ApplyContext, CommandsIter, Config, Outputs, OutputsBuilder, ReplicatedState, RestoreOutcome,
     RestoreStep, SessionId, StoredEffects,
 };
+use crate::{EventBatch, EventEpoch};
 
 /// The received parts of a backup. Cloning is cheap regardless of their number.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

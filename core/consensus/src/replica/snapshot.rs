@@ -10,11 +10,11 @@ use smalti_base::wire;
 use super::conflict_state::ConflictState;
 use super::restoring::PendingRestore;
 use super::sessions::Sessions;
-use crate::events::{EventDigest, EventLineage};
 use crate::{
-    CHUNK_LEN, Chunk, ChunkReader, ChunkStream, Configuration, EffectsState, EventLimits,
-    FrozenState, Generation, Index, InstallError, LogTime, Manifest, Position, RestoreError, Rules,
-    Snapshot, Summary, chunk_digest,
+    CHUNK_LEN, Capabilities, Chunk, ChunkReader, ChunkStream, Configuration, EffectsState,
+    EventDigest, EventHistory, EventLimits, EventLineage, FrozenState, Generation, Index,
+    InstallError, LogTime, Manifest, Position, RestoreError, Rules, Snapshot, Summary,
+    chunk_digest,
 };
 
 /// The unencoded contents of a snapshot, at a log position at which all members can take one.
@@ -142,6 +142,49 @@ impl SnapshotHeader {
             return Err(unreadable(&"too many ancestors or shared names"));
         }
         Ok((header, rest))
+    }
+}
+
+/// A snapshot from another member, whose chunks match its manifest.
+pub(crate) struct DownloadedSnapshot {
+    pub(crate) snapshot: Arc<Snapshot>,
+    pub(crate) header: SnapshotHeader,
+}
+
+impl DownloadedSnapshot {
+    /// Decodes the header of `snapshot`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a node with these `capabilities` cannot use the snapshot.
+    pub(crate) fn check(
+        snapshot: Snapshot,
+        capabilities: Capabilities,
+    ) -> Result<Self, InstallError> {
+        let header = SnapshotHeader::of(&snapshot)?;
+        match header
+            .rules
+            .difference(capabilities.machine, capabilities.supported_release)
+        {
+            Some(difference) => Err(RestoreError(difference.to_string()).into()),
+            None => Ok(Self {
+                snapshot: Arc::new(snapshot),
+                header,
+            }),
+        }
+    }
+
+    pub(crate) fn position(&self) -> Position {
+        self.snapshot.manifest.position
+    }
+
+    pub(crate) fn history(&self) -> EventHistory {
+        EventHistory {
+            generation: Some(self.snapshot.manifest.generation),
+            lineage: self.header.lineage.clone(),
+            first: self.header.first_event,
+            retention: self.header.limits.retention,
+        }
     }
 }
 

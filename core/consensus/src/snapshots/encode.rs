@@ -3,19 +3,20 @@
 //! A durable member stages each encoded part in its store, and retains only the manifest. An
 //! in-memory member encodes a point to check it, and retains the chunks only for a transfer.
 
-use std::collections::BTreeMap;
+use std::any::Any;
+use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use smalti_base::id::{Digest, PeerId};
+use smalti_base::id::Digest;
 use smalti_base::time::{Duration, Instant};
 
+use crate::context::Context;
 use crate::events::SyncPoint;
-use crate::raft::Context;
 use crate::replica::Frozen;
 use crate::{
-    ChunkStream, Config, ConflictDecision, DiskLevel, Manifest, Position, StagedChunk, Summary,
-    WriteId, chunk_digest,
+    ChunkStream, ComputeWork, Config, ConflictDecision, DiskLevel, Manifest, Position,
+    ReplicatedState, StagedChunk, Summary, WriteId, chunk_digest,
 };
 
 /// The assumed speed of saving a snapshot, in bytes per millisecond. It determines the delays with
@@ -42,8 +43,27 @@ pub(crate) struct EncodedPart {
     rest: Option<ChunkStream>,
 }
 
-impl EncodeStep {
-    pub(crate) fn run(mut self) -> EncodedPart {
+impl fmt::Debug for EncodeStep {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Encode")
+    }
+}
+
+impl ComputeWork for EncodeStep {
+    /// The cost is unknown, because the first step of some applications encodes the whole state.
+    fn cost(&self) -> u64 {
+        u64::MAX
+    }
+
+    fn uses_state(&self) -> bool {
+        false
+    }
+
+    fn state(&self) -> Option<&dyn ReplicatedState> {
+        None
+    }
+
+    fn run(mut self: Box<Self>) -> Box<dyn Any + Send> {
         let mut chunks = Vec::new();
         let mut len = 0;
         let (chunks, rest) = loop {
@@ -59,7 +79,7 @@ impl EncodeStep {
                 None => break (Some(chunks), None),
             }
         };
-        EncodedPart { chunks, rest }
+        Box::new(EncodedPart { chunks, rest })
     }
 }
 
@@ -118,12 +138,6 @@ pub(crate) struct SnapshotEncoder {
     encoded: Option<(Position, Summary)>,
     /// The last point whose state could not be restored from its chunks.
     failed: Option<Position>,
-    /// The point that replaces the compacted log of an in-memory member.
-    pub(crate) base: Option<Arc<Frozen>>,
-    /// The peers that wait for a manifest, each with the lowest position that it accepts.
-    pub(crate) waiting: BTreeMap<PeerId, Position>,
-    /// The last snapshot point that this member has appended.
-    pub(crate) requested_point: Position,
     /// The last point that did not fit on the disk, and a lower bound on its size.
     too_large: Option<(Position, u64)>,
 }
@@ -137,19 +151,8 @@ impl SnapshotEncoder {
             last: None,
             encoded: None,
             failed: None,
-            base: None,
-            waiting: BTreeMap::new(),
-            requested_point: Position::ZERO,
             too_large: None,
         }
-    }
-
-    /// Forgets the snapshots and the requests of the previous generation.
-    pub(crate) fn reset(&mut self, config: &Config) {
-        *self = Self {
-            is_running: self.is_running,
-            ..Self::new(config)
-        };
     }
 
     /// Abandons the current encoding, because a newer snapshot replaces it.
@@ -282,14 +285,15 @@ impl SnapshotEncoder {
         });
     }
 
-    /// Returns the next step, if one can start. `log_bytes` is the total size of the applied log.
+    /// Returns the next step, if one can start. `log_bytes` is the total size of the applied log,
+    /// and `is_awaited` specifies whether a peer waits for a snapshot.
     pub(crate) fn poll_step(
         &mut self,
         ctx: &Context,
         now: Instant,
         log_bytes: u64,
+        is_awaited: bool,
     ) -> Option<EncodeStep> {
-        let is_awaited = !self.waiting.is_empty();
         let encoding = self.encoding.as_mut()?;
         if matches!(encoding.destination, Destination::Peers(_)) && !is_awaited {
             encoding.destination = Destination::Nowhere;

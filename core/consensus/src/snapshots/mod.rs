@@ -2,19 +2,22 @@
 //!
 //! | Module | Contents |
 //! | --- | --- |
+//! | `server` | Decides when to encode, save and serve snapshots, and when to compact the log |
+//! | `cache` | Retains snapshots and entries for the peers that are fetching them |
 //! | `encode` | Encodes snapshot points in parts |
-//! | `writer` | Tracks the stored snapshot, and compacts the log |
-//! | `cache`, `serve` | Serves snapshots and entries to other members |
+//! | `writer` | Tracks the stored snapshot |
+//! | `serve` | Serves entries to other members |
 //! | `download` | Fetches entries, snapshots and events from other members |
 
 mod cache;
 mod download;
 mod encode;
 mod serve;
+mod server;
 mod writer;
 
-pub(crate) use self::cache::SnapshotCache;
-pub(crate) use self::download::{CatchUp, CatchUpOutput, EventFetch, Gap};
-pub(crate) use self::encode::{Destination, EncodeStep, EncodedPart, Encoding, SnapshotEncoder};
+pub(crate) use self::download::{CatchUp, CatchUpOutput, EventFetch, Gap, download_buffer_len};
+pub(crate) use self::encode::EncodedPart;
 pub(crate) use self::serve::fetch;
-pub(crate) use self::writer::SnapshotWriter;
+pub(crate) use self::server::{SnapshotServer, may_replace_snapshot};
+pub(crate) use self::writer::stage_snapshot;

@@ -1,10 +1,10 @@
 //! Tracks the snapshots that a member writes to its store, and compacts the log below them.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
-use crate::raft::{Context, DiskWriter, Log};
-use crate::{Config, Index, Manifest, Snapshot, StagedChunk, Storage, WriteId};
+use crate::context::{Context, DiskWriter};
+use crate::raft::Log;
+use crate::{Config, Index, Manifest, Snapshot, StagedChunk, WriteId};
 
 /// The maximum number of entries that one write removes from the log. Removing a long log in one
 /// write would delay the writes of all groups.
@@ -12,6 +12,25 @@ const COMPACTION_ENTRIES_MAX: usize = 4_096;
 
 /// The size in bytes at which a write removes no further entries from the log.
 const COMPACTION_BYTES_MAX: usize = 4 << 20;
+
+/// Stages all chunks of a snapshot that this member has not encoded in parts.
+pub(crate) fn stage_snapshot(ctx: &mut Context, snapshot: &Snapshot) {
+    if !ctx.disk.is_persistent() {
+        return;
+    }
+    // Stage the stored chunks first, so that the store continues their file instead of starting
+    // another one.
+    let mut chunks: Vec<_> = (0..).zip(&snapshot.chunks).collect();
+    chunks.sort_by_key(|(_, chunk)| chunk.in_memory().is_some());
+    for (number, bytes) in chunks {
+        let chunk = StagedChunk {
+            position: snapshot.manifest.position,
+            number,
+            bytes: bytes.clone(),
+        };
+        ctx.disk.stage(chunk, &mut ctx.outputs);
+    }
+}
 
 /// Saves the snapshots of a durable member. An in-memory member saves none.
 #[derive(Debug)]
@@ -32,16 +51,25 @@ pub(crate) struct SnapshotWriter {
 }
 
 impl SnapshotWriter {
-    pub(crate) const fn new(class: Storage, saved: Index) -> Self {
-        Self {
-            is_durable: matches!(class, Storage::Durable),
-            completing: VecDeque::new(),
-            saved,
+    /// Creates the writer of a member that starts from the snapshot at `index`, if any. That
+    /// snapshot is durable once the member's generation is.
+    pub(crate) fn new(ctx: &Context, index: Option<Index>) -> Self {
+        let is_durable = ctx.disk.is_persistent();
+        let first = index.filter(|_| is_durable);
+        let mut writer = Self {
+            is_durable,
+            completing: first
+                .map(|it| (ctx.generation_write(), it))
+                .into_iter()
+                .collect(),
+            saved: Index::ZERO,
             windows: ((Index::ZERO, Index::ZERO), (Index::ZERO, 0)),
             is_damaged: false,
             repair: None,
             compacting: WriteId(0),
-        }
+        };
+        writer.persisted(&ctx.disk);
+        writer
     }
 
     /// Returns whether the snapshot at `index` should be saved now.
@@ -60,31 +88,6 @@ impl SnapshotWriter {
 
     pub(crate) const fn is_repairing(&self) -> bool {
         self.is_damaged || self.repair.is_some()
-    }
-
-    /// Writes a snapshot that was received from another member. It is written immediately, because
-    /// the following log entries are useless without it.
-    pub(crate) fn installed(
-        &mut self,
-        snapshot: &Arc<Snapshot>,
-        drop_log: bool,
-        ctx: &mut Context,
-    ) {
-        if self.is_durable {
-            // Stage the stored chunks first, so that the store continues their file instead of
-            // starting another one.
-            let mut chunks: Vec<_> = (0..).zip(&snapshot.chunks).collect();
-            chunks.sort_by_key(|(_, chunk)| chunk.in_memory().is_some());
-            for (number, bytes) in chunks {
-                let chunk = StagedChunk {
-                    position: snapshot.manifest.position,
-                    number,
-                    bytes: bytes.clone(),
-                };
-                ctx.disk.stage(chunk, &mut ctx.outputs);
-            }
-        }
-        self.complete(&snapshot.manifest, drop_log, ctx);
     }
 
     /// Replaces the saved snapshot with the one whose chunks have all been staged.

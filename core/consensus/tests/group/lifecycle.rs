@@ -189,16 +189,16 @@ fn a_follower_is_ready_once_its_strong_read_completes_and_the_leader_clears_it()
         (A, Message::ReadIndex { id }) => Some(id),
         _ => None,
     });
-    assert!(!subject.machine.status().is_ready);
+    assert!(!subject.machine.status().flags.is_ready);
     let (id, index) = (id.unwrap(), Index(1));
     let outputs = receive(&mut subject, A, Message::ReadIndexReply { id, index });
     assert!(outputs.is_empty(), "the read is internal: {outputs:?}");
     let status = subject.machine.status();
-    assert!(status.awaits_vote && !status.is_ready);
+    assert!(status.flags.awaits_vote && !status.flags.is_ready);
     receive(&mut subject, A, Message::Cleared(Intent::Starting));
-    assert!(subject.machine.status().is_ready);
+    assert!(subject.machine.status().flags.is_ready);
     receive(&mut subject, A, Message::Leave);
-    assert!(!subject.machine.status().is_ready);
+    assert!(!subject.machine.status().flags.is_ready);
 }
 
 #[test]
@@ -236,7 +236,7 @@ fn an_in_memory_voter_that_is_not_released_departs_at_the_deadline() {
     let leaves =
         |it: &_| matches!(it, (A, Message::Hello(hello)) if hello.intent == Intent::Leaving);
     assert!(sent.iter().any(leaves) && sent.contains(&(B, Message::Leave)));
-    assert!(subject.machine.status().ends_permanently);
+    assert!(subject.machine.ends_permanently());
 }
 
 #[test]
@@ -249,8 +249,8 @@ fn a_durable_member_keeps_its_store_unless_it_leaves() {
         let mut subject = start(Storage::Durable);
         connect(&mut subject, A, GENERATION);
         assert_eq!(stop_reason(&subject.input(input)), Some(reason));
-        assert_eq!(subject.machine.status().ends_permanently, is_permanent);
-        assert_eq!(subject.machine.status().must_delete_store, is_permanent);
+        assert_eq!(subject.machine.ends_permanently(), is_permanent);
+        assert_eq!(subject.machine.must_delete_store(), is_permanent);
     }
 }
 
@@ -262,9 +262,7 @@ fn deliberate_bugs_are_detected() {
             .with_mutant(Some(smalti_base::Mutant::StoreRetainedAfterLeave)),
     );
     subject.input(Input::Leave);
-    assert!(
-        subject.machine.status().ends_permanently && !subject.machine.status().must_delete_store
-    );
+    assert!(subject.machine.ends_permanently() && !subject.machine.must_delete_store());
 }
 
 #[test]

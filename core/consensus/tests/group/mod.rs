@@ -1,5 +1,7 @@
 //! Tests of `GroupMachine`, in a cluster without latency or alone with impersonated peers.
 
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
 mod background;
 mod departures;
 mod hostile;

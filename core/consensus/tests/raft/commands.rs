@@ -609,7 +609,9 @@ impl Interpreter {
         match subject {
             "status" => names.status(&status),
             "state" => format!("{node} {}", list(machine)),
-            "ready" if status.is_ready && !status.awaits_vote => format!("{node} is ready"),
+            "ready" if status.flags.is_ready && !status.flags.awaits_vote => {
+                format!("{node} is ready")
+            }
             "ready" => format!("{node} is not ready"),
             "voters" => {
                 let voters = names.voters(status.configuration);

@@ -128,11 +128,6 @@ const CAUGHT: &[(Mutant, &str, &str)] = &[
         "-   n1 stops: EventsDiffer",
     ),
     (
-        Mutant::ParticipatesWhileReplacing,
-        "jobs/a_recovering_member_ignores_its_old_generation",
-        "+   n2 call a applied at 11 of X",
-    ),
-    (
         Mutant::VoteNotPersisted,
         "election/a_vote_is_durable_before_it_is_sent",
         "sends a vote for term 2 that is not durable",

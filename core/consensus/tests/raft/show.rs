@@ -591,7 +591,7 @@ pub(crate) fn text(bytes: &[u8]) -> String {
     if text.len() > SHOWN {
         return format!("{}+{}", &text[..4], text.len() - 4);
     }
-    text.into_owned()
+    text.replace('\0', "\\0")
 }
 
 /// Formats the commands that a member has applied.

@@ -341,7 +341,7 @@ impl fmt::Debug for Backup<'_> {
 ///
 /// Except after [`Unknown`](Self::Unknown), a restore that fails leaves the state unchanged. If it
 /// has restored some messages, the group [rejects
-/// commands](crate::groups::GroupStatus::is_restoring) until the restore is repeated.
+/// commands](crate::groups::MemberFlags::is_restoring) until the restore is repeated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupError {

@@ -147,7 +147,7 @@ pub enum OperationRefused {
     )]
     Unconfirmed,
     /// The command requires the state machine, and the node is a
-    /// [passive](crate::groups::GroupStatus::is_passive) member.
+    /// [passive](crate::groups::MemberFlags::is_passive) member.
     #[error("the node is a passive member; use a node whose application has opened the group")]
     Passive,
     /// The group is not a log, or the log has no such consumer group.

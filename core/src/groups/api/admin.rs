@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use smalti_base::error::Error;
 use smalti_base::id::{GroupId, PeerId};
-use smalti_consensus::{Generation, LeadershipPreference, Retention, TransferError};
+use smalti_consensus::{Generation, Input, LeadershipPreference, Retention, TransferError};
 
 use super::commands::SendMode;
 use super::conditions::GroupConditions;
@@ -170,7 +170,7 @@ impl GroupAdmin {
     /// ```
     pub fn set_leadership_preference(&self, preference: LeadershipPreference) -> Result<(), Error> {
         self.check_writable()?;
-        self.send(Event::SetPreference(preference))
+        self.send(Event::Input(Input::SetPreference(preference)))
     }
 
     /// Transfers leadership from this node to another voter, and returns the new leader.
@@ -241,7 +241,7 @@ impl GroupAdmin {
     pub fn recover(&self) -> Result<(), Error> {
         self.check_writable()?;
         self.status().check_recover()?;
-        self.send(Event::Recover)
+        self.send(Event::Input(Input::Recover))
     }
 
     /// Resolves a [conflict](GroupStatus::conflict) by keeping one of its two generations.
@@ -273,7 +273,7 @@ impl GroupAdmin {
     pub fn resolve(&self, keep: Generation) -> Result<(), Error> {
         self.check_writable()?;
         self.status().check_resolve(keep)?;
-        self.send(Event::Resolve(keep))
+        self.send(Event::Input(Input::Resolve(keep)))
     }
 
     /// Declares that the events or log messages at `offsets` are lost.
@@ -305,7 +305,7 @@ impl GroupAdmin {
     pub fn declare_events_lost(&self, offsets: Range<u64>) -> Result<(), Error> {
         self.check_writable()?;
         self.status().check_lost(&offsets)?;
-        self.send(Event::DeclareEventsLost(offsets))
+        self.send(Event::Input(Input::DeclareEventsLost(offsets)))
     }
 
     /// Returns the limits on the messages of a log, or on the events of a state machine, according

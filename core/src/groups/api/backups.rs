@@ -9,8 +9,8 @@ use smalti_base::{text, wire};
 use smalti_consensus::creation::GroupInput;
 use smalti_consensus::events::{EventBatch, EventLineage};
 use smalti_consensus::{
-    Outcome, Rejection, Replaced, ReplicatedState as _, RestoreError, RestoreOutcome, RestoreStep,
-    Version,
+    Input, Outcome, Rejection, Replaced, ReplicatedState as _, RestoreError, RestoreOutcome,
+    RestoreStep, Version,
 };
 use tokio::io::AsyncWrite;
 
@@ -66,7 +66,7 @@ impl Groups {
             _ => Consistency::Strong,
         };
         let read = self.read_state(group, consistency, |ours| {
-            if ours.machine.status().is_restoring {
+            if ours.machine.status().flags.is_restoring {
                 return Err(BackupError::Unavailable(
                     "a restore is in progress".to_owned(),
                 ));
@@ -213,8 +213,8 @@ impl Groups {
                 .map_err(|RestoreError(reason)| BackupError::Undecodable(text::escape(&reason)))?;
             CommandError::check_version(ours.machine.version_limit(), required)
                 .map_err(|error| BackupError::Unavailable(error.to_string()))?;
-            let has_room =
-                ours.machine.retained_events().0.end() == 0 || ours.machine.status().is_restoring;
+            let has_room = ours.machine.retained_events().0.end() == 0
+                || ours.machine.status().flags.is_restoring;
             Ok(ours.state.refers_to_events() || (has_events && has_room))
         });
         Ok(checked.await?.1)
@@ -312,7 +312,8 @@ impl EventPin<'_> {
 impl Drop for EventPin<'_> {
     fn drop(&mut self) {
         self.offset.store(u64::MAX, Ordering::Relaxed);
-        self.groups.send_event(self.group, Event::EventsUnpinned);
+        self.groups
+            .send_event(self.group, Event::Input(Input::EventsUnpinned));
     }
 }
 

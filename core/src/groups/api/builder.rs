@@ -210,7 +210,7 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// unencrypted. By default, only the group key is stored.
     ///
     /// After a restart, the node then votes as a
-    /// [passive](crate::groups::GroupStatus::is_passive) member until the application joins the
+    /// [passive](crate::groups::MemberFlags::is_passive) member until the application joins the
     /// group. Without the stored key, the node logs a warning and has no member until then.
     ///
     /// # Examples

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
-use smalti_consensus::group::VersionLimit;
+use smalti_consensus::VersionLimit;
 use smalti_consensus::{Commands, Term};
 use tokio::sync::{Semaphore, mpsc};
 use tracing::Instrument;
@@ -110,8 +110,9 @@ impl CommandQueue {
         if self.knows_voters.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let is_settled =
-            |status: &GroupStatus| status.is_ready || status.awaits_vote || status.is_sealed();
+        let is_settled = |status: &GroupStatus| {
+            status.flags.is_ready || status.flags.awaits_vote || status.is_sealed()
+        };
         let settled = Condition::when(&self.status, is_settled);
         let limit = self.command_timeout;
         let in_time = self.tasks.timeout(limit, "group online", settled).await;

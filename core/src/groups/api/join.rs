@@ -12,7 +12,7 @@ use smalti_consensus::creation::{GroupInput, GroupSettings, Prover};
 use smalti_consensus::group::GroupMachine;
 use smalti_consensus::keys::{GroupKey, WriteAccess, WriteKey, WriteVerifier};
 use smalti_consensus::{
-    Config, Damage, Identity, InstallError, LeadershipPreference, LocalName, MemberOptions,
+    Config, Damage, Identity, Input, InstallError, LeadershipPreference, LocalName, MemberOptions,
     NodeName, Position, Recovered, ReplicatedState, RestoreError, Storage, StorageError,
 };
 use tokio::sync::{Semaphore, broadcast, mpsc};
@@ -149,7 +149,7 @@ impl JoinOptions {
         let machine = self.build_machine(group, replica, recovered).await?;
 
         let node = &self.groups.0;
-        if machine.status().is_suspended {
+        if machine.status().flags.is_suspended {
             // An empty group would replace the damaged data without an operator's consent.
             node.creation.send(group, GroupInput::JoinOnly(true));
         }
@@ -173,7 +173,7 @@ impl JoinOptions {
         let report_damage = Box::new(move |range| {
             // A group that has stopped repairs nothing.
             if let Some(worker) = worker.upgrade() {
-                let _ = worker.send(Event::Damaged(Damage::Events(range)));
+                let _ = worker.send(Event::Input(Input::Damaged(Damage::Events(range))));
             }
         });
         let budget = &node.resources.events;

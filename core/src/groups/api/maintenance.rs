@@ -1,7 +1,7 @@
 //! The background tasks that watch a node's disk and distribute its resources.
 
 use smalti_base::time::Duration;
-use smalti_consensus::DiskLevel;
+use smalti_consensus::{DiskLevel, Input};
 
 use super::registry::Groups;
 use crate::groups::status::metrics::DiskMetrics;
@@ -103,7 +103,8 @@ impl Groups {
                     events,
                     is_background: true,
                 };
-                let report = |damage| drop(self.send_event(group, Event::Damaged(damage)));
+                let report =
+                    |damage| drop(self.send_event(group, Event::Input(Input::Damaged(damage))));
                 let verified = verification.run(&report).await;
                 is_complete &= verified.is_some();
                 len += verified.unwrap_or(0);

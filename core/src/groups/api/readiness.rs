@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use smalti_base::id::GroupId;
 use smalti_base::time::Duration;
+use smalti_consensus::Input;
 
 use super::registry::Groups;
 use crate::discovery::cli::lasting_peers;
@@ -136,7 +137,7 @@ impl Groups {
                 && !existing.contains_key(group)
             {
                 // Sending fails only if the member has ended.
-                let _ = joined.events.send(Event::Abandon);
+                let _ = joined.events.send(Event::Input(Input::Abandon));
             }
         }
     }

@@ -13,7 +13,7 @@ use smalti_base::id::{GroupId, PeerId, SecretKey};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_consensus::creation::{GroupInput, Waiting};
-use smalti_consensus::{Generation, Position, Zone, bonds};
+use smalti_consensus::{Generation, Input, Position, Zone, bonds};
 use smalti_discovery::{Catalog, PeerEntry, Selection};
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -231,7 +231,7 @@ impl Groups {
     ) -> Result<(), OperationRefused> {
         let status = self.status_of(group).ok_or(OperationRefused::NotAMember)?;
         match status.waiting {
-            _ if status.is_passive => Err(OperationRefused::Passive),
+            _ if status.flags.is_passive => Err(OperationRefused::Passive),
             _ if status.generation.is_some() => Err(OperationRefused::Exists),
             Some(Waiting::Members { members, .. }) if !members.is_empty() => {
                 Err(OperationRefused::Exists)
@@ -257,7 +257,7 @@ impl Groups {
     /// # Errors
     /// Fails if this node has the last durable copy, or if the remaining voters would lack a
     /// reachable majority. Also fails if the node stores the group, but cannot run it as a
-    /// [passive](GroupStatus::is_passive) member. Nothing has been deleted after an error.
+    /// [passive](crate::groups::MemberFlags::is_passive) member. Nothing has been deleted after an error.
     ///
     /// # Cancel safety
     /// The request continues if the future is dropped after its first poll.
@@ -428,7 +428,7 @@ impl Groups {
             // only waiting for the group, it must keep waiting after the deletion, like the other
             // waiting nodes.
             let after = match self.status_of(group) {
-                Some(it) if it.generation.is_some() || it.is_suspended => {
+                Some(it) if it.generation.is_some() || it.flags.is_suspended => {
                     AfterDelete::Stop(it.generation)
                 }
                 _ => AfterDelete::KeepWaiting,
@@ -481,22 +481,22 @@ impl Groups {
             Operation::TransferLeadership if status.is_leader() => {
                 Event::TransferLeadership(None, oneshot::channel().0)
             }
-            Operation::Remove(peer) if status.is_leader() => Event::Remove(peer),
+            Operation::Remove(peer) if status.is_leader() => Event::Input(Input::Remove(peer)),
             Operation::TransferLeadership | Operation::Remove(_) => {
                 return Err(OperationRefused::NotLeader);
             }
             Operation::Recover | Operation::Skip(_) if joined.is_passive => {
                 return Err(OperationRefused::Passive);
             }
-            Operation::Recover if status.quorum_lost.is_some() => Event::Recover,
+            Operation::Recover if status.quorum_lost.is_some() => Event::Input(Input::Recover),
             Operation::Recover => return Err(OperationRefused::HasQuorum),
             Operation::Resolve(keep) => {
                 status.check_resolve(keep)?;
-                Event::Resolve(keep)
+                Event::Input(Input::Resolve(keep))
             }
             Operation::DeclareEventsLost { first, end } => {
                 status.check_lost(&(first..end))?;
-                Event::DeclareEventsLost(first..end)
+                Event::Input(Input::DeclareEventsLost(first..end))
             }
             Operation::Skip(wanted) => {
                 // Only the entry at which the state machine panicked may be skipped. Any other

@@ -13,7 +13,7 @@ use std::sync::{Arc, Weak};
 use smalti_base::id::GroupId;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
-use smalti_consensus::{Config, Generation, LeadershipPreference};
+use smalti_consensus::{Config, Generation, Input, LeadershipPreference};
 
 use super::join::{JoinOptions, Joiner, LocalReplica};
 use super::membership::{LocalMember, Membership, Usage};
@@ -237,7 +237,7 @@ impl JoinedGroup {
         }
         if let Some((own, _)) = equal {
             let member = running.member.clone();
-            member.send_event(Event::SetPreference(own.preference));
+            member.send_event(Event::Input(Input::SetPreference(own.preference)));
             let join_only = options.join_only;
             member.send_event(Event::Reopened { join_only });
             self.usage = Usage::new();
@@ -249,7 +249,7 @@ impl JoinedGroup {
             return Some(Vacancy::Reused(membership));
         }
         match self.is_durable {
-            true => _ = running.member.send_event(Event::Restart),
+            true => _ = running.member.send_event(Event::Input(Input::Restart)),
             false => self.controls.closing.cancel(),
         }
         None

@@ -56,13 +56,13 @@ pub enum Unavailable {
     /// The node lacks the events at these offsets, and possibly [further
     /// ones](GroupStatus::missing_events). It fetches them from other members.
     MissingEvents(std::ops::Range<u64>),
-    /// The node's stored data is [damaged](GroupStatus::is_suspended), and it has not caught up.
+    /// The node's stored data is [damaged](crate::groups::MemberFlags::is_suspended), and it has not caught up.
     Suspended,
     /// The node's disk is full, so it does not replicate the data that the other voters accept.
     DiskFull,
-    /// A [restore](GroupStatus::is_restoring) is running or was interrupted.
+    /// A [restore](crate::groups::MemberFlags::is_restoring) is running or was interrupted.
     Restoring,
-    /// The node is a [passive](GroupStatus::is_passive) member, and needs the state machine to
+    /// The node is a [passive](crate::groups::MemberFlags::is_passive) member, and needs the state machine to
     /// recover the group, to switch to another generation or to compact its log.
     Passive,
 }
@@ -95,10 +95,10 @@ impl Unavailable {
         if let Some(duration) = disk_stall {
             return Some(Self::DiskStalled(duration));
         }
-        if status.needs_state_machine {
+        if status.flags.needs_state_machine {
             return Some(Self::Passive);
         }
-        if status.is_suspended && !status.is_online {
+        if status.flags.is_suspended && !status.is_online {
             return Some(Self::Suspended);
         }
         if let Some(unreachable) = &status.quorum_lost {
@@ -107,10 +107,10 @@ impl Unavailable {
         if let Some(conflict) = status.conflict.filter(|_| status.is_sealed()) {
             return Some(Self::Conflict(conflict));
         }
-        if status.is_left_behind {
+        if status.flags.is_left_behind {
             return Some(Self::DiskFull);
         }
-        if status.is_restoring {
+        if status.flags.is_restoring {
             return Some(Self::Restoring);
         }
         if status.generation.is_none() || status.waiting.is_some() {
@@ -119,13 +119,13 @@ impl Unavailable {
         if status.leader.is_none() {
             return Some(Self::NoLeader);
         }
-        if status.awaits_vote {
+        if status.flags.awaits_vote {
             return Some(Self::AwaitingVote);
         }
         if let Some(offsets) = status.missing_events.first() {
             return Some(Self::MissingEvents(offsets.clone()));
         }
-        if status.is_ready && status.undecodable_values > 0 {
+        if status.flags.is_ready && status.undecodable_values > 0 {
             return Some(Self::UndecodableValues(status.undecodable_values));
         }
         (!status.is_online).then_some(Self::CatchingUp)
@@ -163,7 +163,7 @@ impl Unavailable {
             | Self::Suspended
             | Self::DiskFull => true,
             // The other members are ahead, so this node has been slow or disconnected.
-            Self::CatchingUp => status.has_been_online && status.is_catching_up,
+            Self::CatchingUp => status.has_been_online && status.flags.is_catching_up,
             Self::AwaitingVote => status.has_been_online,
             Self::Forming(_)
             | Self::QuorumLost(_)
@@ -286,9 +286,9 @@ mod tests {
         check(&status, Some("no_leader"), false);
         status.leader = Some(peer);
         check(&status, Some("catching_up"), true);
-        status.awaits_vote = true;
+        status.flags.awaits_vote = true;
         check(&status, Some("awaiting_vote"), true);
-        (status.awaits_vote, status.is_online) = (false, true);
+        (status.flags.awaits_vote, status.is_online) = (false, true);
         check(&status, None, true);
         check(&status.after_stop(Stopped::Left), Some("stopped"), false);
 

@@ -13,7 +13,7 @@ use smalti_consensus::bonds::{BondInfo, BondState};
 use smalti_consensus::creation::Waiting;
 use smalti_consensus::events::EventRange;
 use smalti_consensus::{
-    Conflict, Generation, Index, Position, Redundancy, Role, Status, Term, Version,
+    Conflict, Generation, Index, MemberFlags, Position, Redundancy, Role, Status, Term, Version,
 };
 
 use super::admin::operation::OperationRefused;
@@ -60,10 +60,10 @@ pub struct GroupStatus {
     pub commands: u64,
     /// Whether the node knows the leader and has caught up. To catch up, it must apply all writes
     /// that were acknowledged before it learned of that leader. A node that has just joined also
-    /// stays offline while it [waits to become a voter](Self::awaits_vote).
+    /// stays offline while it [waits to become a voter](MemberFlags::awaits_vote).
     pub is_online: bool,
-    /// Whether the node would be online if it could decode all values.
-    pub(crate) is_ready: bool,
+    /// Further conditions of the node, such as whether it is passive or has damaged data.
+    pub flags: MemberFlags,
     /// The number of values in a collection that this node
     /// [cannot decode](crate::collections::UndecodableValue). While there are any, the node is
     /// offline and `applied` does not advance, although the node still replicates and votes.
@@ -72,34 +72,8 @@ pub struct GroupStatus {
     /// any, the node is offline and fetches them from other members. It still votes, and serves its
     /// other events. See [`declare_events_lost`](crate::groups::GroupAdmin::declare_events_lost).
     pub missing_events: Vec<std::ops::Range<u64>>,
-    /// Whether the node has found damage in its stored data when it joined, and may have lost a
-    /// vote or an acknowledged write. It catches up like a new member, and votes again once a
-    /// majority of the other voters has promoted it. Without such a majority, it waits for an
-    /// operator.
-    pub is_suspended: bool,
-    /// Whether the node is replacing a damaged log or snapshot on its disk with the copy in memory.
-    pub is_repairing: bool,
-    /// Whether the group has some of the messages of a backup. It rejects commands until the
-    /// [restore](crate::admin::Admin::restore) is complete.
-    pub is_restoring: bool,
-    /// Whether the node's disk is so full that it has stopped to replicate new data, while the
-    /// other voters continue.
-    pub(crate) is_left_behind: bool,
-    /// Whether the node is caught up, and the group may need it as a voter. A node that has just
-    /// joined is not online until then, although commands and queries already work. This usually
-    /// lasts a few round trips, up to 5 s if a voter is unreachable, and 8 s if this node has lost
-    /// its vote because it had failed.
-    pub awaits_vote: bool,
-    /// Whether the node is fetching entries or a snapshot, because it lags far behind.
-    pub(crate) is_catching_up: bool,
     /// Whether the node has been online at any time since it joined.
     pub(crate) has_been_online: bool,
-    /// Whether the node runs the group from its data directory, because the application has not
-    /// opened the group since the node started. A passive member votes and stores the log, but
-    /// applies no entries.
-    pub is_passive: bool,
-    /// Whether the node is passive, and cannot follow the group until the application opens it.
-    pub(crate) needs_state_machine: bool,
     /// The number of reachable nodes that store the log and may write, including this node. A
     /// reader normally has no bonds with other readers, and then does not count them.
     pub replicas: u32,
@@ -111,7 +85,7 @@ pub struct GroupStatus {
     /// The version of the rules with which the group applies its log. A new release takes effect
     /// once all members run a version of Smalti that supports it.
     pub release: u16,
-    /// The unreachable or [suspended](Self::is_suspended) peers, if the group [has lost its
+    /// The unreachable or [suspended](MemberFlags::is_suspended) peers, if the group [has lost its
     /// quorum](crate::groups::GroupEvent::QuorumLost). The list is empty if the missing voters have
     /// left or lost their data.
     pub quorum_lost: Option<Arc<[PeerId]>>,
@@ -142,17 +116,9 @@ impl GroupStatus {
             commands: 0,
             undecodable_values: 0,
             missing_events: Vec::new(),
-            is_suspended: false,
-            is_repairing: false,
-            is_restoring: false,
-            is_left_behind: false,
             is_online: false,
-            is_ready: false,
-            awaits_vote: false,
-            is_catching_up: false,
+            flags: MemberFlags::default(),
             has_been_online: false,
-            is_passive: false,
-            needs_state_machine: false,
             replicas: 0,
             has_lost_replica: false,
             generation_changes: 0,
@@ -189,23 +155,15 @@ impl GroupStatus {
             committed: status.commit,
             applied: status.applied,
             commands: status.commands,
-            is_online: status.is_ready,
-            is_ready: status.is_ready,
+            is_online: status.flags.is_ready,
+            flags: status.flags,
             undecodable_values: 0,
             missing_events: status
                 .missing_events
                 .iter()
                 .map(EventRange::offsets)
                 .collect(),
-            is_suspended: status.is_suspended,
-            is_repairing: status.is_repairing,
-            is_restoring: status.is_restoring,
-            is_left_behind: status.is_left_behind,
-            awaits_vote: status.awaits_vote,
-            is_catching_up: status.is_catching_up,
-            has_been_online: self.has_been_online || status.is_ready,
-            is_passive: status.is_passive,
-            needs_state_machine: status.needs_state_machine,
+            has_been_online: self.has_been_online || status.flags.is_ready,
             replicas: redundancy.replicas,
             has_lost_replica: redundancy.has_lost_replica,
             generation_changes: self.generation_changes,
@@ -220,12 +178,13 @@ impl GroupStatus {
 
     /// Returns the final status of a group that has stopped.
     pub(in crate::groups) fn after_stop(&self, reason: Stopped) -> Self {
+        let mut flags = self.flags;
+        (flags.is_current, flags.is_ready, flags.awaits_vote) = (false, false, false);
         Self {
             role: Role::Stopped,
             leader: None,
             is_online: false,
-            is_ready: false,
-            awaits_vote: false,
+            flags,
             quorum_lost: None,
             conflict: None,
             missing_events: Vec::new(),
@@ -252,7 +211,7 @@ impl GroupStatus {
     /// Returns whether some of the node's stored data is known to be damaged, and not repaired yet.
     #[must_use]
     pub const fn is_damaged(&self) -> bool {
-        self.is_suspended || self.is_repairing || !self.missing_events.is_empty()
+        self.flags.is_suspended || self.flags.is_repairing || !self.missing_events.is_empty()
     }
 
     /// Returns whether this node belongs to the sealed generation of a

@@ -9,9 +9,7 @@ use smalti_base::time::Instant;
 use smalti_consensus::bonds::BondRefusal;
 use smalti_consensus::clients::{ClientId, ClientMessage, GatewayMessage};
 use smalti_consensus::creation::GroupOutput;
-use smalti_consensus::{
-    Commands, Generation, LeadershipPreference, LeaveRefusal, StorageError, Term, WriteId,
-};
+use smalti_consensus::{Commands, Input, LeaveRefusal, StorageError, Term, WriteId};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::calls::Outcomes;
@@ -30,24 +28,15 @@ const MESSAGE_OVERHEAD: usize = 256;
 
 /// An input of a group's worker.
 pub(in crate::groups) enum Event {
-    Bonded(PeerId),
-    Unbonded(PeerId),
-    Reachable(PeerId, bool),
-    Receiving(PeerId),
+    /// An input that the worker passes to the state machine unchanged.
+    Input(Input),
     Refused(PeerId, BondRefusal),
     Message {
         peer: PeerId,
         payload: Bytes,
     },
-    Stored(Result<WriteId, StorageError>),
-    /// A reader or a verification has found damage.
-    Damaged(smalti_consensus::Damage),
-    /// A backup has ended.
-    EventsUnpinned,
     /// The space on the disk or the groups' share of the memory has changed.
     LimitsChanged,
-    /// An operator declares the events at these offsets lost.
-    DeclareEventsLost(std::ops::Range<u64>),
     Creation(GroupOutput),
     Execute {
         commands: Commands,
@@ -64,13 +53,6 @@ pub(in crate::groups) enum Event {
     },
     Client(ClientId, ClientEvent),
     TransferLeadership(Option<PeerId>, TransferReply),
-    SetPreference(LeadershipPreference),
-    /// Removes a voter that has failed permanently.
-    Remove(PeerId),
-    /// Forces the recovery of a group that has lost its quorum.
-    Recover,
-    /// An operator keeps this generation of a conflict.
-    Resolve(Generation),
     /// The node leaves the group permanently.
     Leave(LeaveRequest),
     /// Deletes the group, if a quorum commits the deletion within the command timeout.
@@ -83,10 +65,6 @@ pub(in crate::groups) enum Event {
     Reopened {
         join_only: bool,
     },
-    /// Stops the member immediately, so that the node can start it with other options.
-    Restart,
-    /// Ends the member if it stores no data.
-    Abandon,
     /// Ends a member that should store only the record of a deletion, even if that is damaged.
     RewriteRecord,
 }
@@ -155,26 +133,33 @@ impl Mailbox {
         let _ = self.events.send(event);
     }
 
+    fn input(&self, input: Input) {
+        self.push(Event::Input(input));
+    }
+
     pub(in crate::groups) fn stored(&self, result: Result<WriteId, StorageError>) {
-        self.push(Event::Stored(result));
+        self.input(result.map_or_else(Input::PersistFailed, Input::Persisted));
     }
 }
 
 impl BondInbox for Mailbox {
     fn bonded(&self, peer: PeerId) {
-        self.push(Event::Bonded(peer));
+        self.input(Input::Bonded(peer));
     }
 
     fn unbonded(&self, peer: PeerId) {
-        self.push(Event::Unbonded(peer));
+        self.input(Input::Unbonded(peer));
     }
 
     fn reachable(&self, peer: PeerId, is_reachable: bool) {
-        self.push(Event::Reachable(peer, is_reachable));
+        self.input(match is_reachable {
+            true => Input::Reachable(peer),
+            false => Input::Unreachable(peer),
+        });
     }
 
     fn receiving(&self, peer: PeerId) {
-        self.push(Event::Receiving(peer));
+        self.input(Input::Receiving(peer));
     }
 
     fn refused(&self, peer: PeerId, reason: BondRefusal) {

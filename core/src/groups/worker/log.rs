@@ -47,7 +47,7 @@ impl GroupLog {
             group,
             preference: status.preference,
             is_restarting: false,
-            is_record: status.is_passive && status.generation.is_none(),
+            is_record: status.flags.is_passive && status.generation.is_none(),
             unreachable: BTreeSet::new(),
             is_quorum_lost: false,
             catch_up: None,
@@ -74,13 +74,13 @@ impl GroupLog {
             tracing::info!(%group, ?preference, "leadership preference changed");
         }
         let applied = status.applied;
-        if status.is_catching_up && self.catch_up.is_none() {
+        if status.flags.is_catching_up && self.catch_up.is_none() {
             let is_logged = self.catch_up_limit.admit(now).is_some();
             self.catch_up = Some(is_logged);
             if is_logged {
                 tracing::info!(%group, %applied, "catch-up started");
             }
-        } else if !status.is_catching_up && self.catch_up.take() == Some(true) {
+        } else if !status.flags.is_catching_up && self.catch_up.take() == Some(true) {
             tracing::info!(%group, %applied, "catch-up finished");
         }
     }
@@ -89,7 +89,7 @@ impl GroupLog {
     pub(in crate::groups) fn status(&mut self, before: &GroupStatus, after: &GroupStatus) {
         let group = &self.group;
         match (before.generation, after.generation) {
-            (None, Some(generation)) if after.is_passive => {
+            (None, Some(generation)) if after.flags.is_passive => {
                 tracing::info!(%group, %generation, "joined group as a passive member");
             }
             (None, Some(generation)) if after.is_leader() => {
@@ -98,19 +98,21 @@ impl GroupLog {
             (None, Some(generation)) => tracing::info!(%group, %generation, "joined group"),
             _ => {}
         }
-        if after.needs_state_machine && !before.needs_state_machine {
+        if after.flags.needs_state_machine && !before.flags.needs_state_machine {
             tracing::warn!(%group, "a passive member needs the state machine; open the group");
         }
         match (before.missing_events.first(), after.missing_events.first()) {
             (None, Some(offsets)) => {
                 tracing::warn!(%group, ?offsets, "stored events are damaged or missing");
             }
-            (Some(_), None) if after.is_ready => tracing::info!(%group, "no events are missing"),
+            (Some(_), None) if after.flags.is_ready => {
+                tracing::info!(%group, "no events are missing")
+            }
             _ => {}
         }
-        if after.is_repairing && !before.is_repairing {
+        if after.flags.is_repairing && !before.flags.is_repairing {
             tracing::warn!(%group, "the stored log or snapshot is damaged; writing it again");
-        } else if (before.is_repairing || before.is_suspended) && !after.is_damaged() {
+        } else if (before.flags.is_repairing || before.flags.is_suspended) && !after.is_damaged() {
             tracing::info!(%group, "damage repaired");
         }
         match (leadership(before), leadership(after)) {

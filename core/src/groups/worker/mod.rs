@@ -24,9 +24,10 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::{Machine, mutant, wire};
 use smalti_consensus as consensus;
+use smalti_consensus::VersionLimit;
 use smalti_consensus::clients::{ClientId, GatewayMessage};
 use smalti_consensus::creation::{GroupInput, GroupOutput};
-use smalti_consensus::group::{DepartedMember, GroupMachine, VersionLimit};
+use smalti_consensus::group::{DepartedMember, GroupMachine};
 use smalti_consensus::{
     self, Claim, Commands, Envelope, Index, Input, Outcome, Output, ReadId, Rejection,
     ReplicatedState as _, StorageError, Term, Version, Write, WriteId,
@@ -337,33 +338,16 @@ impl GroupWorker {
                 return;
             }
             Event::Client(id, event) => return self.handle_client(now, id, event),
-            Event::Bonded(peer) => {
-                self.bonded.insert(peer);
-                self.notice(GroupEvent::Bonded(peer));
-                Input::Bonded(peer)
-            }
-            Event::Unbonded(peer) => {
-                self.bonded.remove(&peer);
-                self.notice(GroupEvent::Unbonded(peer));
-                Input::Unbonded(peer)
-            }
-            Event::Reachable(peer, true) => Input::Reachable(peer),
-            Event::Reachable(peer, false) => Input::Unreachable(peer),
-            Event::Receiving(peer) => Input::Receiving(peer),
+            Event::Input(input) => input,
             Event::Refused(peer, reason) => {
                 self.notice(GroupEvent::Refused(peer, reason));
                 return;
             }
-            Event::Stored(Ok(write)) => Input::Persisted(write),
-            Event::Stored(Err(error)) => Input::PersistFailed(error),
-            Event::Damaged(damage) => Input::Damaged(damage),
-            Event::EventsUnpinned => Input::EventsUnpinned,
             Event::LimitsChanged => {
                 let limits = self.parts.resources.limits(self.parts.store.is_some());
                 self.parts.outputs.set_cache_limit(limits.cache_bytes / 2);
                 Input::Limits(limits)
             }
-            Event::DeclareEventsLost(offsets) => Input::DeclareEventsLost(offsets),
             Event::Creation(GroupOutput::Create { epoch, is_restore }) => {
                 Input::Create(consensus::Creation {
                     epoch,
@@ -384,14 +368,9 @@ impl GroupWorker {
                 Input::Standby(!is_hosted)
             }
             Event::Reopened { join_only } => {
-                self.set_join_only(join_only || self.published.is_suspended);
+                self.set_join_only(join_only || self.published.flags.is_suspended);
                 Input::Standby(false)
             }
-            Event::Restart => {
-                self.log.is_restarting = true;
-                Input::Restart
-            }
-            Event::Abandon => Input::Abandon,
             Event::RewriteRecord if self.parts.machine.status().generation.is_some() => return,
             Event::RewriteRecord => Input::ForceDelete,
             Event::TransferLeadership(target, reply) => {
@@ -400,22 +379,25 @@ impl GroupWorker {
                 }
                 Input::TransferLeadership(target)
             }
-            Event::SetPreference(preference) => Input::SetPreference(preference),
-            Event::Remove(peer) => Input::Remove(peer),
-            Event::Recover => Input::Recover,
-            Event::Resolve(keep) => Input::Resolve(keep),
             Event::Leave(request) => {
                 self.leavers.push(request);
                 Input::LeaveBy(now + self.parts.departure_window)
             }
         };
         match input {
-            Input::Bonded(peer) | Input::Reachable(peer) => {
+            Input::Bonded(peer) => {
+                self.bonded.insert(peer);
+                self.notice(GroupEvent::Bonded(peer));
                 self.log.reachability(&self.published, peer, true);
             }
-            Input::Unbonded(peer) | Input::Unreachable(peer) => {
+            Input::Unbonded(peer) => {
+                self.bonded.remove(&peer);
+                self.notice(GroupEvent::Unbonded(peer));
                 self.log.reachability(&self.published, peer, false);
             }
+            Input::Reachable(peer) => self.log.reachability(&self.published, peer, true),
+            Input::Unreachable(peer) => self.log.reachability(&self.published, peer, false),
+            Input::Restart => self.log.is_restarting = true,
             _ => {}
         }
         self.parts.machine.handle(now, input);
@@ -581,7 +563,8 @@ impl GroupWorker {
         let is_forming = status.generation.is_none();
         let differs = is_forming.then(|| self.parts.machine.incompatible_member());
         let waiting = self.wait.update(now, &self.parts.name, differs.flatten());
-        let is_current = status.is_current && self.undecodable_values == 0 && !status.is_passive;
+        let is_current =
+            status.flags.is_current && self.undecodable_values == 0 && !status.flags.is_passive;
         self.parts.outputs.set_current(is_current);
         let mut status = self
             .published
@@ -610,7 +593,7 @@ impl GroupWorker {
     /// Counts the start and the end of damage. Missing events are reported only while the member
     /// is current, so a repair is complete once the member is ready.
     fn count_damage(&mut self, status: &GroupStatus) {
-        let is_damaged = status.is_damaged() || (self.is_damaged && !status.is_ready);
+        let is_damaged = status.is_damaged() || (self.is_damaged && !status.flags.is_ready);
         if std::mem::replace(&mut self.is_damaged, is_damaged) != is_damaged {
             self.parts
                 .resources

@@ -60,9 +60,9 @@ impl GroupWorker {
             query(Err(QueryError::Stopped(reason.clone())));
         }
         self.notice(GroupEvent::Stopped(reason));
-        let status = self.parts.machine.status();
-        let (is_permanent, is_deleted) = (status.ends_permanently, status.is_deleted);
-        let must_delete = status.must_delete_store || is_deleted;
+        let machine = &self.parts.machine;
+        let (is_permanent, is_deleted) = (machine.ends_permanently(), machine.is_deleted());
+        let must_delete = machine.must_delete_store() || is_deleted;
         let departed = || self.parts.machine.departed_member(self.parts.after_leaving);
         WorkerExit {
             events_removal: must_delete.then(|| self.parts.outputs.removal()),

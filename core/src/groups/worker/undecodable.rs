@@ -20,14 +20,14 @@ impl GroupWorker {
         let count = self.undecodable_values;
         // Old entries often contain values that later entries replace, so nothing is logged while
         // this node is catching up.
-        let was_reported = before.is_ready && before.undecodable_values > 0;
+        let was_reported = before.flags.is_ready && before.undecodable_values > 0;
         if count == 0 {
             if was_reported {
                 tracing::info!(%group, "all values can be decoded again");
             }
             return;
         }
-        if status.is_ready && !was_reported {
+        if status.flags.is_ready && !was_reported {
             warn_limited!(self.parts.tasks, %group, count, "offline because of undecodable values");
         }
         status.undecodable_values = count;

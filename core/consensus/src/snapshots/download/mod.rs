@@ -29,6 +29,7 @@ use self::ranges::FetchWindow;
 use self::sources::{FetchTarget, Pick, Sources};
 use self::transfer::{DownloadStep, SnapshotDownload};
 use super::serve::REPLY_BYTES;
+use crate::context::Context;
 use crate::{
     Config, DownloadPart, Entry, Generation, Index, Manifest, Member, Message, Payload, Position,
     Snapshot, Term,
@@ -72,6 +73,14 @@ pub(crate) struct CatchUp {
     transfer: SnapshotDownload,
     outputs: VecDeque<CatchUpOutput>,
     messages: VecDeque<(PeerId, Message)>,
+}
+
+/// Returns the number of downloaded bytes above which they are written to the store.
+pub(crate) const fn download_buffer_len(ctx: &Context) -> u64 {
+    match ctx.disk.is_persistent() {
+        true => ctx.config.inline_bytes_max,
+        false => u64::MAX,
+    }
 }
 
 impl CatchUp {
@@ -169,8 +178,33 @@ impl CatchUp {
         self.sources.record_progress(now, peer);
     }
 
+    /// Handles a peer's response. Ignores any other message.
+    pub(crate) fn on_message(&mut self, now: Instant, from: PeerId, message: Message) {
+        match message {
+            Message::Fetched {
+                first,
+                entries,
+                commit,
+            } => self.fetched(now, from, first, entries, commit),
+            Message::EntriesUnavailable {
+                first,
+                first_retained,
+                commit,
+            } => {
+                self.entries_unavailable(now, from, first, first_retained, commit);
+            }
+            Message::Manifest(manifest) => self.manifest(now, from, manifest.map(|it| *it)),
+            Message::Chunk {
+                position,
+                number,
+                bytes,
+            } => self.chunk(now, from, position, number, bytes),
+            _ => {}
+        }
+    }
+
     /// Handles entries from a peer.
-    pub(crate) fn fetched(
+    fn fetched(
         &mut self,
         now: Instant,
         from: PeerId,
@@ -194,7 +228,7 @@ impl CatchUp {
     }
 
     /// Handles a peer's response that the entries are compacted or not committed yet.
-    pub(crate) fn entries_unavailable(
+    fn entries_unavailable(
         &mut self,
         now: Instant,
         from: PeerId,
@@ -216,7 +250,7 @@ impl CatchUp {
     }
 
     /// Handles the manifest of a peer's snapshot.
-    pub(crate) fn manifest(&mut self, now: Instant, from: PeerId, manifest: Option<Manifest>) {
+    fn manifest(&mut self, now: Instant, from: PeerId, manifest: Option<Manifest>) {
         let completed = self.sources.complete_request(now, from, 0, |requested| {
             *requested == FetchTarget::Manifest
         });
@@ -237,7 +271,7 @@ impl CatchUp {
     }
 
     /// Handles a chunk of a peer's snapshot.
-    pub(crate) fn chunk(
+    fn chunk(
         &mut self,
         now: Instant,
         from: PeerId,

@@ -112,7 +112,7 @@ pub(super) fn assert_interrupted_restore_continues(config: ConsensusConfig) {
         let logs = recreate(cluster, logs, 1_000).await;
         let truncated = restore(cluster, &logs[0], &backup[..backup.len() / 2]).await;
         assert_eq!(truncated, Err(BackupError::Corrupt.into()));
-        until(|| logs.iter().all(|log| log.status().is_restoring)).await;
+        until(|| logs.iter().all(|log| log.status().flags.is_restoring)).await;
 
         drop(logs);
         cluster.reboot(&MEMBERS).await;

@@ -151,7 +151,7 @@ fn a_damaged_snapshot_suspends_only_its_group_which_waits_for_an_operator() {
         sleep(SECOND).await;
         node.admin().create(map.group_id())?;
         soon(map.when().online()).await?;
-        assert!(map.is_empty() && !map.status().is_suspended);
+        assert!(map.is_empty() && !map.status().flags.is_suspended);
         Ok(())
     });
 }

@@ -26,7 +26,7 @@ fn a_version_that_adds_a_map_is_rolled_out_after_its_rollback() {
         shop.pods.rolling_update().await.unwrap();
         for host in HOSTS {
             let group = shop.group(host, SEGMENTS).unwrap();
-            assert!(group.status.is_passive && group.status.voters.len() == 3);
+            assert!(group.status.flags.is_passive && group.status.voters.len() == 3);
         }
         shop.pods.rolling_update().await.unwrap();
         assert_eq!(shop.map("shop-2", SEGMENTS).get(&1), Some(1));
@@ -137,7 +137,7 @@ fn a_passive_member_of_a_log_compacts_and_retains_all_messages() {
             logs[0].append(300).await.unwrap();
             shop.sleep(5).await;
             let passive = shop.group("shop-1", "audit").unwrap().status;
-            assert!(passive.is_passive && passive.applied.0 > 200);
+            assert!(passive.flags.is_passive && passive.applied.0 > 200);
 
             shop.pods.lose_disks("shop-0", super::seconds(5)).await;
             let log = open("shop-1").await;

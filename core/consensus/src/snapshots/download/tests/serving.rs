@@ -3,8 +3,9 @@ use std::sync::Arc;
 use smalti_base::time::Instant;
 
 use super::world::{SimSource, at, committed_log, config, entry, peer, snapshot};
+use crate::snapshots::cache::SnapshotCache;
+use crate::snapshots::fetch;
 use crate::snapshots::serve::LogView;
-use crate::snapshots::{SnapshotCache, fetch};
 use crate::{Entry, Index, Message};
 
 fn cache() -> SnapshotCache {

@@ -8,7 +8,7 @@ use super::LIMIT;
 use super::world::{CatchUpSim, Faults, Lie, SimSource, at, committed_log, millis, peer, snapshot};
 use crate::CHUNK_LEN_MAX;
 use crate::CHUNKS_MAX;
-use crate::snapshots::SnapshotCache;
+use crate::snapshots::cache::SnapshotCache;
 use crate::{Config, Generation, Index, Message, chunk_digest};
 
 const CHUNKS: u32 = 24;

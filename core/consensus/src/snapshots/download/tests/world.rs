@@ -13,8 +13,9 @@ use smalti_base::testing::{Adapter, Network, Packet};
 use smalti_base::time::{Duration, Instant};
 
 use super::super::ranges::RANGES_MAX;
+use crate::snapshots::cache::SnapshotCache;
 use crate::snapshots::serve::LogView;
-use crate::snapshots::{CatchUp, CatchUpOutput, Gap, SnapshotCache, fetch};
+use crate::snapshots::{CatchUp, CatchUpOutput, Gap, fetch};
 use crate::{
     Batch, Chunk, ChunkHandle, CommandsBuilder, Config, Configuration, DownloadPart, Entry,
     Generation, Genesis, Index, Manifest, Member, Message, Payload, Position, Rules, Sequence,

@@ -1,0 +1,75 @@
+//! Blocks the commands of a new generation until the bootstrap quorum has confirmed it.
+//!
+//! The bootstrap quorum decides which node creates a group. The creator starts as the only voter,
+//! and all other nodes join as learners. The creator's permission may expire while the creator is
+//! paused, so the quorum must confirm that no rival has been created in the meantime.
+
+use smalti_base::mutant;
+
+use crate::raft::Log;
+use crate::replica::AppliedLog;
+use crate::{Config, Payload, Unconfirmed};
+
+/// What this member has heard from the bootstrap quorum about its generation. Most members hear
+/// nothing, and find [`Payload::Confirmed`] in the log instead.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum GenerationConfirmation {
+    #[default]
+    Awaited,
+    /// This member has created the generation to restore a backup, which needs no confirmation.
+    Restoring,
+    /// This member has recovered the generation automatically, and its log has the confirmation of
+    /// the ancestor. Without a new one, two members that cannot reach each other could both recover
+    /// the group and accept writes. The writes of one member would later be lost.
+    AwaitedForRecovery,
+    Received,
+}
+
+impl GenerationConfirmation {
+    /// Returns whether the log contains [`Payload::Confirmed`]. Even an uncommitted entry proves
+    /// that the quorum has confirmed the generation.
+    pub(crate) fn is_logged(log: &Log, applied: AppliedLog<'_>) -> bool {
+        let mut entries = applied.remaining(log);
+        applied.status.is_confirmed() || entries.any(|entry| entry.payload == Payload::Confirmed)
+    }
+
+    /// Lets an operator's `recover` override a pending confirmation of an automatic recovery.
+    pub(crate) fn override_recovery(&mut self) {
+        if *self == Self::AwaitedForRecovery {
+            *self = Self::Awaited;
+        }
+    }
+
+    /// Returns whether a leader must append the confirmation. Later leaders then find it in the
+    /// log, and do not have to contact a bootstrap peer.
+    pub(crate) fn must_be_logged(self, log: &Log, applied: AppliedLog<'_>) -> bool {
+        self == Self::Received && !Self::is_logged(log, applied)
+    }
+
+    /// Returns whether a leader may accept commands.
+    pub(crate) fn allows_commands(
+        self,
+        config: &Config,
+        log: &Log,
+        applied: AppliedLog<'_>,
+    ) -> bool {
+        match self {
+            Self::Restoring => true,
+            Self::AwaitedForRecovery => false,
+            Self::Awaited | Self::Received => {
+                Self::is_logged(log, applied) || mutant!(config, CreationUnconfirmed)
+            }
+        }
+    }
+
+    /// Returns the confirmation that the member's claim requests.
+    pub(crate) fn requested(self, log: &Log, applied: AppliedLog<'_>) -> Option<Unconfirmed> {
+        match self {
+            Self::Received => None,
+            Self::AwaitedForRecovery => Some(Unconfirmed::Recovered),
+            Self::Awaited | Self::Restoring => {
+                (!Self::is_logged(log, applied)).then_some(Unconfirmed::Created)
+            }
+        }
+    }
+}

@@ -1,0 +1,210 @@
+//! Selects the generation to which a member switches, and downloads its snapshot.
+//!
+//! A member leaves its generation only after it has downloaded a snapshot of the target generation.
+//! Until then, its own state may be the best surviving copy. Once it has the snapshot, the member
+//! can continue even if all members of the target generation fail.
+
+use smalti_base::id::PeerId;
+use smalti_base::mutant;
+use smalti_base::time::Instant;
+
+use super::GenerationScope;
+use super::merging::MergeState;
+use super::recovery::RecoveryState;
+use super::seals::seal_to_leave_by;
+use crate::context::Context;
+use crate::replica::DownloadedSnapshot;
+use crate::snapshots::{CatchUp, CatchUpOutput, Gap, download_buffer_len};
+use crate::{
+    Ancestor, Config, ConflictDecision, Generation, Index, Member, Message, Seal, StopReason,
+};
+
+/// The generation to which this member switches, and the member that provides its snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct SwitchTarget {
+    pub(crate) source: Member,
+    pub(crate) generation: Generation,
+    pub(crate) reason: SwitchReason,
+}
+
+/// The reason why a member switches to another generation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a member has at most one destination"
+)]
+pub(crate) enum SwitchReason {
+    /// The other generation was recovered from this one.
+    Recovered,
+    /// This generation has been sealed.
+    Sealed(Seal),
+}
+
+impl SwitchTarget {
+    /// Returns whether the member may still switch to this target.
+    pub(crate) fn is_valid(&self, scope: &GenerationScope<'_>, recovery: &RecoveryState) -> bool {
+        match self.reason {
+            SwitchReason::Recovered => recovery.switch_target(scope).as_ref() == Some(self),
+            SwitchReason::Sealed(seal) => {
+                let peer = scope.node.ctx.peer(&self.source);
+                peer.is_some_and(|peer| peer.generation == Some(self.generation))
+                    && seal_to_leave_by(scope) == Some(seal)
+            }
+        }
+    }
+}
+
+/// The snapshot of a target, which justifies the switch.
+pub(crate) struct DownloadedSwitch {
+    pub(crate) target: SwitchTarget,
+    pub(crate) downloaded: DownloadedSnapshot,
+    /// The record of this member's generation, if the target was recovered from it.
+    pub(crate) ancestor: Option<Ancestor>,
+}
+
+/// The download of another generation's snapshot, if there is one.
+#[derive(Default)]
+pub(crate) struct GenerationSwitch {
+    download: Option<(SwitchTarget, CatchUp)>,
+}
+
+impl GenerationSwitch {
+    pub(crate) fn download(&self) -> Option<&CatchUp> {
+        self.download.as_ref().map(|(_, download)| download)
+    }
+
+    pub(crate) fn download_mut(&mut self) -> Option<&mut CatchUp> {
+        self.download.as_mut().map(|(_, download)| download)
+    }
+
+    /// Continues the download if its target is still valid, and otherwise looks for another target.
+    /// See [`Gap::is_canonical`] for `is_canonical`.
+    pub(crate) fn select_target(
+        &mut self,
+        scope: &GenerationScope<'_>,
+        (merging, recovery): (&mut MergeState, &RecoveryState),
+        is_canonical: bool,
+    ) {
+        if let Some((target, download)) = &self.download
+            && download.has_sources()
+            && !download.is_complete()
+            && target.is_valid(scope, recovery)
+        {
+            return;
+        }
+        let target = recovery.switch_target(scope);
+        let target = target.or_else(|| merging.next_switch_target(scope));
+        self.download = target.map(|target| {
+            let (ctx, source) = (&scope.node.ctx, target.source);
+            let gap = Gap {
+                generation: target.generation,
+                have: Index::ZERO,
+                target: Index(1),
+                is_canonical,
+                buffer_len: download_buffer_len(ctx),
+            };
+            let sources = [(source, gap.target)];
+            let download =
+                CatchUp::of_snapshot(scope.now, &ctx.config, &gap, &sources, source.peer);
+            (target, download)
+        });
+    }
+
+    /// Returns the next request to the source.
+    pub(crate) fn poll_message(&mut self) -> Option<(PeerId, Message)> {
+        let (target, download) = self.download.as_mut()?;
+        let (peer, message) = download.poll_message()?;
+        let above = match target.reason {
+            SwitchReason::Sealed(seal) => Some(seal.summary),
+            SwitchReason::Recovered => None,
+        };
+        match message {
+            Message::FetchManifest => {
+                let above = above.map(Box::new);
+                Some((peer, Message::FetchState { above }))
+            }
+            message => Some((peer, message)),
+        }
+    }
+
+    /// Returns whether `member`, which belongs to `generation`, is the source of the download.
+    pub(crate) fn is_source(&self, member: Member, generation: Option<Generation>) -> bool {
+        self.download.as_ref().is_some_and(|(target, _)| {
+            target.source == member && generation == Some(target.generation)
+        })
+    }
+
+    /// Handles a part of the target's snapshot, or the response that no suitable snapshot exists.
+    pub(crate) fn on_message(
+        &mut self,
+        now: Instant,
+        config: &Config,
+        merging: &mut MergeState,
+        message: Message,
+    ) {
+        let Some((target, download)) = &mut self.download else {
+            return;
+        };
+        match message {
+            Message::Manifest(None) if target.reason != SwitchReason::Recovered => {
+                self.download = None;
+                merging.record_failure(now, config);
+            }
+            Message::Manifest(_) | Message::Chunk { .. } => {
+                merging.record_progress(now);
+                download.on_message(now, target.source.peer, message);
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns the snapshot once it is complete, if it justifies leaving the generation `ours`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this node cannot use the snapshot.
+    pub(crate) fn poll_snapshot(
+        &mut self,
+        now: Instant,
+        ctx: &Context,
+        ours: Generation,
+        merging: &mut MergeState,
+    ) -> Result<Option<DownloadedSwitch>, StopReason> {
+        let Some((target, download)) = &mut self.download else {
+            return Ok(None);
+        };
+        let (target, Some(CatchUpOutput::Snapshot(snapshot))) = (*target, download.poll_output())
+        else {
+            return Ok(None);
+        };
+        self.download = None;
+        let downloaded = DownloadedSnapshot::check(snapshot, ctx.capabilities)?;
+        let theirs = &downloaded.header.conflict_state;
+        let summary = theirs.summary(target.generation);
+        let ancestor = match target.reason {
+            SwitchReason::Recovered => match theirs.ancestor(&ours) {
+                Some(ancestor) => Some(ancestor),
+                // The snapshot does not descend from this generation, although its source claimed
+                // so.
+                None => return Ok(None),
+            },
+            // Repeat the comparison of the two generations with the downloaded snapshot. A lagging
+            // source may send a snapshot that predates the writes or the rank with which its
+            // generation won. Switching to that snapshot could discard the last copy of this
+            // member's state.
+            SwitchReason::Sealed(seal)
+                if seal.summary.decision(&summary, &ctx.config) != ConflictDecision::Switch
+                    && !mutant!(ctx.config, LeavesWithLosingState) =>
+            {
+                merging.record_failure(now, &ctx.config);
+                return Ok(None);
+            }
+            SwitchReason::Sealed(_) => None,
+        };
+        Ok(Some(DownloadedSwitch {
+            target,
+            downloaded,
+            ancestor,
+        }))
+    }
+}

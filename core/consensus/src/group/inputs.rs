@@ -1,0 +1,510 @@
+//! Routes each input to the components of the node, and to its member if it has an active one.
+
+use smalti_base::id::PeerId;
+use smalti_base::mutant;
+use smalti_base::time::Instant;
+
+use super::lifecycle::Lifecycle;
+use super::machine::GroupMachine;
+use super::stage::Stage;
+use super::transfer::TransferRequest;
+use crate::context::{JobPurpose, Liveness, RaftPeer};
+use crate::member::{Exit, GroupMember};
+use crate::node::{
+    BULK_BYTES, HelloOutcome, LocalNode, ReadOrigin, exchange_deletions, record_deletions,
+};
+use crate::{
+    CallId, Commands, Damage, Envelope, Hello, Input, JobId, JobResult, LeadershipPreference,
+    Member, Message, NodeLimits, Outcome, Output, ProbeMessage, ReadError, ReadId, Rejection,
+    StopReason, StorageError, TERM_MAX, Term,
+};
+
+/// Returns whether `input` requires work from a quiescent leader.
+const fn wakes_leader(input: &Input) -> bool {
+    match input {
+        Input::Persisted(_)
+        | Input::JobFinished(..)
+        | Input::Limits(_)
+        | Input::EventsUnpinned
+        | Input::Receiving(_) => false,
+        Input::Message(_, envelope) => !envelope.message.is_append_ack(),
+        _ => true,
+    }
+}
+
+impl GroupMachine {
+    /// Calls `act` if the node has an active member.
+    fn with_member(&mut self, act: impl FnOnce(&mut GroupMember, &mut LocalNode)) {
+        if let Some(member) = self.stage.active_mut() {
+            act(member, &mut self.node);
+        }
+    }
+
+    pub(super) fn on_input(&mut self, now: Instant, input: Input) -> Result<(), Exit> {
+        if let Stage::Stopped(..) = self.stage {
+            self.reject_stopped(input);
+            return Ok(());
+        }
+        if let Input::Message(peer, envelope) = &input
+            && self.on_replica_message(*peer, envelope)?
+        {
+            return Ok(());
+        }
+        let wakes = wakes_leader(&input);
+        self.with_member(|member, node| member.raft_mut().record_input(&node.ctx, now, wakes));
+        let node = &mut self.node;
+        match input {
+            Input::Bonded(peer) => self.on_bonded(now, peer),
+            Input::Unbonded(peer) => self.on_unbonded(now, peer),
+            Input::Paused(pause) => node.ctx.names.record_pause(pause),
+            Input::Reachable(peer) => {
+                node.ctx.set_liveness(now, peer, Liveness::Reachable);
+                self.with_member(|it, node| it.raft_mut().on_reachable(&mut node.ctx, now, peer));
+            }
+            Input::Unreachable(peer) => {
+                node.ctx.set_liveness(now, peer, Liveness::Unreachable);
+                self.with_member(|member, node| member.on_unreachable(now, &mut node.ctx, peer));
+            }
+            Input::Receiving(peer) => {
+                if let Some(fetch) = node.events.pending_fetch_mut() {
+                    fetch.receiving(now, peer);
+                }
+                self.with_member(|member, node| member.on_receiving(now, node, peer));
+            }
+            Input::Message(peer, envelope) => self.on_message(now, peer, envelope)?,
+
+            Input::Persisted(write) => {
+                node.ctx.disk.persisted(write, &mut node.ctx.outputs);
+                self.with_member(|member, node| member.on_persisted(now, &mut node.ctx));
+            }
+            Input::PersistFailed(error) => self.on_persist_failed(error)?,
+            Input::JobFinished(id, result) => self.on_job_finished(now, id, result)?,
+            Input::Damaged(damage) => self.on_damaged(damage),
+            Input::EventsUnpinned => node.events.tracker_mut().trim_again(),
+            Input::Limits(limits) => self.set_limits(now, limits),
+
+            Input::Execute(call, command) => {
+                let queued = node.calls.client_mut().execute(call, &command);
+                self.on_queued(now, (call, 1), queued);
+            }
+            Input::ExecuteMany(first, commands) => self.execute_many(now, first, commands),
+            Input::ExecuteInTerm(term, first, all) => self.execute_in_term(term, first, all),
+            Input::Cancel(call) => node.calls.client_mut().cancel(call),
+            Input::Read(id) => self.read(now, id),
+
+            Input::Create(creation) => self.create(now, creation),
+            Input::Confirm(generation) => self.with_member(|it, _| it.confirm(generation)),
+            Input::Deleted(deletions) => record_deletions(&mut node.ctx, &deletions),
+            Input::DeleteBy(deadline) => node.deletion.start(now, deadline),
+            Input::ForceDelete => self.erase(),
+
+            Input::TransferLeadership(target) if self.transfer.is_none() => {
+                let raft = self.stage.active_mut().map(GroupMember::raft_mut);
+                self.transfer = TransferRequest::start(now, &mut node.ctx, raft, target);
+            }
+            Input::TransferLeadership(_) => {}
+            Input::SetPreference(preference) => self.set_preference(now, preference),
+            Input::Standby(is_standby) => self.set_standby(now, is_standby),
+            Input::Remove(peer) => {
+                self.with_member(|it, node| it.raft_mut().remove_failed(&node.ctx, now, peer));
+            }
+            Input::Recover => self.with_member(|member, node| member.force_recovery(now, node)),
+            Input::Resolve(keep) => self.with_member(|it, node| it.resolve(now, node, keep)),
+            Input::DeclareEventsLost(offsets) => {
+                self.with_member(|member, node| member.declare_events_lost(node, offsets));
+            }
+
+            Input::Leave => self.begin_departure(now, |it| it.leave(Instant::FAR_FUTURE)),
+            Input::LeaveBy(deadline) => self.begin_departure(now, |it| it.leave(deadline)),
+            Input::ShutDownBy(deadline) => self.begin_departure(now, |it| it.shut_down(deadline)),
+            Input::Restart => self.shut_down(),
+            Input::Abandon => {
+                self.abandon();
+            }
+            Input::Depart => self.depart(),
+        }
+        Ok(())
+    }
+
+    // ---- Requests ----
+
+    fn reject_stopped(&mut self, input: Input) {
+        match input {
+            Input::Execute(call, _) => self.reject((call, 1), &Rejection::Stopped),
+            Input::ExecuteMany(first, commands) | Input::ExecuteInTerm(_, first, commands) => {
+                self.reject((first, commands.count()), &Rejection::Stopped);
+            }
+            Input::Read(id) => {
+                let output = Output::ReadFailed(id, ReadError::Stopped);
+                self.node.ctx.outputs.push_back(output);
+            }
+            _ => {}
+        }
+    }
+
+    fn reject(&mut self, (first, count): (CallId, u32), reason: &Rejection) {
+        for call in (first.0..).take(count as usize) {
+            let output = Output::Ended(CallId(call), Outcome::Rejected(reason.clone()));
+            self.node.ctx.outputs.push_back(output);
+        }
+    }
+
+    fn execute_many(&mut self, now: Instant, first: CallId, commands: Commands) {
+        let (node, count) = (&mut self.node, commands.count());
+        let queued = match node.quota.rejects(&node.ctx, self.stage.raft(), &commands) {
+            true => Err(Rejection::DiskFull),
+            false => node.calls.client_mut().execute_many(first, commands),
+        };
+        self.on_queued(now, (first, count), queued);
+    }
+
+    fn execute_in_term(&mut self, term: Term, first: CallId, commands: Commands) {
+        let (node, count) = (&mut self.node, commands.count());
+        node.calls.fence(&mut node.ctx, self.stage.raft());
+        if let Err(rejection) = node.calls.execute_in_term(term, first, commands) {
+            self.reject((first, count), &rejection);
+        }
+    }
+
+    /// Reports the rejection of `calls`, or starts to wait for the leader's response.
+    fn on_queued(&mut self, now: Instant, calls: (CallId, u32), queued: Result<(), Rejection>) {
+        if let Err(rejection) = queued {
+            return self.reject(calls, &rejection);
+        }
+        self.with_member(|member, node| {
+            // A quiescent leader wakes only once the commands have arrived, and sending large ones
+            // can take longer than the election timeout. Send a hello first to wake it in time.
+            let is_bulk = node.calls.client().pending_bytes() >= BULK_BYTES;
+            match member.raft().follows_quiescent_leader() && is_bulk {
+                true => member.probe_quiescent_leader(now, node),
+                false => member.expect_leader_response(now, &mut node.ctx),
+            }
+        });
+    }
+
+    fn read(&mut self, now: Instant, id: ReadId) {
+        let node = &mut self.node;
+        match node
+            .reads
+            .start(now, ReadOrigin::Caller(id), node.ctx.config.query_timeout)
+        {
+            Ok(_) => self.with_member(|it, node| it.expect_leader_response(now, &mut node.ctx)),
+            Err(_) => node
+                .ctx
+                .outputs
+                .push_back(Output::ReadFailed(id, ReadError::Busy)),
+        }
+    }
+
+    fn begin_departure(&mut self, now: Instant, request: impl FnOnce(&mut Lifecycle)) {
+        request(&mut self.lifecycle);
+        self.lifecycle
+            .announce_intent(now, &mut self.node, &mut self.stage);
+        self.with_member(|member, node| member.expect_leader_response(now, &mut node.ctx));
+    }
+
+    // ---- The node's profile ----
+
+    fn set_preference(&mut self, now: Instant, preference: LeadershipPreference) {
+        let before = self.node.ctx.profile;
+        if before.preference == preference {
+            return;
+        }
+        self.node.ctx.profile.preference = preference;
+        self.with_member(|it, node| it.raft_mut().on_preference_changed(&mut node.ctx, now));
+        let node = &mut self.node;
+        if before.is_observer() {
+            // The member may become a voter, so writers must know which commands it can decode.
+            for peer in node.ctx.bonded_peers() {
+                node.versions.announce(&mut node.ctx, peer);
+            }
+        }
+        // The leader selects voters and transfer targets by the preferences in the latest hellos.
+        if !mutant!(node.ctx.config, PreferenceNotAnnounced) {
+            node.handshakes.announce(now);
+        }
+    }
+
+    fn set_standby(&mut self, now: Instant, is_standby: bool) {
+        let node = &mut self.node;
+        let is_standby = is_standby || node.ctx.is_passive;
+        if std::mem::replace(&mut node.ctx.profile.is_standby, is_standby) != is_standby {
+            node.handshakes.announce(now);
+        }
+        self.with_member(|member, _| member.raft_mut().review_soon());
+    }
+
+    fn set_limits(&mut self, now: Instant, limits: NodeLimits) {
+        let ctx = &mut self.node.ctx;
+        let before = std::mem::replace(&mut ctx.limits, limits);
+        // Liveness: the reserve leaves space for the votes and entries that free the disk.
+        if mutant!(ctx.config, ReserveIgnored) {
+            ctx.limits.disk = before.disk;
+        } else if before.disk.level != limits.disk.level {
+            self.node.handshakes.announce(now);
+            self.with_member(|member, node| {
+                member.raft_mut().record_input(&node.ctx, now, true);
+                member.raft_mut().review_soon();
+            });
+        }
+    }
+
+    // ---- Connections ----
+
+    fn on_bonded(&mut self, now: Instant, peer: PeerId) {
+        if peer == self.node.ctx.me().peer {
+            return;
+        }
+        self.forget_peer(now, peer);
+        let node = &mut self.node;
+        node.ctx.peers.insert(peer, RaftPeer::default());
+        node.handshakes.connected(now, peer);
+        node.versions.connection_changed(peer);
+        node.versions.announce(&mut node.ctx, peer);
+        self.with_member(|member, node| member.on_bonded(now, node, peer));
+    }
+
+    fn on_unbonded(&mut self, now: Instant, peer: PeerId) {
+        let known = self.node.ctx.peers.get(&peer);
+        let was_responsive = known.is_some_and(|known| known.liveness == Liveness::Reachable);
+        self.forget_peer(now, peer);
+        self.node.handshakes.disconnected(&peer);
+        self.node.versions.connection_changed(peer);
+        self.with_member(|member, node| {
+            member.on_unbonded(now, node, peer);
+            if was_responsive {
+                member.on_unreachable(now, &mut node.ctx, peer);
+            }
+        });
+    }
+
+    /// Forgets what `peer` has announced.
+    fn forget_peer(&mut self, now: Instant, peer: PeerId) {
+        if let Some(lost) = self
+            .node
+            .ctx
+            .disconnect(now, peer, self.stage.configuration())
+        {
+            self.with_member(|member, _| member.raft_mut().on_lost(lost));
+        }
+    }
+
+    // ---- Messages ----
+
+    /// Handles a message about the replica of `peer`, and returns whether it was one. Such messages
+    /// are independent of Raft. They need no handshake, and do not wake a quiesced group.
+    fn on_replica_message(
+        &mut self,
+        peer: PeerId,
+        envelope: &Envelope,
+    ) -> Result<bool, StopReason> {
+        let node = &mut self.node;
+        let is_bonded = node.ctx.peers.contains_key(&peer);
+        match &envelope.message {
+            Message::AppVersion(announcement) if is_bonded => {
+                node.versions
+                    .on_announcement(&mut node.ctx, peer, announcement);
+            }
+            Message::StateDigest { index, digest } => {
+                if let Some(member) = self.stage.active_mut()
+                    && is_bonded
+                    && envelope.generation == Some(member.generation())
+                {
+                    member.on_digest(&mut node.ctx, peer, (*index, *digest))?;
+                }
+            }
+            Message::AppVersion(_) => {}
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    fn on_message(&mut self, now: Instant, id: PeerId, envelope: Envelope) -> Result<(), Exit> {
+        let node = &mut self.node;
+        // Reject a term above `TERM_MAX`, because incrementing it could overflow. Terms count up
+        // from one, so no correct member reaches that limit.
+        let is_valid =
+            envelope.message.term() <= Some(TERM_MAX) && node.ctx.peers.contains_key(&id);
+        if !self.stage.participates()
+            || !is_valid
+            || exchange_deletions(&mut node.ctx, id, &envelope)
+        {
+            return Ok(());
+        }
+        let from = Member {
+            peer: id,
+            incarnation: envelope.from,
+        };
+        if let Message::Hello(hello) = &envelope.message {
+            self.on_hello(now, from, &envelope, hello);
+            return Ok(());
+        }
+        let member = self.stage.active_mut();
+        // A message from an incarnation that has ended is stale.
+        let has_ended = member.as_ref().is_some_and(|it| it.has_ended(&from));
+        if has_ended || !(node.handshakes).is_current(now, &mut node.ctx, id, &envelope) {
+            return Ok(());
+        }
+        match member {
+            Some(member) => member.on_message(now, node, from, envelope)?,
+            None => self.answer_without_log(id, envelope.message),
+        }
+        Ok(())
+    }
+
+    fn on_hello(&mut self, now: Instant, from: Member, envelope: &Envelope, hello: &Hello) {
+        let (node, id) = (&mut self.node, from.peer);
+        let ours = node.shared_options(self.stage.member().and_then(|it| it.applied().rules));
+        let sender = (id, envelope.generation);
+        if !(node.handshakes).check_compatibility(&mut node.ctx, sender, ours, &hello.options) {
+            return self.ignore_peer(now, id);
+        }
+        if let Some(member) = self.stage.active_mut() {
+            return member.on_hello(now, node, from, (envelope, hello));
+        }
+        node.handshakes
+            .forget_runs(&node.ctx, &self.stage.configuration().voters);
+        let outcome = node
+            .handshakes
+            .on_hello(now, &mut node.ctx, id, (envelope, hello), false);
+        if let (HelloOutcome::Accepted { .. }, Some(theirs)) = (outcome, envelope.generation) {
+            self.join(now, theirs, hello);
+        }
+    }
+
+    /// Treats a peer that has become incompatible as if it had not sent a hello.
+    fn ignore_peer(&mut self, now: Instant, id: PeerId) {
+        let known = self.node.ctx.peers.get(&id);
+        let Some(&RaftPeer { liveness, .. }) = known.filter(|it| it.incarnation.is_some()) else {
+            return;
+        };
+        self.forget_peer(now, id);
+        let node = &mut self.node;
+        node.ctx.peers.entry(id).or_default().liveness = liveness;
+        node.handshakes.restart(now, &node.ctx.config, id);
+    }
+
+    /// Answers the requests that a node without a generation can answer.
+    fn answer_without_log(&mut self, peer: PeerId, message: Message) {
+        let node = &mut self.node;
+        match message {
+            Message::Recovery(probe) => {
+                if let ProbeMessage::Request { of, round, .. } = *probe {
+                    node.answer_probe(peer, (of, round), node.surviving_state(of));
+                }
+            }
+            Message::FetchState { .. } => node.ctx.send(peer, Message::Manifest(None)),
+            Message::FetchChunk { position, number } => {
+                let bytes = None;
+                node.ctx.send(
+                    peer,
+                    Message::Chunk {
+                        position,
+                        number,
+                        bytes,
+                    },
+                );
+            }
+            Message::FetchEvents { generation, range } => {
+                node.events.on_request(peer, generation, range);
+            }
+            _ => {}
+        }
+    }
+
+    // ---- The disk and jobs ----
+
+    /// Stops the member after a failed write.
+    ///
+    /// The contents of the disk are now unknown, and a successful retry would not prove that the
+    /// first write is durable. The member must not vote or acknowledge entries until the node
+    /// restarts.
+    fn on_persist_failed(&mut self, error: StorageError) -> Result<(), StopReason> {
+        let ctx = &mut self.node.ctx;
+        if !mutant!(ctx.config, FailedSyncRetried) {
+            return Err(StopReason::Storage(error));
+        }
+        ctx.disk.persisted(ctx.disk.issued(), &mut ctx.outputs);
+        Ok(())
+    }
+
+    fn on_damaged(&mut self, damage: Damage) {
+        match damage {
+            _ if mutant!(self.node.ctx.config, DamageNotRepaired) => {}
+            Damage::Events(range) => self.node.events.damaged(range),
+            Damage::Entries => self.with_member(|it, node| it.repair_log(&mut node.ctx)),
+            Damage::Snapshot => self.with_member(|it, node| it.repair_snapshot(&node.ctx)),
+        }
+    }
+
+    fn on_job_finished(
+        &mut self,
+        now: Instant,
+        id: JobId,
+        result: JobResult,
+    ) -> Result<(), StopReason> {
+        let node = &mut self.node;
+        let Some(purpose) = node.ctx.jobs.remove(id) else {
+            debug_assert!(false, "{id:?} is not running");
+            return Ok(());
+        };
+        match (purpose, result) {
+            (_, JobResult::Failed(error)) => return Err(StopReason::Storage(error)),
+            (JobPurpose::Encode(incarnation), JobResult::Computed(part)) => {
+                if incarnation == node.ctx.me().incarnation {
+                    self.with_member(|it, node| it.on_encoded(&mut node.ctx, part.into_outcome()));
+                }
+            }
+            (JobPurpose::AdvanceState, JobResult::Computed(work)) => match &mut self.stage {
+                Stage::Member(member) => member.state_advanced(now, node, work.into_outcome())?,
+                Stage::Replacing(it) => it.state_advanced(now, node, work.into_outcome())?,
+                _ => unreachable!("a node leaves its generation only while it has the state"),
+            },
+            (JobPurpose::ReplaceState, JobResult::Computed(work)) => {
+                let Stage::Replacing(replacement) = &mut self.stage else {
+                    unreachable!("a replacement ends only after its job");
+                };
+                if let Some(end) = replacement.stage_finished(node, work.into_outcome())? {
+                    self.finish_reset(end);
+                }
+            }
+            (JobPurpose::ServeChunk(peer, position, number), result) => {
+                let bytes = if let JobResult::Chunk(bytes) = result {
+                    bytes
+                } else {
+                    self.on_damaged(Damage::Snapshot);
+                    None
+                };
+                self.node.ctx.send(
+                    peer,
+                    Message::Chunk {
+                        position,
+                        number,
+                        bytes,
+                    },
+                );
+            }
+            (JobPurpose::ServeEvents(peer, _, range), JobResult::Events(batches)) => {
+                node.events.read(&mut node.ctx, peer, range, batches);
+            }
+            (JobPurpose::ServeEvents(peer, generation, range), JobResult::EventsDamaged(end)) => {
+                node.events.read_damaged(peer, (generation, range), end);
+            }
+            (JobPurpose::WriteDownload, JobResult::DownloadWritten(part)) => {
+                self.with_member(|member, _| member.on_download_written(now, &part));
+            }
+            (JobPurpose::WriteBackup, JobResult::BackupWritten) => {}
+            (JobPurpose::WriteEvents, JobResult::EventsWritten(written)) => {
+                node.events.written(&node.ctx.config, &written)?;
+            }
+            (JobPurpose::Verify, JobResult::Verified(found)) => {
+                for damage in found {
+                    self.on_damaged(damage);
+                }
+                self.with_member(|member, _| member.on_verified(now));
+            }
+            (purpose, result) => debug_assert!(false, "{purpose:?} has ended with {result:?}"),
+        }
+        Ok(())
+    }
+}

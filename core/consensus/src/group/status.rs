@@ -1,0 +1,248 @@
+//! What a driver reads from a [`GroupMachine`], and the interface for its [clients](crate::clients).
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use smalti_base::id::{Incarnation, PeerId};
+use smalti_base::mutant;
+use smalti_base::time::{Instant, WallTime};
+
+use super::departed::DepartedMember;
+use super::machine::GroupMachine;
+use super::stage::Ending;
+use crate::clients::{ClientId, ClientMessage, GatewayMessage};
+use crate::{
+    Config, Difference, EffectsState, Entry, Event, EventLineage, Index, MemberFlags, Redundancy,
+    ReplicatedState, Role, Status, Storage, Term, Version, VersionLimit, WriteId,
+};
+
+static NO_PEERS: BTreeSet<PeerId> = BTreeSet::new();
+
+impl GroupMachine {
+    /// Returns the status of this member.
+    #[must_use]
+    pub fn status(&self) -> Status<'_> {
+        let (node, stage) = (&self.node, &self.stage);
+        let (ctx, replica, events) = (&node.ctx, stage.replica(), node.events.tracker());
+        let has_log = stage.active().is_some_and(|it| it.has_current_log(node));
+        // With this deliberate bug enabled, do not wait for the member's vote, because the wait
+        // would hide the bug.
+        let has_started =
+            !self.lifecycle.is_starting() || mutant!(ctx.config, OnlineBeforeCaughtUp);
+        let is_current = has_log && has_started && !events.is_replaying();
+        let ending = stage.ending();
+        let mut status = Status {
+            me: ctx.me(),
+            run: ctx.run(),
+            generation: ctx.generation(),
+            role: Role::Forming,
+            term: Term::ZERO,
+            leader: None,
+            preference: ctx.profile.preference,
+            last: stage.log().last(),
+            commit: Index::ZERO,
+            applied: replica.applied().index,
+            commands: replica.commands(),
+            flags: MemberFlags {
+                is_current,
+                is_ready: is_current && events.is_complete(),
+                awaits_vote: self.lifecycle.awaits_vote() && has_log,
+                is_suspended: ctx.hard_state().is_suspended,
+                is_restoring: !ctx.is_passive
+                    && replica.effects().with_state(|it| it.restoring.is_some()),
+                is_passive: ctx.is_passive,
+                ..MemberFlags::default()
+            },
+            download_percent: None,
+            events_to_copy: events.count_to_copy(),
+            missing_events: if is_current { events.missing() } else { &[] },
+            log_bytes: replica.log_bytes(),
+            release: replica.rules().release,
+            phase: replica.conflict_state().phase(),
+            conflict: None,
+            quorum_loss: None,
+            missing_peers: &NO_PEERS,
+            first_retained: stage.log().first_retained(),
+            configuration: stage.log().configuration(),
+        };
+        if let Some(member) = stage.member() {
+            member.describe(node, &mut status);
+        }
+        if ending.is_some() {
+            (status.role, status.leader) = (Role::Stopped, None);
+        }
+        status
+    }
+
+    /// Returns whether this member can never return once it has ended.
+    #[must_use]
+    pub fn ends_permanently(&self) -> bool {
+        matches!(self.stage.ending(), Some(Ending::Left | Ending::Deleted))
+            || self.config().storage == Storage::InMemory
+    }
+
+    /// Returns whether the member has ended, and its stored state must be deleted.
+    #[must_use]
+    pub fn must_delete_store(&self) -> bool {
+        // The other members may rely on a departure as proof that the member will never vote again.
+        self.stage.ending() == Some(Ending::Left)
+            && !mutant!(self.config(), StoreRetainedAfterLeave)
+    }
+
+    /// Returns whether the member has ended because the group was deleted. Its last write replaces
+    /// the log with a record of the deletion, and its events must be deleted once that write is
+    /// durable.
+    #[must_use]
+    pub fn is_deleted(&self) -> bool {
+        self.stage.ending() == Some(Ending::Deleted)
+    }
+
+    /// Returns a state machine that answers for this node after it has left the group permanently.
+    /// Returns `None` if no member could be waiting for it.
+    ///
+    /// The caller must not drive this state machine afterwards, and its stored state must never be
+    /// used again. `incarnation` must never have been used.
+    #[must_use]
+    pub fn departed_member(&self, incarnation: Incarnation) -> Option<DepartedMember> {
+        let (member, is_deleted) = (self.stage.member(), self.is_deleted());
+        (member.is_some() || is_deleted)
+            .then(|| DepartedMember::new(&self.node, member, incarnation, is_deleted))
+    }
+
+    /// Returns the events that are still delayed when the member ends. The caller guarantees that
+    /// the store completes all writes up to `submitted`.
+    pub fn take_held_events(&mut self, submitted: WriteId) -> Vec<Event> {
+        let next = || self.held_events.as_mut()?.pop(|write| write <= submitted);
+        std::iter::from_fn(next).collect()
+    }
+
+    /// Returns the generation and the applied index of the [status](Self::status).
+    #[must_use]
+    pub fn version(&self) -> Option<Version> {
+        Some(Version {
+            generation: self.node.ctx.generation()?,
+            index: self.stage.replica().applied().index,
+        })
+    }
+
+    /// Returns the copies of the log that this member can reach.
+    #[must_use]
+    pub fn redundancy(&self) -> Redundancy {
+        let member = self.stage.member();
+        member.map_or_else(Redundancy::default, |it| it.redundancy(&self.node.ctx))
+    }
+
+    /// Returns the configuration of this member.
+    pub const fn config(&self) -> &Config {
+        &self.node.ctx.config
+    }
+
+    /// Returns the log entry at `index`, or `None` if the log does not contain it.
+    #[must_use]
+    pub fn entry(&self, index: Index) -> Option<&Entry> {
+        self.stage.log().entry(index)
+    }
+
+    /// Returns the application's state at the [applied index](Status::applied), unless a
+    /// [job](crate::Computation::state) holds it.
+    #[must_use]
+    pub fn state(&self) -> Option<&dyn ReplicatedState> {
+        let replica = self.stage.replica();
+        (!replica.is_lent()).then(|| replica.state())
+    }
+
+    /// Returns the [effects](crate::Replaced::effects) for a backup of the current state.
+    #[must_use]
+    pub fn encode_effects(&self) -> Bytes {
+        self.stage
+            .replica()
+            .effects()
+            .with_state(EffectsState::encode)
+    }
+
+    /// Returns the offsets and epochs of the events of the current state, and the first retained
+    /// offset.
+    #[must_use]
+    pub fn retained_events(&self) -> (EventLineage, u64) {
+        let effects = self.stage.replica().effects();
+        effects.with_state(|state| (state.lineage.clone(), state.first_retained(0)))
+    }
+
+    /// Sets the wall-clock time for the entries that this member appends from now on.
+    pub const fn set_wall_clock(&mut self, wall: WallTime) {
+        self.node.wall = wall;
+    }
+
+    // ---- Peers ----
+
+    /// Returns whether this member is a *leaf*: a reader that currently needs no bonds with other
+    /// leaves. The driver calls [`expect_bonds`](Self::expect_bonds) when this ends.
+    #[must_use]
+    pub const fn is_leaf(&self) -> bool {
+        self.node.topology.is_leaf()
+    }
+
+    /// Reports the members with which a former leaf is bonding. A recovery waits for these bonds.
+    pub fn expect_bonds(&mut self, peers: BTreeSet<PeerId>) {
+        if self.node.topology.expect_bonds(peers) {
+            self.update_topology();
+        }
+    }
+
+    /// Returns a connected member of an existing generation whose options exclude this node.
+    #[must_use]
+    pub fn incompatible_member(&self) -> Option<(PeerId, Difference)> {
+        self.node.handshakes.incompatible_member()
+    }
+
+    /// Returns the limit for the application version that a new command may require.
+    #[must_use]
+    pub fn version_limit(&self) -> VersionLimit {
+        self.node.versions.limit()
+    }
+
+    /// Returns the [version limit](Self::version_limit) if it may have changed since the last call.
+    pub fn poll_version_limit(&mut self) -> Option<VersionLimit> {
+        self.node.versions.poll_limit()
+    }
+
+    // ---- Clients ----
+
+    /// Adds the stream of an authenticated client, which may have proved the write key.
+    pub fn add_client(&mut self, id: ClientId, peer: PeerId, may_write: bool) {
+        self.node.gateway.add(id, peer, may_write);
+    }
+
+    /// Removes the stream of a client. Its session remains.
+    pub fn remove_client(&mut self, id: ClientId) {
+        self.node.gateway.remove(id);
+    }
+
+    /// Handles a message from a client. A request that the leader cannot take now is dropped, and
+    /// the client repeats it.
+    pub fn handle_client(&mut self, now: Instant, id: ClientId, message: ClientMessage) {
+        (self.now, self.is_turn_open) = (now, true);
+        let (node, last) = (&mut self.node, self.stage.log().last().index);
+        let request = node.gateway.receive(&node.ctx.config, (id, message), last);
+        if let Some((request, member)) = request.zip(self.stage.active_mut()) {
+            member.submit_for_client(now, node, request);
+        }
+    }
+
+    /// Returns the messages for the clients. Call this after the outputs of a turn are drained, and
+    /// after the applied state has been published.
+    pub fn take_client_messages(&mut self) -> Vec<(ClientId, GatewayMessage)> {
+        let (node, stage) = (&mut self.node, &self.stage);
+        if node.gateway.is_empty() {
+            return Vec::new();
+        }
+        let mut status = stage
+            .member()
+            .and_then(|it| it.gateway_status(self.now, node));
+        if let Some(status) = status.as_mut().filter(|_| !stage.participates()) {
+            status.leader = None;
+        }
+        node.gateway
+            .update(&node.ctx.config, status, stage.replica())
+    }
+}

@@ -1,0 +1,258 @@
+//! Fetches the entries or the snapshot that a member lacks, and holds a snapshot until its events
+//! have been copied.
+//!
+//! Raft needs the state machine only to apply entries and to take snapshots. A passive member
+//! therefore behaves like a member whose application is indefinitely slow. To compact its log, it
+//! *refreshes* its snapshot: it installs that of another member, although it has the entries.
+
+use smalti_base::id::PeerId;
+use smalti_base::time::Instant;
+
+use crate::context::Context;
+use crate::events::SyncPoint;
+use crate::generations::DownloadedSwitch;
+use crate::replica::DownloadedSnapshot;
+use crate::snapshots::{CatchUp, CatchUpOutput, Gap};
+use crate::{Config, Index, Member, Position, Snapshot};
+
+/// A downloaded snapshot whose events the member is copying.
+pub(super) enum PendingSnapshot {
+    /// A snapshot of the member's generation. Once its events are copied, it waits until they are
+    /// durable at this point.
+    Install(Box<DownloadedSnapshot>, Option<SyncPoint>),
+    /// A snapshot of the generation to which the member switches.
+    Switch(Box<DownloadedSwitch>),
+}
+
+impl PendingSnapshot {
+    pub(super) fn downloaded(&self) -> &DownloadedSnapshot {
+        match self {
+            Self::Install(downloaded, _) => downloaded,
+            Self::Switch(switch) => &switch.downloaded,
+        }
+    }
+}
+
+/// A member does one of these at a time. The responses to a catch-up and to a refresh could not be
+/// told apart, and no entry after a pending snapshot can be appended.
+#[derive(Default)]
+enum Download {
+    #[default]
+    Idle,
+    CatchUp(CatchUp),
+    Refresh(CatchUp),
+    Pending(PendingSnapshot),
+}
+
+/// The member's download, and the pace of its refreshes.
+#[derive(Default)]
+pub(super) struct Downloads {
+    current: Download,
+    /// The time before which no further refresh starts. A refresh also ends at this time unless a
+    /// member has offered a snapshot.
+    refresh_at: Instant,
+    /// The commit index at the start of the last refresh.
+    refreshed_at: Index,
+}
+
+impl Downloads {
+    pub(super) const fn is_idle(&self) -> bool {
+        matches!(self.current, Download::Idle)
+    }
+
+    /// Returns whether the log waits for entries or a snapshot of the member's generation.
+    pub(super) const fn is_catching_up(&self) -> bool {
+        matches!(
+            self.current,
+            Download::CatchUp(_) | Download::Pending(PendingSnapshot::Install(..))
+        )
+    }
+
+    /// Returns whether the member has downloaded a snapshot of another generation.
+    pub(super) const fn is_switching(&self) -> bool {
+        matches!(self.current, Download::Pending(PendingSnapshot::Switch(_)))
+    }
+
+    /// Returns the catch-up or the refresh.
+    pub(super) const fn active_mut(&mut self) -> Option<&mut CatchUp> {
+        match &mut self.current {
+            Download::CatchUp(download) | Download::Refresh(download) => Some(download),
+            Download::Idle | Download::Pending(_) => None,
+        }
+    }
+
+    /// Abandons the catch-up or the refresh.
+    pub(super) fn stop_active(&mut self) {
+        if self.active_mut().is_some() {
+            self.current = Download::Idle;
+        }
+    }
+
+    /// Updates the members from which the catch-up or the refresh fetches.
+    pub(super) fn sources_changed(
+        &mut self,
+        now: Instant,
+        leader: Option<PeerId>,
+        sources: &[(Member, Index)],
+    ) {
+        match &mut self.current {
+            Download::CatchUp(catch_up) => {
+                let leader = leader.unwrap_or_else(|| catch_up.leader());
+                catch_up.sources_changed(now, sources, leader);
+            }
+            Download::Refresh(refresh) => {
+                refresh.sources_changed(now, sources, refresh.leader());
+            }
+            Download::Idle | Download::Pending(_) => {}
+        }
+    }
+
+    /// Returns the next deadline. `wants_snapshot` returns whether a refresh should start.
+    pub(super) fn poll_timeout(
+        &self,
+        wants_snapshot: impl FnOnce() -> bool,
+    ) -> (Option<Instant>, &'static str) {
+        let at = match &self.current {
+            Download::CatchUp(catch_up) => return (catch_up.poll_timeout(), "catch-up"),
+            Download::Refresh(it) if it.download_percent().is_some() => it.poll_timeout(),
+            Download::Refresh(_) => Some(self.refresh_at),
+            Download::Idle => wants_snapshot().then_some(self.refresh_at),
+            Download::Pending(_) => None,
+        };
+        (at, "snapshot refresh")
+    }
+
+    // ---- Catch-up ----
+
+    pub(super) const fn catch_up(&self) -> Option<&CatchUp> {
+        match &self.current {
+            Download::CatchUp(catch_up) => Some(catch_up),
+            _ => None,
+        }
+    }
+
+    pub(super) const fn catch_up_mut(&mut self) -> Option<&mut CatchUp> {
+        match &mut self.current {
+            Download::CatchUp(catch_up) => Some(catch_up),
+            _ => None,
+        }
+    }
+
+    pub(super) fn stop_catch_up(&mut self) {
+        if self.catch_up().is_some() {
+            self.current = Download::Idle;
+        }
+    }
+
+    /// Starts or continues to fetch `gap`. The log of `leader` starts at `first_retained`.
+    pub(super) fn fill(
+        &mut self,
+        now: Instant,
+        config: &Config,
+        gap: &Gap,
+        sources: &[(Member, Index)],
+        (leader, first_retained): (PeerId, Index),
+    ) {
+        match &mut self.current {
+            // The member resumes its catch-up after the snapshot whose events it is copying.
+            Download::Pending(_) => {}
+            Download::CatchUp(catch_up) if catch_up.has_sources() && !catch_up.is_complete() => {
+                // The catch-up may have started under another leader.
+                catch_up.sources_changed(now, sources, leader);
+                catch_up.update_leader(now, gap.target, first_retained);
+            }
+            _ => {
+                let catch_up = CatchUp::new(now, config, gap, sources, leader, first_retained);
+                self.current = Download::CatchUp(catch_up);
+            }
+        }
+    }
+
+    /// Sends the next requests of the catch-up, and ends it if it is complete.
+    pub(super) fn send_requests(&mut self, ctx: &mut Context) {
+        let Some(catch_up) = self.catch_up_mut() else {
+            return;
+        };
+        while let Some((peer, message)) = catch_up.poll_message() {
+            ctx.send(peer, message);
+        }
+        if catch_up.is_complete() {
+            self.current = Download::Idle;
+        }
+    }
+
+    // ---- Refresh ----
+
+    /// Returns whether the log has grown since the last refresh. An idle member takes no further
+    /// snapshot, so another attempt would otherwise fail too.
+    pub(super) fn has_grown_since_refresh(&self, commit: Index) -> bool {
+        commit > self.refreshed_at
+    }
+
+    /// Ends a refresh that has found no snapshot in time. Returns whether another one may start.
+    pub(super) fn may_refresh(&mut self, now: Instant) -> bool {
+        let is_due = now >= self.refresh_at;
+        if is_due
+            && matches!(&self.current, Download::Refresh(it) if it.download_percent().is_none())
+        {
+            self.current = Download::Idle;
+        }
+        is_due && self.is_idle()
+    }
+
+    pub(super) fn start_refresh(
+        &mut self,
+        now: Instant,
+        config: &Config,
+        commit: Index,
+        download: CatchUp,
+    ) {
+        self.current = Download::Refresh(download);
+        (self.refresh_at, self.refreshed_at) = (now + config.election_timeout, commit);
+    }
+
+    /// Sends the next requests of the refresh, and returns its snapshot once that is complete.
+    pub(super) fn poll_refresh(&mut self, ctx: &mut Context) -> Option<Snapshot> {
+        let Download::Refresh(download) = &mut self.current else {
+            return None;
+        };
+        while let Some((peer, message)) = download.poll_message() {
+            ctx.send(peer, message);
+        }
+        let CatchUpOutput::Snapshot(snapshot) = download.poll_output()? else {
+            return None;
+        };
+        self.current = Download::Idle;
+        Some(snapshot)
+    }
+
+    // ---- The pending snapshot ----
+
+    pub(super) const fn pending(&self) -> Option<&PendingSnapshot> {
+        match &self.current {
+            Download::Pending(pending) => Some(pending),
+            _ => None,
+        }
+    }
+
+    /// Makes the member wait for the events of `pending`, instead of any other download.
+    pub(super) fn hold(&mut self, pending: PendingSnapshot) {
+        self.current = Download::Pending(pending);
+    }
+
+    pub(super) fn take_pending(&mut self) -> Option<PendingSnapshot> {
+        self.pending()?;
+        match std::mem::take(&mut self.current) {
+            Download::Pending(pending) => Some(pending),
+            _ => None,
+        }
+    }
+
+    /// Returns the position of the snapshot that the member is about to install.
+    pub(super) fn installs(&self) -> Option<Position> {
+        match self.pending()? {
+            PendingSnapshot::Install(downloaded, _) => Some(downloaded.position()),
+            PendingSnapshot::Switch(_) => None,
+        }
+    }
+}

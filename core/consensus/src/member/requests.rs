@@ -1,0 +1,322 @@
+//! Submits the commands and strong reads of this node, its clients and its peers.
+
+use smalti_base::id::PeerId;
+use smalti_base::mutant;
+use smalti_base::time::Instant;
+
+use super::GroupMember;
+use super::min_voters::lacks_voters;
+use crate::clients::{Forwarded, GatewayStatus};
+use crate::context::Context;
+use crate::node::{BULK_BYTES, LocalNode, ReadOrigin, pending_bytes_max};
+use crate::raft::ReadIndexOrigin;
+use crate::{
+    Batch, Conflict, Member, Merge, Message, Output, Payload, ReadError, Rejection, Run,
+    SessionOwner, Version,
+};
+
+/// The maximum number of uncommitted entries on a leader. Further commands are dropped, and their
+/// senders retry them.
+pub(super) const UNCOMMITTED_MAX: u64 = 65_536;
+/// The maximum total size of the uncommitted entries, in bytes. The last entry may exceed the
+/// limit.
+const UNCOMMITTED_BYTES_MAX: u64 = 64 << 20;
+
+/// Sends `batches` to the leader. A large batch ends its message, so that the leader can replicate
+/// the batch while the next one is in transit.
+fn forward(ctx: &mut Context, leader: Member, batches: &[Batch]) {
+    for batches in batches.split_inclusive(|batch| batch.commands.len_bytes() >= BULK_BYTES) {
+        let batches = batches.to_vec();
+        ctx.send_to(leader, Message::Forward { batches });
+    }
+}
+
+impl GroupMember {
+    // ---- The leader ----
+
+    /// Returns whether a leader must commit or apply entries before it appends more.
+    pub(super) fn is_full(&self, ctx: &Context) -> bool {
+        let settled = self.raft.commit().min(ctx.disk.durable_last());
+        self.raft.last().index.0 - settled.0 >= UNCOMMITTED_MAX
+            || self.raft.unsettled_bytes() >= pending_bytes_max(ctx).min(UNCOMMITTED_BYTES_MAX)
+            || self.applier.is_backlogged(ctx)
+    }
+
+    /// Returns whether this member leads, and can append a command now.
+    pub(super) fn has_room(&self, node: &LocalNode) -> bool {
+        self.accepts_commands(node) && !self.is_full(&node.ctx)
+    }
+
+    /// Appends commands to this leader's log, unless the group has too few voters.
+    fn append_commands(&mut self, now: Instant, node: &mut LocalNode, batch: Batch) {
+        // Safety: a majority of too few voters would acknowledge the commands with too few copies.
+        // The sender notices the lack of voters too, and then resends or withdraws its commands.
+        if lacks_voters(&node.ctx.config, &self.raft)
+            && batch.commands.need_min_voters()
+            && !mutant!(node.ctx.config, MinVotersIgnored)
+        {
+            return;
+        }
+        self.observe_time(now, node);
+        let batch = Batch {
+            time: self.clock.next_time(now, node),
+            commands: node.quota.admit(&node.ctx, &self.raft, batch.commands),
+            ..batch
+        };
+        self.raft
+            .append_own(&mut node.ctx, Payload::Commands(batch));
+    }
+
+    /// Appends the commands that a member has forwarded.
+    pub(super) fn on_forward(
+        &mut self,
+        now: Instant,
+        node: &mut LocalNode,
+        from: Member,
+        batches: Vec<Batch>,
+    ) {
+        if !self.accepts_commands(node) {
+            return self.reply_not_leader(&mut node.ctx, from);
+        }
+        for batch in batches {
+            if !self.is_full(&node.ctx) && batch.is_valid() {
+                self.append_commands(now, node, batch);
+            }
+        }
+    }
+
+    /// Opens a session for a member, or for its `client`.
+    pub(super) fn on_open_session(
+        &mut self,
+        node: &mut LocalNode,
+        from: Member,
+        run: Run,
+        client: Option<PeerId>,
+    ) {
+        if !self.has_room(node) {
+            return self.reply_not_leader(&mut node.ctx, from);
+        }
+        let of_client = client.map(|peer| SessionOwner::client(peer, run.id));
+        let owner = of_client.unwrap_or(SessionOwner::new(from, run));
+        self.raft.append_own(&mut node.ctx, Payload::Open(owner));
+    }
+
+    pub(super) fn reply_not_leader(&self, ctx: &mut Context, to: Member) {
+        let (term, leader) = (self.raft.term(), self.raft.leader());
+        ctx.send(to.peer, Message::NotLeader { term, leader });
+    }
+
+    // ---- The commands of this node ----
+
+    /// Submits this node's commands to the leader, which may be this member.
+    pub(super) fn submit_calls(&mut self, now: Instant, node: &mut LocalNode) {
+        node.calls.fence(&mut node.ctx, Some(&self.raft));
+        let log = (&self.raft, self.is_catching_up());
+        self.voter_wait
+            .update(now, &node.ctx.config, log, node.calls.client_mut());
+        node.calls.complete(&mut node.ctx);
+        let reachable = self.raft.reachable_leader(&node.ctx);
+        let must_wait = match reachable {
+            Some(_) if self.raft.is_leader() => !self.has_room(node),
+            // Wait until the generation is confirmed. The leader would reject the request now, and
+            // the retry would come only after the forward timeout.
+            Some(_) => !self.replica().conflict_state().is_confirmed(),
+            None => false,
+        };
+        let client = node.calls.client_mut();
+        if must_wait {
+            return client.postpone(now);
+        }
+        client.detect_loss(self.replica().applied().index);
+        let outgoing = client.outgoing(now, reachable, self.raft.term());
+        let Some(leader) = reachable else {
+            return;
+        };
+        let opened = outgoing.open.then(|| self.session_owner(node));
+        if self.raft.is_leader() {
+            if let Some(owner) = opened {
+                self.raft.append_own(&mut node.ctx, Payload::Open(owner));
+            }
+            for batch in outgoing.batches {
+                self.append_commands(now, node, batch);
+            }
+            if let Some(id) = outgoing.probe {
+                node.calls
+                    .client_mut()
+                    .probed(leader, id, self.raft.last().index);
+            }
+        } else {
+            if let Some(SessionOwner { run, .. }) = opened {
+                node.ctx
+                    .send_to(leader, Message::OpenSession { run, client: None });
+            }
+            forward(&mut node.ctx, leader, &outgoing.batches);
+            if let Some(id) = outgoing.probe {
+                node.ctx.send_to(leader, Message::ForwardProbe { id });
+            }
+        }
+    }
+
+    /// Returns the owner for which to open a session.
+    ///
+    /// The leader refuses a session to a run whose boot number is lower than the one in the session
+    /// table. This can affect the current run if the local store was rolled back. In that case, the
+    /// returned owner has the table's boot number plus one.
+    ///
+    /// Only sessions use the adjusted number. Other members must see the real, lower number, from
+    /// which they detect that this member has forgotten its votes and acknowledgements.
+    fn session_owner(&mut self, node: &mut LocalNode) -> SessionOwner {
+        let client = node.calls.client_mut();
+        let owner = client.owner();
+        let Some(boot) = self.replica().sessions().boot_after(owner) else {
+            return owner;
+        };
+        let run = Run { boot, ..owner.run };
+        let owner = SessionOwner { run, ..owner };
+        client.set_owner(owner);
+        self.applier.replica_mut().set_owner(owner);
+        owner
+    }
+
+    /// Fails the commands and reads that `conflict` blocks.
+    pub(super) fn reject_requests(node: &mut LocalNode, conflict: Conflict) {
+        node.calls
+            .client_mut()
+            .reject_queued(Rejection::Conflict(conflict));
+        node.calls.complete(&mut node.ctx);
+        node.reads
+            .fail_all(ReadError::Conflict(conflict), &mut node.ctx.outputs);
+    }
+
+    /// Sends the node's request to delete the group to the leader, if it is due.
+    pub(super) fn submit_deletion(&mut self, now: Instant, node: &mut LocalNode) {
+        if !node.deletion.poll_attempt(now, &node.ctx.config) {
+            return;
+        }
+        self.expect_leader_response(now, &mut node.ctx);
+        match self.raft.leader() {
+            Some(_) if self.raft.is_leader() => self.append_deletion(node),
+            Some(leader) => node.ctx.send_to(leader, Message::Delete),
+            None => {}
+        }
+    }
+
+    pub(super) fn append_deletion(&mut self, node: &mut LocalNode) {
+        let (commit, last) = (self.raft.commit(), self.raft.last().index);
+        if self.accepts_commands(node) && !self.has_deletion(commit, last) {
+            self.raft.append_own(&mut node.ctx, Payload::Deleted);
+        }
+    }
+
+    // ---- Clients ----
+
+    /// Returns the leader, if this member would submit its own commands to it.
+    fn leader_for_clients(&self, now: Instant, node: &LocalNode) -> Option<Member> {
+        let state = self.replica().conflict_state();
+        let accepts = match self.raft.is_leader() {
+            true => self.accepts_commands(node),
+            false => state.is_confirmed() && state.is_open(),
+        };
+        // The session table is unknown until the first entry is applied.
+        let is_usable = self.replica().generation().is_some() && !self.voter_wait.is_waiting(now);
+        (self.raft.reachable_leader(&node.ctx)).filter(|_| accepts && is_usable)
+    }
+
+    /// Returns the status for the clients, unless this member cannot serve any.
+    pub(crate) fn gateway_status(&self, now: Instant, node: &LocalNode) -> Option<GatewayStatus> {
+        let leader = self.leader_for_clients(now, node);
+        Some(GatewayStatus {
+            generation: self
+                .replica()
+                .generation()
+                .filter(|_| !node.ctx.is_passive)?,
+            signature: node.ctx.capabilities.machine,
+            leader: leader.map(|it| (it, self.raft.term())),
+            lacks_voters: self.voter_wait.has_expired(now),
+            versions: node.versions.limit(),
+        })
+    }
+
+    /// Passes a client's request to the leader. A request that the leader cannot take now is
+    /// dropped, and the client repeats it.
+    pub(crate) fn submit_for_client(
+        &mut self,
+        now: Instant,
+        node: &mut LocalNode,
+        request: Forwarded,
+    ) {
+        let Some(leader) = self.leader_for_clients(now, node) else {
+            return;
+        };
+        self.raft.record_input(&node.ctx, now, true);
+        self.expect_leader_response(now, &mut node.ctx);
+        match (request, self.raft.is_leader()) {
+            (_, true) if self.is_full(&node.ctx) => {}
+            (Forwarded::Open(owner), true) => {
+                self.raft.append_own(&mut node.ctx, Payload::Open(owner));
+            }
+            (Forwarded::Commands(batch), true) => self.append_commands(now, node, batch),
+            (Forwarded::Open(owner), false) => {
+                let (run, client) = (owner.run, Some(owner.member.peer));
+                node.ctx
+                    .send_to(leader, Message::OpenSession { run, client });
+            }
+            (Forwarded::Commands(batch), false) => forward(&mut node.ctx, leader, &[batch]),
+        }
+    }
+
+    // ---- Strong reads ----
+
+    pub(super) fn request_read_indexes(&mut self, now: Instant, node: &mut LocalNode) {
+        let ctx = &mut node.ctx;
+        let leader = self.raft.reachable_leader(ctx);
+        let retry = ctx.config.query_timeout / 4;
+        for id in node.reads.outgoing(now, leader, self.raft.term(), retry) {
+            match leader {
+                Some(_) if self.raft.is_leader() => {
+                    self.raft.read_index(ctx, ReadIndexOrigin::Local(id));
+                }
+                Some(leader) => ctx.send_to(leader, Message::ReadIndex { id }),
+                None => {}
+            }
+        }
+    }
+
+    /// Completes the reads whose read index has been applied.
+    pub(super) fn complete_reads(&mut self, node: &mut LocalNode) {
+        for (id, index) in self.raft.take_read_indexes() {
+            node.reads.set_read_index(id, index);
+        }
+        // If this generation is sealed, another one may have committed commands that this state
+        // lacks.
+        let is_open = self.applied().status.is_open() || mutant!(node.ctx.config, ReadWhileSealed);
+        if !is_open || self.replica().is_lent() {
+            return;
+        }
+        // The only read of a passive member is its readiness check, for which the log suffices.
+        let index = match node.ctx.is_passive {
+            true => self.raft.commit(),
+            false => self.replica().applied().index,
+        };
+        while let Some(origin) = node.reads.poll_ready(index) {
+            match origin {
+                ReadOrigin::Caller(id) => {
+                    let generation = self.generation;
+                    let output = Output::ReadReady(id, Version { generation, index });
+                    node.ctx.outputs.push_back(output);
+                }
+                ReadOrigin::Readiness => {
+                    if let Some(readiness) = &mut node.readiness {
+                        readiness.confirm();
+                    }
+                }
+                ReadOrigin::OtherGeneration(member, round) => {
+                    if let Some(summary) = self.replica().summary().map(Box::new) {
+                        let reply = Message::Merge(Merge::Summary { round, summary });
+                        node.ctx.send_to(member, reply);
+                    }
+                }
+            }
+        }
+    }
+}

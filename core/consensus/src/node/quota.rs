@@ -1,0 +1,63 @@
+//! Keeps a member within its node's disk space.
+//!
+//! Part of the disk is reserved for the entries that maintain a group or free space. Like etcd with
+//! its space quota, a group rejects commands that add data before they enter the log, because a
+//! committed entry must be stored.
+
+use crate::context::Context;
+use crate::raft::Raft;
+use crate::{Commands, DiskLevel, Entry, LIMIT_MIN, Payload};
+
+/// The number of times that a command may be stored: as an entry, and as an event.
+const COPIES: u64 = 2;
+
+/// Decides which commands and entries fit on the disks.
+pub(crate) struct DiskQuota {
+    /// See [`ReplicatedState::adds_data`](crate::ReplicatedState::adds_data).
+    adds_data: fn(&[u8]) -> bool,
+}
+
+impl DiskQuota {
+    pub(super) const fn new(adds_data: fn(&[u8]) -> bool) -> Self {
+        Self { adds_data }
+    }
+
+    /// Returns whether `commands` must be rejected, because they add data that this member or the
+    /// voters cannot store.
+    pub(crate) fn rejects(&self, ctx: &Context, raft: Option<&Raft>, commands: &Commands) -> bool {
+        let lacks_space = ctx.limits.disk.level != DiskLevel::Normal
+            || COPIES * commands.len_bytes() as u64 > ctx.limits.disk.room()
+            || raft.is_some_and(|raft| raft.depends_on_full_disk(ctx));
+        lacks_space && commands.adds_data(self.adds_data)
+    }
+
+    /// Returns the commands that a leader appends. A placeholder replaces each rejected command,
+    /// which lets the log decide the outcome even if another leader has the command.
+    pub(crate) fn admit(&self, ctx: &Context, raft: &Raft, commands: Commands) -> Commands {
+        match self.rejects(ctx, Some(raft), &commands) {
+            true => commands.without_data(self.adds_data),
+            false => commands,
+        }
+    }
+
+    /// Returns whether this member must not append `entries` for lack of space.
+    pub(crate) fn refuses(&self, ctx: &Context, raft: &Raft, entries: &[Entry]) -> bool {
+        let adds_data = |entry: &Entry| match &entry.payload {
+            Payload::Commands(batch) => batch.commands.adds_data(self.adds_data),
+            _ => false,
+        };
+        is_left_behind(ctx, raft) && entries.iter().any(adds_data)
+    }
+}
+
+/// Returns the limit on the size of a leader's unstored entries. It shrinks with the free space, so
+/// that the entries in flight do not consume the reserve.
+pub(crate) fn pending_bytes_max(ctx: &Context) -> u64 {
+    (ctx.limits.disk.room() / (2 * COPIES)).max(LIMIT_MIN)
+}
+
+/// Returns whether this member's disk is exhausted, and the group can commit without it. The member
+/// then stops to replicate data, which leaves space for the node's other groups.
+pub(crate) fn is_left_behind(ctx: &Context, raft: &Raft) -> bool {
+    ctx.limits.disk.level == DiskLevel::Exhausted && !raft.depends_on_full_disk(ctx)
+}

@@ -1,0 +1,208 @@
+//! This node's strong (linearizable) reads, which use Raft's read index protocol.
+//!
+//! Each read requests a read index from the leader, and completes once that index is applied.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use smalti_base::time::{Duration, Instant};
+
+use crate::{Index, Member, Output, ReadError, ReadId, Term};
+
+/// The maximum number of pending reads.
+const PENDING_MAX: usize = 65_536;
+
+/// The originator of a read, which determines how the result is delivered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReadOrigin {
+    /// A caller on this node.
+    Caller(ReadId),
+    /// The readiness check of this member.
+    Readiness,
+    /// A leader of another generation, with the number of its request for a summary.
+    OtherGeneration(Member, u64),
+}
+
+/// The pending reads of this node.
+#[derive(Debug)]
+pub(crate) struct PendingReads {
+    /// The number of the next read. The first number is random, so that a delayed response to an
+    /// earlier run does not match a read of this run.
+    next: u64,
+    /// The reads that have neither completed nor failed.
+    pending: BTreeMap<u64, PendingRead>,
+    unsent: Vec<u64>,
+    ready_at: BTreeSet<(Index, u64)>,
+    /// The deadlines in ascending order. All reads have the same timeout.
+    deadlines: VecDeque<(Instant, u64)>,
+    /// The leader and the term to which the requests were sent.
+    sent_to: Option<(Member, Term)>,
+    retry_at: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct PendingRead {
+    origin: ReadOrigin,
+    /// The read index, once the leader has returned it.
+    index: Option<Index>,
+}
+
+/// The error returned if too many reads are pending.
+#[derive(Debug)]
+pub(crate) struct TooManyReads;
+
+impl PendingReads {
+    pub(crate) const fn new(first: u64) -> Self {
+        Self {
+            next: first,
+            pending: BTreeMap::new(),
+            unsent: Vec::new(),
+            ready_at: BTreeSet::new(),
+            deadlines: VecDeque::new(),
+            sent_to: None,
+            retry_at: None,
+        }
+    }
+
+    /// Starts a read with the given timeout, and returns its number. A read for another
+    /// generation's leader replaces that leader's previous read.
+    pub(crate) fn start(
+        &mut self,
+        now: Instant,
+        origin: ReadOrigin,
+        timeout: Duration,
+    ) -> Result<u64, TooManyReads> {
+        if let ReadOrigin::OtherGeneration(member, _) = origin {
+            let is_same_origin = |pending: &PendingRead| matches!(pending.origin, ReadOrigin::OtherGeneration(of, _) if of == member);
+            let before = self
+                .pending
+                .iter()
+                .find(|(_, pending)| is_same_origin(pending));
+            if let Some(number) = before.map(|(number, _)| *number) {
+                self.remove(number);
+            }
+        }
+        if self.pending.len() >= PENDING_MAX {
+            return Err(TooManyReads);
+        }
+        let number = self.next;
+        self.next = number.wrapping_add(1);
+        self.pending.insert(
+            number,
+            PendingRead {
+                origin,
+                index: None,
+            },
+        );
+        self.unsent.push(number);
+        self.deadlines.push_back((now + timeout, number));
+        Ok(number)
+    }
+
+    /// Returns whether the read has neither completed nor failed.
+    pub(super) fn is_pending(&self, number: u64) -> bool {
+        self.pending.contains_key(&number)
+    }
+
+    /// Ends the read without a result.
+    pub(super) fn cancel(&mut self, number: u64) {
+        self.remove(number);
+    }
+
+    /// Returns the numbers of the reads for which a request must be sent to `leader` now.
+    pub(crate) fn outgoing(
+        &mut self,
+        now: Instant,
+        leader: Option<Member>,
+        term: Term,
+        retry: Duration,
+    ) -> Vec<u64> {
+        let sent_to = leader.map(|leader| (leader, term));
+        let is_overdue = self.retry_at.is_some_and(|at| at <= now);
+        if sent_to != self.sent_to || is_overdue {
+            // Earlier requests may have been lost in transit or with the previous leader.
+            self.sent_to = sent_to;
+            self.retry_at = None;
+            let unanswered = self
+                .pending
+                .iter()
+                .filter(|(_, pending)| pending.index.is_none());
+            self.unsent = unanswered.map(|(number, _)| *number).collect();
+        }
+        if leader.is_none() || self.unsent.is_empty() {
+            return Vec::new();
+        }
+        self.retry_at.get_or_insert(now + retry);
+        std::mem::take(&mut self.unsent)
+    }
+
+    /// Records the read index of a read. Only the first response counts.
+    pub(crate) fn set_read_index(&mut self, number: u64, index: Index) {
+        if let Some(PendingRead {
+            index: known @ None,
+            ..
+        }) = self.pending.get_mut(&number)
+        {
+            *known = Some(index);
+            self.ready_at.insert((index, number));
+        }
+    }
+
+    /// Removes and returns the next read whose read index is at most `applied`.
+    pub(crate) fn poll_ready(&mut self, applied: Index) -> Option<ReadOrigin> {
+        let (index, number) = self.ready_at.first().copied()?;
+        if index > applied {
+            return None;
+        }
+        self.remove(number)
+    }
+
+    /// Fails the reads that have timed out.
+    pub(crate) fn expire(&mut self, now: Instant, outputs: &mut VecDeque<Output>) {
+        while let Some((deadline, number)) = self.deadlines.front().copied() {
+            if self.pending.contains_key(&number) {
+                if deadline > now {
+                    return;
+                }
+                self.fail(number, ReadError::TimedOut, outputs);
+            }
+            self.deadlines.pop_front();
+        }
+    }
+
+    /// Discards all read indexes, which are meaningless in the next generation.
+    pub(crate) fn forget_read_indexes(&mut self) {
+        self.ready_at.clear();
+        for pending in self.pending.values_mut() {
+            pending.index = None;
+        }
+        self.sent_to = None;
+    }
+
+    /// Fails all pending reads with `error`.
+    pub(crate) fn fail_all(&mut self, error: ReadError, outputs: &mut VecDeque<Output>) {
+        while let Some((number, _)) = self.pending.first_key_value() {
+            let number = *number;
+            self.fail(number, error, outputs);
+        }
+        self.unsent.clear();
+    }
+
+    fn fail(&mut self, number: u64, error: ReadError, outputs: &mut VecDeque<Output>) {
+        if let Some(ReadOrigin::Caller(id)) = self.remove(number) {
+            outputs.push_back(Output::ReadFailed(id, error));
+        }
+    }
+
+    fn remove(&mut self, number: u64) -> Option<ReadOrigin> {
+        let PendingRead { origin, index } = self.pending.remove(&number)?;
+        if let Some(index) = index {
+            self.ready_at.remove(&(index, number));
+        }
+        Some(origin)
+    }
+
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
+        let deadline = self.deadlines.front().map(|(at, _)| *at);
+        [deadline, self.retry_at].into_iter().flatten().min()
+    }
+}
