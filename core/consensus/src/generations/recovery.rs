@@ -357,8 +357,8 @@ impl RecoveryState {
         self.needs_state_machine |= is_ours && is_due && keeps_generation;
         let is_ours = is_ours && !keeps_generation;
         if is_proved && has_successor {
-            // The quorum is proved to be permanently lost, so switching to the recovered generation
-            // loses no additional data.
+            // The quorum is proved to be permanently lost, so this generation cannot continue. A
+            // durable member keeps the writes that the recovered generation lacks in a backup.
             self.may_switch = true;
             return Ok(());
         }
