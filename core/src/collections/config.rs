@@ -151,6 +151,8 @@ impl CollectionConfig {
     /// not affected. The collection fails to open if the number is invalid, exceeds the
     /// [maximum](Self::with_voters), or is above 1 although the collection is in memory.
     ///
+    /// Set the same number on all nodes, because the leader's setting decides.
+    ///
     /// # Examples
     /// ```
     /// use smalti::collections::CollectionConfig;
