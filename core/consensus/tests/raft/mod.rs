@@ -318,6 +318,7 @@ scripts! {
         a_rolled_back_member_is_served
         a_rolled_back_member_votes_again_once_demoted
         a_rolled_back_store_is_not_counted
+        a_rolled_back_voter_keeps_a_leader_that_cannot_commit
         a_rollback_is_detected_despite_a_higher_run_number
         a_store_rolled_back_to_an_earlier_boot
         the_leader_counts_itself_once_its_own_write_is_durable
