@@ -12,8 +12,8 @@ use super::machine::GroupMachine;
 use super::stage::Ending;
 use crate::clients::{ClientId, ClientMessage, GatewayMessage};
 use crate::{
-    Config, Difference, EffectsState, Entry, Event, EventLineage, Index, MemberFlags, Redundancy,
-    ReplicatedState, Role, Status, Storage, Term, Version, VersionLimit, WriteId,
+    Config, Difference, DiskLevel, EffectsState, Entry, Event, EventLineage, Index, MemberFlags,
+    Redundancy, ReplicatedState, Role, Status, Storage, Term, Version, VersionLimit, WriteId,
 };
 
 static NO_PEERS: BTreeSet<PeerId> = BTreeSet::new();
@@ -50,6 +50,7 @@ impl GroupMachine {
                 is_suspended: ctx.hard_state().is_suspended,
                 is_restoring: !ctx.is_passive
                     && replica.effects().with_state(|it| it.restoring.is_some()),
+                is_left_behind: ctx.limits.disk.level == DiskLevel::Exhausted,
                 is_passive: ctx.is_passive,
                 ..MemberFlags::default()
             },
@@ -70,6 +71,7 @@ impl GroupMachine {
         }
         if ending.is_some() {
             (status.role, status.leader) = (Role::Stopped, None);
+            (status.flags.is_catching_up, status.download_percent) = (false, None);
         }
         status
     }

@@ -211,8 +211,9 @@ impl GroupMachine {
         let ReplacementEnd::Reset(replica) = end else {
             return self.stop_deleted();
         };
-        self.leave_generation(*replica);
+        // A suspended member defers its writes, and the events must wait for the one that leaves.
         self.node.ctx.end_suspension();
+        self.leave_generation(*replica);
         self.node.events.tracker_mut().delete();
     }
 

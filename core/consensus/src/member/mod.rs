@@ -181,6 +181,8 @@ impl GroupMember {
 
     /// Returns an empty replica with this member's state, which must not include any command.
     pub(crate) fn take_initial_replica(&mut self) -> Replica {
+        let commands = self.replica().commands();
+        debug_assert_eq!(commands, 0, "applied commands are never dropped");
         self.applier.replica_mut().take_initial()
     }
 

@@ -11,7 +11,7 @@
 //!
 //! The node must not vote or acknowledge entries in a generation that it has decided to leave,
 //! because the decision depends on its log and its promises at that time. A [`Replacement`]
-//! therefore takes the member, and only lends it out for reading. The node drops the messages of
+//! therefore takes the member, and never lets its Raft state change. The node drops the messages of
 //! its peers in the meantime, which retry them.
 
 use std::sync::Arc;
@@ -261,7 +261,8 @@ impl Replacement {
         ctx.disk.snapshot(manifest, true, &mut ctx.outputs);
         let incarnation = match &self.goal {
             Goal::Recover(start) => start.creator.incarnation,
-            Goal::Switch(_) | Goal::Reset(_) => ctx.next_incarnation(),
+            Goal::Switch(_) => ctx.next_incarnation(),
+            Goal::Reset(_) => unreachable!("a reset enters no generation"),
         };
         node.begin_incarnation(now, incarnation);
         let ctx = &mut node.ctx;
@@ -294,7 +295,7 @@ impl Replacement {
             index: former.applied().index,
         };
         let (owner, state) = (node.session_owner(), self.captured.take());
-        let (ancestor, seal) = match &self.goal {
+        let (ancestor, reason) = match &self.goal {
             Goal::Switch(switch) => (switch.ancestor, Some(switch.target.reason)),
             Goal::Recover(start) => (Some(start.ancestor), None),
             Goal::Reset(_) => unreachable!("a reset enters no generation"),
@@ -321,7 +322,7 @@ impl Replacement {
                 version: parent,
                 into,
                 commands,
-                total_commands: match seal {
+                total_commands: match reason {
                     Some(SwitchReason::Sealed(seal)) => seal.commands.max(commands),
                     _ => commands,
                 },

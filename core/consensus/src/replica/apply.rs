@@ -1349,6 +1349,24 @@ mod tests {
         assert_eq!(served(rival(1, position(2))), None);
     }
 
+    #[test]
+    fn the_replica_of_the_next_generation_is_empty() {
+        let mut left = replica(1, 1);
+        apply_first(&mut left);
+        assert!(left.snapshot().is_some());
+        let mut replica = left.take_initial();
+        replica.set_owner(owner(9));
+        assert_eq!(replica.applied(), Position::ZERO);
+        assert_eq!(replica.generation, None);
+        assert_eq!(replica.snapshot(), None);
+        apply_first(&mut replica);
+        let opened = apply_all(
+            &mut replica,
+            vec![Payload::Open(owner(1)), Payload::Open(owner(9))],
+        );
+        assert_eq!(opened, [Applied::Opened(SessionId(Index(3)))]);
+    }
+
     /// An entry of a random log.
     #[derive(Clone, Debug)]
     enum Step {
