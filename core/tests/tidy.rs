@@ -209,10 +209,10 @@ fn folders_of_consensus_have_no_import_cycle() {
             assert_eq!(Vec::from_iter(exports), ["pub use self::common::*;"]);
             continue;
         };
-        let code = match file {
-            "mod.rs" => code.replace("super::", "crate::"),
-            _ => code.replace("super::super::", "crate::"),
-        };
+        // This many `super::` lead from the top level of the file to the crate's root.
+        let depth = file.split('/').count() + usize::from(!file.ends_with("mod.rs"));
+        let to_root = format!("\nuse {}", "super::".repeat(depth));
+        let code = code.replace(&to_root, "\nuse crate::");
         for rest in code.split("crate::").skip(1) {
             let path = match rest.starts_with('{') {
                 true => rest.split(';').next(),
