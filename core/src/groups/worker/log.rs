@@ -106,7 +106,7 @@ impl GroupLog {
                 tracing::warn!(%group, ?offsets, "stored events are damaged or missing");
             }
             (Some(_), None) if after.flags.is_ready => {
-                tracing::info!(%group, "no events are missing")
+                tracing::info!(%group, "no events are missing");
             }
             _ => {}
         }
