@@ -44,7 +44,6 @@ pub(super) type RaftSim = EventLoop<MemberDriver, RaftCluster>;
 
 /// An event that the environment schedules.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "most events are messages")]
 pub(super) enum RaftEvent {
     /// A message arrives.
     Arrived(InFlightMessage),

@@ -38,7 +38,8 @@ pub struct MemberOptions {
     /// Whether the application only reads. Such an observer is normally a
     /// [leaf](crate::group::GroupMachine::is_leaf).
     pub is_reader: bool,
-    /// Whether to compute [`MemberFlags::is_ready`], which costs one strong read for each new leader.
+    /// Whether to compute [`MemberFlags::is_ready`], which costs one strong read for each new
+    /// leader.
     pub checks_readiness: bool,
     /// Whether to delay each event that reports a generation change until the change is durable.
     /// Otherwise, an event is reported in the turn that causes it, as invariant checkers require.
@@ -103,7 +104,8 @@ pub struct Status<'a> {
     pub download_percent: Option<usize>,
     /// The number of events that the member must copy for the snapshot that it has downloaded.
     pub events_to_copy: u64,
-    /// The retained events that the member lacks, although it is [current](MemberFlags::is_current).
+    /// The retained events that the member lacks, although it is
+    /// [current](MemberFlags::is_current).
     pub missing_events: &'a [EventRange],
     /// The total size in bytes of the entries that were applied in this generation.
     pub log_bytes: u64,
@@ -127,6 +129,19 @@ pub struct Status<'a> {
 }
 
 /// The conditions of a node in a group.
+///
+/// # Examples
+///
+/// ```
+/// # mod smalti { pub mod groups { pub use smalti_consensus::*; } }
+/// use smalti::groups::MemberFlags;
+///
+/// // A node that is catching up becomes ready without help.
+/// fn needs_attention(flags: MemberFlags) -> bool {
+///     flags.is_suspended || flags.is_left_behind || flags.needs_state_machine
+/// }
+/// assert!(!needs_attention(MemberFlags::default()));
+/// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MemberFlags {

@@ -1,4 +1,5 @@
-//! What a driver reads from a [`GroupMachine`], and the interface for its [clients](crate::clients).
+//! What a driver reads from a [`GroupMachine`], and the interface for its
+//! [clients](crate::clients).
 
 use std::collections::BTreeSet;
 

@@ -194,8 +194,8 @@ impl GroupMachine {
         true
     }
 
-    /// Records the deletion of the node's generation, if it has one. Notifies the connected members,
-    /// because they cannot learn the commit index from a member that has erased its log.
+    /// Records the deletion of the node's generation, if it has one. Notifies the connected
+    /// members, because they cannot learn the commit index from a member that has erased its log.
     fn announce_deletion(&mut self) {
         let (ctx, Some(member)) = (&mut self.node.ctx, self.stage.member()) else {
             return;

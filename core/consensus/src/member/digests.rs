@@ -1,6 +1,7 @@
 //! Exchanges the digests of the state and of the events, to detect [divergence](super::divergence).
 //!
-//! These messages are independent of Raft. They need no handshake, and do not wake a quiesced group.
+//! These messages are independent of Raft. They need no handshake, and do not wake a quiesced
+//! group.
 
 use smalti_base::id::{Digest, PeerId};
 use smalti_base::mutant;

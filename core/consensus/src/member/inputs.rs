@@ -31,8 +31,8 @@ impl GroupMember {
         self.reset_recovery_if_led(now);
     }
 
-    /// Wakes a quiescent leader with a hello. If the leader does not respond, this member soon stops
-    /// following it.
+    /// Wakes a quiescent leader with a hello. If the leader does not respond, this member soon
+    /// stops following it.
     pub(crate) fn probe_quiescent_leader(&mut self, now: Instant, node: &mut LocalNode) {
         self.expect_leader_response(now, &mut node.ctx);
         node.handshakes

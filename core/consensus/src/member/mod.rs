@@ -1,8 +1,8 @@
 //! A node's member in one generation.
 //!
 //! A [`GroupMember`] owns everything that is valid in only one generation. The node builds one with
-//! [`GroupMember::new`] whenever it starts in, joins, creates or switches to a generation, and drops
-//! it when it leaves. Nothing is reset or carried over.
+//! [`GroupMember::new`] whenever it starts in, joins, creates or switches to a generation, and
+//! drops it when it leaves. Nothing is reset or carried over.
 //!
 //! Four modules implement the type. They only connect its components, which cannot access each
 //! other's fields.

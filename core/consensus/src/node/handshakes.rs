@@ -274,7 +274,8 @@ impl Handshakes {
         next.filter(|at| *at < Instant::FAR_FUTURE)
     }
 
-    /// Returns the peers to which a hello is due, and schedules a retry for each unacknowledged one.
+    /// Returns the peers to which a hello is due, and schedules a retry for each unacknowledged
+    /// one.
     pub(super) fn take_due(&mut self, now: Instant, config: &Config) -> Vec<PeerId> {
         let due = self.peers.iter_mut().filter(|(_, it)| it.hello_at <= now);
         let due = due.map(|(id, handshake)| {

@@ -257,7 +257,8 @@ impl Groups {
     /// # Errors
     /// Fails if this node has the last durable copy, or if the remaining voters would lack a
     /// reachable majority. Also fails if the node stores the group, but cannot run it as a
-    /// [passive](crate::groups::MemberFlags::is_passive) member. Nothing has been deleted after an error.
+    /// [passive](crate::groups::MemberFlags::is_passive) member. Nothing has been deleted after an
+    /// error.
     ///
     /// # Cancel safety
     /// The request continues if the future is dropped after its first poll.

@@ -56,14 +56,15 @@ pub enum Unavailable {
     /// The node lacks the events at these offsets, and possibly [further
     /// ones](GroupStatus::missing_events). It fetches them from other members.
     MissingEvents(std::ops::Range<u64>),
-    /// The node's stored data is [damaged](crate::groups::MemberFlags::is_suspended), and it has not caught up.
+    /// The node's stored data is [damaged](crate::groups::MemberFlags::is_suspended), and it has
+    /// not caught up.
     Suspended,
     /// The node's disk is full, so it does not replicate the data that the other voters accept.
     DiskFull,
     /// A [restore](crate::groups::MemberFlags::is_restoring) is running or was interrupted.
     Restoring,
-    /// The node is a [passive](crate::groups::MemberFlags::is_passive) member, and needs the state machine to
-    /// recover the group, to switch to another generation or to compact its log.
+    /// The node is a [passive](crate::groups::MemberFlags::is_passive) member, and needs the state
+    /// machine to recover the group, to switch to another generation or to compact its log.
     Passive,
 }
 
