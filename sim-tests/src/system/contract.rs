@@ -19,7 +19,8 @@
 //! - A server that shuts down may keep voting, but it refuses calls and ends its streams first.
 //!   Calls and streams between servers therefore also require two servers that are not stopping.
 //! - A server that shuts down has failed, and has lost an in-memory copy, as soon as a fault
-//!   affects any server during that shutdown.
+//!   affects any server during that shutdown. An in-memory server also has if it begins to shut
+//!   down while another server lacks its copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -313,7 +314,15 @@ impl Contract {
     }
 
     pub(super) fn record_shutdown(&mut self, host: NodeIndex) {
-        self.servers.entry(host).or_default().is_stopping = true;
+        // An in-memory server may have left its groups long before its process ends.
+        let mut others = self.servers.iter().filter(|(other, _)| **other != host);
+        let is_second_loss = !self.is_durable && others.any(|(_, other)| other.has_lost_copy);
+        let server = self.servers.entry(host).or_default();
+        server.is_stopping = true;
+        if is_second_loss {
+            server.failed_until = server.failed_until.max(Some(self.now));
+            server.has_lost_copy = true;
+        }
     }
 
     pub(super) fn record_exit(&mut self, host: NodeIndex, has_shut_down: bool) {
@@ -755,6 +764,30 @@ mod tests {
             assert_eq!(servers.contract.epoch(), Some(0), "{case:?}");
             servers.crash(2);
             assert_eq!(servers.wait(11).is_ok(), is_excused, "{case:?}");
+            assert_eq!(servers.contract.epoch().is_none(), is_permitted, "{case:?}");
+        }
+    }
+
+    #[test]
+    fn a_shutdown_after_a_crash_loses_a_second_copy() {
+        // The servers, whether they are durable, whether the crashed one is healthy again before
+        // the shutdown, and whether loss is permitted.
+        let cases = [
+            (3, false, false, true),
+            (3, false, true, false),
+            (3, true, false, false),
+            (5, false, false, false),
+        ];
+        for case @ (count, is_durable, has_returned, is_permitted) in cases {
+            let mut servers = Servers::new(count, is_durable);
+            servers.crash(2);
+            if has_returned {
+                servers.start(2);
+            }
+            servers.wait(1).unwrap();
+            servers.contract.record_shutdown(NodeIndex(1));
+            servers.probes[1].is_ready = false;
+            servers.wait(1).unwrap();
             assert_eq!(servers.contract.epoch().is_none(), is_permitted, "{case:?}");
         }
     }
