@@ -1,4 +1,4 @@
-//! What a node announces about itself, and what it knows about a connected peer.
+//! The announcement of this node, and its record of each connected peer.
 
 use smalti_base::id::Incarnation;
 use smalti_base::time::{Duration, Instant};

@@ -10,8 +10,8 @@ use crate::raft::Log;
 use crate::replica::AppliedLog;
 use crate::{Config, Payload, Unconfirmed};
 
-/// What this member has heard from the bootstrap quorum about its generation. Most members hear
-/// nothing, and find [`Payload::Confirmed`] in the log instead.
+/// The verdict of the bootstrap quorum on this member's generation. Most members receive
+/// none, and find [`Payload::Confirmed`] in the log instead.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum GenerationConfirmation {
     #[default]

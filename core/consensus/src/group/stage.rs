@@ -24,7 +24,7 @@ pub(super) enum Stage {
     Stopped(Ending, Box<Self>),
 }
 
-/// What a stop means for the node's stored state.
+/// The effect of a stop on the node's stored state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Ending {
     /// The node has shut down or failed, and retains its store.

@@ -1,4 +1,4 @@
-//! What a driver reads from a [`GroupMachine`], and the interface for its
+//! The status of a [`GroupMachine`] for its driver, and the interface for its
 //! [clients](crate::clients).
 
 use std::collections::BTreeSet;

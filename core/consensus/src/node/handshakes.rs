@@ -57,7 +57,7 @@ struct Handshake {
     suspected_at_ping: Option<u64>,
 }
 
-/// What a peer's hello has revealed.
+/// The result of checking a peer's hello.
 pub(crate) enum HelloOutcome {
     /// The hello is stale, or cannot be verified yet.
     Ignored,

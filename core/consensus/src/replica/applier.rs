@@ -27,7 +27,7 @@ const BACKLOG_MAX: u64 = 128 << 20;
 /// The size in bytes at which a job takes no further entries.
 const JOB_BYTES: u64 = 8 << 20;
 
-/// What a member knows from its applied entries, or from an installed snapshot that is newer. The
+/// A summary of a member's applied entries, or of an installed snapshot that is newer. The
 /// member must know of a seal in the compacted entries before it could lead.
 #[derive(Clone, Copy)]
 pub(crate) struct AppliedLog<'a> {

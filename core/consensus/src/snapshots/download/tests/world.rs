@@ -350,27 +350,15 @@ impl Machine for CatchUp {
     type Output = CatchUpOutput;
 
     fn handle(&mut self, now: Instant, (from, message): Self::Input) {
-        match message {
-            Message::Fetched {
-                first,
-                entries,
-                commit,
-            } => self.fetched(now, from, first, entries, commit),
-            Message::EntriesUnavailable {
-                first,
-                first_retained,
-                commit,
-            } => self.entries_unavailable(now, from, first, first_retained, commit),
-            Message::Manifest(manifest) => {
-                self.manifest(now, from, manifest.map(|manifest| *manifest));
-            }
-            Message::Chunk {
-                position,
-                number,
-                bytes,
-            } => self.chunk(now, from, position, number, bytes),
-            other => panic!("{other:?} is not a response"),
-        }
+        let is_response = matches!(
+            message,
+            Message::Fetched { .. }
+                | Message::EntriesUnavailable { .. }
+                | Message::Manifest(_)
+                | Message::Chunk { .. }
+        );
+        assert!(is_response, "{message:?} is not a response");
+        self.on_message(now, from, message);
     }
 
     fn handle_timeout(&mut self, now: Instant) {
