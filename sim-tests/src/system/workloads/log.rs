@@ -282,6 +282,7 @@ impl LogWorkload {
                 [id] => vec![log.append(message(id)).await],
                 _ => log.append_many(ids.iter().map(message)).await,
             };
+            let has_appended = results.iter().any(Result::is_ok);
             for (id, result) in ids.into_iter().zip(results) {
                 match result {
                     Ok(offset) => {
@@ -293,7 +294,8 @@ impl LogWorkload {
             }
             run.pause().await;
             // On a slow network, the workers would otherwise fall further and further behind.
-            if self.backlog().len() > BACKLOG_MAX {
+            // After a failure, the pause would count as a part of the outage.
+            if has_appended && self.backlog().len() > BACKLOG_MAX {
                 sleep(3 * SECOND).await;
             }
         }
