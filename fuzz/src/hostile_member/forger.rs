@@ -464,6 +464,7 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
         AppendReply {
             term: self.term(),
             lacks_events: self.chance(8),
+            is_fast: true,
             round: self.number(1),
             can_wait: false,
             outcome: if self.chance(2) {
@@ -603,6 +604,7 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
                 Message::AppendReply(AppendReply {
                     term: append.term,
                     lacks_events: self.chance(8),
+                    is_fast: true,
                     round: self.number(append.round),
                     can_wait: append.can_wait,
                     outcome: match self.script.below(4) {

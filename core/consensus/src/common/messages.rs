@@ -602,6 +602,8 @@ pub struct AppendReply {
     /// Whether the follower may lack retained events or is repairing its store, so that it does not
     /// have a complete copy of the group's data.
     pub lacks_events: bool,
+    /// Whether the follower's process has not been paused or starved of CPU time recently.
+    pub is_fast: bool,
 }
 
 /// The result of a follower's log consistency check.

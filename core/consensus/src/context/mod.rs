@@ -11,6 +11,7 @@ mod disk;
 mod jobs;
 mod names;
 mod peer;
+mod slowness;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -26,6 +27,7 @@ use self::jobs::JobTable;
 use self::names::Names;
 use self::peer::LocalProfile;
 pub(crate) use self::peer::{Liveness, RaftPeer};
+use self::slowness::Slowness;
 use crate::{
     Capabilities, Config, Configuration, Deletions, Envelope, Event, Generation, HardState,
     Identity, Index, Intent, Job, LocalName, Member, MemberOptions, Message, NodeLimits, Output,
@@ -53,6 +55,7 @@ pub(crate) struct Context {
     /// The members that have sent a leave message. Their incarnations never return.
     pub(crate) departed: BTreeSet<Member>,
     pub(crate) names: Names,
+    pub(crate) slowness: Slowness,
     pub(crate) outputs: VecDeque<Output>,
     /// The last announced state of each disconnected voter.
     absent_voters: BTreeMap<Member, RaftPeer>,
@@ -129,6 +132,7 @@ impl Context {
             peers: BTreeMap::new(),
             departed: BTreeSet::new(),
             names: Names::new(identity.peer, name),
+            slowness: Slowness::default(),
             outputs: VecDeque::new(),
             absent_voters: BTreeMap::new(),
             peer: identity.peer,

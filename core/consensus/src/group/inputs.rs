@@ -56,7 +56,10 @@ impl GroupMachine {
         match input {
             Input::Bonded(peer) => self.on_bonded(now, peer),
             Input::Unbonded(peer) => self.on_unbonded(now, peer),
-            Input::Paused(pause) => node.ctx.names.record_pause(pause),
+            Input::Paused(pause) => {
+                node.ctx.slowness.record_pause(&node.ctx.config, &pause);
+                node.ctx.names.record_pause(pause);
+            }
             Input::Reachable(peer) => {
                 node.ctx.set_liveness(now, peer, Liveness::Reachable);
                 self.with_member(|it, node| it.raft_mut().on_reachable(&mut node.ctx, now, peer));

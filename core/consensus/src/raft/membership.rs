@@ -35,7 +35,8 @@ fn has_successor(ctx: &Context, voter: &Member) -> bool {
 }
 
 impl Raft {
-    /// Runs before each heartbeat. Steps down if the leader has lost its quorum or its disk.
+    /// Runs before each heartbeat. Steps down if the leader has lost its quorum, its disk or its
+    /// CPU time.
     pub(crate) fn check_quorum(&mut self, ctx: &mut Context, now: Instant) {
         if !matches!(self.state, RoleState::Leader(_)) {
             return;
@@ -44,7 +45,10 @@ impl Raft {
         // Without a quorum, another member may lead by now, and requests must not wait at a stale
         // leader (Ongaro 2014, section 6.2). A member whose disk is stuck cannot be elected again,
         // because its own vote must be durable.
-        if self.quorum_missed_at().is_some_and(|at| now >= at) || self.is_disk_stuck(ctx, now) {
+        if self.quorum_missed_at().is_some_and(|at| now >= at)
+            || self.is_disk_stuck(ctx, now)
+            || self.is_outpaced(ctx, now)
+        {
             self.resign(ctx);
             self.become_follower(ctx, now, term, None);
         } else if let Some(leading) = self.leader_state_mut() {
@@ -65,6 +69,19 @@ impl Raft {
             leading.durable = (durable, now);
         }
         now.since(leading.durable.1) > 2 * self.config.election_timeout
+    }
+
+    /// Returns whether this leader is starved of CPU time, while a quorum without it is not.
+    ///
+    /// Its heartbeats still prevent an election, and replies still arrive, but a command waits for
+    /// the CPU in each of the many tasks that it passes. If the other voters are slow too, an
+    /// election would only add load.
+    fn is_outpaced(&self, ctx: &Context, now: Instant) -> bool {
+        let is_fast = |voter: &Member| {
+            let progress = self.leader_state().and_then(|it| it.progress.get(voter));
+            ctx.is_connected(voter) && progress.is_some_and(|it| it.is_fast)
+        };
+        ctx.slowness.is_starved(&self.config, now) && self.configuration().is_quorum(is_fast)
     }
 
     /// Returns when the leader steps down unless it receives further replies, or `None` if it

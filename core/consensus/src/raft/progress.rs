@@ -64,6 +64,8 @@ pub(crate) struct Progress {
     pub(crate) is_suspect: bool,
     /// Whether the member has lacked retained events at its last reply, or has not replied yet.
     pub(crate) lacks_events: bool,
+    /// See [`AppendReply::is_fast`](crate::AppendReply::is_fast).
+    pub(crate) is_fast: bool,
 }
 
 impl Progress {
@@ -85,6 +87,7 @@ impl Progress {
             run: None,
             is_suspect: false,
             lacks_events: true,
+            is_fast: false,
         }
     }
 

@@ -220,6 +220,7 @@ impl Raft {
         };
         progress.last_contact = now;
         progress.lacks_events = reply.lacks_events;
+        progress.is_fast = reply.is_fast;
         // The member may have caught up with this reply.
         leading.is_review_due |= progress.caught_up_since.is_none();
         progress.round = progress.round.max(reply.round.min(leading.round));
@@ -329,6 +330,7 @@ impl Raft {
         if append.term < self.term {
             let stale = AppendReply {
                 lacks_events: ctx.profile.lacks_events,
+                is_fast: ctx.slowness.is_fast(&self.config, now),
                 term: self.term,
                 // Do not echo the round of this stale append. The sender may lead the current term
                 // by now, and could mistake the old round for the confirmation of a read.
@@ -377,6 +379,7 @@ impl Raft {
             outcome,
             can_wait: can_wait && matches!(outcome, AppendOutcome::Matched(_)),
             lacks_events: ctx.profile.lacks_events,
+            is_fast: ctx.slowness.is_fast(&self.config, now),
         });
         if mutant!(self.config, AckBeforeFsync) {
             ctx.send(from.peer, reply);

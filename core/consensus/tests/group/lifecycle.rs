@@ -157,6 +157,7 @@ fn acknowledge(subject: &mut Subject, outputs: Vec<Output>) -> Vec<bool> {
         if let Message::Append(append) = message {
             can_wait.push(append.can_wait);
             let reply = AppendReply {
+                is_fast: true,
                 lacks_events: false,
                 term: append.term,
                 round: append.round,

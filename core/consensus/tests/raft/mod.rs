@@ -69,6 +69,7 @@ scripts! {
         a_crashed_leader_is_replaced
         a_full_restart_elects_a_leader_without_a_timeout
         a_sole_voter_leads_immediately_after_a_restart
+        a_starved_leader_resigns_only_if_a_quorum_is_fast
         a_quiescent_group_wakes_on_the_next_command
         a_late_timeout_now_is_ignored
         a_leader_that_crashes_with_an_uncommitted_tail_is_replaced

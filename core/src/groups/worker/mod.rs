@@ -223,7 +223,7 @@ impl GroupWorker {
                     is_closing = true;
                     self.shut_down();
                 },
-                _ = timer.until(deadline) => self.handle_timeout(),
+                _ = timer.until(deadline) => {},
                 job = self.jobs.finished() => self.job_finished(job),
                 taken = events => {
                     // The queue has no senders left. The handles and the bonds drop their senders
@@ -236,6 +236,11 @@ impl GroupWorker {
                         self.handle(now, event);
                     }
                 },
+            }
+            // The clock decides, because events can keep arriving before the timer fires. A leader
+            // would then send its heartbeats without ever checking its quorum.
+            if deadline.is_some_and(|(at, _)| at <= self.now()) {
+                self.handle_timeout();
             }
         }
     }
@@ -253,9 +258,7 @@ impl GroupWorker {
         let runtime = self.parts.tasks.runtime();
         self.parts.machine.set_wall_clock(runtime.wall());
         let now = runtime.now();
-        // Only in-memory groups identify their members by name.
-        if self.parts.store.is_none()
-            && let Some(pause) = self.parts.liveness.last_pause()
+        if let Some(pause) = self.parts.liveness.last_pause()
             && std::mem::replace(&mut self.resumed_at, pause.end) != pause.end
         {
             self.parts.machine.handle(now, Input::Paused(pause));

@@ -1,4 +1,5 @@
-//! Measures the failover time of a group of three whose leader can send but cannot receive.
+//! Measures the failover time of a group of three whose leader can send but cannot receive, or is
+//! starved of CPU time.
 //!
 //! `nodes::failover` measures the failover time after a crash.
 
@@ -86,4 +87,44 @@ fn isolated_leader_is_replaced_in_about_one_election_timeout() {
     let median = pauses[pauses.len() / 2];
     println!("median {median:?}, longest {:?}", pauses[pauses.len() - 1]);
     assert!(median <= timeout * 6 / 5, "{pauses:?}");
+}
+
+/// Starves the leader, and returns the number of writes in the 2 s that follow a wait of 10 s.
+fn writes_after_starvation(seed: u64, pauses_followers: bool) -> usize {
+    let notes = Observations::default();
+    let mut simulation = Simulation::new(seed).duration(Duration::from_secs(60));
+    for name in HOSTS {
+        let notes = notes.clone();
+        simulation = simulation.service(name, move |network| work(network, name, notes.clone()));
+    }
+    let writes = Rc::new(RefCell::new(0));
+    let counted = writes.clone();
+    let simulation = simulation.script(move |control| {
+        let (notes, counted) = (notes.clone(), counted.clone());
+        async move {
+            let leads = |host: &&str| notes.leader_of(host).is_some();
+            control.wait_until(|| HOSTS.iter().any(leads)).await;
+            let starved = HOSTS.into_iter().find(leads).expect("a host leads");
+            if pauses_followers {
+                control.pause(HOSTS);
+                control.sleep(Duration::from_secs(1)).await;
+                control.resume(HOSTS);
+                control.sleep(Duration::from_secs(1)).await;
+            }
+            control.slow_node(starved, Duration::from_millis(60));
+            control.sleep(Duration::from_secs(10)).await;
+            let before = notes.acknowledged().len();
+            control.sleep(Duration::from_secs(2)).await;
+            counted.replace(notes.acknowledged().len() - before);
+        }
+    });
+    simulation.run().expect("the script should end");
+    writes.take()
+}
+
+#[test]
+fn starved_leader_is_replaced_although_its_heartbeats_arrive() {
+    assert!(writes_after_starvation(0, false) > 20);
+    // The leader stays if the followers have been slow too, so they do not replace it by themselves.
+    assert!(writes_after_starvation(0, true) < 5);
 }
