@@ -9,7 +9,10 @@ use crate::Config;
 /// The number of election timeouts after a pause for which a process does not count as fast.
 const MEMORY_TIMEOUTS: u32 = 10;
 
-/// The latest series of pauses of the local process.
+/// The latest series of pauses of the local process, from the end of its first pause.
+///
+/// A single pause is no starvation. It may have affected the other nodes too, whose reports would
+/// then be outdated.
 #[derive(Debug, Default)]
 pub(crate) struct Slowness(Option<Range<Instant>>);
 
@@ -18,14 +21,14 @@ impl Slowness {
     pub(crate) fn record_pause(&mut self, config: &Config, pause: &Range<Instant>) {
         let continues = |it: &Range<Instant>| pause.start <= it.end + config.heartbeat_interval;
         let series = self.0.take().filter(continues);
-        self.0 = Some(series.map_or(pause.start, |it| it.start)..pause.end);
+        self.0 = Some(series.map_or(pause.end, |it| it.start)..pause.end);
     }
 
-    /// Returns whether a series has lasted for an election timeout, and may still continue.
+    /// Returns whether a series has lasted for half an election timeout, and may still continue.
     pub(crate) fn is_starved(&self, config: &Config, now: Instant) -> bool {
         let timeout = config.election_timeout;
         let series = self.0.as_ref();
-        series.is_some_and(|it| it.end.since(it.start) >= timeout && now < it.end + timeout)
+        series.is_some_and(|it| it.end.since(it.start) >= timeout / 2 && now < it.end + timeout)
     }
 
     /// Returns whether the process has had no recent pause.

@@ -80,7 +80,11 @@ impl Raft {
             .filter(|it| !it.is_standby)
             .collect();
         let has_successor = !used.is_empty();
-        let caught_up = used.into_iter().filter(|it| it.matched.is_some());
+        // A starved voter would step down again.
+        let is_fast = |it: &Successor| self.progress_of(&it.member).is_some_and(|it| it.is_fast);
+        let caught_up = used
+            .into_iter()
+            .filter(|it| it.matched.is_some() && is_fast(it));
         if let Some(target) = best(caught_up).filter(|_| self.may_transfer(now)) {
             self.start_transfer(ctx, now, target);
         }
