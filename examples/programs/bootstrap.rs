@@ -53,7 +53,7 @@ struct Options {
     /// The node's name in logs and tools [default: HOSTNAME:PORT if --listen sets a port].
     #[arg(long, env = "SMALTI_BOOTSTRAP_NAME", value_name = "NAME")]
     name: Option<String>,
-    /// Other bootstrap nodes, separated by commas.
+    /// Other bootstrap nodes, separated by spaces.
     ///
     /// An id without an address is enough in the local network, or if both nodes use --dht.
     #[arg(
@@ -61,7 +61,7 @@ struct Options {
         short,
         env = "SMALTI_BOOTSTRAP_PEERS",
         value_name = "ID[@IP:PORT]",
-        value_delimiter = ','
+        value_delimiter = ' '
     )]
     peers: Vec<BootstrapPeer>,
     /// Publish this node's addresses in the public Mainline DHT, and look up other nodes there.
@@ -72,7 +72,7 @@ struct Options {
     dht: bool,
     /// The nodes of a private DHT to use instead of the Mainline DHT, separated by commas.
     #[arg(long, env = "SMALTI_BOOTSTRAP_DHT_NODES", value_name = "IP:PORT")]
-    #[arg(value_delimiter = ',', requires = "dht")]
+    #[arg(value_delimiter = ',', value_parser = smalti::env::list_item, requires = "dht")]
     dht_nodes: Vec<String>,
     /// How long to wait for members to reconnect if all bootstrap peers start without stored state
     /// [default: 15, or 45 with a DNS name].
@@ -87,7 +87,8 @@ struct Options {
         env = "SMALTI_BOOTSTRAP_TAGS",
         default_value = "bootstrap",
         value_name = "TAG",
-        value_delimiter = ','
+        value_delimiter = ',',
+        value_parser = smalti::env::list_item
     )]
     tags: Vec<String>,
     /// The address to listen on [default: all interfaces, a free port].

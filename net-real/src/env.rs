@@ -118,6 +118,25 @@ impl FromEnv for NetworkBuilder {
     }
 }
 
+/// Parses an item of a list that is separated by commas, and ignores the spaces around it.
+///
+/// # Errors
+/// Fails if the item is empty or contains a space, which suggests another separator.
+///
+/// # Examples
+/// ```
+/// assert_eq!(smalti::env::list_item(" edge").unwrap(), "edge");
+/// assert!(smalti::env::list_item("edge eu").is_err());
+/// ```
+pub fn list_item(text: &str) -> Result<String, Error> {
+    match text.split_whitespace().collect::<Vec<_>>()[..] {
+        [item] => Ok(item.to_owned()),
+        _ => Err(invalid_input(format!(
+            "'{text}' is not one item; separate the items with single commas"
+        ))),
+    }
+}
+
 struct Variables(BTreeMap<OsString, OsString>);
 
 impl Variables {
@@ -140,10 +159,14 @@ impl Variables {
             .text("SMALTI_TAG")?
             .into_iter()
             .flat_map(|tags| tags.split(','));
+        let tags: Result<Vec<_>, _> = tags.map(list_item).collect();
+        let tags = tags.map_err(|error| invalid("SMALTI_TAG", error))?;
         let mut builder = NetworkBuilder::new(network)
             .with_addresses(self.parse::<SocketAddr>("SMALTI_LISTEN")?)
             .with_bootstrap(peers)
-            .with_discovery(discovery::Config::builder().with_tags(tags));
+            .with_discovery(
+                discovery::Config::builder().with_tags(tags.iter().map(String::as_str)),
+            );
         if let Some(name) = self.text("SMALTI_NAME")? {
             builder = builder.with_name(name);
         }

@@ -6,6 +6,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 use smalti_base::Error;
+use smalti_base::error::invalid_input;
 use smalti_base::id::{Digest, PeerId};
 use smalti_base::wire::{HostAddr, PeerAddr, parse_addresses};
 
@@ -13,10 +14,10 @@ use smalti_base::wire::{HostAddr, PeerAddr, parse_addresses};
 ///
 /// A bootstrap peer is parsed from one of three formats:
 ///
-/// - `ID@IP:PORT` or `ID@HOST:PORT`, like a [`PeerAddr`].
+/// - `ID@IP:PORT` or `ID@HOST:PORT`, like a [`PeerAddr`], which can have several addresses
+///   separated by commas.
 /// - `IP:PORT` or `HOST:PORT`, which requires a network secret. Any node that responds at the
-///   address and proves the secret is accepted. All addresses in one such value must lead to the
-///   same node.
+///   address and proves the secret is accepted. Such a value has exactly one address.
 /// - `ID`, in which case the address is looked up using mDNS or the DHT.
 ///
 /// # Examples
@@ -46,6 +47,14 @@ impl BootstrapPeer {
         !self.addresses.is_empty() || !self.hosts.is_empty()
     }
 
+    /// Checks that a peer without an id has at most one address.
+    pub(crate) fn validate(&self) -> Result<(), Error> {
+        match self.id.is_none() && self.addresses.len() + self.hosts.len() > 1 {
+            true => Err(several_peers(self)),
+            false => Ok(()),
+        }
+    }
+
     /// Returns the peer's id and addresses, or `None` if the id is unknown.
     #[doc(hidden)]
     pub fn peer(&self) -> Option<PeerAddr> {
@@ -72,6 +81,13 @@ impl BootstrapPeer {
             hosts: self.hosts.clone(),
         }
     }
+}
+
+fn several_peers(text: impl fmt::Display) -> Error {
+    invalid_input(format!(
+        "'{text}' is not one bootstrap peer; separate peers with spaces, because a comma separates \
+         only the addresses of one id, as in ID@A,B"
+    ))
 }
 
 impl From<PeerAddr> for BootstrapPeer {
@@ -109,6 +125,11 @@ impl FromStr for BootstrapPeer {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
+        // Each listed node would count itself as the one peer of such a list, and as its quorum.
+        let has_id = |part: &str| part.contains('@');
+        if (text.split_once(',')).is_some_and(|(first, rest)| !has_id(first) || has_id(rest)) {
+            return Err(several_peers(text));
+        }
         if text.contains('@') {
             return text.parse().map(PeerAddr::into);
         }
@@ -148,7 +169,7 @@ mod tests {
         for (text, has_id) in [
             (format!("{id}@seed.example.com:4433"), true),
             ("seed.example.com:4433".to_owned(), false),
-            ("10.0.0.1:80,seed:443".to_owned(), false),
+            (format!("{id}@10.0.0.1:80,seed:443"), true),
             (id, true),
         ] {
             let peer: BootstrapPeer = text.parse().unwrap();
@@ -156,5 +177,17 @@ mod tests {
         }
         let error = "seed".parse::<BootstrapPeer>().unwrap_err().to_string();
         assert!(error.contains("neither IP:PORT nor HOST:PORT"), "{error}");
+    }
+
+    #[test]
+    fn commas_do_not_separate_peers() {
+        let id = "ab".repeat(32);
+        for text in ["a:1,b:1", "a:1,", "ID,ID", "ID@a:1,ID@b:1", "a:1,ID@b:1"] {
+            let error = text.replace("ID", &id).parse::<BootstrapPeer>();
+            assert!(error.unwrap_err().to_string().contains("with spaces"));
+        }
+        let mut peer: BootstrapPeer = "a:1".parse().unwrap();
+        peer.addresses.push(([10, 0, 0, 1], 80).into());
+        assert!(peer.validate().is_err());
     }
 }

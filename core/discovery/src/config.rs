@@ -190,7 +190,7 @@ impl Config {
                 )));
             }
         }
-        Ok(())
+        self.bootstrap.iter().try_for_each(BootstrapPeer::validate)
     }
 }
 

@@ -43,8 +43,8 @@ struct Options {
     /// The room to join. Participants with the same room name share a chat.
     #[arg(long, short, default_value = "lobby")]
     room: String,
-    /// Participants in other networks, separated by commas.
-    #[arg(long, short, value_name = "ID@IP:PORT", value_delimiter = ',')]
+    /// Participants in other networks, separated by spaces.
+    #[arg(long, short, value_name = "ID@IP:PORT", value_delimiter = ' ')]
     peers: Vec<BootstrapPeer>,
     /// The address to listen on [default: all interfaces, a free port].
     ///
@@ -64,6 +64,7 @@ struct Options {
     dht: bool,
     /// The nodes of a private DHT to use instead of the Mainline DHT, separated by commas.
     #[arg(long, value_name = "IP:PORT", value_delimiter = ',', requires = "dht")]
+    #[arg(value_parser = smalti::env::list_item)]
     dht_nodes: Vec<String>,
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand};
 use smalti::SecretKey;
 use smalti::discovery::BootstrapPeer;
+use smalti::env::list_item;
 use smalti::groups::Cursor;
 
 use crate::data::write::WriteArguments;
@@ -508,7 +509,7 @@ pub(crate) struct CommonArguments {
 
     /// Use a private DHT that is reachable through this node; may be repeated
     #[arg(long, env = "SMALTI_DHT_NODE", value_name = "HOST:PORT")]
-    #[arg(value_delimiter = ',', requires = "dht")]
+    #[arg(value_delimiter = ',', value_parser = list_item, requires = "dht")]
     pub(crate) dht_node: Vec<String>,
 
     #[command(flatten)]
@@ -612,7 +613,8 @@ pub(crate) struct NodeArguments {
         short,
         env = "SMALTI_TAG",
         value_name = "TAG",
-        value_delimiter = ','
+        value_delimiter = ',',
+        value_parser = list_item
     )]
     pub(crate) tag: Vec<String>,
 }
@@ -715,6 +717,7 @@ pub(crate) struct ObserverArguments {
     ///
     /// Use this option if no peer reports the name. Repeat it, or separate names with commas.
     #[arg(long, env = "SMALTI_LABEL", value_name = "NAME", value_delimiter = ',')]
+    #[arg(value_parser = list_item)]
     pub(crate) label: Vec<String>,
 
     /// Wait this long to discover the network (30 with --dht)

@@ -88,7 +88,8 @@ struct IssueArguments {
         long,
         env = "SMALTI_AUDIENCE",
         value_name = "NAME",
-        value_delimiter = ','
+        value_delimiter = ',',
+        value_parser = smalti::env::list_item
     )]
     audience: Vec<String>,
 

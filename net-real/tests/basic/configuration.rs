@@ -123,6 +123,8 @@ fn an_error_names_the_variable_and_hides_the_secret() {
         ("SMALTI_NODE_KEY_FILE", "/dev/null"),
         ("SMALTI_LISTEN", "4433"),
         ("SMALTI_BOOTSTRAP", "host:1 host"),
+        ("SMALTI_BOOTSTRAP", "a:1,b:1,c:1"),
+        ("SMALTI_TAG", "a b"),
         ("SMALTI_BOOTSTRAP_WAIT", "soon"),
         ("SMALTI_RELAY", "maybe"),
     ] {
