@@ -155,8 +155,16 @@ fn modules_of_core_import_only_from_lower_layers() {
 
 #[test]
 fn folders_of_groups_import_only_from_lower_folders() {
-    const FOLDERS: [&str; 8] = [
-        "clients", "api", "worker", "status", "state", "admin", "bonds", "creation",
+    const FOLDERS: [&str; 9] = [
+        "clients",
+        "api",
+        "worker",
+        "supervisor",
+        "status",
+        "state",
+        "admin",
+        "bonds",
+        "creation",
     ];
     let mut upward = Vec::new();
     for (layer, folder) in FOLDERS.iter().enumerate() {

@@ -12,7 +12,7 @@ use smalti_consensus::{Generation, Index, Version};
 use super::kinds::{Map, TypedLeases};
 use super::member::MemberShared;
 use super::view::{CollectionView, ErasedView};
-use crate::groups::GroupStatus;
+use crate::groups::{GroupStatus, Stopped};
 use crate::watch::{self, Waiter};
 
 /// The maximum number of changes of unwatched keys that one poll skips before it yields to other
@@ -121,6 +121,8 @@ pub(super) struct ChangeFollower {
     pub(super) keys: Option<KeyRange>,
     /// The last version that has changed only other keys.
     pub(super) skipped: Option<Version>,
+    /// The reason why the stream has ended.
+    stopped: Option<Stopped>,
 }
 
 /// The position of a change stream in the history.
@@ -175,6 +177,24 @@ impl<C: Collection> Changes<C> {
         std::future::poll_fn(|cx| self.poll(cx)).await
     }
 
+    /// Returns why the stream has ended, or `None` if it has not ended.
+    ///
+    /// After [`Stopped::Deleted`], discard everything that the stream has yielded.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapReader;
+    /// # async fn example(prices: MapReader<String, u64>) {
+    /// let mut changes = prices.changes(None);
+    /// while changes.next().await.is_some() {}
+    /// println!("the stream has ended: {:?}", changes.stop_reason());
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn stop_reason(&self) -> Option<Stopped> {
+        self.follower.stopped.clone()
+    }
+
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<ChangeResult<C>>> {
         let next = std::task::ready!(self.follower.poll(cx));
         Poll::Ready(next.map(|next| match next {
@@ -213,6 +233,7 @@ impl ChangeFollower {
             cursor: ChangeCursor::new(since),
             keys: None,
             skipped: None,
+            stopped: None,
         }
     }
 
@@ -230,7 +251,7 @@ impl ChangeFollower {
         // Writers on other threads could keep an unbounded loop running indefinitely.
         while skipped < SKIPPED_MAX {
             // Read the status first, so that changes that precede the stop are not missed.
-            let has_stopped = self.status.register(cx).is_some();
+            let stopped = self.status.register(cx);
             // The history is unavailable while commands are being applied. Register a wakeup, so
             // that the stream is polled again once the changes of those commands are published.
             self.published.register(cx);
@@ -248,7 +269,10 @@ impl ChangeFollower {
             let (version, entries) = match advance {
                 Some(Ok(Advance::Version(version, entries))) => (version, entries),
                 Some(Err(seen)) => return Poll::Ready(Some(Err(seen))),
-                _ if has_stopped => return Poll::Ready(None),
+                _ if stopped.is_some() => {
+                    self.stopped = stopped;
+                    return Poll::Ready(None);
+                }
                 _ => return Poll::Pending,
             };
             let all = entries.iter().flat_map(|entry| &entry.changes);

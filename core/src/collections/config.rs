@@ -371,6 +371,11 @@ impl CollectionConfig {
         GroupKey::from_bytes(*digest.as_bytes())
     }
 
+    /// See [`GroupBuilder::in_family`].
+    pub(crate) fn family(&self, kind: &str) -> GroupKey {
+        self.key(kind, StoreId::named(""))
+    }
+
     /// Returns the leadership preference of a writer with this configuration.
     pub(crate) const fn preference(&self) -> LeadershipPreference {
         match self.votes {
@@ -391,6 +396,9 @@ impl CollectionConfig {
             return Err(crate::groups::empty_key());
         }
         let mut group = groups.with_key(self.key(kind, id)).with_name(id.label());
+        if id.name().is_some() {
+            group = group.in_family(self.family(kind));
+        }
         if let Some(secret) = &self.write_secret {
             group = group.with_write_key(secret.clone());
         }

@@ -3,7 +3,6 @@
 //! Futures are boxed so that they are compiled once in this crate, instead of once per collection
 //! type in each application.
 
-use std::any::TypeId;
 use std::sync::Arc;
 
 use smalti_base::error::{Error, ErrorKind, context};
@@ -11,7 +10,7 @@ use smalti_base::id::StoreId;
 use smalti_base::time::Duration;
 use smalti_collections::remote::ElementTypes;
 use smalti_collections::{Collection, CollectionMachine, Contents};
-use smalti_consensus::{LeadershipPreference, Version};
+use smalti_consensus::Version;
 
 use super::access::CollectionAccess;
 use super::changes::ChangeFollower;
@@ -23,8 +22,8 @@ use super::member::{CollectionMember, MemberShared};
 use super::view::ErasedView;
 use crate::Network;
 use crate::groups::{
-    Condition, Consistency, Group, GroupAccess, GroupBuilder, GroupStatus, LocalReplica, NoOp,
-    QueryError, Waiting,
+    Condition, Consistency, ContentType, Group, GroupAccess, GroupBuilder, GroupStatus,
+    LocalReplica, NoOp, QueryError, Waiting,
 };
 use crate::runtime::BoxFuture;
 use crate::watch;
@@ -101,7 +100,7 @@ pub(crate) async fn wait_until_joined(group: &Group) -> Result<(), Error> {
 #[derive(Clone, Copy)]
 pub(crate) struct CollectionType {
     pub(crate) kind: &'static str,
-    id: TypeId,
+    id: ContentType,
     new_machine: fn() -> CollectionMachine,
     empty: fn() -> Box<dyn Contents>,
 }
@@ -110,7 +109,7 @@ impl CollectionType {
     pub(crate) fn of<C: Collection>() -> Self {
         Self {
             kind: C::KIND,
-            id: TypeId::of::<C>(),
+            id: ContentType::of::<C>(),
             new_machine: CollectionMachine::new::<C>,
             empty: C::empty,
         }
@@ -127,6 +126,28 @@ impl CollectionType {
             .map(drop)
     }
 
+    /// Returns the replica with which a host joins.
+    pub(crate) fn hosted_replica(self, config: &CollectionConfig) -> LocalReplica {
+        self.replica(&self.new_state(), config, false)
+    }
+
+    fn replica(
+        self,
+        shared: &Arc<MemberShared>,
+        config: &CollectionConfig,
+        is_reader: bool,
+    ) -> LocalReplica {
+        let deleted = shared.clone();
+        let on_deleted = move || deleted.snapshot.set_deleted(&(self.new_machine)());
+        LocalReplica {
+            state: Box::new(CollectionMember::new(self.kind, shared.clone())),
+            preference: (!is_reader).then(|| config.preference()),
+            version: config.version,
+            shared: Some((self.id, shared.clone())),
+            on_deleted: Some(Box::new(on_deleted)),
+        }
+    }
+
     fn new_state(self) -> Arc<MemberShared> {
         Arc::new(MemberShared::new((self.new_machine)()))
     }
@@ -140,17 +161,7 @@ impl CollectionType {
         config: &CollectionConfig,
         is_reader: bool,
     ) -> Result<(Group, GroupAccess, Arc<MemberShared>), Error> {
-        let preference = match is_reader {
-            true => LeadershipPreference::Observer,
-            false => config.preference(),
-        };
-        let replica = LocalReplica {
-            state: Box::new(CollectionMember::new(self.kind, shared.clone())),
-            preference,
-            is_reader,
-            version: config.version,
-            shared: Some((self.id, shared.clone())),
-        };
+        let replica = self.replica(shared, config, is_reader);
         let group = group.join_with(replica).await?;
         let shared: Arc<MemberShared> = group
             .shared()

@@ -40,6 +40,8 @@ pub(super) struct PublishedState {
     view: Option<ErasedView>,
     /// A copy of the published history, while a background job holds the state machine.
     history: Option<History<AnyChange>>,
+    /// The empty view that replaces all contents once the collection is deleted.
+    deleted: Option<ErasedView>,
     published: u64,
     /// The number of readers that are blocked until the state machine is returned.
     waiting: usize,
@@ -55,6 +57,7 @@ impl SharedSnapshot {
                 version: None,
                 view: None,
                 history: None,
+                deleted: None,
                 published: 0,
                 waiting: 0,
             }),
@@ -128,6 +131,14 @@ impl SharedSnapshot {
         drop(unused);
     }
 
+    /// Hides the contents of a deleted collection behind those of the `empty` state machine.
+    pub(super) fn set_deleted(&self, empty: &CollectionMachine) {
+        let mut state = self.lock();
+        state.deleted = Some(ErasedView::of(empty, None));
+        state.published += 1;
+        self.release(state);
+    }
+
     fn release(&self, state: MutexGuard<'_, PublishedState>) {
         let (published, waiting) = (state.published, state.waiting);
         drop(state);
@@ -144,7 +155,7 @@ impl SharedSnapshot {
     pub(super) fn view(&self) -> ErasedView {
         let mut state = self.lock();
         loop {
-            if let Some(view) = state.view() {
+            if let Some(view) = state.deleted.clone().or_else(|| state.view()) {
                 return view;
             }
             state.waiting += 1;
@@ -156,7 +167,8 @@ impl SharedSnapshot {
 
     /// Returns the version of the published contents.
     pub(super) fn version(&self) -> Option<Version> {
-        self.lock().version
+        let state = self.lock();
+        state.version.filter(|_| state.deleted.is_none())
     }
 
     /// Returns [`CollectionMachine::unverified_keys`], without waiting for commands.
@@ -176,12 +188,15 @@ impl SharedSnapshot {
     }
 
     /// Calls `read` with the published history, its version, and a function that returns the
-    /// matching view. Returns `None` if the history is hidden or is being changed.
+    /// matching view. Returns `None` if the history is hidden, deleted or being changed.
     pub(super) fn with_history<R>(
         &self,
         read: impl FnOnce(&History<AnyChange>, Option<Version>, &dyn Fn() -> ErasedView) -> R,
     ) -> Option<R> {
         let state = self.lock();
+        if state.deleted.is_some() {
+            return None;
+        }
         let Some(machine) = &state.machine else {
             let (history, view) = (state.history.as_ref()?, state.view.as_ref()?);
             return Some(read(history, state.version, &|| view.clone()));

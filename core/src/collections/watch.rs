@@ -73,6 +73,7 @@ impl<T> Watch<T> {
     /// - [`QueryError::Undecodable`] if this node cannot decode a change. The watch stays before
     ///   that version.
     /// - [`QueryError::Invalid`] if the members have another key type.
+    /// - [`QueryError::Stopped`] if the collection was deleted or the node has shut down.
     ///
     /// # Cancel safety
     /// This method is cancel safe.

@@ -45,6 +45,7 @@
 // | `clients` | clients without a replica, consumers of events, and their gateways |
 // | `api` | the builder, the handles, and the node's registry of groups |
 // | `worker` | the task that executes the outputs and jobs of one group's state machine |
+// | `supervisor` | the decisions to start, share and stop the member of each group |
 // | `status` | the status and the events that the worker publishes |
 // | `state` | the traits that applications implement, and their adapter |
 // | `admin` | admin commands, their credentials, and the format of backups |
@@ -64,6 +65,7 @@ mod creation;
 mod error;
 mod state;
 mod status;
+mod supervisor;
 #[cfg(test)]
 mod tests;
 mod worker;
@@ -78,6 +80,7 @@ pub(crate) use api::builder::COMMAND_TIMEOUT;
 pub use api::builder::GroupBuilder;
 pub(crate) use api::commands::{CommandQueue, CommandSender};
 pub use api::conditions::{Committed, GroupConditions};
+pub(crate) use api::handle::ClosingGuard;
 pub use api::handle::Group;
 pub(crate) use api::join::LocalReplica;
 pub use api::pending::{Executed, Pending, PendingMany};
@@ -108,6 +111,7 @@ pub(crate) use status::health::LEADER_TIMEOUT;
 pub use status::health::Unavailable;
 pub(crate) use status::metrics;
 pub use status::{Bond, Bonds, GroupStatus, IndexRange};
+pub(crate) use supervisor::ContentType;
 pub use worker::query::{Consistency, Queried};
 #[cfg(feature = "testing")]
 pub(crate) use {

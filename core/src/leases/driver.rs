@@ -15,12 +15,14 @@ use smalti_collections::remote::{CollectionQuery, CollectionReply};
 use smalti_collections::sessions::SessionId;
 use smalti_collections::{AnyKey, AnyValue, ElementEncodeError, Operations};
 use tokio::sync::mpsc;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::CancellationToken;
 
 use crate::buggify::BuggifyPoint;
 use crate::collections::kinds::TypedLeases;
 use crate::collections::{Batch, CollectionAccess, QueryReplies};
-use crate::groups::{CommandError, Condition, Executed, QueryError, ReadMode, Stopped};
+use crate::groups::{
+    ClosingGuard, CommandError, Condition, Executed, QueryError, ReadMode, Stopped,
+};
 use crate::observer::{Activity, Outcome, Span};
 use crate::runtime::{BoxFuture, Runtime, oneshot};
 use crate::task::timer::Timer;
@@ -33,7 +35,7 @@ impl SessionTasks {
         &self,
         (id, table): (StoreId, Arc<CollectionAccess>),
         settings: Settings,
-        in_use: Option<DropGuard>,
+        in_use: Option<ClosingGuard>,
     ) -> Arc<LeaseTaskHandle> {
         let runtime = self.tasks.runtime();
         let random = runtime.seed("lease sessions").as_chunks().0[0];
@@ -100,7 +102,7 @@ pub(super) struct LeaseTaskHandle {
     /// A copy of [`Client::deadline`], so that `is_held` does not depend on the task being polled.
     deadline: Arc<Mutex<Moment>>,
     /// Marks the collection of a member as in use by the application.
-    _in_use: Option<DropGuard>,
+    _in_use: Option<ClosingGuard>,
 }
 
 impl LeaseTaskHandle {

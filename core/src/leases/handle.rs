@@ -70,20 +70,19 @@ impl<K: Key, V: Value> Replicated for Leases<K, V> {
     ) -> BoxFuture<'_, Result<Self, Error>> {
         Box::pin(async move {
             let (tasks, settings) = (builder.network.session_tasks(), builder.settings());
-            let (table, task) = loop {
-                let table = builder.table().writer().await?;
-                let access = (builder.id, table.access.clone());
-                let start = |in_use| tasks.start_leases(access, settings, Some(in_use));
-                // If another thread has just dropped the last handle, the next attempt waits until
-                // its leases have been released.
-                if let Some(task) = table.group().wrapper(start) {
-                    break (table, task);
-                }
-            };
+            let table = builder.table().writer().await?;
+            let access = (builder.id, table.access.clone());
+            let start = |in_use| tasks.start_leases(access, settings, Some(in_use));
+            let task = table.group().wrapper(start);
             if task.settings != settings {
-                let name = builder.id.label();
+                let describe = |Settings { ttl, min_token, .. }| {
+                    format!("a TTL of {ttl:?} and the minimum token {min_token}")
+                };
                 let message = format!(
-                    "this node has '{name}' open already, with another TTL or minimum token"
+                    "failed to open '{}': this node uses it with {}, but {} were requested",
+                    builder.id.label(),
+                    describe(task.settings),
+                    describe(settings)
                 );
                 return Err(Error::new(ErrorKind::AlreadyExists, message));
             }

@@ -24,7 +24,7 @@ use super::outputs::OutputConsumerBuilder;
 use super::service::LogQuery;
 use crate::Network;
 use crate::collections::{CollectionBuilder, LOG_KIND, Replicated};
-use crate::groups::{Gateway, GroupAdmin, GroupBuilder, ReadMode, Retention};
+use crate::groups::{Gateway, GroupAdmin, GroupBuilder, ReadMode, Retention, Stopped};
 use crate::runtime::BoxFuture;
 
 /// A replicated, append-only sequence of messages.
@@ -147,11 +147,11 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// ```
     #[must_use]
     pub fn stats(&self) -> LogStats {
-        self.member
-            .local
-            .as_ref()
-            .expect("a member has a copy")
-            .stats()
+        let local = self.member.local.as_ref().expect("a member has a copy");
+        match self.member.access.commands.stop_reason() {
+            Stopped::Deleted => smalti_collections::log::LogState::default().stats(0..0, 0),
+            _ => local.stats(),
+        }
     }
 }
 

@@ -1,7 +1,6 @@
 //! The operations of a log that depend neither on the message type nor on whether this node is a
 //! member or a client.
 
-use std::any::TypeId;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -19,9 +18,9 @@ use super::workers::WorkersSlot;
 use crate::Network;
 use crate::collections::{CollectionConfig, wait_until_joined};
 use crate::groups::{
-    CommandError, CommandSender, ConsensusConfig, Executed, Gateway, Group, GroupAccess,
-    GroupBuilder, GroupCredentials, GroupStatus, Groups, LocalReplica, NoOp, QueryError, ReadMode,
-    Retention, decode_parts,
+    CommandError, CommandSender, ConsensusConfig, ContentType, Executed, Gateway, Group,
+    GroupAccess, GroupBuilder, GroupCredentials, GroupStatus, Groups, LocalReplica, NoOp,
+    QueryError, ReadMode, Retention, decode_parts,
 };
 use crate::runtime::BoxFuture;
 use crate::task::{SessionTasks, warn_limited};
@@ -40,6 +39,19 @@ pub(super) struct LogAccess {
     version: u32,
 }
 
+/// Returns the empty replica of a log.
+pub(crate) fn replica(groups: &Groups, config: &CollectionConfig) -> LocalReplica {
+    let machine = LogMachine::new(config.consensus(groups.default_config()));
+    LocalReplica {
+        preference: Some(config.preference()),
+        version: config.version,
+        // Only the handles know the type of the messages.
+        shared: Some((ContentType::of::<LogMachine>(), machine.shared.clone())),
+        state: Box::new(machine),
+        on_deleted: None,
+    }
+}
+
 /// Joins the `group` of a log, without waiting for other members.
 pub(crate) async fn join(
     groups: &Groups,
@@ -47,15 +59,7 @@ pub(crate) async fn join(
     config: &CollectionConfig,
     retention: Retention,
 ) -> Result<(Group, GroupAccess, ExportedLog), Error> {
-    let machine = LogMachine::new(config.consensus(groups.default_config()));
-    let replica = LocalReplica {
-        preference: config.preference(),
-        is_reader: false,
-        version: config.version,
-        // Only the handles know the type of the messages.
-        shared: Some((TypeId::of::<LogMachine>(), machine.shared.clone())),
-        state: Box::new(machine),
-    };
+    let replica = replica(groups, config);
     let group = group.with_retention(retention).join_with(replica).await?;
     let log = ExportedLog {
         group: group.id(),

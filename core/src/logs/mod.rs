@@ -53,7 +53,7 @@ pub use consumer_group::{ConsumerGroupBuilder, GroupConsumer};
 pub use delivery::LogDelivery;
 pub use error::LogError;
 pub use handle::Log;
-pub(crate) use member::join;
+pub(crate) use member::{join, replica};
 pub use outputs::OutputConsumerBuilder;
 pub use smalti_collections::log::{Appended, ConsumerStatus, DeadLetter, LogRefusal, LogStats};
 

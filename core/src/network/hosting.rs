@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use smalti_base::error::{Error, ErrorKind};
+use smalti_base::error::{Error, ErrorKind, invalid_input};
 use smalti_base::id::{GroupId, PeerId, StoreId};
 use smalti_base::time::Duration;
 use smalti_collections::Collection;
@@ -45,12 +45,15 @@ impl Network {
     /// kind, or with other secrets than those in `config`. Names longer than 100 bytes are not
     /// supported.
     ///
-    /// The application opens a hosted collection as usual. With the same type and `config`, the
-    /// handle shares the running replica, so opening it again is cheap.
+    /// The application opens a hosted collection as usual. The handle shares the running replica,
+    /// so opening it again is cheap. Opening a collection of this kind with these secrets under
+    /// `prefix` fails if its type or its settings differ from the declared ones.
     ///
     /// # Errors
     /// Fails if `config` is invalid, has a write verifier without the write secret, or is durable
-    /// although the node has no data directory.
+    /// although the node has no data directory. Fails with
+    /// [`AlreadyExists`](ErrorKind::AlreadyExists) if `prefix` overlaps another declaration for the
+    /// same kind and secrets, or if a group under it is open with another type or other settings.
     ///
     /// # Examples
     /// ```no_run
@@ -78,11 +81,14 @@ impl Network {
 
     /// Makes this node a member of every [log](crate::logs::Log) whose name starts with `prefix`.
     ///
-    /// The behaviour is that of [`host`](Self::host). The logs may have any message type.
+    /// The behaviour is that of [`host`](Self::host). The logs may have any message type. A log
+    /// that this node creates has the limits of `retention`, unless its builder sets others.
     ///
     /// # Errors
     /// Fails if `config` is invalid, has a write verifier without the write secret, or is durable
-    /// although the node has no data directory.
+    /// although the node has no data directory. Fails with
+    /// [`AlreadyExists`](ErrorKind::AlreadyExists) if `prefix` overlaps another declaration for the
+    /// same kind and secrets, or if a group under it is open with another type or other settings.
     ///
     /// # Examples
     /// ```no_run
@@ -152,6 +158,11 @@ impl Network {
         contents: HostedType,
         config: CollectionConfig,
     ) -> Result<(), Error> {
+        if prefix.len() > NAME_LEN_MAX {
+            return Err(invalid_input(format!(
+                "the prefix of a host exceeds the maximum of {NAME_LEN_MAX} bytes"
+            )));
+        }
         let host = GroupHost {
             groups: self.groups().clone(),
             connections: self.0.connections.clone(),
@@ -162,7 +173,12 @@ impl Network {
             refutations: BTreeMap::new(),
             asked: BTreeSet::new(),
         };
-        host.builder(StoreId::named(""))?.group_id()?;
+        let replica = match contents {
+            HostedType::Collection(collection) => collection.hosted_replica(&host.config),
+            HostedType::Log(_) => crate::logs::replica(&host.groups, &host.config),
+        };
+        host.builder(&host.prefix)?
+            .declare_host(&host.prefix, &replica)?;
         let startup = host.groups.delay_startup();
         let running = host.run(self.discovery().clone(), startup);
         self.groups().tasks().spawn("host groups", running);
@@ -199,7 +215,7 @@ struct GroupHost {
     contents: HostedType,
     config: CollectionConfig,
     /// The groups that the declaration covers.
-    hosted: BTreeMap<GroupId, StoreId>,
+    hosted: Names,
     /// The other groups, each with the members that have reported an unsuitable name.
     refutations: BTreeMap<GroupId, BTreeSet<PeerId>>,
     /// The peers with a pending request.
@@ -255,23 +271,27 @@ impl GroupHost {
         }
     }
 
-    fn builder(&self, id: StoreId) -> Result<GroupBuilder<NoOp>, Error> {
-        let kind = match self.contents {
-            HostedType::Collection(collection) => collection.kind,
-            HostedType::Log(_) => LOG_KIND,
+    fn builder(&self, name: &str) -> Result<GroupBuilder<NoOp>, Error> {
+        let (kind, retention) = match self.contents {
+            HostedType::Collection(collection) => (collection.kind, Retention::default()),
+            HostedType::Log(retention) => (LOG_KIND, retention),
         };
-        Ok(self.config.group(&self.groups, kind, id)?.hosted())
+        // An id retains its name only up to a limit, so the name is set separately.
+        let id = StoreId::named(name);
+        let group = self.config.group(&self.groups, kind, id)?.with_name(name);
+        let group = group.in_family(self.config.family(kind));
+        Ok(group.with_retention(retention).hosted())
     }
 
     /// Records that `peer` reports `name` for `group`.
     fn learn(&mut self, peer: PeerId, group: GroupId, name: &str) {
         // Any node can report any name. The id of a group is a hash of its keys, so an equal id
         // proves that the group has this name, the declared kind and the declared secrets.
-        let id_of = |name| self.builder(StoreId::named(name))?.group_id();
+        let id_of = |name| self.builder(name)?.group_id();
         if name.len() <= NAME_LEN_MAX && name.starts_with(&self.prefix) && id_of(name) == Ok(group)
         {
             tracing::debug!(group = name, "found a group to host");
-            self.hosted.insert(group, StoreId::from(name));
+            self.hosted.insert(group, name.into());
         } else {
             self.refutations.entry(group).or_default().insert(peer);
         }
@@ -340,18 +360,17 @@ impl GroupHost {
         // Unless its hosts resume it, new nodes never receive it, and it is lost with the old
         // disks.
         let dormant = self.groups.dormant_groups();
-        for (group, id) in &self.hosted {
+        for (group, name) in &self.hosted {
             // A passive member that is not announced may store only the record of a deletion.
             let exists = members.contains_key(group) || dormant.contains_key(group);
-            if !self.groups.keep_hosted(*group) || !exists {
+            if !exists || !self.groups.needs_host(*group) {
                 continue;
             }
-            match self.join(*id).await {
+            match self.join(name).await {
                 Ok(()) => {}
-                Err(error)
-                    if matches!(error.kind(), ErrorKind::AlreadyExists | ErrorKind::Stopped) => {}
+                Err(error) if error.kind() == ErrorKind::Stopped => {}
                 Err(error) => {
-                    let (tasks, group) = (self.groups.tasks(), id.label());
+                    let (tasks, group) = (self.groups.tasks(), name);
                     warn_limited!(tasks, %group, %error, "failed to host a group; retrying");
                     has_succeeded = false;
                 }
@@ -360,8 +379,8 @@ impl GroupHost {
         has_succeeded
     }
 
-    async fn join(&self, id: StoreId) -> Result<(), Error> {
-        let (group, config) = (self.builder(id)?, &self.config);
+    async fn join(&self, name: &str) -> Result<(), Error> {
+        let (id, group, config) = (StoreId::from(name), self.builder(name)?, &self.config);
         match self.contents {
             HostedType::Collection(collection) => collection.host((id, group), config).await,
             HostedType::Log(retention) => {

@@ -148,11 +148,6 @@ impl Tasks {
         TaskGuard::new(self.running.clone())
     }
 
-    /// Returns whether a task of this owner or of its descendants is running.
-    pub(crate) fn is_running(&self) -> bool {
-        *self.running.count.borrow() > 0
-    }
-
     /// Cancels the tasks without waiting for them.
     pub(crate) fn cancel(&self) {
         self.cancelled.cancel();

@@ -37,11 +37,9 @@ pub fn audit_store(
         let Some(stored) = wal.load(&group)? else {
             continue;
         };
-        // Only the record remains of a deleted group. If the group cannot run passively, no member
-        // starts to rewrite a damaged record, so the files can still hold the earlier generation.
-        let is_deleted =
-            stored.hard_state.generation.is_none() || network.groups().is_dormant_deletion(&group);
-        if !is_deleted {
+        // Only the record remains of a deleted group. A group that cannot run passively is neither
+        // started nor repaired until the application opens it.
+        if stored.hard_state.generation.is_some() && !network.groups().is_dormant(&group) {
             return Err("a stored group is not running".into());
         }
     }

@@ -1,6 +1,7 @@
 //! Gates, which admit peers based on their tickets. Streams, groups and functions each open their
 //! own gates.
 
+use std::any::{TypeId, type_name};
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use im::OrdMap;
 use im::ordmap::DiffItem;
 use smalti_base::id::PeerId;
 use smalti_discovery::EntryVersion;
-use smalti_discovery::tickets::GateId;
+use smalti_discovery::tickets::{GateId, TicketClass};
 use tokio::sync::mpsc;
 
 use super::validator::TicketValidator;
@@ -25,28 +26,48 @@ pub(crate) type Decisions = OrdMap<PeerId, bool>;
 
 /// The validators of a gate. A peer is admitted if it has a valid ticket for every validator.
 #[derive(Clone, Default)]
-pub(crate) struct Validators(Vec<Arc<dyn TicketValidator>>);
+pub(crate) struct Validators(Vec<(Arc<dyn TicketValidator>, TypeId, &'static str)>);
 
 impl Validators {
-    pub(crate) fn push(&mut self, validator: impl TicketValidator) {
-        self.0.push(Arc::new(validator));
+    pub(crate) fn push<V: TicketValidator>(&mut self, validator: V) {
+        let entry = (
+            Arc::new(validator) as _,
+            TypeId::of::<V>(),
+            type_name::<V>(),
+        );
+        self.0.push(entry);
+    }
+
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Describes both lists, unless their validators have the same types, classes and settings.
+    pub(crate) fn difference(&self, other: &Self) -> Option<(String, String)> {
+        let describe = |all: &Self| -> BTreeSet<(String, TypeId, TicketClass)> {
+            let all = all.0.iter().map(|(validator, id, name)| {
+                let (class, settings) = (validator.class(), validator.settings());
+                let text = format!("{name} for {} {settings}", class.label());
+                (text.trim_end().to_owned(), *id, class)
+            });
+            all.collect()
+        };
+        let join = |all: BTreeSet<(String, _, _)>| match all.is_empty() {
+            true => "none".to_owned(),
+            false => Vec::from_iter(all.into_iter().map(|it| it.0)).join(" and "),
+        };
+        let (ours, theirs) = (describe(self), describe(other));
+        (ours != theirs).then(|| (join(ours), join(theirs)))
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<dyn TicketValidator>> {
-        self.0.iter()
-    }
-}
-
-impl PartialEq for Validators {
-    /// Returns whether both lists hold the same instances.
-    fn eq(&self, other: &Self) -> bool {
-        self.0.len() == other.0.len() && self.iter().zip(&other.0).all(|(a, b)| Arc::ptr_eq(a, b))
+        self.0.iter().map(|it| &it.0)
     }
 }
 
 impl fmt::Debug for Validators {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let classes = self.0.iter().map(|validator| validator.class());
+        let classes = self.iter().map(|validator| validator.class());
         f.debug_list().entries(classes).finish()
     }
 }
@@ -67,7 +88,7 @@ impl Gates {
     /// Opens a gate, or returns `None` if there are no validators and all peers are admitted.
     /// `name` is used in logs and events.
     pub(crate) fn open(&self, name: impl Into<Arc<str>>, validators: Validators) -> Option<Gate> {
-        if validators.0.is_empty() {
+        if validators.is_empty() {
             return None;
         }
         let id = GateId(self.opened.fetch_add(1, Ordering::Relaxed));

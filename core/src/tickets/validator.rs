@@ -64,6 +64,15 @@ pub trait TicketValidator: Send + Sync + 'static {
     fn key_changes(&self) -> Option<BoxStream<'static, ()>> {
         None
     }
+
+    /// Describes the settings that distinguish two validators with the same type and class.
+    ///
+    /// A collection that is opened twice on one node must have equal validators, and uses those of
+    /// the first handle. The description appears in the error if they differ, so it must contain no
+    /// secret. The default is empty, which makes all validators of one type and class equal.
+    fn settings(&self) -> String {
+        String::new()
+    }
 }
 
 /// A [`TicketValidator`] that accepts the tickets for which a closure returns `true`.

@@ -353,6 +353,29 @@ impl TicketValidator for Jwt {
         });
         Some(Box::pin(changes))
     }
+
+    fn settings(&self) -> String {
+        // The pattern is exhaustive, so that a new setting cannot be forgotten.
+        let Self {
+            keys,
+            extra_keys,
+            issuers,
+            audiences,
+            subject,
+            claims,
+            leeway,
+            max_lifetime,
+            must_expire,
+            must_be_bound,
+        } = self;
+        let mut keys = keys.descriptions();
+        keys.extend(extra_keys.iter().map(VerifyingKey::description));
+        format!(
+            "keys={keys:?} issuers={issuers:?} audiences={audiences:?} subject={subject:?} \
+             claims={claims:?} leeway={leeway:?} max_lifetime={max_lifetime:?} \
+             must_expire={must_expire} must_be_bound={must_be_bound}"
+        )
+    }
 }
 
 fn reject<T>(reason: impl Into<std::borrow::Cow<'static, str>>) -> Result<T, InvalidTicket> {

@@ -1,5 +1,6 @@
 //! Keys that sign and verify tokens.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::{Arc, RwLock};
 
@@ -14,7 +15,7 @@ use ring::signature::{
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{PrivatePkcs8KeyDer, SubjectPublicKeyInfoDer};
 use smalti_base::error::{Error, invalid_input};
-use smalti_base::id::{PeerId, SecretKey, Signature};
+use smalti_base::id::{Digest, PeerId, SecretKey, Signature};
 use smalti_base::sync::IgnorePoison;
 use smalti_core::watch;
 
@@ -112,6 +113,10 @@ fn pem(label: &str, der: &[u8]) -> String {
     )
 }
 
+fn fingerprint(key: &[u8]) -> Digest {
+    Digest::of("fingerprint of a verifying key", &[key])
+}
+
 /// A function that takes a message and a signature, and returns whether the signature is valid.
 type VerifyFn = dyn Fn(&[u8], &[u8]) -> bool + Send + Sync;
 
@@ -137,17 +142,26 @@ pub struct VerifyingKey {
     id: Option<String>,
     algorithm: String,
     checks: Arc<VerifyFn>,
+    /// A digest of the key, or of the name of a custom key's function.
+    fingerprint: Digest,
     /// The key as a DER `SubjectPublicKeyInfo`, or `None` for HMAC and custom keys.
     pub(super) der: Option<Vec<u8>>,
 }
 
 impl VerifyingKey {
+    /// Identifies the key without revealing it.
+    pub(super) fn description(&self) -> String {
+        let id = self.id.as_deref().unwrap_or_default();
+        format!("{}:{id}:{}", self.algorithm, self.fingerprint.short())
+    }
+
     fn public(
         algorithm: &str,
         der: Vec<u8>,
         checks: impl Fn(&[u8], &[u8]) -> bool + Send + Sync + 'static,
     ) -> Self {
         Self {
+            fingerprint: fingerprint(&der),
             der: Some(der),
             ..Self::custom(algorithm, checks)
         }
@@ -174,6 +188,7 @@ impl VerifyingKey {
         Self {
             id: None,
             algorithm: algorithm.into(),
+            fingerprint: fingerprint(std::any::type_name_of_val(&checks).as_bytes()),
             checks: Arc::new(checks),
             der: None,
         }
@@ -646,10 +661,13 @@ impl SigningKey {
     pub fn verifying_key(&self) -> VerifyingKey {
         let key = match &self.secret {
             Secret::Hmac(algorithm, key) => {
-                let key = key.clone();
+                let (key, tag) = (key.clone(), hmac::sign(key, b"fingerprint"));
                 let checks =
                     move |message: &[u8], tag: &[u8]| hmac::verify(&key, message, tag).is_ok();
-                VerifyingKey::custom(algorithm.name(), checks)
+                VerifyingKey {
+                    fingerprint: fingerprint(tag.as_ref()),
+                    ..VerifyingKey::custom(algorithm.name(), checks)
+                }
             }
             Secret::Ecdsa(curve, key) => VerifyingKey::ecdsa(curve, key.0.public_key().as_ref())
                 .expect("the public key is a point on the curve"),
@@ -772,6 +790,11 @@ impl KeySet {
     pub(super) fn any(&self, predicate: impl FnMut(&VerifyingKey) -> bool) -> bool {
         let keys = self.0.keys.read().ignore_poison();
         keys.iter().any(predicate)
+    }
+
+    pub(super) fn descriptions(&self) -> BTreeSet<String> {
+        let keys = self.0.keys.read().ignore_poison();
+        keys.iter().map(VerifyingKey::description).collect()
     }
 
     pub(super) fn changes(&self) -> watch::Receiver<u64> {

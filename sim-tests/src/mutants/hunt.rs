@@ -85,6 +85,12 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::IntactEventsDeclaredLost
         | Mutant::ReplayedEventsNotCompared
         | Mutant::TornStateReported
+        | Mutant::UsedMemberRestarted
+        | Mutant::ConflictIgnored
+        | Mutant::DeclarationIgnored
+        | Mutant::StartedWhileStopping
+        | Mutant::CancelledStartRetained
+        | Mutant::PassiveIgnoresTickets
         | Mutant::QueryWithinTurn
         | Mutant::RequiredVersionIgnored
         | Mutant::LossyCommandApplied

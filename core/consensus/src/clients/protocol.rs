@@ -93,7 +93,7 @@ pub enum GatewayRefusal {
     /// The start position is not part of the group's current history.
     #[error("the position is not part of the group's history")]
     Invalid(PositionError),
-    /// The group was deleted while the member was sending its events.
+    /// The group was deleted while the member was serving the client.
     #[error("the group was deleted")]
     Deleted,
 }

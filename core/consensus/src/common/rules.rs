@@ -87,6 +87,8 @@ pub struct SharedOptions {
     pub knows: u16,
     /// The release that the member's generation uses, or 0 if it has no generation.
     pub uses: u16,
+    /// Whether the member requires tickets. Members may differ while tickets are being introduced.
+    pub requires_tickets: bool,
 }
 
 /// An incompatibility that prevents two nodes from being members of the same group.
@@ -130,6 +132,7 @@ impl Default for SharedOptions {
             machine: Rules::default().machine,
             knows: RULES_RELEASE,
             uses: 0,
+            requires_tickets: false,
         }
     }
 }

@@ -53,6 +53,9 @@ pub struct MemberOptions {
     /// and serves the log, but applies no entry. It restores snapshots into the state that it was
     /// given, which may ignore them.
     pub is_passive: bool,
+    /// Whether the member bonds only with peers that have a valid ticket. The member announces this
+    /// to its peers, and a passive peer then stops.
+    pub requires_tickets: bool,
     /// The node's zone. The leader spreads the voters over the zones.
     pub zone: Option<Zone>,
 }
@@ -68,6 +71,7 @@ impl Default for MemberOptions {
             retention: crate::Retention::default(),
             counts_downtime: false,
             is_passive: false,
+            requires_tickets: false,
             zone: None,
         }
     }

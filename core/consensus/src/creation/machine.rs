@@ -64,7 +64,7 @@ impl Bootstrap {
             started: now,
             now,
             rng,
-            peers: Peers::new(now, config.clone()),
+            peers: Peers::new(now, config.clone(), stored.last_ids.clone()),
             registrar: Registrar::new(now, config.clone(), stored),
             sync: FirstSync::default(),
             groups: BTreeMap::new(),
@@ -211,6 +211,7 @@ impl Bootstrap {
         let is_active = has_peers_to_serve || !self.groups.is_empty() || !self.knows_list;
         if is_active {
             self.peers.update(now);
+            self.registrar.store_last_ids(self.peers.last_ids());
             self.knows_list |= self.peers.list().is_unanimous(|_| true);
             let (stage, list) = (self.stage(now), self.peers.list().clone());
             self.registrar.set_status(RegistrarStatus { list, stage });

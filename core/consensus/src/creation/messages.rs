@@ -1,5 +1,7 @@
 //! The messages between clients and registrars, and the stored form of the table.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
 use smalti_base::time::Duration;
@@ -23,7 +25,11 @@ pub struct StoredTable {
     pub(super) is_serving: bool,
     #[serde(with = "crate::stored")]
     pub(super) groups: Vec<(GroupId, Export)>,
+    pub(super) last_ids: LastIds,
 }
+
+/// The id that last answered for each entry of the bootstrap list that is the name of one node.
+pub(super) type LastIds = BTreeMap<String, PeerId>;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum ToRegistrar {

@@ -11,7 +11,7 @@ use smalti_base::wire::HostAddr;
 
 use super::io::{Config, Eligibility, ListEntry, Output, Ranking};
 use super::list::{BootstrapList, Seat};
-use super::messages::{RegistrarRequest, RegistrarStatus, ToRegistrar};
+use super::messages::{LastIds, RegistrarRequest, RegistrarStatus, ToRegistrar};
 use super::{FAILURE_TIMEOUT, HEARTBEAT_INTERVAL, LINK_TIMEOUT};
 
 const RETRY: Backoff = Backoff::exponential(Duration::from_millis(500), Duration::from_secs(3));
@@ -82,6 +82,7 @@ pub(super) struct Peers {
     config: Config,
     lookups: BTreeMap<Vec<HostAddr>, Lookup>,
     addresses: BTreeMap<Vec<SocketAddr>, Address>,
+    last_ids: LastIds,
     links: BTreeMap<PeerId, RegistrarLink>,
     /// Empty while the node searches for other nodes.
     pub(super) ranking: Ranking,
@@ -95,9 +96,10 @@ pub(super) struct Peers {
 }
 
 impl Peers {
-    pub(super) fn new(now: Instant, config: Config) -> Self {
+    pub(super) fn new(now: Instant, config: Config, last_ids: LastIds) -> Self {
         Self {
             config,
+            last_ids,
             lookups: BTreeMap::new(),
             addresses: BTreeMap::new(),
             links: BTreeMap::new(),
@@ -112,6 +114,10 @@ impl Peers {
 
     pub(super) const fn list(&self) -> &BootstrapList {
         &self.list
+    }
+
+    pub(super) const fn last_ids(&self) -> &LastIds {
+        &self.last_ids
     }
 
     pub(super) const fn listed(&self) -> &BTreeSet<PeerId> {
@@ -177,10 +183,16 @@ impl Peers {
 
     /// Returns the name of each unreachable bootstrap peer, and since when it is unreachable.
     pub(super) fn unreachable(&self) -> Vec<(String, Instant)> {
-        let names = self.lookups.iter().filter(|(_, it)| it.found.is_empty());
-        let names =
-            names.filter_map(|(hosts, it)| Some((hosts.first()?.to_string(), it.down.since)));
-        let used = self.config.list.iter().flat_map(|entry| self.family(entry));
+        let entries = self.config.list.iter();
+        let entries = entries.filter(|entry| self.connected_stand_in(entry).is_none());
+        let names = entries.clone().filter_map(|entry| {
+            let ListEntry::Names(hosts) = entry else {
+                return None;
+            };
+            let lookup = self.lookups.get(hosts).filter(|it| it.found.is_empty())?;
+            Some((hosts.first()?.to_string(), lookup.down.since))
+        });
+        let used = entries.flat_map(|entry| self.family(entry));
         let addresses = used.filter_map(|at| {
             let address = self.addresses.get(&at).filter(|it| it.peer.is_none())?;
             Some((at.first()?.to_string(), address.down.since))
@@ -295,7 +307,9 @@ impl Peers {
     pub(super) fn update(&mut self, now: Instant) {
         self.send_heartbeats(now);
         self.update_addresses(now);
+        self.update_last_ids();
         let mut wanted = self.update_list(now);
+        wanted.extend(self.config.list.iter().filter_map(|it| self.stand_in(it)));
         // Another node may list this one, so the local registrar always records this node's claims.
         wanted.insert(self.config.local);
         let unwanted = self.links.keys().filter(|peer| !wanted.contains(peer));
@@ -369,6 +383,54 @@ impl Peers {
         }
     }
 
+    /// Records the id of each name that has one address, and forgets those of other entries.
+    fn update_last_ids(&mut self) {
+        let last_id = |entry: &ListEntry| {
+            let ListEntry::Names(hosts) = entry else {
+                return None;
+            };
+            let answered = match &self.family(entry)[..] {
+                [] => None,
+                [at] => self.peer_at(at),
+                _ => return None,
+            };
+            let name = hosts.first()?.to_string();
+            let id = answered.or_else(|| self.last_ids.get(&name).copied())?;
+            Some((name, id))
+        };
+        self.last_ids = self.config.list.iter().filter_map(last_id).collect();
+    }
+
+    /// Returns the node that last answered for a name at which no node answers now. A cache may
+    /// still have that node's previous address, whereas discovery knows its current one.
+    fn stand_in(&self, entry: &ListEntry) -> Option<PeerId> {
+        let ListEntry::Names(hosts) = entry else {
+            return None;
+        };
+        let is_stale = match &self.family(entry)[..] {
+            // Safety: the name may have gained addresses while this node was down. If it is the
+            // only entry, one of its nodes would then be a quorum.
+            [] => self.config.list.len() > 1,
+            all => all.iter().all(|at| self.peer_at(at).is_none()),
+        };
+        let name = hosts.first().filter(|_| is_stale)?.to_string();
+        let id = self.last_ids.get(&name)?;
+        // Another listed node may have answered at a stale address. The two entries would then be
+        // merged, and a smaller set of nodes would be a quorum.
+        let is_unique = self.last_ids.values().filter(|it| *it == id).count() == 1;
+        let is_seated = self.config.list.iter().any(|other| match other {
+            ListEntry::Peer(peer, _) => peer == id,
+            _ => (self.family(other).iter()).any(|at| self.peer_at(at) == Some(*id)),
+        });
+        (is_unique && !is_seated).then_some(*id)
+    }
+
+    /// Returns the [stand-in](Self::stand_in) of `entry` while its link is open.
+    fn connected_stand_in(&self, entry: &ListEntry) -> Option<PeerId> {
+        let is_up = |peer: &PeerId| matches!(self.links.get(peer), Some(RegistrarLink::Up { .. }));
+        self.stand_in(entry).filter(is_up)
+    }
+
     fn peer_at(&self, at: &[SocketAddr]) -> Option<PeerId> {
         self.addresses.get(at)?.peer
     }
@@ -412,6 +474,9 @@ impl Peers {
             Some(Address { peer: None, down }) => seat(None, now.since(down.since)),
             address => seat(address.and_then(|it| it.peer), Duration::ZERO),
         };
+        if let Some(peer) = self.connected_stand_in(entry) {
+            return vec![seat(Some(peer), Duration::ZERO)];
+        }
         match (entry, self.family(entry)) {
             (ListEntry::Peer(peer, _), _) => vec![seat(Some(*peer), self.downtime(now, peer))],
             (ListEntry::Names(hosts), family) if family.is_empty() => {

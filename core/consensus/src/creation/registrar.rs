@@ -8,8 +8,8 @@ use smalti_base::time::{Duration, Instant};
 
 use super::io::{Config, Output};
 use super::messages::{
-    Export, Obstacle, RegistrarReply, RegistrarStage, RegistrarStatus, Row, Statement, StoredTable,
-    ToClient, ToRegistrar, View,
+    Export, LastIds, Obstacle, RegistrarReply, RegistrarStage, RegistrarStatus, Row, Statement,
+    StoredTable, ToClient, ToRegistrar, View,
 };
 use super::proof::GENERATIONS_MAX;
 use super::table::{GroupRows, Moment, TrackedRow};
@@ -82,6 +82,7 @@ struct TableStore {
     groups: BTreeMap<GroupId, Export>,
     /// The total number of changes. The next field counts the changes that the save in progress
     /// includes, and the field after it counts those that are already saved.
+    last_ids: LastIds,
     changes: u64,
     saving: u64,
     saved: u64,
@@ -111,6 +112,7 @@ impl Registrar {
             registrar.status.stage = RegistrarStage::Serving;
         }
         registrar.disk.groups = stored.groups.iter().cloned().collect();
+        registrar.disk.last_ids = stored.last_ids;
         registrar.import(now, stored.groups);
         registrar
     }
@@ -503,6 +505,7 @@ impl Registrar {
             self.outputs.push_back(Output::Save(StoredTable {
                 is_serving: self.status.stage == RegistrarStage::Serving,
                 groups,
+                last_ids: disk.last_ids.clone(),
             }));
         }
         // Hold each reply until the changes that it acknowledges are durable. A registrar with
@@ -516,6 +519,13 @@ impl Registrar {
         for (_, peer, reply) in disk.held.drain(..ready.count()) {
             self.outputs
                 .push_back(Output::Reply(peer, RegistrarReply(reply)));
+        }
+    }
+
+    pub(super) fn store_last_ids(&mut self, last_ids: &LastIds) {
+        if self.config.has_disk && self.disk.last_ids != *last_ids {
+            self.disk.last_ids.clone_from(last_ids);
+            self.disk.changes += 1;
         }
     }
 

@@ -116,6 +116,24 @@ fn a_dns_name_requires_all_addresses(mutant: Option<Mutant>) {
     );
 }
 
+#[test]
+fn the_last_id_of_a_name_stands_in_only_for_a_single_stale_address() {
+    for (dns, creates) in [(vec![2], true), (vec![2, 3], false), (vec![], false)] {
+        let mut cluster = CreationCluster::new(4, &dns_name(), None);
+        for node in &mut cluster.nodes {
+            (node.config.has_disk, node.dns) = (true, vec![0]);
+        }
+        cluster.start(&[0, 1]);
+        cluster.run(1.0);
+        cluster.nodes[1].dns = dns;
+        cluster.start(&[1]);
+        match creates {
+            true => create(&mut cluster, 1),
+            false => drop(assert_waits(&mut cluster, 1, 10.0)),
+        }
+    }
+}
+
 fn the_list_of_a_peer_needs_a_quorum_too(mutant: Option<Mutant>) {
     let mut cluster = CreationCluster::new(4, &list(&[0]), mutant);
     cluster.nodes[3].config.list = list(&[1]);

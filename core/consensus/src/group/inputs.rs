@@ -359,7 +359,17 @@ impl GroupMachine {
         let (node, id) = (&mut self.node, from.peer);
         let ours = node.shared_options(self.stage.member().and_then(|it| it.applied().rules));
         let sender = (id, envelope.generation);
-        if !(node.handshakes).check_compatibility(&mut node.ctx, sender, ours, &hello.options) {
+        let is_compatible =
+            (node.handshakes).check_compatibility(&mut node.ctx, sender, ours, &hello.options);
+        // Safety: a passive member cannot validate tickets, so it would pass the peer's entries to
+        // any node that has the keys, and would count that node's votes.
+        if hello.options.requires_tickets
+            && node.ctx.is_passive
+            && !mutant!(node.ctx.config, PassiveIgnoresTickets)
+        {
+            return self.shut_down();
+        }
+        if !is_compatible {
             return self.ignore_peer(now, id);
         }
         if let Some(member) = self.stage.active_mut() {

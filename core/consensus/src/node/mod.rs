@@ -184,6 +184,7 @@ impl LocalNode {
             machine: self.ctx.capabilities.machine,
             knows: self.ctx.capabilities.supported_release,
             uses: rules.map_or(0, |rules| rules.release),
+            requires_tickets: self.options.requires_tickets,
         }
     }
 

@@ -255,10 +255,11 @@ impl Interpreter {
     /// Starts members from their disks, and bonds them with all running members unless `apart` is
     /// set. A `probed` member performs the readiness check. A `named` member has a node name. For
     /// such a member, `as=N` selects the name of node `nN`, and `uptime=S` sets the uptime in
-    /// seconds. A `passive` member applies no entries, and `zone=N` sets the zone.
+    /// seconds. A `passive` member applies no entries, a `guarded` one announces that it requires
+    /// tickets, and `zone=N` sets the zone.
     fn start(&mut self, words: &[&str]) -> CommandResult {
-        let kinds = ["apart", "observer", "probed", "named", "passive"];
-        let [apart, observes, is_probed, is_named, is_passive] =
+        let kinds = ["apart", "observer", "probed", "named", "passive", "guarded"];
+        let [apart, observes, is_probed, is_named, is_passive, is_guarded] =
             kinds.map(|it| words.contains(&it));
         let (alias, uptime) = (value(words, "as")?, value(words, "uptime")?.unwrap_or(0));
         for word in words
@@ -280,6 +281,7 @@ impl Interpreter {
             boot.options.retention.messages = self.max_events;
             boot.options.checks_readiness = is_probed;
             boot.options.is_passive = is_passive;
+            boot.options.requires_tickets = is_guarded;
             boot.options.zone = value(words, "zone")?.map(|zone| Zone::of(&zone.to_string()));
             boot.identity.name = is_named.then(|| LocalName {
                 name: NodeName::of(&alias.unwrap_or(node + 1).to_string()),

@@ -210,6 +210,7 @@ scripts! {
     passive {
         a_recovery_waits_for_an_active_member
         a_passive_log_is_bounded
+        a_passive_member_stops_if_a_peer_requires_tickets
         compaction_waits_for_the_events
         passive_voters_keep_the_quorum
     }

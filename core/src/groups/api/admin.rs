@@ -389,8 +389,9 @@ impl GroupAdmin {
     ///
     /// The deletion is committed like a command, so it requires a quorum of the voters. Each member
     /// stops with [`Stopped::Deleted`](crate::groups::Stopped::Deleted) and erases its data, and a
-    /// member that is down does so when it returns. Joining the group again creates an empty group.
-    /// Without a quorum, an operator can use
+    /// member that is down does so when it returns. The handles of a collection are then empty, and
+    /// connected clients stop. Joining the group again creates an empty group. Without a quorum, an
+    /// operator can use
     /// [`Operation::Delete`](crate::admin::Operation::Delete).
     ///
     /// # Errors

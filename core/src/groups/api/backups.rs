@@ -243,6 +243,7 @@ impl Groups {
             cost: 0,
             reply,
             sent: self.0.tasks.runtime().now(),
+            timeout: super::builder::COMMAND_TIMEOUT,
         };
         self.send_event(group, event).map(|_| outcomes)
     }

@@ -13,13 +13,14 @@ use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteKey, WriteVerifier};
 use smalti_consensus::{Config, Position, Storage};
 
 use super::handle::Group;
-use super::join::{JoinOptions, Joiner, LocalReplica};
+use super::join::{JoinOptions, LocalReplica};
 use super::registry::Groups;
 use super::service::{self, MachineService, QueryHandler};
 use crate::groups::GroupCredentials;
 use crate::groups::Retention;
 use crate::groups::state::adapter::Adapter;
 use crate::groups::state::machine::{NoOp, StateMachine};
+use crate::groups::supervisor::Joiner;
 use crate::tickets::{TicketValidator, Validators};
 
 /// The default command timeout.
@@ -77,6 +78,7 @@ impl Groups {
                 groups: self.clone(),
                 name: key.name().map(Arc::from),
                 key,
+                family: None,
                 write_key: None,
                 write_verifier: None,
                 persists_write_key: false,
@@ -344,7 +346,7 @@ impl<M: StateMachine> GroupBuilder<M> {
         self
     }
 
-    /// Sets how long this node retries a command before the command times out. The default is 30 s.
+    /// Sets how long the handle retries a command before the command times out. The default is 30 s.
     ///
     /// If the outcome of a command is still undecided after twice the timeout, the command fails
     /// with [`Unknown`](crate::groups::CommandError::Unknown).
@@ -367,7 +369,7 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// # Errors
     /// The node has not joined after an error, which has one of these kinds:
     /// - [`AlreadyExists`](crate::ErrorKind::AlreadyExists) if the group is running on this node
-    ///   and a handle of it exists, or if another join is in progress.
+    ///   and a handle of it exists. Clone that handle instead.
     /// - [`InvalidInput`](crate::ErrorKind::InvalidInput) if a setting or a key is invalid, or if
     ///   the storage does not match the data directory.
     /// - [`PermissionDenied`](crate::ErrorKind::PermissionDenied) if the write verifier is set
@@ -395,10 +397,10 @@ impl<M: StateMachine> GroupBuilder<M> {
             ));
         }
         let replica = LocalReplica {
-            preference: self.machine.leadership_preference(),
-            is_reader: false,
+            preference: Some(self.machine.leadership_preference()),
             version: M::VERSION,
             shared: None,
+            on_deleted: None,
             state: Box::new(Adapter::new(self.machine, self.options.config.clone())),
         };
         let group = Group::new(self.options.join(replica).await?);
@@ -423,6 +425,25 @@ impl GroupBuilder<NoOp> {
     pub(crate) const fn hosted(mut self) -> Self {
         self.options.joiner = Joiner::Host;
         self.join_only()
+    }
+
+    /// Sets the key that the group would have under an empty name, by which hosts recognize it.
+    pub(crate) fn in_family(mut self, key: GroupKey) -> Self {
+        self.options.family = Some(key);
+        self
+    }
+
+    /// Declares that the node hosts all groups of this one's family whose names start with `prefix`.
+    pub(crate) fn declare_host(
+        mut self,
+        prefix: &str,
+        replica: &LocalReplica,
+    ) -> Result<(), Error> {
+        let access = self.options.validate()?;
+        let settings = Arc::new(self.options.settings(prefix.into(), &access, replica));
+        let groups = &self.options.groups;
+        let declared = groups.with_supervisor(|it| it.host(prefix.to_owned(), settings.clone()));
+        declared.map_err(|it| it.into_error(format_args!("failed to host '{prefix}'")))
     }
 
     /// Validates the options as a join would, and returns the id of the group.

@@ -41,6 +41,7 @@ pub(in crate::groups) enum SendMode {
 }
 
 /// The handles' side of the queue of a worker.
+#[derive(Clone)]
 pub(crate) struct CommandQueue {
     /// The group's name in logs and metrics.
     pub(crate) name: Arc<str>,
@@ -53,7 +54,7 @@ pub(crate) struct CommandQueue {
     pub(in crate::groups) backlog: Arc<CommandBacklog<Option<oneshot::ReplyReceiver<Outcomes>>>>,
     /// Whether this node knows the voters' versions, which it needs to check commands. They
     /// are unknown until the node has been online once.
-    pub(in crate::groups) knows_voters: AtomicBool,
+    pub(in crate::groups) knows_voters: Arc<AtomicBool>,
 }
 
 /// A reference to a [`CommandQueue`], which may also keep a membership or a client alive.
@@ -97,6 +98,14 @@ impl CommandSender {
 }
 
 impl CommandQueue {
+    /// Returns the same queue for a handle with another command timeout.
+    pub(in crate::groups) fn with_timeout(&self, command_timeout: Duration) -> Arc<Self> {
+        Arc::new(Self {
+            command_timeout,
+            ..self.clone()
+        })
+    }
+
     /// Sends an event to the worker. Returns `false` if the group has stopped.
     pub(in crate::groups) fn send_event(&self, event: Event) -> bool {
         self.events.send(event).is_ok()
@@ -157,7 +166,8 @@ impl CommandQueue {
             Budgeted::new(acquire).await.ok()?
         } else {
             let (events, tasks) = (self.events.clone(), self.tasks.clone());
-            let submit = Box::new(move || Self::submit(&events, &tasks, commands, term, cost));
+            let limits = (cost, self.command_timeout);
+            let submit = Box::new(move || Self::submit(&events, &tasks, commands, term, limits));
             let submitted = self
                 .backlog
                 .push(&self.tasks, &self.budget, permits, submit);
@@ -165,7 +175,8 @@ impl CommandQueue {
         };
         // The worker returns the permits when it answers the request.
         permit.forget();
-        Self::submit(&self.events, &self.tasks, commands, term, cost)
+        let limits = (cost, self.command_timeout);
+        Self::submit(&self.events, &self.tasks, commands, term, limits)
     }
 
     /// The synchronous part of [`send`](Self::send). It is a separate function so that it is
@@ -175,7 +186,7 @@ impl CommandQueue {
         tasks: &Tasks,
         commands: Commands,
         term: Option<Term>,
-        cost: usize,
+        (cost, timeout): (usize, Duration),
     ) -> Option<oneshot::ReplyReceiver<Outcomes>> {
         let (reply, answer) = oneshot::channel();
         let event = Event::Execute {
@@ -184,6 +195,7 @@ impl CommandQueue {
             cost,
             reply,
             sent: tasks.runtime().now(),
+            timeout,
         };
         events.send(event).is_ok().then_some(answer)
     }

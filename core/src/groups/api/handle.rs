@@ -6,11 +6,12 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use smalti_base::id::{GroupId, PeerId};
+use smalti_base::sync::IgnorePoison;
 use smalti_consensus::{Config, Index, Position, ReplicatedState, Term};
-use tokio_util::sync::DropGuard;
 use tracing::Instrument;
 
 use super::admin::GroupAdmin;
+use super::builder::COMMAND_TIMEOUT;
 use super::commands::{CommandSender, SendMode};
 use super::membership::Membership;
 use super::pending::{Executed, Pending, PendingMany, Submitted, SubmittedMany};
@@ -372,21 +373,21 @@ impl<M: StateMachine> Group<M> {
         self.membership.query(consistency, query::erase(read)).await
     }
 
-    /// Returns the state that all handles of a wrapper such as leases share, and calls `create` if
-    /// this is the first handle. Returns `None` if the last handle has just been dropped.
-    ///
-    /// The state must own the guard. Once the guard is dropped, a new join waits until the
-    /// wrapper's background tasks have dropped their handles of the group too.
+    /// Returns the object that all handles of a higher layer share on this node, and creates it if
+    /// none exists. The object must own the guard.
     pub(crate) fn wrapper<T: Send + Sync + 'static>(
         &self,
-        create: impl FnOnce(DropGuard) -> Arc<T>,
-    ) -> Option<Arc<T>> {
-        let (usage, mut created) = (&self.membership.usage, None);
-        let wrapper = usage.wrapper.get_or_init(|| {
-            let created = created.insert(create(usage.released.clone().drop_guard()));
-            Arc::<T>::downgrade(created)
-        });
-        wrapper.upgrade()?.downcast().ok()
+        create: impl FnOnce(ClosingGuard) -> Arc<T>,
+    ) -> Arc<T> {
+        let mut wrapper = self.membership.wrapper.lock().ignore_poison();
+        let shared = wrapper
+            .as_ref()
+            .and_then(|it| it.upgrade()?.downcast().ok());
+        shared.unwrap_or_else(|| {
+            let created = create(ClosingGuard(self.membership.clone()));
+            *wrapper = Some(Arc::<T>::downgrade(&created));
+            created
+        })
     }
 
     /// Returns the state that was shared by the join that
@@ -407,7 +408,7 @@ impl<M: StateMachine> Group<M> {
 
     /// Returns a sender of commands for a background task, which does not count as a handle.
     pub(crate) fn background_commands(&self) -> CommandSender {
-        CommandSender(self.membership.queue.clone())
+        CommandSender(self.membership.queue.with_timeout(COMMAND_TIMEOUT))
     }
 
     /// Makes this member a gateway, which answers its clients with `service`.
@@ -415,5 +416,15 @@ impl<M: StateMachine> Group<M> {
         if let Some(joined) = self.groups().members().get_mut(&self.id()) {
             joined.service = Some((self.membership.queue.clone(), service));
         }
+    }
+}
+
+/// Marks a handle as closed when it is dropped. If a background task still has a clone of the
+/// handle, opening the group again waits until that task has ended.
+pub(crate) struct ClosingGuard(Arc<Membership>);
+
+impl Drop for ClosingGuard {
+    fn drop(&mut self) {
+        self.0.claim.close();
     }
 }

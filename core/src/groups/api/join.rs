@@ -1,8 +1,7 @@
 //! The steps of joining a group, independent of the state machine type.
 
-use std::any::{Any, TypeId};
+use std::any::Any;
 use std::collections::BTreeSet;
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 
 use smalti_base::error::{Error, ErrorKind, context, invalid_input, shutting_down};
@@ -19,15 +18,16 @@ use tokio::sync::{Semaphore, broadcast, mpsc};
 
 use super::backlog::CommandBacklog;
 use super::commands::{BUDGET, CommandQueue};
-use super::membership::{LocalMember, MemberControls, Membership, Usage};
+use super::membership::{LocalMember, Membership};
 use super::registry::{Groups, JoinedGroup};
-use super::reopening::{MemberSettings, OpenReservation, RunningMember, Vacancy};
 use super::stored::GroupDescriptor;
+use super::supervision::Claim;
 use crate::groups::Retention;
 use crate::groups::admin::authorization::Keyring;
-use crate::groups::error::empty_key;
+use crate::groups::error::{Stopped, empty_key};
 use crate::groups::state::guarded::GuardedState;
 use crate::groups::status::GroupStatus;
+use crate::groups::supervisor::{self, ContentType, Decision, Joiner, MemberSettings};
 use crate::groups::worker::announcement::Announcement;
 use crate::groups::worker::inbox::{Event, Mailbox, MessageBytes};
 use crate::groups::worker::{GroupWorker, GroupWorkerParts, WorkerExit};
@@ -35,20 +35,9 @@ use crate::meters::GroupMeter;
 use crate::runtime::{BoxFuture, run_blocking};
 use crate::store::events::reader::EventStore;
 use crate::store::{GroupStore, retry_briefly};
-use crate::task::Tasks;
 use crate::task::events::BACKLOG;
 use crate::tickets::{Gate, Validators};
 use crate::watch;
-
-/// The party on whose behalf a node joins a group.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Joiner {
-    Application,
-    /// The application has declared that the node [hosts](crate::Network::host) the group.
-    Host,
-    /// The node stores the group, and runs it as a passive member.
-    Store,
-}
 
 /// The options for joining a group, except for the state machine.
 pub(in crate::groups) struct JoinOptions {
@@ -56,6 +45,8 @@ pub(in crate::groups) struct JoinOptions {
     /// The group's name in logs and metrics.
     pub(in crate::groups) name: Option<Arc<str>>,
     pub(in crate::groups) key: GroupKey,
+    /// See [`GroupBuilder::in_family`](crate::groups::GroupBuilder::in_family).
+    pub(super) family: Option<GroupKey>,
     pub(in crate::groups) write_key: Option<WriteKey>,
     pub(super) write_verifier: Option<WriteVerifier>,
     pub(super) persists_write_key: bool,
@@ -75,15 +66,16 @@ pub(in crate::groups) struct JoinOptions {
 /// This node's initial replica of a group.
 pub(crate) struct LocalReplica {
     pub(crate) state: Box<dyn ReplicatedState>,
-    pub(crate) preference: LeadershipPreference,
-    /// Whether the application opens the replica only to read it.
-    pub(crate) is_reader: bool,
+    /// `None` if the application opens the replica only to read it.
+    pub(crate) preference: Option<LeadershipPreference>,
     /// The application version that this node announces.
     pub(crate) version: u32,
     /// The type of the contents, and the state that the handles share with `state`. If this is set,
     /// the join may share a running member with the same type and settings instead of using
     /// `state`.
-    pub(crate) shared: Option<(TypeId, Arc<dyn Any + Send + Sync>)>,
+    pub(crate) shared: Option<(ContentType, Arc<dyn Any + Send + Sync>)>,
+    /// Called if the group is deleted, before the status reports that.
+    pub(crate) on_deleted: Option<Box<dyn FnOnce() + Send>>,
 }
 
 impl JoinOptions {
@@ -98,46 +90,79 @@ impl JoinOptions {
         Box::pin(self.run(replica))
     }
 
-    async fn run(mut self, replica: LocalReplica) -> Result<Arc<Membership>, Error> {
+    async fn run(mut self, mut replica: LocalReplica) -> Result<Arc<Membership>, Error> {
         let access = self.validate()?;
         let group = self.key.group_id(access.verifier().as_ref());
-        let settings = MemberSettings::new(&self, &replica);
-        let (events, queue) = mpsc::unbounded_channel();
-        let is_background = self.joiner != Joiner::Application;
-        let reservation = (!is_background).then(|| OpenReservation::new(&self.groups, group));
-        let registration = loop {
-            match self.groups.vacate(group, &self, settings.as_ref()).await {
-                Vacancy::Reused(membership) => return Ok(membership),
-                Vacancy::InUse => {
-                    let remedy = match settings {
-                        Some(_) => "use the same types and settings, or another name",
-                        None => "use a separate key for each state machine",
-                    };
-                    let name = self.name_of(group);
-                    let message = format!(
-                        "this node is in group '{name}' already; clone its handle, or {remedy}"
-                    );
-                    return Err(Error::new(ErrorKind::AlreadyExists, message));
-                }
-                Vacancy::Changing => {}
-                _ if self.groups.shutdown().is_cancelled() => return Err(shutting_down()),
-                // Another task may have joined the group in the meantime.
-                Vacancy::Vacant => match self.register(group, &access, events.clone()) {
-                    Some(registration) => break registration,
-                    None => continue,
-                },
+        let name = self.name_of(group);
+        // The start would fail, but only after the durable member has been stopped for it.
+        let is_stored = |it: &JoinedGroup| {
+            let status = it.status.borrow();
+            it.is_durable && status.generation.is_some() && status.stopped.is_none()
+        };
+        if self.storage == Storage::InMemory
+            && self.groups.members().get(&group).is_some_and(is_stored)
+        {
+            return Err(self.stored_in_memory(group));
+        }
+        let settings = Arc::new(self.settings(name.clone(), &access, &replica));
+        let (mut claim, timeout) = (Claim::new(&self.groups, group), self.command_timeout);
+        let member = match claim
+            .request(self.joiner, settings.clone(), self.join_only)
+            .await
+        {
+            (Decision::Start(preference, retention, usage), _) => {
+                self.retention = retention;
+                (replica.preference, self.join_only) = (preference, !usage.may_create);
+                self.start(group, access, settings, replica).await?
+            }
+            (Decision::Share, member) => member.expect("a running member is registered"),
+            (Decision::Refuse(refusal), _) => {
+                return Err(refusal.into_error(format_args!("failed to open '{name}'")));
             }
         };
-        drop(reservation);
-        if !is_background && replica.shared.is_some() {
+        Ok(Membership::new(&member, claim, timeout))
+    }
+
+    /// Returns the settings of a member with these options, which must have been validated.
+    pub(super) fn settings(
+        &self,
+        name: Arc<str>,
+        access: &WriteAccess,
+        replica: &LocalReplica,
+    ) -> MemberSettings {
+        let verifier = access.verifier();
+        MemberSettings {
+            name,
+            family: self
+                .family
+                .as_ref()
+                .map(|it| it.group_id(verifier.as_ref())),
+            contents: replica.shared.as_ref().map(|(contents, _)| *contents),
+            version: replica.version,
+            config: self.config.clone(),
+            counts_downtime: self.counts_downtime,
+            persists_write_key: self.persists_write_key,
+            validators: self.validators.clone(),
+            preference: replica.preference,
+            retention: self.retention,
+        }
+    }
+
+    /// Starts a member, which the supervisor must have permitted.
+    async fn start(
+        self,
+        group: GroupId,
+        access: WriteAccess,
+        settings: Arc<MemberSettings>,
+        mut replica: LocalReplica,
+    ) -> Result<Arc<LocalMember>, Error> {
+        let (events, queue) = mpsc::unbounded_channel();
+        let registration = self.register(group, &access, settings, events);
+        if self.joiner == Joiner::Application && replica.shared.is_some() {
             let signature = replica.state.signature();
             self.groups
                 .warn_of_other_secrets(group, &registration.name, signature);
         }
-        // A join by the application waits for this one, instead of failing.
-        let is_shareable = replica.shared.is_some();
-        let _joining =
-            (is_background || is_shareable).then(|| registration.controls.requests.running());
         let gate = registration.gate.clone();
         self.join_creation(&registration, &access);
 
@@ -146,7 +171,15 @@ impl JoinOptions {
         let (store, recovered) = self.open_store(group, mailbox.clone()).await?;
         let descriptor = GroupDescriptor::new(&self, &registration.name, &access, &replica);
         let shared = replica.shared.clone().map(|(_, shared)| shared);
-        let machine = self.build_machine(group, replica, recovered).await?;
+        let on_deleted = replica.on_deleted.take();
+        let machine = self.build_machine(group, replica, recovered).await;
+        let machine = machine.inspect_err(|error| {
+            // No caller receives a host's error, and another attempt would fail in the same way.
+            if self.joiner == Joiner::Host && error.kind() == ErrorKind::Incompatible {
+                let stopped = GroupStatus::new().after_stop(Stopped::Failed(error.to_string()));
+                registration.status.send_replace(stopped);
+            }
+        })?;
 
         let node = &self.groups.0;
         if machine.status().flags.is_suspended {
@@ -201,23 +234,19 @@ impl JoinOptions {
             generation_changes: Arc::default(),
             budget: Arc::new(Semaphore::new(BUDGET)),
             announcement,
-            closing: registration.controls.closing.clone(),
+            on_deleted,
             shutdown: self.groups.shutdown().clone(),
             departure_window: node.departure_window,
-            command_timeout: self.command_timeout,
             after_leaving: Incarnation::from_rng(&mut self.groups.rng()),
         };
         let member = Arc::new(self.member(&registration, &parts, (event_store, shared)));
-        let usage = registration.usage;
-        let membership = Arc::new(Membership { member, usage });
-        let running = RunningMember {
-            member: membership.member.clone(),
-            membership: is_shareable.then(|| Arc::downgrade(&membership)),
-            settings,
-        };
-        self.groups.set_running(group, running);
+        if let Some(joined) = self.groups.members().get_mut(&group) {
+            joined.running = Some(member.clone());
+        }
+        // The worker may end immediately, which must not precede this input.
+        self.groups.supervise(group, supervisor::Input::Started);
         self.spawn_worker(parts, access, registration.guard);
-        Ok(membership)
+        Ok(member)
     }
 
     /// Validates the keys, and returns the group's verifier if the group has a write key.
@@ -265,29 +294,19 @@ impl JoinOptions {
         Ok(access)
     }
 
-    /// Adds the group to the node's registry, unless the node is already a member.
+    /// Adds the group to the node's registry.
     fn register(
         &self,
         group: GroupId,
         access: &WriteAccess,
+        settings: Arc<MemberSettings>,
         events: mpsc::UnboundedSender<Event>,
-    ) -> Option<Registration> {
+    ) -> Registration {
         let name = self.name_of(group);
         let status = watch::Sender::new(GroupStatus::new());
         let meter = Arc::new(GroupMeter::default());
-        let (ended_sender, ended) = watch::channel(false);
         let gate = (self.groups.0.gates).open(name.clone(), self.validators.clone());
         let runtime = self.groups.0.tasks.runtime();
-        let controls = MemberControls {
-            closing: self.groups.shutdown().child_token(),
-            requests: Tasks::new(runtime.clone()),
-            ended,
-            is_hosted: Arc::new(AtomicBool::new(self.joiner == Joiner::Host)),
-        };
-        let usage = Usage::new();
-        if self.joiner != Joiner::Application {
-            usage.released.cancel();
-        }
         let joined = JoinedGroup {
             name: name.clone(),
             keyring: Keyring {
@@ -299,9 +318,8 @@ impl JoinOptions {
             is_advertised: None,
             status: status.clone(),
             meter: meter.clone(),
-            controls: controls.clone(),
-            usage: usage.clone(),
             running: None,
+            _settings: settings,
             is_passive: self.joiner == Joiner::Store,
             joined_at: runtime.now(),
             counts_downtime: self.counts_downtime,
@@ -311,25 +329,21 @@ impl JoinOptions {
             attachment: None,
             service: None,
         };
-        if !self.groups.register(group, joined) {
-            return None;
-        }
+        self.groups.register(group, joined);
         let guard = RegistryGuard {
             groups: self.groups.clone(),
             group,
-            ended: ended_sender,
+            ended: watch::Sender::new(false),
         };
-        Some(Registration {
+        Registration {
             group,
             name,
             gate,
             events,
             status,
             meter,
-            controls,
-            usage,
             guard,
-        })
+        }
     }
 
     /// Adds the group to the node's group creation.
@@ -361,7 +375,7 @@ impl JoinOptions {
         let identity = Identity {
             group,
             peer: node.local,
-            preference: replica.preference,
+            preference: replica.preference.unwrap_or(LeadershipPreference::Observer),
             name: node.name.as_deref().map(|name| LocalName {
                 name: NodeName::of(name),
                 since: node.started_at,
@@ -375,7 +389,8 @@ impl JoinOptions {
         let (now, config) = (node.tasks.runtime().now(), self.config.clone());
         let options = MemberOptions {
             application_version: Some(replica.version),
-            is_reader: replica.is_reader,
+            is_reader: replica.preference.is_none(),
+            requires_tickets: !self.validators.is_empty(),
             checks_readiness: true,
             holds_events: true,
             retention: self.retention,
@@ -425,7 +440,7 @@ impl JoinOptions {
             events: registration.events.clone(),
             budget: parts.budget.clone(),
             backlog: CommandBacklog::new(),
-            knows_voters: AtomicBool::new(false),
+            knows_voters: Arc::default(),
         };
         LocalMember {
             groups: self.groups.clone(),
@@ -436,7 +451,8 @@ impl JoinOptions {
             notices: parts.notices.downgrade(),
             generation_changes: parts.generation_changes.clone(),
             multiplexer: parts.multiplexer.clone(),
-            controls: registration.controls.clone(),
+            ended: registration.guard.ended.subscribe(),
+            wrapper: Arc::default(),
             shared,
             gate: registration.gate.clone(),
             local: self.groups.0.local,
@@ -451,17 +467,16 @@ impl JoinOptions {
         self.groups.0.tasks.spawn("group", async move {
             let WorkerExit {
                 store,
-                is_deleted,
                 events_removal,
                 mut departed,
             } = worker.run().await;
-            if let Some(store) = store
-                && let Err(error) = guard.groups.erase(store, group, is_deleted).await
+            if let Some((store, cleanup)) = store
+                && let Err(error) = guard.groups.clean_up(store, group, cleanup).await
             {
                 tracing::error!(
                     group = %name,
                     %error,
-                    "failed to delete the stored state of a group"
+                    "failed to update the stored state of a stopped group"
                 );
                 // The node could restart as the same member, so it must not claim to have departed.
                 departed = None;
@@ -497,6 +512,14 @@ impl JoinOptions {
         self.name.clone().unwrap_or_else(|| group.short().into())
     }
 
+    fn stored_in_memory(&self, group: GroupId) -> Error {
+        invalid_input(format!(
+            "group '{}' is stored in the data directory, but in-memory storage was requested; join \
+             it with Storage::Durable",
+            self.name_of(group)
+        ))
+    }
+
     fn store_failed(&self, group: GroupId, error: StorageError) -> Error {
         let name = self.name_of(group);
         context(
@@ -526,11 +549,7 @@ impl JoinOptions {
             Ok((_, Some(stored)))
                 if stored.hard_state.generation.is_some() || stored.is_suspended() =>
             {
-                Err(invalid_input(format!(
-                    "group '{}' is stored in the data directory, but in-memory storage was \
-                     requested; join it with Storage::Durable",
-                    self.name_of(group)
-                )))
+                Err(self.stored_in_memory(group))
             }
             Ok(_) => Ok((None, None)),
             Err(error) => Err(self.store_failed(group, error)),
@@ -547,8 +566,6 @@ struct Registration {
     events: mpsc::UnboundedSender<Event>,
     status: watch::Sender<GroupStatus>,
     meter: Arc<GroupMeter>,
-    controls: MemberControls,
-    usage: Usage,
     guard: RegistryGuard,
 }
 
@@ -564,6 +581,5 @@ impl Drop for RegistryGuard {
         self.groups.0.creation.leave(self.group);
         self.groups.unregister(self.group);
         self.ended.send_replace(true);
-        self.groups.0.member_ended.send_replace(());
     }
 }

@@ -2,17 +2,17 @@
 
 use std::any::Any;
 use std::ops::Deref;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use smalti_base::error::{Error, ErrorKind, context, uncertain};
 use smalti_base::id::{GroupId, PeerId};
+use smalti_base::time::Duration;
 use smalti_consensus::{Config, LeaveRefusal, Storage};
 use tokio::sync::broadcast;
-use tokio_util::sync::CancellationToken;
 
 use super::commands::CommandQueue;
 use super::registry::Groups;
+use super::supervision::Claim;
 use crate::groups::bonds::multiplexer::BondMultiplexer;
 use crate::groups::error::Stopped;
 use crate::groups::status::event::GroupEvent;
@@ -20,37 +20,23 @@ use crate::groups::status::generation_changes::GenerationChanges;
 use crate::groups::worker::inbox::{Event, LeaveRequest};
 use crate::runtime::oneshot;
 use crate::store::events::reader::EventStore;
-use crate::task::Tasks;
 use crate::tickets::Gate;
 use crate::watch;
 
-/// The application's use of a group, which all of its handles share.
+/// One opening of a group by the application, which the clones of its handle share.
 ///
-/// When it is dropped, the node leaves the group, unless the group is durable or hosted.
+/// When the last one is dropped, the node leaves the group, unless the group is durable or hosted.
 pub(in crate::groups) struct Membership {
-    pub(super) member: Arc<LocalMember>,
-    pub(super) usage: Usage,
+    /// A copy whose queue has the command timeout of this handle.
+    member: LocalMember,
+    pub(super) claim: Claim,
 }
 
-/// The end of one [`Membership`].
-#[derive(Clone)]
-pub(in crate::groups) struct Usage {
-    /// Cancelled when the application has no handle left.
-    pub(in crate::groups) released: CancellationToken,
-    /// Cancelled when the background tasks of those handles have ended too.
-    pub(super) dropped: CancellationToken,
-    /// See [`Group::wrapper`](crate::Group::wrapper).
-    pub(super) wrapper: Arc<OnceLock<Weak<dyn Any + Send + Sync>>>,
-}
-
-impl Usage {
-    pub(super) fn new() -> Self {
-        let dropped = CancellationToken::new();
-        Self {
-            released: dropped.child_token(),
-            dropped,
-            wrapper: Arc::default(),
-        }
+impl Membership {
+    pub(super) fn new(member: &LocalMember, claim: Claim, timeout: Duration) -> Arc<Self> {
+        let mut member = member.clone();
+        member.queue = member.queue.with_timeout(timeout);
+        Arc::new(Self { member, claim })
     }
 }
 
@@ -62,19 +48,8 @@ impl Deref for Membership {
     }
 }
 
-impl Drop for Membership {
-    fn drop(&mut self) {
-        let is_hosted = self.controls.is_hosted.load(Ordering::Relaxed);
-        if is_hosted || self.config.storage == Storage::Durable {
-            self.send_event(Event::Released { is_hosted });
-        } else {
-            self.controls.closing.cancel();
-        }
-        self.usage.dropped.cancel();
-    }
-}
-
 /// The handles' side of a running member.
+#[derive(Clone)]
 pub(in crate::groups) struct LocalMember {
     pub(in crate::groups) group: GroupId,
     pub(in crate::groups) queue: Arc<CommandQueue>,
@@ -84,7 +59,9 @@ pub(in crate::groups) struct LocalMember {
     pub(in crate::groups) notices: broadcast::WeakSender<GroupEvent>,
     pub(in crate::groups) generation_changes: Arc<GenerationChanges>,
     pub(in crate::groups) multiplexer: BondMultiplexer,
-    pub(super) controls: MemberControls,
+    pub(super) ended: watch::Receiver<bool>,
+    /// See [`Group::wrapper`](crate::Group::wrapper).
+    pub(super) wrapper: Arc<Mutex<Option<Weak<dyn Any + Send + Sync>>>>,
     /// The state that a higher layer shares between its handles and its state machine.
     pub(in crate::groups) shared: Option<Arc<dyn Any + Send + Sync>>,
     /// The ticket gate, if the group requires tickets.
@@ -106,31 +83,16 @@ impl AsRef<CommandQueue> for Membership {
     }
 }
 
-/// The state of a member that its handles share with the node's registry.
-#[derive(Clone)]
-pub(super) struct MemberControls {
-    /// Cancelled to stop the member gracefully.
-    pub(super) closing: CancellationToken,
-    /// Counts the undecided requests to leave, and a join that no application waits for.
-    pub(super) requests: Tasks,
-    pub(super) ended: watch::Receiver<bool>,
-    /// Whether the node [hosts](crate::Network::host) the group.
-    pub(super) is_hosted: Arc<AtomicBool>,
-}
-
 impl LocalMember {
     /// See [`leave`](crate::groups::GroupAdmin::leave).
     pub(in crate::groups) async fn leave(&self) -> Result<(), Error> {
         let (sender, refusal) = oneshot::channel();
-        if self.controls.is_hosted.load(Ordering::Relaxed)
-            && let Some(generation) = self.status.get().generation
-        {
-            self.groups.stop_hosting(self.group, generation);
-        }
+        let pending = Claim::new(&self.groups, self.group);
+        pending.close();
         // A worker that ends drops the sender.
         self.send_event(Event::Leave(LeaveRequest {
             refusal: sender,
-            _pending: self.controls.requests.running(),
+            _pending: Box::new(pending),
         }));
         match refusal.await {
             Ok(refusal) => return Err(context(CANNOT_LEAVE, explain(refusal))),
@@ -145,7 +107,7 @@ impl LocalMember {
 
     /// Waits until the group has ended on this node, after which the node may join it again.
     pub(in crate::groups) async fn ended(&self) {
-        let mut ended = self.controls.ended.clone();
+        let mut ended = self.ended.clone();
         // An error means that the worker has ended.
         let _ = ended.wait_for(|ended| *ended).await;
     }
@@ -168,7 +130,7 @@ impl LocalMember {
         }
         // The worker of a stopped group ignores the request, so an old handle cannot delete a group
         // that the node has joined again.
-        self.send_event(Event::Delete);
+        self.send_event(Event::Delete(self.command_timeout));
         let (limit, ended) = (self.command_timeout, self.ended());
         let in_time = self.tasks.timeout(limit, "delete group", ended).await;
         in_time.ok_or_else(|| {

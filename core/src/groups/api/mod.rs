@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `registry` | The node's groups, their catalog state and their shutdown |
 //! | `builder`, `join` | The options of a group, and the steps of joining it |
-//! | `reopening` | Joining a group whose member is already running |
+//! | `supervision` | The driver of the supervisor, which decides who starts and stops a member |
 //! | `stored` | Running the stored groups that the application has not opened |
 //! | `handle` | The public handle |
 //! | `membership` | The state that the handles of a group share with its worker |
@@ -28,6 +28,6 @@ pub(super) mod membership;
 pub(super) mod pending;
 mod readiness;
 pub(super) mod registry;
-mod reopening;
 pub(super) mod service;
 pub(super) mod stored;
+mod supervision;

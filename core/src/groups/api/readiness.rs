@@ -30,8 +30,6 @@ const REVIEWS_BEFORE_WARNING: u32 = 3;
 #[derive(Default)]
 pub(super) struct Startup {
     has_ended: AtomicBool,
-    /// Whether the application has declared that the node hosts groups.
-    is_hosting: AtomicBool,
     /// Each clone is held by a task that is looking for groups to host.
     searches: Arc<()>,
 }
@@ -46,7 +44,6 @@ pub(crate) struct GroupsMetrics {
 impl Groups {
     /// Returns a guard that keeps a starting node unready while it looks for groups to host.
     pub(crate) fn delay_startup(&self) -> Arc<()> {
-        self.0.startup.is_hosting.store(true, Ordering::Relaxed);
         self.0.startup.searches.clone()
     }
 
@@ -62,8 +59,9 @@ impl Groups {
         let groups = self.metrics();
         if is_starting && !is_joining && !groups.iter().any(|it| it.blocks_readiness) {
             let uptime = self.0.tasks.runtime().now().since(self.0.started_at);
-            let has_groups = startup.is_hosting.load(Ordering::Relaxed)
-                || (self.members().values()).any(|it| !it.usage.released.is_cancelled());
+            let supervisor = &self.supervision().supervisor;
+            let has_groups =
+                supervisor.has_hosts() || groups.iter().any(|it| supervisor.is_open(&it.group));
             (startup.has_ended).fetch_or(has_groups || uptime >= STARTUP_MAX, Ordering::Relaxed);
         }
         GroupsMetrics { groups, is_joining }
@@ -75,6 +73,7 @@ impl Groups {
         let is_starting = !self.0.startup.has_ended.load(Ordering::Relaxed);
         let is_alone = lasting_peers(&self.0.discovery.catalog()).next().is_none();
         let now = self.0.tasks.runtime().now();
+        let supervisor = &self.supervision().supervisor;
         let members = self.members();
         let metrics = members.iter().map(|(group, joined)| {
             let status = joined.status.get();
@@ -86,7 +85,8 @@ impl Groups {
             let unavailable = Unavailable::of(&status, stall);
             let scope = ReadinessScope {
                 is_starting,
-                is_open: !joined.usage.released.is_cancelled(),
+                is_open: supervisor.is_open(group),
+                is_hosted: supervisor.is_hosted(group),
                 age: now.since(joined.joined_at),
             };
             let blocks = |reason: &Unavailable| reason.blocks_readiness(&status, scope);
@@ -131,8 +131,9 @@ impl Groups {
     /// Ends each member that has neither a handle nor a generation, unless it can join one.
     fn abandon_unused_groups(&self) {
         let existing = LazyCell::new(|| self.members_by_group(&self.0.discovery.catalog()));
+        let supervisor = &self.supervision().supervisor;
         for (group, joined) in &*self.members() {
-            if joined.usage.dropped.is_cancelled()
+            if !supervisor.is_open(group)
                 && joined.status.get().generation.is_none()
                 && !existing.contains_key(group)
             {

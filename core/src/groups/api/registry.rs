@@ -20,11 +20,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::builder::COMMAND_TIMEOUT;
 use super::commands::CommandQueue;
-use super::membership::{MemberControls, Usage};
+use super::membership::LocalMember;
 use super::readiness::Startup;
-use super::reopening::RunningMember;
 use super::service::ClientService;
 use super::stored::StoredGroups;
+use super::supervision::Supervision;
 use crate::connections::{Connections, Listener};
 use crate::discovery::Discovery;
 use crate::groups::Stopped;
@@ -35,6 +35,7 @@ use crate::groups::bonds::links;
 use crate::groups::bonds::multiplexer::BondMultiplexer;
 use crate::groups::creation::{self, AfterDelete, Creation};
 use crate::groups::status::GroupStatus;
+use crate::groups::supervisor::{self, Ending, MemberSettings, MemberSupervisor};
 use crate::groups::worker::inbox::Event;
 use crate::groups::worker::resources::{CACHE_BYTES, NodeResources};
 use crate::meters::GroupMeter;
@@ -88,10 +89,7 @@ pub(in crate::groups) struct GroupsShared {
     pub(super) started_at: Instant,
     pub(super) startup: Startup,
     pub(super) stored: StoredGroups,
-    /// The hosted groups that the application has left, each with its generation at that time.
-    pub(super) unhosted: Mutex<BTreeMap<GroupId, Generation>>,
-    /// The group of each join by the application that has not registered its member yet.
-    pub(super) reserved: Mutex<Vec<GroupId>>,
+    pub(super) supervision: Mutex<Supervision>,
     members: Mutex<BTreeMap<GroupId, JoinedGroup>>,
     /// Notified when a group is added.
     added: Notify,
@@ -111,10 +109,10 @@ pub(in crate::groups) struct JoinedGroup {
     pub(super) is_advertised: Option<bool>,
     pub(in crate::groups) status: watch::Sender<GroupStatus>,
     pub(in crate::groups) meter: Arc<GroupMeter>,
-    pub(super) controls: MemberControls,
-    /// The application's latest use of the member.
-    pub(super) usage: Usage,
-    pub(super) running: Option<RunningMember>,
+    /// The handles' side of the member, once its worker has started.
+    pub(super) running: Option<Arc<LocalMember>>,
+    /// Retains the settings until the supervisor has dropped them, as a claim does.
+    pub(super) _settings: Arc<MemberSettings>,
     pub(super) is_passive: bool,
     pub(super) joined_at: Instant,
     /// Whether the node stores the group on disk.
@@ -187,8 +185,7 @@ pub(crate) fn start(setup: GroupsSetup<'_>) -> Groups {
         started_at: tasks.runtime().now(),
         startup: Startup::default(),
         stored: StoredGroups::new(setup.descriptors),
-        unhosted: Mutex::default(),
-        reserved: Mutex::default(),
+        supervision: Mutex::default(),
         members: Mutex::default(),
         added: Notify::new(),
         member_ended: watch::Sender::new(()),
@@ -204,8 +201,7 @@ impl Groups {
     /// the durable and hosted groups of which the application has no handle.
     #[must_use]
     pub fn joined(&self) -> Vec<GroupId> {
-        let stored = self.groups_to_resume().into_iter().map(|(group, _)| group);
-        let mut joined: BTreeSet<GroupId> = stored.collect();
+        let mut joined = BTreeSet::from_iter(self.groups_to_resume());
         let members = self.members();
         let running = members.iter().filter(|(_, joined)| !joined.has_failed);
         joined.extend(running.map(|(group, _)| *group));
@@ -282,16 +278,14 @@ impl Groups {
                 );
                 return Err(Error::new(ErrorKind::FailedPrecondition, message));
             }
-            let state = self.members().get(&group).map(|joined| {
-                let running = joined.running.as_ref().map(|it| it.member.clone());
-                (running, joined.status.get().stopped)
-            });
+            let state = |it: &JoinedGroup| (it.running.clone(), it.status.get().stopped);
+            let state = self.members().get(&group).map(state);
             match state {
                 Some((Some(member), _)) => return member.leave().await,
                 Some((None, Some(reason))) => {
                     return Err(context(super::membership::CANNOT_LEAVE, reason));
                 }
-                None if self.groups_to_resume().iter().all(|it| it.0 != group) => return Ok(()),
+                None if !self.groups_to_resume().contains(&group) => return Ok(()),
                 _ if self.0.shutdown.is_cancelled() => {
                     return Err(context(super::membership::CANNOT_LEAVE, Stopped::ShutDown));
                 }
@@ -569,45 +563,45 @@ impl Groups {
         &self.0.shutdown
     }
 
-    /// Registers a group. Returns `false` if the node has already joined it.
-    pub(super) fn register(&self, group: GroupId, joined: JoinedGroup) -> bool {
-        let mut members = self.members();
-        if members.get(&group).is_some_and(|joined| !joined.has_failed) {
-            return false;
-        }
-        members.insert(group, joined);
-        drop(members);
+    /// Registers a member that the supervisor has permitted to start. It replaces a failed one.
+    pub(super) fn register(&self, group: GroupId, joined: JoinedGroup) {
+        let _failed = self.members().insert(group, joined);
         self.0.added.notify_one();
-        true
     }
 
+    /// Reports the end of a member, and removes its entry unless it has failed.
     pub(super) fn unregister(&self, group: GroupId) {
-        let mut members = self.members();
-        let Some(joined) = members.get_mut(&group) else {
-            return;
-        };
-        match joined.status.get().stopped {
-            None | Some(Stopped::Left | Stopped::ShutDown | Stopped::Deleted) => {
-                members.remove(&group);
+        let _removed = self.with_supervisor(|supervisor| {
+            let mut members = self.members();
+            let joined = members.get_mut(&group)?;
+            let status = joined.status.get();
+            let ending = match (status.stopped, status.generation) {
+                (Some(Stopped::Left), Some(generation)) => Ending::Left(generation),
+                (None | Some(Stopped::Left | Stopped::ShutDown | Stopped::Deleted), _) => {
+                    Ending::Stopped
+                }
+                (Some(_), _) => Ending::Failed,
+            };
+            supervisor.handle(group, supervisor::Input::Ended(ending));
+            if !matches!(ending, Ending::Failed) {
+                return members.remove(&group);
             }
-            Some(_) => (joined.has_failed, joined.running) = (true, None),
-        }
+            (joined.has_failed, joined.running) = (true, None);
+            None
+        });
     }
 
     /// Stops all groups and then closes all bonds. Waits for the slowest departure.
     pub(crate) async fn shut_down(&self) {
         self.0.shutdown.cancel();
+        self.with_supervisor(MemberSupervisor::shut_down);
         if let Some(store) = &self.0.resources.store {
             store.stop_retrying();
         }
-        let ended: Vec<_> = self
-            .members()
-            .values()
-            .map(|it| it.controls.ended.clone())
-            .collect();
-        for mut ended in ended {
-            // An error means that the worker has ended.
-            let _ = ended.wait_for(|ended| *ended).await;
+        let mut ended = self.watch_ended_members();
+        while !self.supervision().supervisor.is_idle() {
+            // `self` owns the sender, so the call cannot fail.
+            let _ = ended.changed().await;
         }
         // A registration that is not withdrawn in time expires later.
         let left =

@@ -17,10 +17,12 @@ use smalti_consensus::keys::{GroupKey, WriteAccess, WriteKey, WriteVerifier};
 use smalti_consensus::{LeadershipPreference, Storage, StorageError};
 
 use super::builder::COMMAND_TIMEOUT;
-use super::join::{JoinOptions, Joiner, LocalReplica};
+use super::join::{JoinOptions, LocalReplica};
 use super::registry::Groups;
 use crate::groups::Retention;
 use crate::groups::state::passive::PassiveState;
+use crate::groups::supervisor::Joiner;
+use crate::groups::worker::StoreCleanup;
 use crate::groups::worker::inbox::Event;
 use crate::store::{GroupStore, retry_briefly};
 use crate::tickets::Validators;
@@ -47,7 +49,8 @@ pub(crate) struct GroupDescriptor {
     max_voters: u32,
     min_voters: u32,
     /// Whether the group requires tickets. It then has no passive member, because only the
-    /// application can validate them, and a member must not serve peers without that check.
+    /// application can validate them, and a member must not serve peers without that check. A
+    /// passive member sets this flag when it learns that another member requires tickets.
     requires_tickets: bool,
     /// Whether the store holds only the record of a deletion.
     is_deleted: bool,
@@ -70,10 +73,10 @@ impl GroupDescriptor {
             write_verifier: access.verifier().map(|it| *it.as_bytes()),
             write_key,
             signature: replica.state.signature(),
-            preference: replica.preference,
+            preference: replica.preference.unwrap_or(LeadershipPreference::Observer),
             max_voters: options.config.max_voters,
             min_voters: options.config.min_voters,
-            requires_tickets: options.validators != Validators::default(),
+            requires_tickets: !options.validators.is_empty(),
             is_deleted: false,
         }
     }
@@ -97,6 +100,7 @@ impl GroupDescriptor {
             groups: groups.clone(),
             name: Some(self.name.into()),
             key: GroupKey::from_bytes(self.key),
+            family: None,
             write_key: self.write_key.map(WriteKey::from_bytes),
             write_verifier: self.write_verifier.map(WriteVerifier::from_bytes),
             persists_write_key: self.write_key.is_some(),
@@ -115,10 +119,10 @@ impl GroupDescriptor {
         let signature = self.signature;
         let replica = LocalReplica {
             state: Box::new(PassiveState { signature }),
-            preference: self.preference,
-            is_reader: false,
+            preference: Some(self.preference),
             version: 0,
             shared: None,
+            on_deleted: None,
         };
         let membership = options.join(replica).await?;
         if self.is_deleted {
@@ -205,6 +209,27 @@ impl Groups {
         descriptors.insert(group, encoded);
     }
 
+    /// Changes the descriptor of a stored group in memory, and returns its new encoding.
+    fn update_descriptor(
+        &self,
+        group: GroupId,
+        change: impl FnOnce(&mut GroupDescriptor),
+    ) -> Option<Bytes> {
+        let mut descriptors = self.0.stored.descriptors.lock().ignore_poison();
+        let encoded = descriptors.get_mut(&group)?;
+        let mut descriptor = wire::decode(encoded).ok()?;
+        change(&mut descriptor);
+        *encoded = descriptor.encode();
+        Some(encoded.clone())
+    }
+
+    /// Stores the preference of a reader that has become a writer, so that it votes passively too.
+    pub(super) fn remember_preference(&self, group: GroupId, preference: LeadershipPreference) {
+        if let Some(encoded) = self.update_descriptor(group, |it| it.preference = preference) {
+            self.send_event(group, Event::Descriptor(encoded));
+        }
+    }
+
     /// Returns the stored groups that have no member.
     fn idle_groups(&self) -> BTreeMap<GroupId, Bytes> {
         let mut stored = self.0.stored.descriptors.lock().ignore_poison().clone();
@@ -214,12 +239,13 @@ impl Groups {
     }
 
     /// Returns the stored groups whose passive member has yet to start.
-    pub(super) fn groups_to_resume(&self) -> Vec<(GroupId, Bytes)> {
+    pub(super) fn groups_to_resume(&self) -> Vec<GroupId> {
         let is_dormant = |encoded: &Bytes| {
             wire::decode::<GroupDescriptor>(encoded).is_ok_and(|it| it.dormancy().is_some())
         };
         let idle = self.idle_groups().into_iter();
-        idle.filter(|(_, it)| !is_dormant(it)).collect()
+        idle.filter_map(|(group, it)| (!is_dormant(&it)).then_some(group))
+            .collect()
     }
 
     /// Returns the stored groups that have no member because they cannot run passively, each with
@@ -236,13 +262,12 @@ impl Groups {
             .collect()
     }
 
-    /// Returns whether `group` is recorded as deleted, and has no member because it cannot run
-    /// passively.
+    /// Returns whether `group` has no member because it cannot run passively.
     #[cfg(feature = "testing")]
-    pub(crate) fn is_dormant_deletion(&self, group: &GroupId) -> bool {
+    pub(crate) fn is_dormant(&self, group: &GroupId) -> bool {
         let encoded = self.idle_groups().remove(group);
         let descriptor = encoded.and_then(|it| wire::decode::<GroupDescriptor>(&it).ok());
-        descriptor.is_some_and(|it| it.dormancy().is_some() && it.is_deleted)
+        descriptor.is_some_and(|it| it.dormancy().is_some())
     }
 
     /// Starts a passive member for each stored group that has no member. Apart from the start of
@@ -263,10 +288,14 @@ impl Groups {
                 }
             }
             reported = dormant;
-            for (group, encoded) in self.groups_to_resume() {
-                let joined = match wire::decode::<GroupDescriptor>(&encoded) {
-                    Ok(descriptor) => descriptor.join(&self).await,
-                    Err(error) => Err(Error::new(ErrorKind::Incompatible, error)),
+            for group in self.groups_to_resume() {
+                // The descriptor may have changed while the previous member was starting.
+                let descriptors = &self.0.stored.descriptors;
+                let encoded = descriptors.lock().ignore_poison().get(&group).cloned();
+                let joined = match encoded.map(|it| wire::decode::<GroupDescriptor>(&it)) {
+                    Some(Ok(it)) if it.dormancy().is_none() => it.join(&self).await,
+                    Some(Err(error)) => Err(Error::new(ErrorKind::Incompatible, error)),
+                    _ => continue,
                 };
                 match joined {
                     Ok(()) => {}
@@ -274,12 +303,7 @@ impl Groups {
                     Err(error) if error.kind() == ErrorKind::Stopped => return,
                     Err(error) => {
                         tracing::error!(group = %group.short(), %error, "failed to start a stored group");
-                        self.0
-                            .stored
-                            .descriptors
-                            .lock()
-                            .ignore_poison()
-                            .remove(&group);
+                        descriptors.lock().ignore_poison().remove(&group);
                     }
                 }
             }
@@ -288,27 +312,29 @@ impl Groups {
         }
     }
 
-    /// Waits until the data of a member that has ended permanently is erased.
-    pub(super) async fn erase(
+    /// Waits until the store reflects the reason why its member has ended.
+    pub(super) async fn clean_up(
         &self,
         store: GroupStore,
         group: GroupId,
-        is_deleted: bool,
+        cleanup: StoreCleanup,
     ) -> Result<(), StorageError> {
-        let encoded = self
-            .0
-            .stored
-            .descriptors
-            .lock()
-            .ignore_poison()
-            .remove(&group);
-        self.0.resources.set_damaged(group, false);
-        if !is_deleted {
-            return store.forget().await;
+        let updated = self.update_descriptor(group, |descriptor| match cleanup {
+            StoreCleanup::Forget => {}
+            StoreCleanup::RecordDeletion => descriptor.is_deleted = true,
+            StoreCleanup::RecordTickets => descriptor.requires_tickets = true,
+        });
+        if let Some(encoded) = updated.filter(|_| cleanup != StoreCleanup::Forget) {
+            store.set_descriptor(encoded);
         }
-        if let Some(Ok(mut descriptor)) = encoded.map(|it| wire::decode::<GroupDescriptor>(&it)) {
-            descriptor.is_deleted = true;
-            store.set_descriptor(descriptor.encode());
+        if cleanup == StoreCleanup::RecordTickets {
+            return retry_briefly(&self.0.tasks, || store.sync()).await;
+        }
+        let descriptors = &self.0.stored.descriptors;
+        descriptors.lock().ignore_poison().remove(&group);
+        self.0.resources.set_damaged(group, false);
+        if cleanup == StoreCleanup::Forget {
+            return store.forget().await;
         }
         retry_briefly(&self.0.tasks, || store.sync()).await?;
         let mut deleted = self.0.stored.deleted.lock().ignore_poison();

@@ -106,7 +106,7 @@ impl ClientOptions {
                 budget: Arc::new(Semaphore::new(BUDGET)),
                 backlog: CommandBacklog::new(),
                 // No handle exists before the first gateway has reported the versions.
-                knows_voters: AtomicBool::new(true),
+                knows_voters: Arc::new(AtomicBool::new(true)),
             });
             let search = MemberSearch::new(groups.clone(), credentials.clone());
             let worker = ClientWorker::new(

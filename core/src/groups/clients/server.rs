@@ -156,13 +156,12 @@ async fn respond(
         };
         let end = while_admitted(gate.as_ref(), &peer, serving).await;
         let refusal = end.unwrap_or(Ok(GatewayRefusal::MissingTicket))?;
+        // The client could not distinguish a deleted group from unreachable members.
+        let refusal = match status.and_then(|it| it.borrow().stopped.clone()) {
+            Some(Stopped::Deleted) => GatewayRefusal::Deleted,
+            _ => refusal,
+        };
         match request.service {
-            // The consumer could not distinguish a deleted group from unreachable members.
-            Service::Events(_)
-                if status.is_some_and(|it| it.borrow().stopped == Some(Stopped::Deleted)) =>
-            {
-                queue(&mut sender, &EventReply::Refused(GatewayRefusal::Deleted))?;
-            }
             Service::Events(_) => queue(&mut sender, &EventReply::Refused(refusal))?,
             Service::Gateway { .. } => queue(&mut sender, &GatewayMessage::Refused(refusal))?,
         }

@@ -8,8 +8,8 @@ use smalti_base::id::PeerId;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_consensus::clients::{
-    ClientMachine, ClientMessage, GatewayMessage, GatewayStatus, ReadAnswer, ReadFailure, ReadMode,
-    Service,
+    ClientMachine, ClientMessage, GatewayMessage, GatewayRefusal, GatewayStatus, ReadAnswer,
+    ReadFailure, ReadMode, Service,
 };
 use smalti_consensus::events::FollowEnd;
 use smalti_consensus::{CallId, Outcome, Rejection};
@@ -20,7 +20,7 @@ use super::search::{ClientTarget, MemberLink, MemberSearch};
 use super::server::queue;
 use crate::groups::worker::calls::PendingCalls;
 use crate::groups::worker::inbox::Event;
-use crate::groups::{CommandQueue, QueryError, Stopped};
+use crate::groups::{CommandQueue, GroupStatus, QueryError, Stopped};
 use crate::runtime::{BoxFuture, oneshot};
 use crate::task::timer::Timer;
 use crate::task::{optional, warn_limited};
@@ -113,6 +113,8 @@ pub(super) struct ClientWorker {
     leader: LeaderMove,
     /// The status that was last published.
     published: Option<GatewayStatus>,
+    /// The reason that the handles receive when the worker ends.
+    stop_reason: Stopped,
 }
 
 impl ClientWorker {
@@ -131,7 +133,7 @@ impl ClientWorker {
                 timeout,
                 random,
             ),
-            calls: PendingCalls::new(timeout, queue.budget.clone()),
+            calls: PendingCalls::new(queue.budget.clone()),
             queue,
             state,
             service,
@@ -140,6 +142,7 @@ impl ClientWorker {
             link: None,
             leader: LeaderMove::default(),
             published: None,
+            stop_reason: Stopped::ShutDown,
         }
     }
 
@@ -188,6 +191,9 @@ impl ClientWorker {
             messages
                 .drain(..)
                 .for_each(|message| self.receive(now, message));
+            if self.stop_reason == Stopped::Deleted {
+                break;
+            }
             // A steady flow of one kind of input must not starve the others.
             events
                 .extend(std::iter::from_fn(|| commands.try_recv().ok()).take(INPUTS_PER_TURN_MAX));
@@ -197,11 +203,20 @@ impl ClientWorker {
                 .drain(..)
                 .for_each(|request| self.read(now, request));
         }
+        // Callers read the reason as soon as their requests fail.
+        self.publish_stop();
         commands.close();
         self.machine.stop();
         while let Ok(event) = commands.try_recv() {
             self.execute(runtime.now(), event);
         }
+    }
+
+    /// Publishes the reason why the client stops, and returns it.
+    fn publish_stop(&self) -> Stopped {
+        let stop = |it: &mut GroupStatus| *it = it.after_stop(self.stop_reason.clone());
+        self.queue.status.send_modify(stop);
+        self.stop_reason.clone()
     }
 
     fn execute(&mut self, now: Instant, event: Event) {
@@ -211,11 +226,12 @@ impl ClientWorker {
             cost,
             reply,
             sent,
+            timeout,
             ..
         } = event
         {
             let count = commands.count() as usize;
-            let first = self.calls.open((now, sent), count, cost, reply);
+            let first = self.calls.open((now, sent, timeout), count, cost, reply);
             if let Err(rejection) = self.machine.execute(first, commands) {
                 self.reject(first, count, &rejection);
             }
@@ -271,6 +287,10 @@ impl ClientWorker {
             return;
         };
         let end = match message {
+            Ok(GatewayMessage::Refused(GatewayRefusal::Deleted)) => {
+                self.stop_reason = Stopped::Deleted;
+                return;
+            }
             Ok(GatewayMessage::Refused(refusal)) => FollowEnd::Refused(refusal),
             Err(end) => end,
             Ok(message) => {
@@ -382,11 +402,9 @@ impl ClientWorker {
 /// Ends the calls that remain, also if the node cancels the task.
 impl Drop for ClientWorker {
     fn drop(&mut self) {
-        let status = &self.queue.status;
-        status.send_modify(|it| *it = it.after_stop(Stopped::ShutDown));
-        status.end(Stopped::ShutDown);
+        self.queue.status.end(self.publish_stop());
         self.state.send_modify(|state| state.gateway = None);
-        self.state.end(Stopped::ShutDown);
+        self.state.end(self.stop_reason.clone());
         self.queue.budget.close();
         self.machine.stop();
         while let Some((call, outcome)) = self.machine.poll_ended() {

@@ -103,6 +103,10 @@ impl Creation {
         name: Option<Arc<str>>,
         setup: Setup,
     ) -> Self {
+        if !setup.list.is_empty() {
+            let peers = Vec::from_iter(setup.list.iter().map(ToString::to_string));
+            tracing::info!(count = peers.len(), ?peers, "using bootstrap peers");
+        }
         let config = Config {
             name,
             list: setup.list.iter().map(list_entry).collect(),

@@ -87,6 +87,7 @@ impl GroupEvent {
             consensus::Event::Committed(_)
             | consensus::Event::Suspended(_)
             | consensus::Event::LeaveRefused(_)
+            | consensus::Event::TicketsRequired(_)
             | consensus::Event::TransferEnded(_) => return None,
         })
     }

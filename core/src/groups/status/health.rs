@@ -11,6 +11,7 @@ use smalti_consensus::Conflict;
 use smalti_consensus::creation::Waiting;
 
 use super::GroupStatus;
+use crate::groups::Stopped;
 
 /// The reason why a group cannot serve on a node.
 ///
@@ -79,6 +80,7 @@ pub(in crate::groups) struct ReadinessScope {
     pub(in crate::groups) is_starting: bool,
     /// Whether the application has a handle of the group.
     pub(in crate::groups) is_open: bool,
+    pub(in crate::groups) is_hosted: bool,
     /// The time since the node joined the group.
     pub(in crate::groups) age: Duration,
 }
@@ -144,6 +146,11 @@ impl Unavailable {
     ) -> bool {
         match self {
             Self::DiskStalled(_) => true,
+            // The node would otherwise hide that it no longer replicates the group.
+            Self::Stopped(_) if scope.is_hosted => !matches!(
+                status.stopped,
+                Some(Stopped::Left | Stopped::ShutDown | Stopped::Deleted)
+            ),
             _ if scope.is_open && scope.is_starting => true,
             // A group that the application does not use must not block a rollout indefinitely.
             _ if !scope.is_open => {

@@ -1,6 +1,6 @@
 //! Tracks submitted commands (calls) until their outcomes are known.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use smalti_base::time::{Duration, Instant};
@@ -76,11 +76,10 @@ pub(in crate::groups) struct PendingCalls {
     /// Ordered by the number of the first call. An answered request stays in the queue until all
     /// earlier requests are answered.
     requests: VecDeque<CallRequest>,
-    timeout: Duration,
+    /// The next deadline of each unanswered request, with the number of its first call.
+    deadlines: BTreeSet<(Instant, u64)>,
     /// The backpressure budget. A request returns its permits when it is answered.
     budget: Arc<Semaphore>,
-    /// The number of requests at the front of `requests` that have timed out.
-    timed_out: usize,
 }
 
 /// Calls that were submitted together, and are answered together.
@@ -96,6 +95,8 @@ struct CallRequest {
     open: usize,
     sent: Instant,
     deadline: Instant,
+    /// The time for which the request still waits after its deadline, unless it has timed out.
+    grace: Option<Duration>,
     /// `None` once the request is answered.
     reply: Option<oneshot::Sender<Outcomes>>,
 }
@@ -123,29 +124,28 @@ impl CallRequest {
 }
 
 impl PendingCalls {
-    /// Creates an empty queue. Calls time out after `timeout`, and are answered without an outcome
-    /// after twice that time.
-    pub(in crate::groups) const fn new(timeout: Duration, budget: Arc<Semaphore>) -> Self {
+    pub(in crate::groups) const fn new(budget: Arc<Semaphore>) -> Self {
         Self {
             next: 0,
             requests: VecDeque::new(),
-            timeout,
+            deadlines: BTreeSet::new(),
             budget,
-            timed_out: 0,
         }
     }
 
     /// Adds a request of `count` calls that holds `cost` permits. Returns the id of the first call,
-    /// and the other ids are consecutive.
+    /// and the other ids are consecutive. The calls time out after `timeout`, and are answered
+    /// without an outcome after twice that time.
     pub(in crate::groups) fn open(
         &mut self,
-        (now, sent): (Instant, Instant),
+        (now, sent, timeout): (Instant, Instant, Duration),
         count: usize,
         cost: usize,
         reply: oneshot::Sender<Outcomes>,
     ) -> CallId {
         let first = self.next;
         self.next += count as u64;
+        self.deadlines.insert((now + timeout, first));
         self.requests.push_back(CallRequest {
             first,
             outcomes: Outcomes::default(),
@@ -153,7 +153,8 @@ impl PendingCalls {
             count,
             open: count,
             sent,
-            deadline: now + self.timeout,
+            deadline: now + timeout,
+            grace: Some(timeout),
             reply: Some(reply),
         });
         CallId(first)
@@ -187,6 +188,7 @@ impl PendingCalls {
                 request.outcomes = Outcomes::default();
             }
             request.answer(&self.budget);
+            self.deadlines.remove(&(request.deadline, request.first));
         }
         self.pop_answered();
         is_applied.then_some((sent, ended as u64))
@@ -194,34 +196,27 @@ impl PendingCalls {
 
     /// Returns the next instant at which [`handle_timeout`](Self::handle_timeout) must be called.
     pub(in crate::groups) fn poll_timeout(&self) -> Option<Instant> {
-        // All requests have the same timeout, so the oldest is due first. A request that has timed
-        // out waits for one more timeout before it is answered without an outcome.
-        let overdue = self.requests.front().filter(|_| self.timed_out > 0);
-        let overdue = overdue.map(|request| request.deadline + self.timeout);
-        let waiting = self.requests.get(self.timed_out);
-        let waiting = waiting.map(|request| request.deadline);
-        [overdue, waiting].into_iter().flatten().min()
+        self.deadlines.first().map(|(at, _)| *at)
     }
 
     /// Returns the calls that time out now. Also answers the requests that have been pending for
     /// twice the timeout.
     pub(in crate::groups) fn handle_timeout(&mut self, now: Instant) -> Vec<CallId> {
-        while self.timed_out > 0
-            && let Some(request) = self.requests.front_mut()
-            && request.deadline + self.timeout <= now
-        {
-            request.answer(&self.budget);
-            self.pop_answered();
-        }
         let mut calls = Vec::new();
-        while let Some(request) = self.requests.get(self.timed_out)
-            && request.deadline <= now
-        {
-            self.timed_out += 1;
-            if request.reply.is_some() {
-                calls.extend(request.open_calls());
+        while let Some(&(at, first)) = self.deadlines.first().filter(|(at, _)| *at <= now) {
+            self.deadlines.pop_first();
+            let index = self.requests.partition_point(|it| it.first <= first) - 1;
+            let request = &mut self.requests[index];
+            match request.grace.take() {
+                Some(grace) => {
+                    calls.extend(request.open_calls());
+                    request.deadline = at + grace;
+                    self.deadlines.insert((request.deadline, first));
+                }
+                None => request.answer(&self.budget),
             }
         }
+        self.pop_answered();
         calls
     }
 
@@ -230,7 +225,7 @@ impl PendingCalls {
         for mut request in std::mem::take(&mut self.requests) {
             request.answer(&self.budget);
         }
-        self.timed_out = 0;
+        self.deadlines.clear();
     }
 
     fn pop_answered(&mut self) {
@@ -240,7 +235,6 @@ impl PendingCalls {
             .is_some_and(|request| request.reply.is_none())
         {
             self.requests.pop_front();
-            self.timed_out = self.timed_out.saturating_sub(1);
         }
     }
 }
@@ -250,7 +244,7 @@ mod tests {
     use super::*;
 
     fn calls() -> PendingCalls {
-        PendingCalls::new(SECOND, Arc::new(Semaphore::new(0)))
+        PendingCalls::new(Arc::new(Semaphore::new(0)))
     }
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -262,7 +256,7 @@ mod tests {
     ) -> (Vec<CallId>, oneshot::ReplyReceiver<Outcomes>) {
         let (reply, answer) = oneshot::channel();
         let now = Instant::ZERO + SECOND * at as u32;
-        let first = calls.open((now, now), count, count, reply).0;
+        let first = calls.open((now, now, SECOND), count, count, reply).0;
         ((first..first + count as u64).map(CallId).collect(), answer)
     }
 
@@ -350,5 +344,16 @@ mod tests {
         calls.end_all();
         assert_eq!(reported(&mut answer, 1), [None]);
         assert_eq!(calls.poll_timeout(), None);
+    }
+
+    #[test]
+    fn a_later_request_with_a_shorter_timeout_times_out_first() {
+        let (mut calls, now) = (calls(), Instant::ZERO);
+        let slow = calls.open((now, now, 10 * SECOND), 1, 1, oneshot::channel().0);
+        let (fast, _answer) = open(&mut calls, 0, 1);
+        assert_eq!(calls.handle_timeout(now + SECOND), fast);
+        assert_eq!(calls.handle_timeout(now + 2 * SECOND), []);
+        assert_eq!(calls.budget.available_permits(), 1);
+        assert_eq!(calls.handle_timeout(now + 10 * SECOND), [slow]);
     }
 }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use smalti_base::id::PeerId;
-use smalti_base::time::Instant;
+use smalti_base::time::{Duration, Instant};
 use smalti_consensus::bonds::BondRefusal;
 use smalti_consensus::clients::{ClientId, ClientMessage, GatewayMessage};
 use smalti_consensus::creation::GroupOutput;
@@ -16,8 +16,8 @@ use super::calls::Outcomes;
 use super::query::{Consistency, Query};
 use super::transfers::TransferReply;
 use crate::groups::bonds::multiplexer::BondInbox;
+use crate::groups::supervisor::Usage;
 use crate::runtime::oneshot;
-use crate::task::tasks::TaskGuard;
 
 /// The maximum size of the queued messages, in bytes. Further messages are dropped, which consensus
 /// tolerates.
@@ -46,6 +46,8 @@ pub(in crate::groups) enum Event {
         cost: usize,
         reply: oneshot::Sender<Outcomes>,
         sent: Instant,
+        /// The command timeout of the handle.
+        timeout: Duration,
     },
     Query {
         query: Query,
@@ -55,16 +57,14 @@ pub(in crate::groups) enum Event {
     TransferLeadership(Option<PeerId>, TransferReply),
     /// The node leaves the group permanently.
     Leave(LeaveRequest),
-    /// Deletes the group, if a quorum commits the deletion within the command timeout.
-    Delete,
-    /// The application has dropped its last handle of a group that the node does not leave.
-    Released {
-        is_hosted: bool,
-    },
-    /// The application has opened the group again.
-    Reopened {
-        join_only: bool,
-    },
+    /// Deletes the group, if a quorum commits the deletion within this time.
+    Delete(Duration),
+    /// The handles or the hosts of the member have changed.
+    Usage(Usage),
+    /// Replaces the stored descriptor.
+    Descriptor(Bytes),
+    /// Stops the member gracefully.
+    ShutDown,
     /// Ends a member that should store only the record of a deletion, even if that is damaged.
     RewriteRecord,
 }
@@ -86,7 +86,7 @@ pub(in crate::groups) enum ClientEvent {
 pub(in crate::groups) struct LeaveRequest {
     pub(in crate::groups) refusal: oneshot::Sender<LeaveRefusal>,
     /// Makes a new join wait for the outcome, even if the caller of `leave` no longer waits.
-    pub(in crate::groups) _pending: TaskGuard,
+    pub(in crate::groups) _pending: Box<dyn Send>,
 }
 
 /// Forwards events from bonds and the store to a worker's queue.

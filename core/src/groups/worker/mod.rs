@@ -15,7 +15,6 @@ mod undecodable;
 pub(super) mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::pin::pin;
 use std::sync::{Arc, Mutex};
 
 use bytes::BytesMut;
@@ -91,11 +90,11 @@ pub(super) struct GroupWorkerParts {
     pub(super) generation_changes: Arc<GenerationChanges>,
     pub(super) budget: Arc<Semaphore>,
     pub(super) announcement: Announcement,
-    pub(super) closing: CancellationToken,
+    /// See [`LocalReplica::on_deleted`](super::LocalReplica::on_deleted).
+    pub(super) on_deleted: Option<Box<dyn FnOnce() + Send>>,
     /// Cancelled when the node starts to shut down.
     pub(super) shutdown: CancellationToken,
     pub(super) departure_window: Duration,
-    pub(super) command_timeout: Duration,
     /// The node's incarnation in the group after it has left permanently.
     pub(super) after_leaving: Incarnation,
 }
@@ -103,15 +102,24 @@ pub(super) struct GroupWorkerParts {
 /// The cleanup work for a group that has ended on this node.
 #[derive(Default)]
 pub(super) struct WorkerExit {
-    /// The store, if the node has left permanently or the group was deleted.
-    pub(super) store: Option<GroupStore>,
-    /// Whether the group was deleted. The store then retains the record of the deletion.
-    pub(super) is_deleted: bool,
+    /// The store, if it must be changed.
+    pub(super) store: Option<(GroupStore, StoreCleanup)>,
     /// Removes the event files, after the log has been erased.
     pub(super) events_removal: Option<BoxFuture<'static, Result<(), StorageError>>>,
     /// Responds to the other members on behalf of this node, if the node will never return as the
     /// same member. It must not be used until the store is deleted.
     pub(super) departed: Option<DepartedMember>,
+}
+
+/// A change to the store of a member that has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum StoreCleanup {
+    /// The node has left permanently.
+    Forget,
+    /// The group was deleted, so the store retains only the record of the deletion.
+    RecordDeletion,
+    /// The member was passive, and has learned that the group requires tickets.
+    RecordTickets,
 }
 
 /// The worker of one group.
@@ -150,6 +158,8 @@ pub(super) struct GroupWorker {
     leavers: Vec<LeaveRequest>,
     stopped: Option<Stopped>,
     has_ended: bool,
+    /// Whether another member requires tickets, although this one does not.
+    lacks_validators: bool,
     /// Whether the last damage that was counted is not known to be repaired.
     is_damaged: bool,
     /// The number of undecodable values when the state was last available.
@@ -167,7 +177,7 @@ impl GroupWorker {
         let state = parts.machine.state().expect("no job has started");
         Self {
             signature: state.signature(),
-            calls: PendingCalls::new(parts.command_timeout, parts.budget.clone()),
+            calls: PendingCalls::new(parts.budget.clone()),
             jobs: Jobs::default(),
             lag: (Instant::ZERO, false),
             resumed_at: Instant::ZERO,
@@ -187,6 +197,7 @@ impl GroupWorker {
             leavers: Vec::new(),
             stopped: None,
             has_ended: false,
+            lacks_validators: false,
             is_damaged: parts.resources.is_damaged(parts.group),
             undecodable_values: 0,
             demand: 0,
@@ -200,8 +211,6 @@ impl GroupWorker {
     pub(super) async fn run(mut self: Box<Self>) -> WorkerExit {
         let mut batch = Vec::new();
         let mut timer = Timer::new(self.parts.tasks.runtime().clone());
-        let mut closing = pin!(self.parts.closing.clone().cancelled_owned());
-        let mut is_closing = false;
         self.handle(self.now(), Event::LimitsChanged);
         loop {
             self.end_turn();
@@ -219,18 +228,10 @@ impl GroupWorker {
             let parts = &mut self.parts;
             let events = parts.events.recv_many(&mut batch, EVENTS_PER_TURN_MAX);
             crate::select! {
-                () = only_if(!is_closing, closing.as_mut()) => {
-                    is_closing = true;
-                    self.shut_down();
-                },
                 _ = timer.until(deadline) => {},
                 job = self.jobs.finished() => self.job_finished(job),
-                taken = events => {
-                    // The queue has no senders left. The handles and the bonds drop their senders
-                    // only after `closing` is cancelled, so the group is already stopping.
-                    if taken == 0 {
-                        return self.end(Stopped::Left);
-                    }
+                // The registry has a sender until the worker has ended.
+                _ = events => {
                     let now = self.read_clocks();
                     for event in batch.drain(..) {
                         self.handle(now, event);
@@ -332,8 +333,9 @@ impl GroupWorker {
                 cost,
                 reply,
                 sent,
+                timeout,
             } => {
-                self.execute((now, sent), (commands, term), cost, reply);
+                self.execute((now, sent, timeout), (commands, term), cost, reply);
                 return;
             }
             Event::Query { query, consistency } => {
@@ -364,16 +366,20 @@ impl GroupWorker {
             Event::Creation(GroupOutput::Tombstones(_) | GroupOutput::DeleteAbandoned) => return,
             Event::Creation(GroupOutput::Waiting(reason)) => return self.wait.reported = reason,
             Event::Creation(GroupOutput::DeleteCommitted) => Input::ForceDelete,
-            Event::Delete => Input::DeleteBy(now + self.parts.command_timeout),
-            Event::Released { is_hosted } => {
-                // Only an application that uses a group creates it.
-                self.set_join_only(true);
-                Input::Standby(!is_hosted)
+            Event::Delete(timeout) => Input::DeleteBy(now + timeout),
+            Event::Usage(usage) => {
+                let join_only = !usage.may_create || self.published.flags.is_suspended;
+                let creation = &self.parts.creation;
+                creation.send(self.parts.group, GroupInput::JoinOnly(join_only));
+                Input::Standby(usage.is_standby)
             }
-            Event::Reopened { join_only } => {
-                self.set_join_only(join_only || self.published.flags.is_suspended);
-                Input::Standby(false)
+            Event::Descriptor(encoded) => {
+                if let Some(store) = &self.parts.store {
+                    store.set_descriptor(encoded);
+                }
+                return;
             }
+            Event::ShutDown => Input::ShutDownBy(now + self.parts.departure_window),
             Event::RewriteRecord if self.parts.machine.status().generation.is_some() => return,
             Event::RewriteRecord => Input::ForceDelete,
             Event::TransferLeadership(target, reply) => {
@@ -419,7 +425,7 @@ impl GroupWorker {
 
     fn execute(
         &mut self,
-        (now, sent): (Instant, Instant),
+        (now, sent, timeout): (Instant, Instant, Duration),
         (commands, term): (Commands, Option<Term>),
         cost: usize,
         reply: oneshot::Sender<Outcomes>,
@@ -428,7 +434,7 @@ impl GroupWorker {
         if let Some(outcome) = injected_failure(count) {
             return self.reject_commands(count, cost, reply, &outcome);
         }
-        let first = self.calls.open((now, sent), count, cost, reply);
+        let first = self.calls.open((now, sent, timeout), count, cost, reply);
         let input = match term {
             Some(term) => Input::ExecuteInTerm(term, first, commands),
             None => Input::ExecuteMany(first, commands),
@@ -505,19 +511,6 @@ impl GroupWorker {
             let peers = parts.multiplexer.set_leaf(parts.group, is_leaf);
             parts.machine.expect_bonds(peers);
         }
-    }
-
-    fn set_join_only(&self, join_only: bool) {
-        let GroupWorkerParts {
-            creation, group, ..
-        } = &self.parts;
-        creation.send(*group, GroupInput::JoinOnly(join_only));
-    }
-
-    fn shut_down(&mut self) {
-        let now = self.now();
-        let deadline = now + self.parts.departure_window;
-        self.parts.machine.handle(now, Input::ShutDownBy(deadline));
     }
 
     // ---- Outputs ----
@@ -710,6 +703,7 @@ impl GroupWorker {
         if let consensus::Event::TransferEnded(result) = event {
             self.transfers.end(result);
         }
+        self.lacks_validators |= matches!(event, consensus::Event::TicketsRequired(_));
         if let consensus::Event::LeaveRefused(reason) = event {
             for caller in self.leavers.drain(..) {
                 // The caller may have dropped its future.
@@ -751,13 +745,4 @@ fn injected_failure(count: usize) -> Option<Outcome> {
     BuggifyPoint::UnknownDropped
         .fires()
         .then_some(Outcome::Unknown)
-}
-
-/// Awaits `future` if `is_enabled` is `true`, and otherwise never completes.
-async fn only_if<T>(is_enabled: bool, future: impl Future<Output = T>) -> T {
-    if is_enabled {
-        future.await
-    } else {
-        std::future::pending().await
-    }
 }

@@ -3,7 +3,7 @@
 use smalti_consensus as consensus;
 use smalti_consensus::{Outcome, Rejection, WriteId};
 
-use super::{GroupWorker, WorkerExit};
+use super::{GroupWorker, StoreCleanup, WorkerExit};
 use crate::groups::error::{QueryError, Stopped};
 use crate::groups::status::event::GroupEvent;
 use crate::groups::worker::inbox::Event;
@@ -21,6 +21,13 @@ impl GroupWorker {
             reason => reason,
         };
         self.log.stopped(&reason);
+        if let Some(on_deleted) = self
+            .parts
+            .on_deleted
+            .take_if(|_| reason == Stopped::Deleted)
+        {
+            on_deleted();
+        }
         self.leadership.end(observer::Outcome::Ok);
         if !matches!(reason, Stopped::Storage(_)) {
             // Some events are held until a write is durable. Release those whose writes were
@@ -63,12 +70,19 @@ impl GroupWorker {
         let machine = &self.parts.machine;
         let (is_permanent, is_deleted) = (machine.ends_permanently(), machine.is_deleted());
         let must_delete = machine.must_delete_store() || is_deleted;
+        let cleanup = if is_deleted {
+            Some(StoreCleanup::RecordDeletion)
+        } else if must_delete {
+            Some(StoreCleanup::Forget)
+        } else {
+            let is_passive = machine.status().flags.is_passive;
+            (is_passive && self.lacks_validators).then_some(StoreCleanup::RecordTickets)
+        };
         let departed = || self.parts.machine.departed_member(self.parts.after_leaving);
         WorkerExit {
             events_removal: must_delete.then(|| self.parts.outputs.removal()),
             departed: is_permanent.then(departed).flatten(),
-            is_deleted,
-            store: self.parts.store.take().filter(|_| must_delete),
+            store: self.parts.store.take().zip(cleanup),
         }
     }
 }

@@ -358,3 +358,13 @@ fn weak_keys_are_rejected() {
     assert!(VerifyingKey::hs384(&[7; 47]).is_err() && VerifyingKey::hs384(&[7; 48]).is_ok());
     assert!(VerifyingKey::hs512(&[7; 63]).is_err() && VerifyingKey::hs512(&[7; 64]).is_ok());
 }
+
+#[test]
+fn settings_distinguish_keys_and_rules_without_revealing_a_secret() {
+    let jwt = |secret| Jwt::with_key(VerifyingKey::hs256(&[secret; 32]).unwrap());
+    assert_eq!(jwt(b'a').settings(), jwt(b'a').settings());
+    assert!(!jwt(b'a').settings().contains("aaaa"));
+    for other in [jwt(b'b'), jwt(b'a').allow_audience("shop")] {
+        assert_ne!(jwt(b'a').settings(), other.settings());
+    }
+}

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use dcap_qvl::tcb_info::TcbStatus;
 use dcap_qvl::verify::QuoteVerifier;
 use dcap_qvl::{Policy, QuoteClaims, QuotePolicy};
+use smalti_base::id::Digest;
 use smalti_base::time::{Duration, WallTime};
 use smalti_base::{unique_id, wire};
 use smalti_core::tickets::{Expiration, Holder, InvalidTicket, TicketClass, TicketValidator};
@@ -377,6 +378,21 @@ impl Tdx {
 impl TicketValidator for Tdx {
     fn class(&self) -> TicketClass {
         Self::CLASS
+    }
+
+    fn settings(&self) -> String {
+        // The pattern is exhaustive, so that a new setting cannot be forgotten.
+        let Self {
+            variants,
+            own,
+            tcb,
+            max_age,
+            root,
+        } = self;
+        let root = root.as_ref().map(|it| Digest::of("root", &[it]).short());
+        format!(
+            "required={own:?} variants={variants:?} tcb={tcb:?} max_age={max_age:?} root={root:?}"
+        )
     }
 
     fn validate(&self, ticket: &[u8], holder: &Holder<'_>) -> Result<Expiration, InvalidTicket> {

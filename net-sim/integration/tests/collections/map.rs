@@ -251,11 +251,10 @@ fn late_joiner_receives_snapshot_while_writes_continue() {
 }
 
 #[test]
-fn collection_opens_once_per_node_and_stops_on_leave() {
+fn collection_has_one_replica_per_node_and_stops_on_leave() {
     let simulation = Simulation::new(104).host("a", |network| async move {
         let map = NumbersByName::builder(&network, ID).online_writer().await?;
-        let again = NumbersByName::reader(&network, ID).await;
-        assert_eq!(again.unwrap_err().kind(), ErrorKind::AlreadyExists);
+        let again = NumbersByName::reader(&network, ID).await?;
         // A different ID or collection type identifies a different collection.
         let other = NumbersByName::builder(&network, "another")
             .online_writer()
@@ -263,6 +262,7 @@ fn collection_opens_once_per_node_and_stops_on_leave() {
         other.insert("x".to_owned(), 1).await?;
         assert!(map.is_empty());
         map.insert("y".to_owned(), 1).await?;
+        assert_eq!(again.len(), 1);
         map.leave().await?;
         let error = map.insert("z".to_owned(), 2).await.unwrap_err();
         let mut batch = error.into_batch().expect("an unsent batch is returned");

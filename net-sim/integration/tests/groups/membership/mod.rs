@@ -7,6 +7,8 @@ mod hosting;
 #[cfg(feature = "long")]
 mod deletion;
 #[cfg(feature = "long")]
+mod ownership;
+#[cfg(feature = "long")]
 mod passive;
 #[cfg(feature = "long")]
 mod readiness;

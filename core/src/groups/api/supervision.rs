@@ -1,0 +1,150 @@
+//! The driver of the node's [`MemberSupervisor`].
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, MutexGuard};
+
+use smalti_base::error::{Error, ErrorKind, shutting_down};
+use smalti_base::id::GroupId;
+use smalti_base::sync::IgnorePoison;
+use smalti_consensus::Generation;
+
+use super::membership::LocalMember;
+use super::registry::{Groups, JoinedGroup};
+use crate::groups::supervisor::{
+    ClaimId, Decision, Input, Joiner, MemberRequest, MemberSettings, MemberSupervisor, Output,
+    Refusal,
+};
+use crate::groups::worker::inbox::Event;
+use crate::runtime::oneshot;
+
+/// A decision, with the member that was running when it was made.
+type Answer = (Decision, Option<Arc<LocalMember>>);
+
+/// The supervisor, and the requests that wait for its answers. Its lock is taken before that of the
+/// registry.
+#[derive(Default)]
+pub(super) struct Supervision {
+    pub(super) supervisor: MemberSupervisor,
+    waiting: BTreeMap<ClaimId, oneshot::Sender<Answer>>,
+    claims: u64,
+}
+
+/// A request for a member, or a use of it, which ends when this value is dropped.
+pub(super) struct Claim {
+    groups: Groups,
+    group: GroupId,
+    id: ClaimId,
+    /// A validator may own a handle, whose drop takes the supervisor's lock. The supervisor must
+    /// therefore never have the last reference to any settings.
+    settings: Option<Arc<MemberSettings>>,
+}
+
+impl Claim {
+    pub(super) fn new(groups: &Groups, group: GroupId) -> Self {
+        let mut supervision = groups.supervision();
+        supervision.claims += 1;
+        Self {
+            groups: groups.clone(),
+            group,
+            id: ClaimId(supervision.claims),
+            settings: None,
+        }
+    }
+
+    /// Requests a member, and waits for the answer.
+    pub(super) async fn request(
+        &mut self,
+        joiner: Joiner,
+        settings: Arc<MemberSettings>,
+        join_only: bool,
+    ) -> Answer {
+        let (reply, answer) = oneshot::channel();
+        self.groups.supervision().waiting.insert(self.id, reply);
+        let request = MemberRequest {
+            id: self.id,
+            joiner,
+            settings: self.settings.insert(settings).clone(),
+            join_only,
+        };
+        self.groups.supervise(self.group, Input::Request(request));
+        answer.await.expect("only the claim removes its sender")
+    }
+
+    /// Makes further requests wait until this claim has ended.
+    pub(super) fn close(&self) {
+        self.groups.supervise(self.group, Input::Closing(self.id));
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.groups.supervise(self.group, Input::Released(self.id));
+        self.groups.supervision().waiting.remove(&self.id);
+    }
+}
+
+impl Refusal {
+    /// Returns the error of the failed `operation`.
+    pub(super) fn into_error(self, operation: std::fmt::Arguments<'_>) -> Error {
+        match self {
+            Self::ShutDown => shutting_down(),
+            _ => Error::new(ErrorKind::AlreadyExists, format!("{operation}: {self}")),
+        }
+    }
+}
+
+impl Groups {
+    pub(super) fn supervision(&self) -> MutexGuard<'_, Supervision> {
+        self.0.supervision.lock().ignore_poison()
+    }
+
+    pub(super) fn supervise(&self, group: GroupId, input: Input) {
+        self.with_supervisor(|supervisor| {
+            // An application that has seen its member stop must not be given that member again.
+            let has_stopped = |it: &JoinedGroup| it.status.borrow().stopped.is_some();
+            if self.members().get(&group).is_some_and(has_stopped) {
+                supervisor.handle(group, Input::Stopping);
+            }
+            supervisor.handle(group, input);
+        });
+    }
+
+    /// Calls `change`, and executes the supervisor's outputs.
+    pub(super) fn with_supervisor<R>(&self, change: impl FnOnce(&mut MemberSupervisor) -> R) -> R {
+        let mut supervision = self.supervision();
+        let result = change(&mut supervision.supervisor);
+        while let Some((group, output)) = supervision.supervisor.poll_output() {
+            let event = match output {
+                Output::Answer(id, decision) => {
+                    let member = self.members().get(&group).and_then(|it| it.running.clone());
+                    let reply = supervision.waiting.remove(&id);
+                    // Sending fails only if the claim is about to be dropped.
+                    let _ = reply.map(|reply| reply.send((decision, member)));
+                    continue;
+                }
+                Output::Vacant => {
+                    self.0.member_ended.send_replace(());
+                    continue;
+                }
+                Output::SetPreference(preference) => {
+                    self.remember_preference(group, preference);
+                    Event::Input(smalti_consensus::Input::SetPreference(preference))
+                }
+                Output::SetUsage(usage) => Event::Usage(usage),
+                Output::ShutDown => Event::ShutDown,
+                Output::Restart => Event::Input(smalti_consensus::Input::Restart),
+            };
+            self.send_event(group, event);
+        }
+        result
+    }
+
+    /// Returns whether a host must join `group`.
+    pub(crate) fn needs_host(&self, group: GroupId) -> bool {
+        let catalog = self.0.discovery.catalog();
+        let announced = catalog
+            .iter()
+            .filter_map(|entry| entry.groups().get(&group)?.generation.map(Generation));
+        self.supervision().supervisor.needs_host(&group, announced)
+    }
+}

@@ -1,0 +1,460 @@
+//! Decides when a node starts, shares and stops its member of each group, as a sans-IO state
+//! machine.
+//!
+//! The application, its hosts and the store all request members. The supervisor answers the
+//! requests for one group in order of arrival, and maintains these invariants:
+//!
+//! 1. A node runs at most one member of a group.
+//! 2. A request never stops an in-memory member, or a member that has a handle or a host.
+//! 3. Every request is answered once the member has started or ended.
+//! 4. A handle shares a member only if their [settings](MemberSettings) are equal.
+//!
+//! A durable member without a handle or a host is restarted for other settings, because it loads
+//! its state from the disk as it would after a crash.
+
+mod settings;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use smalti_base::id::GroupId;
+use smalti_base::mutant;
+use smalti_consensus::{Generation, LeadershipPreference, Retention, Storage};
+
+pub(crate) use self::settings::ContentType;
+pub(super) use self::settings::{MemberSettings, Mismatch};
+
+/// Identifies a request, and later the handle that it has opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ClaimId(pub(super) u64);
+
+/// The party on whose behalf a node joins a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Joiner {
+    Application,
+    /// The application has declared that the node [hosts](crate::Network::host) the group.
+    Host,
+    /// The node stores the group, and runs it as a passive member.
+    Store,
+}
+
+/// A request for a member.
+#[derive(Clone, Debug)]
+pub(super) struct MemberRequest {
+    pub(super) id: ClaimId,
+    pub(super) joiner: Joiner,
+    pub(super) settings: Arc<MemberSettings>,
+    pub(super) join_only: bool,
+}
+
+/// An input that concerns one group.
+#[derive(Clone, Debug)]
+pub(super) enum Input {
+    Request(MemberRequest),
+    /// The claim is about to be released, or may end the member. Requests wait for its release.
+    Closing(ClaimId),
+    /// The request was cancelled or has failed, or its handle was dropped.
+    Released(ClaimId),
+    /// The member of the last [`Decision::Start`] is running.
+    Started,
+    /// The member has stopped, but has not released its resources yet.
+    Stopping,
+    /// The member has released its resources.
+    Ended(Ending),
+}
+
+/// The reason why a member has ended.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Ending {
+    Stopped,
+    /// The node has left this generation, which its hosts must not join again.
+    Left(Generation),
+    /// Only the application starts the member again, because it would probably fail again.
+    Failed,
+}
+
+/// The way in which a node uses its member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Usage {
+    /// Whether the member has neither a handle nor a host.
+    pub(super) is_standby: bool,
+    /// Whether a handle permits the member to create the group.
+    pub(super) may_create: bool,
+}
+
+/// The answer to a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Decision {
+    /// The requester starts the member. Without a preference, the member is a reader.
+    Start(Option<LeadershipPreference>, Retention, Usage),
+    /// The requester uses the running member.
+    Share,
+    Refuse(Refusal),
+}
+
+/// The reason why a request or the declaration of a host is refused.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Refusal {
+    #[error("the node is shutting down")]
+    ShutDown,
+    #[error("this node is a member already; clone its handle, or use another key")]
+    Occupied,
+    #[error("this node uses '{name}' with {mismatch}")]
+    Conflict { name: Arc<str>, mismatch: Mismatch },
+    #[error("this node hosts the prefix '{prefix}' with {mismatch}")]
+    Hosted { prefix: String, mismatch: Mismatch },
+    #[error("this node already hosts the overlapping prefix '{0}' for this kind and these secrets")]
+    Overlap(String),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Output {
+    Answer(ClaimId, Decision),
+    SetUsage(Usage),
+    SetPreference(LeadershipPreference),
+    /// Stop the member gracefully.
+    ShutDown,
+    /// Stop the durable member without a change of the voters, because it will start again.
+    Restart,
+    /// The group has no member, so a host or the store may want to request one.
+    Vacant,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    Starting(ClaimId),
+    Running,
+    Stopping,
+    Failed,
+}
+
+#[derive(Clone, Debug)]
+struct Member {
+    phase: Phase,
+    settings: Arc<MemberSettings>,
+    /// `None` until a writer or a host has used the member.
+    preference: Option<LeadershipPreference>,
+    is_passive: bool,
+    is_hosted: bool,
+    handles: BTreeMap<ClaimId, MemberRequest>,
+    closing: BTreeSet<ClaimId>,
+    /// The usage that the member knows of.
+    announced: Usage,
+}
+
+impl Member {
+    fn usage(&self) -> Usage {
+        // A reader does not create a group through the vote of a writer or a host.
+        let creates =
+            |it: &MemberRequest| !it.join_only && it.settings.preference == self.preference;
+        Usage {
+            is_standby: self.handles.is_empty() && !self.is_hosted,
+            may_create: self.handles.values().any(creates),
+        }
+    }
+
+    /// Returns whether the member can be restarted without affecting any data or any user.
+    fn is_replaceable(&self) -> bool {
+        let is_durable = self.settings.config.storage == Storage::Durable;
+        (is_durable && self.usage().is_standby)
+            || mutant!(self.settings.config, UsedMemberRestarted)
+    }
+
+    /// Returns why a user with the settings `wanted` cannot share this member.
+    fn conflict(&self, wanted: &MemberSettings) -> Option<Refusal> {
+        if self.settings.contents.is_none() || wanted.contents.is_none() {
+            return Some(Refusal::Occupied);
+        }
+        let mismatch = self.settings.mismatch(self.preference, wanted)?;
+        let name = self.settings.name.clone();
+        (!mutant!(wanted.config, ConflictIgnored)).then_some(Refusal::Conflict { name, mismatch })
+    }
+}
+
+/// A declaration that the node hosts the groups whose names start with `prefix`.
+#[derive(Clone, Debug)]
+struct Host {
+    prefix: String,
+    settings: Arc<MemberSettings>,
+}
+
+impl Host {
+    fn covers(&self, settings: &MemberSettings) -> bool {
+        settings.family == self.settings.family && settings.name.starts_with(&self.prefix)
+    }
+}
+
+/// The members of a node, and the requests that wait for them. See the [module](self).
+#[derive(Clone, Debug, Default)]
+pub(super) struct MemberSupervisor {
+    members: BTreeMap<GroupId, Member>,
+    waiting: BTreeMap<GroupId, VecDeque<MemberRequest>>,
+    hosts: Vec<Host>,
+    /// The hosted groups that the node has left, each with its generation at that time.
+    left: BTreeMap<GroupId, Generation>,
+    is_shut_down: bool,
+    outputs: VecDeque<(GroupId, Output)>,
+}
+
+impl MemberSupervisor {
+    pub(super) fn handle(&mut self, group: GroupId, input: Input) {
+        match (input, self.members.get_mut(&group)) {
+            // The store does not wait, because the member may change or erase the descriptor.
+            (Input::Request(request), Some(_)) if request.joiner == Joiner::Store => {
+                self.answer(group, &request, Decision::Refuse(Refusal::Occupied));
+            }
+            (Input::Request(request), _) => {
+                self.waiting.entry(group).or_default().push_back(request);
+            }
+            (Input::Released(id), _) => self.release(group, id),
+            (Input::Ended(ending), _) => self.end(group, ending),
+            (_, None) => {}
+            (Input::Closing(id), Some(member)) => _ = member.closing.insert(id),
+            (Input::Started, Some(member)) => member.phase = Phase::Running,
+            (Input::Stopping, Some(member)) if member.phase == Phase::Running => {
+                member.phase = Phase::Stopping;
+            }
+            (Input::Stopping, Some(_)) => {}
+        }
+        self.reconcile(group);
+    }
+
+    /// Declares that the node hosts the groups that have the family of `settings`, and whose names
+    /// start with `prefix`. A refused declaration has no effect.
+    pub(super) fn host(
+        &mut self,
+        prefix: String,
+        settings: Arc<MemberSettings>,
+    ) -> Result<(), Refusal> {
+        let host = Host { prefix, settings };
+        let overlaps = |it: &&Host| {
+            it.settings.family == host.settings.family
+                && (it.prefix.starts_with(&host.prefix) || host.prefix.starts_with(&it.prefix))
+        };
+        if let Some(other) = self.hosts.iter().find(overlaps) {
+            return Err(Refusal::Overlap(other.prefix.clone()));
+        }
+        let mut adopted = Vec::new();
+        for (group, member) in &self.members {
+            let stays = matches!(member.phase, Phase::Starting(_) | Phase::Running);
+            if stays && host.covers(&member.settings) {
+                match member.conflict(&host.settings) {
+                    None => adopted.push(*group),
+                    Some(_) if member.is_replaceable() => {}
+                    Some(refusal) => return Err(refusal),
+                }
+            }
+        }
+        let preference = host.settings.preference;
+        self.hosts.push(host);
+        for group in adopted {
+            self.adopt(group, true, preference);
+            self.reconcile(group);
+        }
+        Ok(())
+    }
+
+    /// Stops all members, and refuses all requests from now on.
+    pub(super) fn shut_down(&mut self) {
+        self.is_shut_down = true;
+        for group in Vec::from_iter(self.members.keys().copied()) {
+            self.reconcile(group);
+        }
+    }
+
+    pub(super) fn poll_output(&mut self) -> Option<(GroupId, Output)> {
+        self.outputs.pop_front()
+    }
+
+    /// Returns whether the application has a handle of the group's member.
+    pub(super) fn is_open(&self, group: &GroupId) -> bool {
+        let is_open = |it: &Member| it.handles.keys().any(|id| !it.closing.contains(id));
+        self.members.get(group).is_some_and(is_open)
+    }
+
+    pub(super) fn is_hosted(&self, group: &GroupId) -> bool {
+        self.members.get(group).is_some_and(|it| it.is_hosted)
+    }
+
+    pub(super) fn has_hosts(&self) -> bool {
+        !self.hosts.is_empty()
+    }
+
+    /// Returns whether all members have ended.
+    pub(super) fn is_idle(&self) -> bool {
+        self.members.values().all(|it| it.phase == Phase::Failed)
+    }
+
+    /// Returns whether a host must request a member of `group`. `announced` lists the generations
+    /// of the other members.
+    pub(super) fn needs_host(
+        &self,
+        group: &GroupId,
+        mut announced: impl Iterator<Item = Generation>,
+    ) -> bool {
+        let left = self.left.get(group);
+        let member = self.members.get(group);
+        member.is_none_or(|it| !it.is_hosted && it.phase != Phase::Failed)
+            && left.is_none_or(|left| announced.any(|it| it != *left))
+    }
+
+    fn answer(&mut self, group: GroupId, request: &MemberRequest, decision: Decision) {
+        let answer = Output::Answer(request.id, decision);
+        self.outputs.push_back((group, answer));
+    }
+
+    fn release(&mut self, group: GroupId, id: ClaimId) {
+        if let Some(waiting) = self.waiting.get_mut(&group) {
+            waiting.retain(|request| request.id != id);
+        }
+        let Some(member) = self.members.get_mut(&group) else {
+            return;
+        };
+        member.handles.remove(&id);
+        member.closing.remove(&id);
+        let is_retained = mutant!(member.settings.config, CancelledStartRetained);
+        if member.phase == Phase::Starting(id) && !is_retained {
+            self.end(group, Ending::Stopped);
+        }
+    }
+
+    fn end(&mut self, group: GroupId, ending: Ending) {
+        match (ending, self.members.get_mut(&group)) {
+            (Ending::Failed, Some(member)) => member.phase = Phase::Failed,
+            (Ending::Left(generation), Some(member)) if member.is_hosted => {
+                self.left.insert(group, generation);
+                self.members.remove(&group);
+            }
+            _ => _ = self.members.remove(&group),
+        }
+        self.outputs.push_back((group, Output::Vacant));
+    }
+
+    /// Stops the member if nothing needs it, and answers the requests that can be answered.
+    fn reconcile(&mut self, group: GroupId) {
+        let member = self.members.get_mut(&group);
+        if let Some(member) = member.filter(|it| it.phase == Phase::Running) {
+            let is_in_memory = member.settings.config.storage == Storage::InMemory;
+            if self.is_shut_down || (is_in_memory && member.usage().is_standby) {
+                member.phase = Phase::Stopping;
+                self.outputs.push_back((group, Output::ShutDown));
+            }
+        }
+        let mut waiting = self.waiting.remove(&group).unwrap_or_default();
+        while let Some(request) = waiting.front()
+            && let Some(decision) = self.decide(group, request)
+        {
+            self.answer(group, request, decision);
+            waiting.pop_front();
+        }
+        if !waiting.is_empty() {
+            self.waiting.insert(group, waiting);
+        }
+        let member = self.members.get_mut(&group);
+        if let Some(member) = member.filter(|it| it.phase == Phase::Running) {
+            let usage = member.usage();
+            if std::mem::replace(&mut member.announced, usage) != usage {
+                self.outputs.push_back((group, Output::SetUsage(usage)));
+            }
+        }
+    }
+
+    /// Carries out a request, or returns `None` if it must wait.
+    fn decide(&mut self, group: GroupId, request: &MemberRequest) -> Option<Decision> {
+        if self.is_shut_down {
+            return Some(Decision::Refuse(Refusal::ShutDown));
+        }
+        let wanted = &*request.settings;
+        let host = self.hosts.iter().find(|it| it.covers(wanted));
+        // Safety: the other nodes join a hosted group with the declared type, and would stop at the
+        // first key of another type.
+        if let Some(host) = host.filter(|_| !mutant!(wanted.config, DeclarationIgnored))
+            && let Some(mismatch) = host.settings.mismatch(host.settings.preference, wanted)
+        {
+            let prefix = host.prefix.clone();
+            return Some(Decision::Refuse(Refusal::Hosted { prefix, mismatch }));
+        }
+        let is_hosted = host.is_some() || request.joiner == Joiner::Host;
+        let preference = host.map_or(wanted.preference, |it| it.settings.preference);
+        let Some(member) = self.members.get_mut(&group) else {
+            return Some(self.start(group, request, is_hosted, preference));
+        };
+        match member.phase {
+            Phase::Failed if request.joiner == Joiner::Application => {
+                return Some(self.start(group, request, is_hosted, preference));
+            }
+            Phase::Failed => return Some(Decision::Refuse(Refusal::Occupied)),
+            Phase::Running if member.closing.is_empty() => {}
+            // Safety: two members would share one store, and could vote twice in one term.
+            Phase::Stopping if mutant!(wanted.config, StartedWhileStopping) => {
+                return Some(self.start(group, request, is_hosted, preference));
+            }
+            _ => return None,
+        }
+        let conflict = member.conflict(wanted);
+        let differs = member.is_passive || conflict.is_some() || member.preference != preference;
+        // Safety: an in-memory member would lose its state, and handles would lose their member.
+        if differs && member.is_replaceable() {
+            member.phase = Phase::Stopping;
+            self.outputs.push_back((group, Output::Restart));
+            return None;
+        }
+        if let Some(refusal) = conflict {
+            return Some(Decision::Refuse(refusal));
+        }
+        if request.joiner == Joiner::Application {
+            member.handles.insert(request.id, request.clone());
+        }
+        self.adopt(group, is_hosted, preference);
+        Some(Decision::Share)
+    }
+
+    fn start(
+        &mut self,
+        group: GroupId,
+        request: &MemberRequest,
+        is_hosted: bool,
+        preference: Option<LeadershipPreference>,
+    ) -> Decision {
+        let handle = (request.joiner == Joiner::Application).then(|| (request.id, request.clone()));
+        let mut member = Member {
+            phase: Phase::Starting(request.id),
+            settings: request.settings.clone(),
+            preference,
+            is_passive: request.joiner == Joiner::Store,
+            is_hosted,
+            handles: handle.into_iter().collect(),
+            closing: BTreeSet::new(),
+            announced: Usage {
+                is_standby: false,
+                may_create: false,
+            },
+        };
+        member.announced = member.usage();
+        // Hosts never create a log, so their limits apply if the application sets none.
+        let mut retention = request.settings.retention;
+        if let Some(host) = self.hosts.iter().find(|it| it.covers(&request.settings))
+            && retention == Retention::default()
+        {
+            retention = host.settings.retention;
+        }
+        let decision = Decision::Start(preference, retention, member.announced);
+        self.members.insert(group, member);
+        decision
+    }
+
+    /// Adds a user to the member. A reader votes from now on if that user does.
+    fn adopt(&mut self, group: GroupId, is_hosted: bool, wanted: Option<LeadershipPreference>) {
+        let Some(member) = self.members.get_mut(&group) else {
+            return;
+        };
+        member.is_hosted |= is_hosted;
+        if let Some(preference) = wanted.filter(|_| member.preference.is_none()) {
+            member.preference = wanted;
+            self.outputs
+                .push_back((group, Output::SetPreference(preference)));
+        }
+    }
+}

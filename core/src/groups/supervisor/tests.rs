@@ -1,0 +1,457 @@
+//! Checks the invariants of the supervisor in all orders of a few operations.
+
+use std::collections::BTreeSet;
+
+use smalti_base::id::Digest;
+use smalti_base::{Mutant, MutantTest, assert_noticed};
+use smalti_consensus::Config;
+
+use super::*;
+use crate::tickets::{Holder, TicketClass, TicketPredicate, Validators};
+
+const GROUP: GroupId = GroupId::named("group");
+const VOTES: Option<LeadershipPreference> = Some(LeadershipPreference::Normal);
+
+/// An operation, which happens at most once in each order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Op {
+    Writer,
+    Reader,
+    /// A writer of another type.
+    Stranger,
+    /// An application's state machine.
+    Machine,
+    /// Declares a host for the settings of `Writer`, which then requests a member if necessary.
+    Host,
+    Store,
+    Leave,
+    /// The member ends by itself.
+    Fail,
+    Delete,
+    ShutDown,
+}
+
+const OPERATIONS: [Op; 10] = [
+    Op::Writer,
+    Op::Reader,
+    Op::Stranger,
+    Op::Machine,
+    Op::Host,
+    Op::Store,
+    Op::Leave,
+    Op::Fail,
+    Op::Delete,
+    Op::ShutDown,
+];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Progress {
+    New,
+    /// The host is declared, and has not requested a member yet.
+    Declared,
+    Waiting,
+    /// The operation holds a claim on the current member.
+    Holding,
+    /// The operation holds a claim on a member that has ended.
+    Stale,
+    Done,
+}
+
+/// The member that the driver runs.
+#[derive(Clone, Copy, Debug)]
+struct Process {
+    starter: usize,
+    is_started: bool,
+    /// Set once the member has stopped or was told to stop.
+    ending: Option<Ending>,
+    usage: Usage,
+    votes: bool,
+}
+
+/// A driver that records what it was told, and checks each output against that record.
+#[derive(Clone, Debug)]
+struct Node {
+    supervisor: MemberSupervisor,
+    operations: Vec<(Op, Progress)>,
+    process: Option<Process>,
+    has_host: bool,
+    is_shut_down: bool,
+}
+
+fn settings(operation: Op, config: &Config) -> MemberSettings {
+    let contents = match operation {
+        Op::Machine | Op::Store => None,
+        Op::Stranger => Some(ContentType::of::<u8>()),
+        _ => Some(ContentType::of::<u32>()),
+    };
+    MemberSettings {
+        name: format!("tenant/{operation:?}").into(),
+        family: contents.map(|_| GROUP),
+        contents,
+        version: 0,
+        retention: Retention::default(),
+        config: config.clone(),
+        counts_downtime: false,
+        persists_write_key: false,
+        validators: Validators::default(),
+        preference: VOTES.filter(|_| operation != Op::Reader),
+    }
+}
+
+const fn is_handle(operation: Op) -> bool {
+    matches!(
+        operation,
+        Op::Writer | Op::Reader | Op::Stranger | Op::Machine
+    )
+}
+
+impl Node {
+    fn has_handle(&self) -> bool {
+        let mut operations = self.operations.iter();
+        operations.any(|(it, progress)| is_handle(*it) && *progress == Progress::Holding)
+    }
+
+    fn is_hosted(&self, process: &Process) -> bool {
+        let starter = self.operations[process.starter].0;
+        self.has_host && matches!(starter, Op::Writer | Op::Reader | Op::Host)
+    }
+
+    fn input(&mut self, input: Input, config: &Config) {
+        self.supervisor.handle(GROUP, input);
+        self.drain(config);
+    }
+
+    fn drain(&mut self, config: &Config) {
+        while let Some((_, output)) = self.supervisor.poll_output() {
+            match output {
+                Output::Answer(id, decision) => self.answered(id.0 as usize, &decision),
+                Output::Vacant => assert!(self.process.is_none(), "the group is not vacant"),
+                Output::SetUsage(usage) => self.process.as_mut().unwrap().usage = usage,
+                Output::SetPreference(_) => self.process.as_mut().unwrap().votes = true,
+                Output::ShutDown | Output::Restart => {
+                    let process = self.process.expect("a member exists");
+                    let is_used = self.has_handle() || self.is_hosted(&process);
+                    let is_lost = output == Output::Restart && config.storage == Storage::InMemory;
+                    assert!(
+                        self.is_shut_down || !(is_used || is_lost),
+                        "a member was stopped"
+                    );
+                    assert!(process.is_started, "a starting member cannot stop");
+                    let ending = &mut self.process.as_mut().unwrap().ending;
+                    ending.get_or_insert(Ending::Stopped);
+                }
+            }
+        }
+    }
+
+    fn answered(&mut self, index: usize, decision: &Decision) {
+        let (operation, progress) = self.operations[index];
+        assert_eq!(progress, Progress::Waiting, "an answer is not awaited");
+        self.operations[index].1 = Progress::Holding;
+        if !matches!(decision, Decision::Refuse(_)) {
+            let is_foreign = self.has_host && operation == Op::Stranger;
+            assert!(!is_foreign, "a hosted group has another type");
+        }
+        match *decision {
+            Decision::Start(preference, _, usage) => {
+                assert!(self.process.is_none(), "two members are running");
+                self.process = Some(Process {
+                    starter: index,
+                    is_started: false,
+                    ending: None,
+                    usage,
+                    votes: preference.is_some(),
+                });
+            }
+            Decision::Share => {
+                let process = self.process.expect("a member exists");
+                assert!(process.is_started && process.ending.is_none());
+                let contents = |it| settings(it, &Config::default()).contents;
+                let running = contents(self.operations[process.starter].0);
+                assert!(
+                    running.is_some() && running == contents(operation),
+                    "different types share a member"
+                );
+            }
+            Decision::Refuse(ref refusal) => {
+                self.operations[index].1 = Progress::Done;
+                let is_justified = match refusal {
+                    Refusal::ShutDown => self.is_shut_down,
+                    Refusal::Hosted { .. } => self.has_host && operation == Op::Stranger,
+                    _ if !is_handle(operation) => true,
+                    _ => self.process.is_some_and(|it| {
+                        let types = [self.operations[it.starter].0, operation];
+                        let are_equal = types == [Op::Stranger; 2]
+                            || !types
+                                .iter()
+                                .any(|it| matches!(it, Op::Stranger | Op::Machine));
+                        !are_equal && (self.has_handle() || self.is_hosted(&it))
+                    }),
+                };
+                assert!(is_justified, "{operation:?} is refused: {refusal}");
+            }
+        }
+    }
+
+    fn request(&mut self, index: usize, joiner: Joiner, config: &Config) {
+        self.operations[index].1 = Progress::Waiting;
+        let request = MemberRequest {
+            id: ClaimId(index as u64),
+            joiner,
+            settings: Arc::new(settings(self.operations[index].0, config)),
+            join_only: joiner != Joiner::Application,
+        };
+        self.input(Input::Request(request), config);
+    }
+
+    /// Takes the next step of an operation. Returns `false` if none is possible.
+    fn step(&mut self, index: usize, config: &Config) -> bool {
+        let (operation, progress) = self.operations[index];
+        let id = ClaimId(index as u64);
+        let is_running = self
+            .process
+            .is_some_and(|it| it.is_started && it.ending.is_none());
+        self.operations[index].1 = Progress::Done;
+        match (progress, operation) {
+            (Progress::Done, _) => return false,
+            (Progress::New, Op::Store) if config.storage == Storage::InMemory => return false,
+            (Progress::New, Op::Store) => self.request(index, Joiner::Store, config),
+            (Progress::New, Op::Host) => {
+                let settings = Arc::new(settings(operation, config));
+                if self.supervisor.host("tenant/".into(), settings).is_ok() {
+                    (self.has_host, self.operations[index].1) = (true, Progress::Declared);
+                }
+                self.drain(config);
+            }
+            (Progress::Declared, _) if self.supervisor.needs_host(&GROUP, [].into_iter()) => {
+                self.request(index, Joiner::Host, config);
+            }
+            (Progress::Declared, _) => return false,
+            (Progress::New, Op::ShutDown) => {
+                self.is_shut_down = true;
+                self.supervisor.shut_down();
+                self.drain(config);
+            }
+            (Progress::New, Op::Leave | Op::Fail | Op::Delete) if !is_running => return false,
+            (Progress::New, Op::Leave) => {
+                self.operations[index].1 = Progress::Holding;
+                self.input(Input::Closing(id), config);
+            }
+            (Progress::New, Op::Fail | Op::Delete) => {
+                self.process.as_mut().unwrap().ending = Some(match operation {
+                    Op::Fail => Ending::Failed,
+                    _ => Ending::Stopped,
+                });
+                self.input(Input::Stopping, config);
+            }
+            (Progress::New, _) => self.request(index, Joiner::Application, config),
+            (Progress::Waiting | Progress::Holding | Progress::Stale, _) => {
+                self.process
+                    .take_if(|it| it.starter == index && !it.is_started);
+                self.input(Input::Released(id), config);
+            }
+        }
+        true
+    }
+
+    /// Completes the start or the end of the member. Returns `false` if it is not changing.
+    fn advance(&mut self, config: &Config) -> bool {
+        match &mut self.process {
+            Some(process) if !process.is_started => {
+                process.is_started = true;
+                self.input(Input::Started, config);
+            }
+            &mut Some(Process {
+                ending: Some(ending),
+                ..
+            }) => {
+                self.process = None;
+                for (_, progress) in &mut self.operations {
+                    if *progress == Progress::Holding {
+                        *progress = Progress::Stale;
+                    }
+                }
+                self.input(Input::Ended(ending), config);
+            }
+            _ => return false,
+        }
+        true
+    }
+
+    /// Checks the state that the node reaches without further requests.
+    fn check_settled(mut self, config: &Config) {
+        let leaves = |it: &(Op, Progress)| *it == (Op::Leave, Progress::Holding);
+        while let Some(index) = self.operations.iter().position(leaves) {
+            self.step(index, config);
+        }
+        while self.advance(config) {}
+        let is_waiting = self.operations.iter().any(|it| it.1 == Progress::Waiting);
+        assert!(!is_waiting, "a request is never answered");
+        let is_idle = self.supervisor.is_idle();
+        assert!(is_idle == self.process.is_none(), "a member is missing");
+        let Some(process) = self.process else {
+            return;
+        };
+        let is_used = self.has_handle() || self.is_hosted(&process);
+        assert!(!self.is_shut_down && (is_used || config.storage == Storage::Durable));
+        assert_eq!(process.usage.is_standby, !is_used);
+        assert_eq!(self.supervisor.is_open(&GROUP), self.has_handle());
+        let has_writer = self.operations.contains(&(Op::Writer, Progress::Holding));
+        assert!(!has_writer || (process.votes && process.usage.may_create));
+        assert!(self.has_handle() || !process.usage.may_create);
+        assert!(!self.is_hosted(&process) || process.votes);
+    }
+}
+
+/// Visits all states that `operations` can reach, and returns their number.
+fn explore(operations: &[Op], config: &Config) -> usize {
+    let mut stack = vec![Node {
+        supervisor: MemberSupervisor::default(),
+        operations: operations.iter().map(|it| (*it, Progress::New)).collect(),
+        process: None,
+        has_host: false,
+        is_shut_down: false,
+    }];
+    let mut seen = BTreeSet::new();
+    while let Some(node) = stack.pop() {
+        if !seen.insert(Digest::of("state", &[format!("{node:?}").as_bytes()])) {
+            continue;
+        }
+        for index in 0..=operations.len() {
+            let mut next = node.clone();
+            let has_changed = match index < operations.len() {
+                true => next.step(index, config),
+                false => next.advance(config),
+            };
+            stack.extend(has_changed.then_some(next));
+        }
+        node.check_settled(config);
+    }
+    seen.len()
+}
+
+/// Explores each choice of `count` operations from `from`, in addition to `chosen`.
+fn explore_all(chosen: &[Op], from: &[Op], count: usize, config: &Config) -> usize {
+    if count == 0 {
+        return explore(chosen, config);
+    }
+    let with = |index: usize| {
+        let chosen = [chosen, &from[index..=index]].concat();
+        explore_all(&chosen, &from[index..], count - 1, config)
+    };
+    (0..from.len()).map(with).sum()
+}
+
+fn all_orders_of(count: usize, mutant: Option<Mutant>) {
+    for storage in [Storage::InMemory, Storage::Durable] {
+        let mut config = Config::default().with_mutant(mutant);
+        config.storage = storage;
+        let states = explore_all(&[], &OPERATIONS, count, &config);
+        println!("{storage:?}: {states} states");
+    }
+}
+
+#[test]
+fn invariants_hold_in_all_orders_of_three_operations() {
+    all_orders_of(3, None);
+}
+
+#[test]
+#[ignore = "slow; runs in the long tier"]
+fn invariants_hold_in_all_orders_of_four_operations() {
+    all_orders_of(4, None);
+}
+
+#[test]
+fn deliberate_bugs_are_detected() {
+    let test = |mutant| all_orders_of(3, mutant);
+    let bugs: &[MutantTest<Option<Mutant>>] = &[
+        (Mutant::UsedMemberRestarted, test, "a member was stopped"),
+        (Mutant::ConflictIgnored, test, "different types share"),
+        (Mutant::DeclarationIgnored, test, "has another type"),
+        (Mutant::StartedWhileStopping, test, "two members"),
+        (Mutant::CancelledStartRetained, test, "a member is missing"),
+    ];
+    assert_noticed(bugs, Some);
+}
+
+#[test]
+fn overlapping_prefixes_are_refused_only_within_a_family() {
+    let (mut supervisor, config) = (MemberSupervisor::default(), Config::default());
+    let mut host = |prefix: &str, family| {
+        let mut settings = settings(Op::Host, &config);
+        settings.family = Some(GroupId::named(family));
+        supervisor.host(prefix.into(), Arc::new(settings))
+    };
+    assert_eq!(host("tenant/", "maps"), Ok(()));
+    for prefix in ["", "tenant/", "tenant/1/"] {
+        let refusal = Refusal::Overlap("tenant/".into());
+        assert_eq!(host(prefix, "maps"), Err(refusal));
+    }
+    assert_eq!(
+        host("tenants/", "maps").and(host("tenant/", "sets")),
+        Ok(())
+    );
+}
+
+#[test]
+fn a_host_joins_a_group_that_it_has_left_only_in_another_generation() {
+    let [left, next] = [1, 2].map(|it| Generation(Digest::from_bytes([it; 32])));
+    let mut supervisor = MemberSupervisor::default();
+    let settings = Arc::new(settings(Op::Host, &Config::default()));
+    supervisor.host(String::new(), settings.clone()).unwrap();
+    let request = MemberRequest {
+        id: ClaimId(0),
+        joiner: Joiner::Host,
+        settings,
+        join_only: true,
+    };
+    let ended = Input::Ended(Ending::Left(left));
+    for input in [Input::Request(request), Input::Started, ended] {
+        supervisor.handle(GROUP, input);
+    }
+    assert!(!supervisor.needs_host(&GROUP, [left].into_iter()));
+    assert!(supervisor.needs_host(&GROUP, [left, next].into_iter()));
+}
+
+#[test]
+fn a_mismatch_names_both_values() {
+    let current = settings(Op::Writer, &Config::default());
+    let describe = |change: fn(&mut MemberSettings)| {
+        let mut wanted = current.clone();
+        change(&mut wanted);
+        current.mismatch(VOTES, &wanted).unwrap().to_string()
+    };
+    assert_eq!(
+        describe(|it| it.contents = Some(ContentType::of::<u8>())),
+        "the type `u32`, but `u8` was requested"
+    );
+    assert_eq!(
+        describe(|it| it.config.max_voters = 3),
+        "the consensus setting `max_voters: 5`, but `max_voters: 3` was requested"
+    );
+    assert_eq!(
+        describe(|it| it.preference = Some(LeadershipPreference::Observer)),
+        "the preference `Normal`, but `Observer` was requested"
+    );
+}
+
+#[test]
+fn validators_are_compared_by_their_type_and_class_in_any_order() {
+    let accepting = |classes: &[&str]| {
+        let mut validators = Validators::default();
+        for class in classes {
+            let accepts = |_: &[u8], _: &Holder<'_>| true;
+            validators.push(TicketPredicate::new(TicketClass::from(*class), accepts));
+        }
+        validators
+    };
+    let current = accepting(&["a", "b"]);
+    assert_eq!(current.difference(&accepting(&["b", "a"])), None);
+    assert!(current.difference(&accepting(&["a"])).is_some());
+    assert!(current.difference(&accepting(&["a", "c"])).is_some());
+    let mut other = accepting(&["a"]);
+    let rejects = |_: &[u8], _: &Holder<'_>| false;
+    other.push(TicketPredicate::new(TicketClass::from("b"), rejects));
+    assert!(current.difference(&other).is_some());
+}
