@@ -79,17 +79,26 @@ impl DynamicGroups {
         if contract.lacks_copy() || contract.epoch().is_none() || self.is_creation_blocked.get() {
             return None;
         }
-        let mut groups = self.groups.borrow_mut();
+        let name = format!("{prefix}{}", self.groups.borrow().len());
+        Some(self.push(prefix, name, Stage::New))
+    }
+
+    /// Adds a group of which the contract requires nothing.
+    pub(super) fn add_uncovered(&self, name: &'static str) {
+        self.push(name, name.to_owned(), Stage::Abandoned);
+    }
+
+    fn push(&self, prefix: &'static str, name: String, stage: Stage) -> Rc<DynamicGroup> {
         let group = Rc::new(DynamicGroup {
             prefix,
-            name: format!("{prefix}{}", groups.len()),
-            stage: Cell::new(Stage::New),
+            name,
+            stage: Cell::new(stage),
             writes: WriteLedger::default(),
             users: RefCell::default(),
             replicas: RefCell::default(),
         });
-        groups.push(group.clone());
-        Some(group)
+        self.groups.borrow_mut().push(group.clone());
+        group
     }
 
     /// Returns the groups with this prefix that are in one of the `stages`.

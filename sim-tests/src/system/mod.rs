@@ -37,6 +37,7 @@ use smalti_sim::{AppResult, Deployment, NodeIndex, Replica, Simulation};
 use self::operations::DeploymentOperations;
 use self::run::{SystemRun, server_index};
 use self::setup::SystemSetup;
+use self::workloads::{intrusion, ownership};
 use crate::values::seed_hash_order;
 use crate::{Nodes, Options, Outcome, Scenario};
 
@@ -102,7 +103,16 @@ fn simulation(run: &SystemRun) -> Simulation {
         .faults(setup.fault_plan())
         .faults_for(FAULTS_FOR)
         .duration(1_200 * SECOND)
-        .coverage_points([contract::COVERAGE, disks::COVERAGE, dynamic::COVERAGE].concat())
+        .coverage_points(
+            [
+                contract::COVERAGE,
+                disks::COVERAGE,
+                dynamic::COVERAGE,
+                ownership::COVERAGE,
+                intrusion::COVERAGE,
+            ]
+            .concat(),
+        )
         .deployment(deployment(run, SERVERS, setup.replicas).max_hosts(HOSTS_MAX));
     if setup.has_reader {
         simulation = simulation.deployment(deployment(run, READERS, 1).max_hosts(1));

@@ -18,7 +18,7 @@ use smalti_sim::{
 use super::dynamic::Stage;
 use super::run::{SystemRun, server_index};
 use super::setup::{SystemSetup, pick};
-use super::workloads::MACHINE;
+use super::workloads::{Feature, MACHINE};
 use super::{READER, SECOND, SERVERS, zone_of};
 
 const OPERATIONS_MAX: u64 = 3;
@@ -197,14 +197,19 @@ impl Workload for DeploymentOperations {
     async fn faults(&self, control: &Control, until: Duration) -> AppResult {
         let servers = control.deployment(SERVERS);
         let streams = Streams::new(self.0.setup.seed);
-        for number in 0..below(&mut streams.stream("operations"), OPERATIONS_MAX + 1) {
+        let introduces_tickets = self.0.setup.features.contains(&Feature::Intrusion);
+        let count = below(&mut streams.stream("operations"), OPERATIONS_MAX + 1);
+        for number in 0..count.max(introduces_tickets.into()) {
             // Each operation has its own random stream, so that shrinking can skip one operation
             // without changing the others.
             let rng = &mut streams.stream(&format!("operation {number}"));
             control
                 .sleep(between(rng, Duration::ZERO, 12 * SECOND))
                 .await;
-            let operation = ServerOperation::random(rng, &self.0.setup, servers.replicas());
+            let operation = match number {
+                0 if introduces_tickets => ServerOperation::RollingUpdates(1),
+                _ => ServerOperation::random(rng, &self.0.setup, servers.replicas()),
+            };
             if control.elapsed() >= until || !operation_enabled(format_args!("{operation:?}")) {
                 continue;
             }

@@ -62,7 +62,15 @@ impl SystemSetup {
         let command_timeout = between(rng, SECOND, 10 * SECOND);
         let mut features = Vec::new();
         while features.is_empty() {
-            features.extend(Feature::ALL.into_iter().filter(|_| chance(rng, 300_000)));
+            // This feature determines the first operation, so it must not be in too many runs.
+            let ppm = |it: &Feature| {
+                if *it == Feature::Intrusion {
+                    150_000
+                } else {
+                    300_000
+                }
+            };
+            features.extend(Feature::ALL.into_iter().filter(|it| chance(rng, ppm(it))));
         }
         let (has_zones, lists_servers) = (chance(rng, 200_000), chance(rng, 400_000));
         let replicas = replicas.unwrap_or(match has_zones {
@@ -71,7 +79,8 @@ impl SystemSetup {
         });
         let has_clients = chance(&mut Streams::new(seed).stream("clients"), 600_000);
         let nats = [Nat::FullCone, Nat::PortRestricted, Nat::Symmetric];
-        let has_reader = chance(rng, 250_000) || has_clients;
+        let has_reader =
+            chance(rng, 250_000) || has_clients || features.contains(&Feature::Intrusion);
         Self {
             seed,
             nat: (has_reader && chance(rng, 250_000)).then(|| pick(rng, &nats)),

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use smalti_core::collections::{CollectionConfig, Map, Writer};
-use smalti_core::{Network, select};
+use smalti_core::{ErrorKind, Network, select};
 use smalti_sim::{
     AppResult, Control, NodeIndex, Phase, Replica, Workload, phase, reached, sleep, timeout,
 };
@@ -81,13 +81,23 @@ impl DynamicWorkload {
         server: &ServerProcess<'_>,
         group: &DynamicGroup,
     ) -> Option<Writer<DynamicMap>> {
-        let builder = DynamicMap::builder(server.network, group.name.as_str());
-        match builder
+        let builder = || DynamicMap::builder(server.network, group.name.as_str());
+        if self.prefix == TENANTS && self.run.roll(8) == 0 {
+            let other = builder().with_config(self.config.clone().with_version(1));
+            assert!(
+                other.writer().await.is_err(),
+                "a host's settings are ignored"
+            );
+        }
+        match builder()
             .with_config(self.config.clone())
             .online_writer()
             .await
         {
             Ok(map) => Some(map),
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+                panic!("a map with equal settings is not shared: {error}")
+            }
             // The node may be shutting down, or its disk may be failing.
             Err(error) => {
                 tracing::info!(group = group.name, %error, "failed to open a map");

@@ -3,11 +3,13 @@
 mod backups;
 mod calls;
 mod dynamic;
+pub(super) mod intrusion;
 mod jobs;
 mod leases;
 mod log;
 mod machine;
 mod map;
+pub(super) mod ownership;
 mod queues;
 mod streams;
 
@@ -21,7 +23,7 @@ use super::dynamic::{SEGMENTS, TENANTS};
 use super::run::SystemRun;
 use crate::values::Payload;
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Feature {
     Map,
     Queue,
@@ -33,10 +35,12 @@ pub(super) enum Feature {
     Tenants,
     Versions,
     Backups,
+    Ownership,
+    Intrusion,
 }
 
 impl Feature {
-    pub(super) const ALL: [Self; 10] = [
+    pub(super) const ALL: [Self; 12] = [
         Self::Map,
         Self::Queue,
         Self::Log,
@@ -47,6 +51,8 @@ impl Feature {
         Self::Tenants,
         Self::Versions,
         Self::Backups,
+        Self::Ownership,
+        Self::Intrusion,
     ];
 
     pub(super) fn add_to(self, simulation: Simulation, run: SystemRun) -> Simulation {
@@ -67,6 +73,8 @@ impl Feature {
             Self::Tenants => simulation.workload(DynamicWorkload::new(run, TENANTS)),
             Self::Versions => simulation.workload(DynamicWorkload::new(run, SEGMENTS)),
             Self::Backups => simulation.workload(backups::BackupWorkload::new(run)),
+            Self::Ownership => simulation.workload(ownership::OwnershipWorkload::new(run)),
+            Self::Intrusion => simulation.workload(intrusion::IntrusionWorkload::new(run)),
         }
     }
 }
