@@ -132,6 +132,7 @@ classify! {
         Self::NotAMember | Self::HasMessages => FailedPrecondition,
         Self::NotABackup | Self::Corrupt => InvalidInput,
         Self::Io(_) => Io,
+        Self::DiskFull(_) => LimitExceeded,
         Self::Unavailable(_) | Self::Interrupted | Self::Unknown => Unavailable,
         Self::StateMachineMismatch | Self::Undecodable(_) => Incompatible,
     } applied if |error| matches!(error, Self::Unknown);

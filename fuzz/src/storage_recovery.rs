@@ -170,6 +170,7 @@ fn write(round: u64) -> Write {
             "fuzz",
             &[&chunk.bytes.read().expect("in memory")],
         )],
+        len: chunk.bytes.len_bytes(),
     };
     let has_snapshot = round == 5;
     Write {

@@ -47,6 +47,12 @@ pub(crate) enum Report {
     History(HistoryReport),
     /// Sent if the node has a data directory.
     Disk(DiskMetrics),
+    /// The node is one of this many bootstrap peers, and sends its registrations of durable groups.
+    Registrar(u32),
+    Registered(
+        GroupId,
+        #[serde(deserialize_with = "text::deserialize")] Box<str>,
+    ),
     /// The name of a voter that has left the catalog.
     Voter(
         PeerId,
@@ -79,6 +85,11 @@ pub struct Inspection {
     pub disk: Option<DiskMetrics>,
     /// The node's groups, including those of collections.
     pub groups: Vec<GroupReport>,
+    /// The durable groups that exist according to the node's registrations, each with its name.
+    /// Their members may be unreachable. Empty unless the node serves as a bootstrap peer.
+    pub registered: BTreeMap<GroupId, Box<str>>,
+    /// The number of bootstrap peers, if the node serves as one of them.
+    pub bootstrap_peers: Option<u32>,
     /// The streams that the node has produced or consumed.
     pub streams: Vec<StreamReport>,
     /// The functions that the node has served or called.
@@ -171,6 +182,11 @@ pub struct GroupReport {
     pub leader: Option<PeerId>,
     /// The voters according to the node's log.
     pub voters: Arc<[PeerId]>,
+    /// The index of the last entry in the node's log.
+    pub last: Index,
+    /// The index at which the log ended [before it was
+    /// damaged](crate::groups::GroupStatus::last_before_damage), if the node is suspended.
+    pub last_before_damage: Option<Index>,
     /// The highest log index that the node knows to be committed.
     pub committed: Index,
     /// The index of the last entry that the node has applied.
@@ -222,6 +238,8 @@ impl GroupReport {
             term: status.term,
             leader: status.leader,
             voters: status.voters,
+            last: status.last.index,
+            last_before_damage: status.last_before_damage,
             committed: status.committed,
             applied: status.applied,
             is_online: status.is_online,
@@ -300,8 +318,13 @@ impl InspectionSources {
     }
 
     /// Returns the reports that answer an inspection.
-    pub(super) fn reports(&self) -> Vec<Report> {
+    pub(super) async fn reports(&self) -> Vec<Report> {
         let mut reports = Vec::from_iter(self.groups.disk_metrics().map(Report::Disk));
+        if let Some((peers, groups)) = self.groups.registered().await {
+            let report = |(id, name): (_, String)| Report::Registered(id, truncate_name(&name));
+            reports.push(Report::Registrar(peers as u32));
+            reports.extend(groups.into_iter().map(report));
+        }
         for tag in self.discovery.me().tags() {
             reports.extend(
                 tag.name()
@@ -357,6 +380,8 @@ pub(crate) async fn inspect(
         match report {
             Report::Tag(tag, name) => drop(inspection.tags.insert(tag, name)),
             Report::Disk(disk) => inspection.disk = Some(disk),
+            Report::Registrar(peers) => inspection.bootstrap_peers = Some(peers),
+            Report::Registered(id, name) => drop(inspection.registered.insert(id, name)),
             Report::Group(report) => inspection.groups.push(*report),
             Report::Stream(report) => inspection.streams.push(*report),
             Report::Function(report) => inspection.functions.push(*report),

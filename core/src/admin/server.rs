@@ -61,7 +61,10 @@ struct AdminResponder {
 impl AdminResponder {
     async fn run(mut self, first_message: AdminMessage) {
         let responded = match first_message {
-            AdminMessage::Inspect => self.send_reports(self.node.reports()).await,
+            AdminMessage::Inspect => {
+                let reports = self.node.reports().await;
+                self.send_reports(reports).await
+            }
             AdminMessage::InspectGroups(groups) => {
                 let reports = self.node.group_reports(&groups.into_iter().collect());
                 self.send_reports(reports).await

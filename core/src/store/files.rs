@@ -126,8 +126,11 @@ pub(super) fn is_only_page_lost(disk: &dyn Disk, file: &dyn DiskFile) -> io::Res
 pub(crate) fn replace(disk: &dyn Disk, name: &str, bytes: &[u8]) -> io::Result<()> {
     let unfinished = format!("{name}.new");
     let file = create_empty(disk, &unfinished)?;
-    file.write_at(0, bytes)?;
-    file.sync()?;
+    if let Err(error) = file.write_at(0, bytes).and_then(|()| file.sync()) {
+        // On a full disk, the remains would take the last free space.
+        let _ = disk.remove(&unfinished);
+        return Err(error);
+    }
     disk.rename(&unfinished, name)
 }
 
@@ -153,6 +156,11 @@ pub(super) fn unless_missing(result: io::Result<()>) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         result => result,
     }
+}
+
+pub(super) fn warn_damaged(disk: &dyn Disk, file: &str) {
+    let directory = disk.describe();
+    tracing::warn!(directory, file, "a file is damaged or missing");
 }
 
 /// Converts the error of a disk into the error of a store. `operation` describes what has failed.

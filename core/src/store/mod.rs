@@ -23,16 +23,16 @@ pub(crate) mod wal;
 mod watchdog;
 mod write_queue;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use smalti_base::backoff::Backoff;
 use smalti_base::id::GroupId;
 use smalti_base::time::Duration;
 use smalti_consensus::{
-    DiskLimits, DownloadPart, Position, Recovered, StorageEngine, StorageError, Verified,
-    VerifyCursor, Write, WriteId,
+    DiskLevel, DiskLimits, DownloadPart, Position, Recovered, StorageEngine, StorageError,
+    Verified, VerifyCursor, Write, WriteId,
 };
 
 use self::round::{StoreJob, TypedRead, is_transient};
@@ -91,6 +91,8 @@ pub(crate) struct Store {
     write_queue: Arc<CloseOnDrop>,
     /// The number of calls to `open`, which is the number of the next handle.
     opened: Arc<AtomicU64>,
+    /// The time for which the watchdog has observed the current round.
+    pending: Arc<Mutex<Duration>>,
 }
 
 impl Store {
@@ -100,6 +102,7 @@ impl Store {
         Self {
             write_queue: Arc::new(CloseOnDrop(WriteQueue::new(tasks, storage))),
             opened: Arc::default(),
+            pending: Arc::default(),
         }
     }
 
@@ -140,10 +143,18 @@ impl Store {
         &self.write_queue.0.limits
     }
 
-    /// Measures the space on the disk, and resumes any cleaning that has failed. Cancel safe.
-    pub(crate) async fn probe(&self) {
-        // A round that writes reports its own errors.
-        let _ = self.write_queue.read(None, |storage| storage.sync()).await;
+    /// Starts to measure the space on the disk, and resumes any cleaning that has failed. A busy
+    /// store does both anyway.
+    pub(crate) fn probe(&self) {
+        if self.write_queue.0.busy_since().is_none() {
+            // A round that writes reports its own errors.
+            drop(self.write_queue.read(None, |storage| storage.sync()));
+        }
+    }
+
+    /// Returns whether the node has used up its reserve, or a write is failing for lack of space.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.limits().borrow().level == DiskLevel::Exhausted
     }
 
     /// Queues the permanent deletion of the data of `group`, which must not be open.

@@ -120,6 +120,7 @@ impl Round {
                 limits = DiskLimits {
                     level: DiskLevel::Exhausted,
                     free: 0,
+                    spare: 0,
                     ..limits
                 };
             }

@@ -151,6 +151,7 @@ fn name(group: &GroupId) -> &'static str {
 fn found() -> Recovered {
     Recovered {
         damage: None,
+        last_written: smalti_consensus::Index::ZERO,
         hard_state: hard_state(1),
         snapshot: None,
         entries: Vec::new(),

@@ -18,22 +18,28 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 impl Store {
     /// Returns how long the current disk operation has been pending, if that counts as a stall.
     pub(crate) fn stall(&self) -> Option<Duration> {
-        let pending = self.write_queue.0.pending_for();
-        pending.filter(|pending| *pending >= STALL_AFTER)
+        Some(*self.pending.lock().ignore_poison()).filter(|pending| *pending >= STALL_AFTER)
     }
 
-    /// Logs the start and the end of each stall. Runs until it is cancelled.
+    /// Measures stalls, and logs the start and the end of each. Runs until it is cancelled.
     pub(crate) async fn report_stalls(self, tasks: Tasks) {
         let (runtime, queue) = (tasks.runtime(), &self.write_queue.0);
-        let mut was_stalled = false;
+        let mut is_logged = false;
         loop {
-            if !was_stalled && queue.pending_for().is_none() {
+            if queue.busy_since().is_none() {
                 queue.round_started().await;
             }
-            let next = runtime.now() + CHECK_INTERVAL;
+            let (round, next) = (queue.busy_since(), runtime.now() + CHECK_INTERVAL);
             runtime.sleep_until(next, "disk watchdog").await;
-            let stall = self.stall();
-            match (was_stalled, stall) {
+            {
+                // Count the checks instead of the time, which also passes in a paused process.
+                let is_pending = round.is_some() && queue.busy_since() == round;
+                let mut pending = self.pending.lock().ignore_poison();
+                *pending = (*pending + CHECK_INTERVAL) * u32::from(is_pending);
+            }
+            // The store logs a full disk itself.
+            let stall = self.stall().filter(|_| is_logged || !self.is_exhausted());
+            match (is_logged, stall) {
                 (false, Some(pending)) => tracing::warn!(
                     ?pending,
                     "disk stalled; durable groups cannot serve on this node until it responds"
@@ -41,7 +47,7 @@ impl Store {
                 (true, None) => tracing::info!("disk is responding again"),
                 _ => {}
             }
-            was_stalled = stall.is_some();
+            is_logged = stall.is_some();
         }
     }
 }
@@ -82,14 +88,14 @@ impl ReadWatchdog {
         start
     }
 
-    /// Returns how long the oldest read has been pending, if that counts as a stall.
-    pub(crate) fn stall(&self) -> Option<Duration> {
+    /// Returns how long the oldest read has been pending after `since`, if that counts as a stall.
+    pub(crate) fn stall(&self, since: Instant) -> Option<Duration> {
         let oldest = self
             .started
             .lock()
             .ignore_poison()
             .iter()
             .find_map(Weak::upgrade)?;
-        Some(self.runtime.now().since(*oldest)).filter(|pending| *pending >= STALL_AFTER)
+        Some(self.runtime.now().since(since.max(*oldest))).filter(|pending| *pending >= STALL_AFTER)
     }
 }

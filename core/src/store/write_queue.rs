@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use smalti_base::id::GroupId;
 use smalti_base::sync::IgnorePoison;
-use smalti_base::time::{Duration, Instant};
+use smalti_base::time::Instant;
 use smalti_consensus::{DiskLevel, DiskLimits, Recovered, StorageEngine, StorageError};
 use tokio::sync::Notify;
 
@@ -171,10 +171,13 @@ impl WriteQueue {
 
     pub(super) fn set_limits(&self, limits: DiskLimits) {
         let was_full = self.limits.borrow().level != DiskLevel::Normal;
-        let (free, reserve) = (limits.free, limits.reserve);
+        let (free, required) = (
+            limits.free,
+            limits.reserve.saturating_add(limits.free - limits.spare),
+        );
         match (was_full, limits.level != DiskLevel::Normal) {
             (false, true) => {
-                warn_limited!(self.tasks, free, reserve, "disk full; rejecting new data");
+                warn_limited!(self.tasks, free, required, "disk full; rejecting new data");
             }
             (true, false) => tracing::info!("disk has space again"),
             _ => {}
@@ -227,11 +230,10 @@ impl WriteQueue {
         self.writes.read()
     }
 
-    /// Returns how long the current round has been running, or `None` if the storage is idle.
-    pub(super) fn pending_for(&self) -> Option<Duration> {
-        let now = self.runtime.now();
+    /// Returns the start time of the current round, or `None` if the storage is idle.
+    pub(super) fn busy_since(&self) -> Option<Instant> {
         let state = self.lock();
-        matches!(state.storage, StorageState::Busy).then(|| now.since(state.round_started_at))
+        matches!(state.storage, StorageState::Busy).then_some(state.round_started_at)
     }
 
     /// Waits until a round starts. Returns immediately if one has started since the last call.
@@ -260,10 +262,12 @@ impl WriteQueue {
 
     /// Applies `change`, starts the next operation if possible, and then sends the pending replies.
     fn update(self: &Arc<Self>, change: impl FnOnce(&mut WriteQueueState)) {
+        // A commit lies in one segment, and cleaning a segment must fit into the reserve.
+        let round_len_max = (self.limits.borrow().reserve / 8).max(1);
         let (next, replies) = {
             let mut state = self.lock();
             change(&mut state);
-            let next = state.next();
+            let next = state.next(round_len_max);
             if matches!(next, Some(NextOperation::Round(..))) {
                 state.round_started_at = self.runtime.now();
             }
@@ -295,8 +299,9 @@ impl WriteQueue {
 }
 
 impl WriteQueueState {
-    /// Returns the next operation that can start.
-    fn next(&mut self) -> Option<NextOperation> {
+    /// Returns the next operation that can start. A round ends with the write at which its entries
+    /// reach `len_max` bytes.
+    fn next(&mut self, len_max: u64) -> Option<NextOperation> {
         let needs_sync = match &self.storage {
             StorageState::Idle(storage) => !self.has_failed && storage.needs_sync(),
             StorageState::Lost => false,
@@ -304,7 +309,8 @@ impl WriteQueueState {
         };
         let (mut jobs, mut skipped) = (Vec::new(), Vec::new());
         let mut staged = BTreeMap::<GroupId, usize>::new();
-        while jobs.len() < ROUND_MAX {
+        let mut len = 0;
+        while jobs.len() < ROUND_MAX && len < len_max {
             let has_had_its_share = |group| staged.get(&group) >= Some(&STAGED_PER_ROUND_MAX);
             match self.queue.pop_front() {
                 Some(StoreRequest::Close(reply)) if jobs.is_empty() => {
@@ -320,11 +326,13 @@ impl WriteQueueState {
                 }
                 Some(request) => {
                     let job = self.job(request);
-                    if let Some(StoreJob::Write { group, write, .. }) = &job
-                        && let Some(chunk) = &write.staged
-                        && let Some(bytes) = chunk.bytes.in_memory()
-                    {
-                        *staged.entry(*group).or_default() += bytes.len();
+                    if let Some(StoreJob::Write { group, write, .. }) = &job {
+                        len += write.entries.iter().map(|it| it.size() as u64).sum::<u64>();
+                        if let Some(bytes) =
+                            write.staged.as_ref().and_then(|it| it.bytes.in_memory())
+                        {
+                            *staged.entry(*group).or_default() += bytes.len();
+                        }
                     }
                     jobs.extend(job);
                 }

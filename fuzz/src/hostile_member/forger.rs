@@ -557,6 +557,7 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
                 self.index()
             },
             chunks: digests,
+            len: chunks.iter().map(|chunk| chunk.len() as u64).sum(),
         }
     }
 

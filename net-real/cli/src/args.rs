@@ -365,9 +365,13 @@ pub(crate) enum GroupCommand {
         )]
         file: Option<PathBuf>,
 
-        /// Back up all groups that the credentials permit, instead of GROUP
+        /// Back up all groups instead of GROUP, and fail if a durable one is missing
         #[arg(long, env = "SMALTI_ALL")]
         all: bool,
+
+        /// Omit this group from --all; can be repeated
+        #[arg(long, value_name = "GROUP", requires = "all", env = "SMALTI_EXCEPT")]
+        except: Vec<String>,
     },
     /// Replace the state of one or all groups with a backup
     ///
@@ -421,8 +425,11 @@ impl GroupCommand {
             Self::Resolve { arguments, keep } => (arguments, Action::Resolve(keep)),
             Self::Skip { arguments, entry } => (arguments, Action::Skip(entry)),
             Self::Backup {
-                arguments, file, ..
-            } => (arguments, Action::Backup(file)),
+                arguments,
+                file,
+                except,
+                ..
+            } => (arguments, Action::Backup(file, except)),
             Self::Restore {
                 arguments, file, ..
             } => (arguments, Action::Restore(file)),

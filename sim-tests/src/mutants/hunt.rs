@@ -61,6 +61,11 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::VersionsIgnored
         | Mutant::TimersFollowWallClock
         | Mutant::RetentionIgnoresHold
+        | Mutant::HeadroomIgnored
+        | Mutant::FullDiskNotCompacted
+        | Mutant::SnapshotTurnIgnored
+        | Mutant::DownloadSpaceUnchecked
+        | Mutant::RestoreSpaceUnchecked
         | Mutant::ProducerSequenceIgnored => Some(SYSTEM),
         Mutant::RunsComparedByNumberOnly => Some(ROLLED_BACK),
         Mutant::SnapshotOverNewerLog

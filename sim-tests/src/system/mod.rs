@@ -37,7 +37,7 @@ use smalti_sim::{AppResult, Deployment, NodeIndex, Replica, Simulation};
 use self::operations::DeploymentOperations;
 use self::run::{SystemRun, server_index};
 use self::setup::SystemSetup;
-use self::workloads::{intrusion, ownership};
+use self::workloads::{intrusion, ownership, space};
 use crate::values::seed_hash_order;
 use crate::{Nodes, Options, Outcome, Scenario};
 
@@ -110,6 +110,7 @@ fn simulation(run: &SystemRun) -> Simulation {
                 dynamic::COVERAGE,
                 ownership::COVERAGE,
                 intrusion::COVERAGE,
+                space::COVERAGE,
             ]
             .concat(),
         )

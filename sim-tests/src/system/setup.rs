@@ -72,15 +72,25 @@ impl SystemSetup {
             };
             features.extend(Feature::ALL.into_iter().filter(|it| chance(rng, ppm(it))));
         }
+        let has_small_disks = storage == Storage::Durable
+            && chance(&mut Streams::new(seed).stream("small disks"), 120_000);
+        if has_small_disks {
+            features.retain(|it| matches!(it, Feature::Calls | Feature::Streams));
+            features.push(Feature::Space);
+        }
         let (has_zones, lists_servers) = (chance(rng, 200_000), chance(rng, 400_000));
         let replicas = replicas.unwrap_or(match has_zones {
+            // Full disks for minutes are expensive to simulate.
+            _ if has_small_disks => pick(rng, &[3, 3, 4]),
             true => pick(rng, &[3, 4, 6, 7, 7]),
             false => pick(rng, &[3, 3, 3, 3, 4, 5]),
         });
         let has_clients = chance(&mut Streams::new(seed).stream("clients"), 600_000);
         let nats = [Nat::FullCone, Nat::PortRestricted, Nat::Symmetric];
-        let has_reader =
-            chance(rng, 250_000) || has_clients || features.contains(&Feature::Intrusion);
+        let has_reader = chance(rng, 250_000)
+            || has_clients
+            || features.contains(&Feature::Intrusion)
+            || has_small_disks;
         Self {
             seed,
             nat: (has_reader && chance(rng, 250_000)).then(|| pick(rng, &nats)),
@@ -99,7 +109,9 @@ impl SystemSetup {
             command_timeout: (!has_shipped_settings).then_some(command_timeout),
             pace: between(rng, SECOND / 2, 2 * SECOND),
             has_blocking_apply: chance(rng, 250_000),
-            has_disk_faults: chance(rng, 600_000) && storage == Storage::Durable,
+            has_disk_faults: chance(rng, 600_000)
+                && storage == Storage::Durable
+                && !has_small_disks,
             features,
             mutant,
         }

@@ -178,6 +178,7 @@ impl ChangeGenerator {
             configuration: self.configuration(),
             configured_at: Index(1),
             chunks: chunks.iter().map(digest).collect(),
+            len: chunks.iter().map(|chunk| chunk.bytes.len_bytes()).sum(),
         };
         if self.rng.random() {
             chunks.reverse();

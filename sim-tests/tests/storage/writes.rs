@@ -75,6 +75,7 @@ pub(crate) fn snapshot(index: u64, chunks: u32) -> Vec<Write> {
             configuration: Configuration::default(),
             configured_at: Index(1),
             chunks: vec![Digest::of("chunk", &[]); chunks as usize],
+            len: (0..chunks).map(|it| chunk(index, it).len() as u64).sum(),
         }),
         compact_through: Some(Index(index)),
         ..Write::default()

@@ -4,12 +4,14 @@ use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
 use smalti_base::time::WallTime;
+use smalti_base::wire;
 
 use super::configuration::Configuration;
 use super::conflict::Summary;
 use super::name::NodeName;
 use super::rules::Rules;
 use super::types::{Generation, Genesis, Index, Member, Position, Run, Sequence, Term};
+use crate::RestoreStep;
 
 /// A log entry. Cloning is cheap, because the command bytes are shared.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -228,7 +230,8 @@ impl CommandKind {
     fn adds_data(self, command: &[u8], adds_data: fn(&[u8]) -> bool) -> bool {
         match self {
             Self::Application => adds_data(command),
-            Self::Restore => true,
+            // The last step stores nothing, and an abandoned restore ends with it too.
+            Self::Restore => !matches!(wire::decode(command), Ok(RestoreStep::Commit { .. })),
             Self::Retention => false,
         }
     }
@@ -426,7 +429,7 @@ impl CommandsBuilder {
     /// Returns `command`, which has only numbers and byte strings, as the only command of a batch.
     pub(crate) fn single(kind: CommandKind, command: &impl Serialize) -> Commands {
         let mut builder = Self::with_kind(kind);
-        let written = builder.push_with(|buffer| smalti_base::wire::encode_into(command, buffer));
+        let written = builder.push_with(|buffer| wire::encode_into(command, buffer));
         written.expect("numbers and byte strings can always be encoded");
         builder.take()
     }

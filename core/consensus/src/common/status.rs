@@ -104,8 +104,16 @@ pub struct Status<'a> {
     pub commands: u64,
     /// The conditions of the member.
     pub flags: MemberFlags,
+    /// The index at which the log of a [suspended](MemberFlags::is_suspended) member ended before
+    /// the damage. The member has discarded its entries from the first damaged one onwards.
+    pub last_before_damage: Option<Index>,
     /// The progress in percent, if the member is downloading a snapshot.
     pub download_percent: Option<usize>,
+    /// The size in bytes of a snapshot that the member needs, but has no disk space for.
+    pub oversized_download: Option<u64>,
+    /// The index of the snapshot that the member is saving, or for which it requires a
+    /// [turn](crate::NodeLimits::turn).
+    pub saving: Option<Index>,
     /// The number of events that the member must copy for the snapshot that it has downloaded.
     pub events_to_copy: u64,
     /// The retained events that the member lacks, although it is
@@ -171,8 +179,8 @@ pub struct MemberFlags {
     /// Whether the group has some of the messages of a backup. It rejects commands until the
     /// restore is complete.
     pub is_restoring: bool,
-    /// Whether the node's disk is so full that it has stopped to replicate new data, while the
-    /// other voters continue.
+    /// Whether the node has stopped to replicate new data, because its disk is full or has no room
+    /// for the group's snapshot.
     pub is_left_behind: bool,
     /// Whether the node runs the group from its data directory, because the application has not
     /// opened the group since the node started. A passive member votes and stores the log, but

@@ -122,6 +122,8 @@ pub struct Manifest {
     /// The digest of each chunk, in order. The first chunks hold the sessions, and the rest hold
     /// the application state.
     pub chunks: Vec<Digest>,
+    /// The total size of the chunks in bytes.
+    pub len: u64,
 }
 
 impl Manifest {
@@ -241,6 +243,9 @@ pub struct Recovered {
     /// A description of the damage, if a vote or an acknowledged entry may be lost. The other
     /// fields then hold what the store could salvage, which is an earlier state of the member.
     pub damage: Option<String>,
+    /// The index of the last entry that is known to have been written, which is zero for an empty
+    /// log. After damage, it can exceed the last salvaged entry.
+    pub last_written: Index,
 }
 
 /// Stored data of a running member that cannot be read.

@@ -244,6 +244,7 @@ records! {
         configuration: Configuration,
         configured_at: Index,
         chunks: Vec<Digest>,
+        len: u64,
     }
     enum LeadershipPreference {
         Normal,
@@ -308,7 +309,7 @@ macro_rules! scalars {
     )*};
 }
 
-scalars! { bool, u8, u16, u32, u64, Range<u64>, Bytes, Duration, WallTime }
+scalars! { bool, u8, u16, u32, u64, Range<u64>, Bytes, String, Duration, WallTime }
 scalars! { Digest, GroupId, Incarnation, PeerId, Signature, UniqueId }
 scalars! { EventDigest, EventEpoch, Generation, Index, NodeName, Sequence, SessionId, Term }
 

@@ -309,6 +309,7 @@ mod tests {
             configuration: Configuration::default(),
             configured_at: Index(1),
             chunks: vec![Digest::from_bytes([0; 32])],
+            len: 0,
         };
         let mut outputs = VecDeque::new();
         let mut disk = DiskWriter::new(true, Index(9));

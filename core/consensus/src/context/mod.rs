@@ -49,6 +49,8 @@ pub(crate) struct Context {
     pub(crate) profile: LocalProfile,
     pub(crate) disk: DiskWriter,
     pub(crate) limits: NodeLimits,
+    /// See [`Recovered::last_written`].
+    pub(crate) last_written: Index,
     pub(crate) jobs: JobTable,
     /// The bonded peers.
     pub(crate) peers: BTreeMap<PeerId, RaftPeer>,
@@ -128,6 +130,7 @@ impl Context {
             rng,
             disk,
             limits: NodeLimits::default(),
+            last_written: recovered.map_or(Index::ZERO, |it| it.last_written),
             jobs: JobTable::default(),
             peers: BTreeMap::new(),
             departed: BTreeSet::new(),

@@ -139,6 +139,7 @@ impl Creator {
         }
         Some(Statement {
             sequence: self.sequence?,
+            name: self.settings.name.clone(),
             storage: self.settings.storage,
             claim: self.claim.clone(),
             attempt: attempt.map(|version| Attempt { version }),

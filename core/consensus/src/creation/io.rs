@@ -97,6 +97,8 @@ pub enum ListEntry {
 /// The settings of a group that affect its creation.
 #[derive(Clone, Debug)]
 pub struct GroupSettings {
+    /// The group's name, with which the registrars describe a durable group to operators.
+    pub name: Arc<str>,
     /// Signs the node's claims.
     pub prover: Prover,
     /// The group's storage class.

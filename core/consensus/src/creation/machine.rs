@@ -84,6 +84,19 @@ impl Bootstrap {
         self.peers.unreachable()
     }
 
+    /// Returns the number of bootstrap peers and the registered durable groups with their names, if
+    /// this node serves as a registrar.
+    #[must_use]
+    pub fn durable_groups(&self) -> Option<(usize, Vec<(GroupId, String)>)> {
+        let groups = (self.registrar.durable_groups()).map(|(id, name)| (id, name.to_owned()));
+        (self.is_listed() && self.registrar.stage() == RegistrarStage::Serving).then(|| {
+            (
+                self.peers.list().entries.iter().flatten().count(),
+                groups.collect(),
+            )
+        })
+    }
+
     /// Returns whether other nodes depend on this node's registrar.
     fn is_listed(&self) -> bool {
         let local = self.config.local;

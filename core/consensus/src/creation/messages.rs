@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
 use smalti_base::time::Duration;
@@ -54,6 +56,7 @@ pub(super) enum ToRegistrar {
 pub(super) struct Statement {
     /// Orders the statements of one run of the client.
     pub(super) sequence: u64,
+    pub(super) name: Arc<str>,
     pub(super) storage: Storage,
     pub(super) claim: Claim,
     pub(super) attempt: Option<Attempt>,
@@ -144,6 +147,8 @@ pub(super) enum Obstacle {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Export {
     pub(super) record: Option<DurableRegistration>,
+    /// The name of the registered group, or an empty string.
+    pub(super) name: String,
     pub(super) tombstones: Tombstones,
     /// Each row with its node and the time since the last message from that node.
     pub(super) rows: Vec<(PeerId, Row, Duration)>,

@@ -121,6 +121,10 @@ impl Registrar {
         self.status.stage
     }
 
+    pub(super) fn durable_groups(&self) -> impl Iterator<Item = (GroupId, &str)> {
+        (self.table.iter()).filter_map(|(group, entry)| Some((*group, entry.durable_name()?)))
+    }
+
     pub(super) fn has_remote_clients(&self) -> bool {
         self.sessions.keys().any(|peer| *peer != self.config.local)
     }
@@ -281,6 +285,9 @@ impl Registrar {
             self.counter += 1;
             entry.deleted_at = self.counter;
         }
+        if watch.is_writer {
+            entry.learn_name(&statement.name);
+        }
         watch.deleted = statement.deleted;
         entry.expire(now, &self.config);
         // Accept an attempt only if the version is unchanged, which proves that the registrar has
@@ -408,6 +415,7 @@ impl Registrar {
             }
             if let Some(record) = export.record {
                 entry.register(record, false);
+                entry.learn_name(&export.name);
             }
             self.dirty.insert(group);
             for (peer, row, silence) in export.rows {
@@ -632,6 +640,7 @@ mod tests {
             assert!(tombstones.insert(group, &prover.tombstone(deletions)));
             let statement = Statement {
                 sequence: 1,
+                name: "group".into(),
                 storage: crate::Storage::Durable,
                 claim: Claim::None,
                 attempt: None,

@@ -14,6 +14,7 @@ use crate::{Claim, Deletions, Generation, Storage};
 records! {
     struct Export {
         record: Option<DurableRegistration>,
+        name: String,
         tombstones: Tombstones,
         rows: Vec<(PeerId, Row, Duration)>,
     }

@@ -45,12 +45,17 @@ pub(super) struct TrackedRow {
     pub(super) started: Option<Moment>,
 }
 
+/// The maximum number of characters of a group's name that a registrar stores.
+const NAME_LEN_MAX: usize = 100;
+
 /// A registrar's knowledge of one group.
 #[derive(Debug, Default)]
 pub(super) struct GroupRows {
     pub(super) slots: BTreeMap<PeerId, TrackedRow>,
     pub(super) tombstones: Tombstones,
     record: Option<DurableRegistration>,
+    /// The first name that a writer has stated.
+    name: String,
     /// The value of the registrar's counter when the group last gained a blocking row.
     pub(super) version: u64,
     /// The value of the registrar's counter when the group last gained a tombstone.
@@ -66,6 +71,18 @@ impl GroupRows {
     pub(super) fn appears_deleted(&self) -> bool {
         let is_named = |record: DurableRegistration| self.tombstones.name(&record.generation);
         self.slots.is_empty() && self.record.is_none_or(is_named)
+    }
+
+    /// Returns the group's name if it is registered as durable, and not deleted.
+    pub(super) fn durable_name(&self) -> Option<&str> {
+        let record = self.record?;
+        (!self.tombstones.name(&record.generation)).then_some(&self.name)
+    }
+
+    pub(super) fn learn_name(&mut self, name: &str) {
+        if self.name.is_empty() {
+            self.name = name.chars().take(NAME_LEN_MAX).collect();
+        }
     }
 
     /// Replaces the row of `peer`, which has verified the deletions in `deleted`.
@@ -175,6 +192,7 @@ impl GroupRows {
         let rows = rows.map(|(peer, slot)| (*peer, slot.row.clone(), silence(peer, slot)));
         Export {
             record: self.record,
+            name: self.record.map(|_| self.name.clone()).unwrap_or_default(),
             tombstones: self.tombstones.clone(),
             rows: rows.collect(),
         }

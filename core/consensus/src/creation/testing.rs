@@ -95,6 +95,7 @@ impl CreationCluster {
                 )
             },
             settings: GroupSettings {
+                name: "group".into(),
                 prover: Prover::new(&KEY, &WriteAccess::Writer(WRITE_KEY), author()),
                 storage: Storage::InMemory,
                 join_only: false,

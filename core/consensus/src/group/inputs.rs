@@ -14,9 +14,9 @@ use crate::node::{
     BULK_BYTES, HelloOutcome, LocalNode, ReadOrigin, exchange_deletions, record_deletions,
 };
 use crate::{
-    CallId, Commands, Damage, Envelope, Hello, Input, JobId, JobResult, LeadershipPreference,
-    Member, Message, NodeLimits, Outcome, Output, ProbeMessage, ReadError, ReadId, Rejection,
-    StopReason, StorageError, TERM_MAX, Term,
+    CallId, Commands, Damage, DiskLevel, Envelope, Hello, Input, JobId, JobResult,
+    LeadershipPreference, Member, Message, NodeLimits, Outcome, Output, ProbeMessage, ReadError,
+    ReadId, Rejection, StopReason, StorageError, TERM_MAX, Term,
 };
 
 /// Returns whether `input` requires work from a quiescent leader.
@@ -237,8 +237,12 @@ impl GroupMachine {
         self.with_member(|member, _| member.raft_mut().review_soon());
     }
 
-    fn set_limits(&mut self, now: Instant, limits: NodeLimits) {
+    fn set_limits(&mut self, now: Instant, mut limits: NodeLimits) {
         let ctx = &mut self.node.ctx;
+        // Liveness: without the headroom, no snapshot fits, and removals free no space.
+        if mutant!(ctx.config, HeadroomIgnored) && limits.disk.free >= limits.disk.reserve {
+            (limits.disk.level, limits.disk.spare) = (DiskLevel::Normal, limits.disk.free);
+        }
         let before = std::mem::replace(&mut ctx.limits, limits);
         // Liveness: the reserve leaves space for the votes and entries that free the disk.
         if mutant!(ctx.config, ReserveIgnored) {

@@ -55,7 +55,10 @@ impl GroupMachine {
                 is_passive: ctx.is_passive,
                 ..MemberFlags::default()
             },
+            last_before_damage: ctx.hard_state().is_suspended.then_some(ctx.last_written),
             download_percent: None,
+            oversized_download: None,
+            saving: None,
             events_to_copy: events.count_to_copy(),
             missing_events: if is_current { events.missing() } else { &[] },
             log_bytes: replica.log_bytes(),

@@ -81,13 +81,6 @@ impl Downloads {
         }
     }
 
-    /// Abandons the catch-up or the refresh.
-    pub(super) fn stop_active(&mut self) {
-        if self.active_mut().is_some() {
-            self.current = Download::Idle;
-        }
-    }
-
     /// Updates the members from which the catch-up or the refresh fetches.
     pub(super) fn sources_changed(
         &mut self,
@@ -144,7 +137,8 @@ impl Downloads {
         }
     }
 
-    /// Starts or continues to fetch `gap`. The log of `leader` starts at `first_retained`.
+    /// Starts or continues to fetch `gap`. The log of `leader` starts at `first_retained`. A
+    /// member that `is_left_behind` has no space for entries, but a snapshot may free some.
     pub(super) fn fill(
         &mut self,
         now: Instant,
@@ -152,14 +146,23 @@ impl Downloads {
         gap: &Gap,
         sources: &[(Member, Index)],
         (leader, first_retained): (PeerId, Index),
+        is_left_behind: bool,
     ) {
         match &mut self.current {
             // The member resumes its catch-up after the snapshot whose events it is copying.
             Download::Pending(_) => {}
-            Download::CatchUp(catch_up) if catch_up.has_sources() && !catch_up.is_complete() => {
+            Download::CatchUp(catch_up)
+                if catch_up.has_sources()
+                    && !catch_up.is_complete()
+                    && catch_up.starts_with_snapshot() == is_left_behind =>
+            {
                 // The catch-up may have started under another leader.
                 catch_up.sources_changed(now, sources, leader);
                 catch_up.update_leader(now, gap.target, first_retained);
+            }
+            _ if is_left_behind => {
+                let catch_up = CatchUp::of_snapshot(now, config, gap, sources, leader);
+                self.current = Download::CatchUp(catch_up);
             }
             _ => {
                 let catch_up = CatchUp::new(now, config, gap, sources, leader, first_retained);

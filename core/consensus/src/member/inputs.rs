@@ -476,15 +476,13 @@ impl GroupMember {
         now: Instant,
         node: &mut LocalNode,
         from: Member,
-        append: Append,
+        mut append: Append,
     ) -> Result<(), StopReason> {
         let replica = self.applier.replica_mut();
         if repair::check_history(&mut node.ctx, &self.raft, replica, &append)? {
             return Ok(());
         }
-        if self.applier.is_backlogged(&node.ctx)
-            || node.quota.refuses(&node.ctx, &self.raft, &append.entries)
-        {
+        if self.applier.is_backlogged(&node.ctx) {
             // The leader waits for the acknowledgement of the entries in flight, and repeats them
             // once this member reports the gap.
             let (term, round) = (append.term, append.round);
@@ -492,6 +490,15 @@ impl GroupMember {
         }
         self.report_missing_events(node);
         let (commit, first_retained) = (append.commit, append.first_retained);
+        if is_left_behind(&node.ctx, &self.raft) {
+            // Entries without space count as compacted. The leader then stops sending them, and
+            // this member waits for a snapshot that fits.
+            if node.quota.refuses(&node.ctx, &self.raft, &append.entries) {
+                let last = std::mem::take(&mut append.entries).pop();
+                append.previous = last.map_or(append.previous, |entry| entry.position());
+            }
+            append.first_retained = append.previous.index.next();
+        }
         if !self.recovery.blocks(&from) && self.raft.on_append(&mut node.ctx, now, from, append) {
             self.on_gap(now, node, from, commit, first_retained);
         } else if let Some(catch_up) = self.downloads.catch_up_mut()
@@ -529,10 +536,6 @@ impl GroupMember {
             self.downloads.take_pending();
             self.update_event_target(node);
         }
-        // Only a snapshot can help a member without space, by applying the group's retention.
-        if is_left_behind(&node.ctx, &self.raft) && first_retained <= self.raft.commit().next() {
-            return self.downloads.stop_catch_up();
-        }
         let gap = Gap {
             generation: self.generation,
             have: self.raft.commit(),
@@ -541,7 +544,14 @@ impl GroupMember {
             buffer_len: download_buffer_len(&node.ctx),
         };
         let (sources, leader) = (self.sources(node), (leader.peer, first_retained));
-        self.downloads
-            .fill(now, &node.ctx.config, &gap, &sources, leader);
+        let is_left_behind = is_left_behind(&node.ctx, &self.raft);
+        (self.downloads).fill(
+            now,
+            &node.ctx.config,
+            &gap,
+            &sources,
+            leader,
+            is_left_behind,
+        );
     }
 }

@@ -280,7 +280,7 @@ impl GroupMember {
 
     /// Adds the state of this member to the `status` of a node without a generation.
     pub(crate) fn describe<'a>(&'a self, node: &LocalNode, status: &mut Status<'a>) {
-        let mut downloads = self
+        let downloads = self
             .downloads
             .catch_up()
             .into_iter()
@@ -289,13 +289,16 @@ impl GroupMember {
         status.term = self.raft.term();
         status.leader = self.raft.leader();
         status.commit = self.raft.commit();
-        status.download_percent = downloads.find_map(CatchUp::download_percent);
+        status.download_percent = downloads.clone().find_map(CatchUp::download_percent);
+        status.oversized_download = downloads.filter_map(CatchUp::oversized_len).max();
+        status.saving = self.snapshots.saving();
         status.conflict = self.merging.conflict();
         status.quorum_loss = self.recovery.quorum_loss();
         status.missing_peers = self.recovery.missing_peers();
         status.flags.is_catching_up = self.is_catching_up();
         status.flags.is_repairing = self.is_repairing(&node.ctx);
-        status.flags.is_left_behind = is_left_behind(&node.ctx, &self.raft);
+        status.flags.is_left_behind =
+            is_left_behind(&node.ctx, &self.raft) || status.oversized_download.is_some();
         status.flags.needs_state_machine = self.needs_state_machine(node);
     }
 

@@ -127,6 +127,7 @@ impl GroupMember {
         if must_wait {
             return client.postpone(now);
         }
+        client.limit_window(pending_bytes_max(&node.ctx));
         client.detect_loss(self.replica().applied().index);
         let outgoing = client.outgoing(now, reachable, self.raft.term());
         let Some(leader) = reachable else {

@@ -9,7 +9,7 @@ use super::downloads::PendingSnapshot;
 use super::requests::UNCOMMITTED_MAX;
 use super::{Exit, Goal, GroupMember, repair, rules, scope};
 use crate::context::{Context, JobPurpose};
-use crate::generations::{GenerationSwitch, RecoveryDecision};
+use crate::generations::RecoveryDecision;
 use crate::node::{LocalNode, record_deletions};
 use crate::replica::{DownloadedSnapshot, FinishedWork, RecoveryStart, StateOutcome};
 use crate::snapshots::{
@@ -223,6 +223,10 @@ impl GroupMember {
         if let Some(snapshot) = self.downloads.poll_refresh(&mut node.ctx) {
             self.begin_install(now, node, snapshot)?;
         }
+        if !mutant!(node.ctx.config, DownloadSpaceUnchecked) {
+            let room = self.snapshots.download_room(&node.ctx, &self.applier);
+            (self.active_downloads()).for_each(|download| download.set_room(now, room));
+        }
         self.write_download(&mut node.ctx);
         self.downloads.send_requests(&mut node.ctx);
         Ok(())
@@ -242,13 +246,7 @@ impl GroupMember {
         let Some(part) = self.active_downloads().find_map(|it| it.unwritten_part()) else {
             return;
         };
-        if ctx.limits.disk.level == DiskLevel::Exhausted {
-            // The store deletes the abandoned download, and the next gap starts another one.
-            self.downloads.stop_active();
-            self.switch = GenerationSwitch::default();
-        } else {
-            ctx.start_job(JobPurpose::WriteDownload, Job::WriteDownload(part));
-        }
+        ctx.start_job(JobPurpose::WriteDownload, Job::WriteDownload(part));
     }
 
     /// Returns whether this member is passive, and needs another member's snapshot to compact its

@@ -1,12 +1,12 @@
 //! Keeps a member within its node's disk space.
 //!
-//! Part of the disk is reserved for the entries that maintain a group or free space. Like etcd with
-//! its space quota, a group rejects commands that add data before they enter the log, because a
-//! committed entry must be stored.
+//! Part of the disk is reserved for the entries that maintain a group or free space, and for the
+//! next snapshot. Like etcd with its space quota, a group rejects commands that add data before
+//! they enter the log, because a committed entry must be stored.
 
 use crate::context::Context;
 use crate::raft::Raft;
-use crate::{Commands, DiskLevel, Entry, LIMIT_MIN, Payload};
+use crate::{Commands, DiskLevel, Entry, Payload};
 
 /// The number of times that a command may be stored: as an entry, and as an event.
 const COPIES: u64 = 2;
@@ -26,7 +26,7 @@ impl DiskQuota {
     /// voters cannot store.
     pub(crate) fn rejects(&self, ctx: &Context, raft: Option<&Raft>, commands: &Commands) -> bool {
         let lacks_space = ctx.limits.disk.level != DiskLevel::Normal
-            || COPIES * commands.len_bytes() as u64 > ctx.limits.disk.room()
+            || COPIES * commands.len_bytes() as u64 > ctx.limits.disk.room_for_data()
             || raft.is_some_and(|raft| raft.depends_on_full_disk(ctx));
         lacks_space && commands.adds_data(self.adds_data)
     }
@@ -51,9 +51,11 @@ impl DiskQuota {
 }
 
 /// Returns the limit on the size of a leader's unstored entries. It shrinks with the free space, so
-/// that the entries in flight do not consume the reserve.
+/// that the entries in flight of all groups do not consume the reserve.
 pub(crate) fn pending_bytes_max(ctx: &Context) -> u64 {
-    (ctx.limits.disk.room() / (2 * COPIES)).max(LIMIT_MIN)
+    let disk = &ctx.limits.disk;
+    let share = disk.room_for_data().max(disk.reserve / 2) / (2 * COPIES) / disk.groups.max(1);
+    share.min(disk.reserve / 8).max(1)
 }
 
 /// Returns whether this member's disk is exhausted, and the group can commit without it. The member

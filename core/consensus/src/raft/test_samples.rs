@@ -62,6 +62,7 @@ pub(crate) fn manifest(index: u64, chunks: usize) -> Manifest {
         configuration: Configuration::default(),
         configured_at: Index(1),
         chunks: vec![Digest::of("test chunk", &[]); chunks],
+        len: 0,
     }
 }
 

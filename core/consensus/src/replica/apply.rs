@@ -624,7 +624,7 @@ impl Replica {
     }
 
     /// Makes the current state the latest snapshot point.
-    fn freeze(&mut self) {
+    pub(crate) fn freeze(&mut self) {
         let frozen = self.generation.map(|generation| self.frozen(generation));
         self.latest = frozen.map(Arc::new);
     }

@@ -69,6 +69,8 @@ pub(crate) struct SessionClient {
     queue_count: usize,
     queue_bytes: usize,
     flight_bytes: usize,
+    /// The size in bytes at which no further command is sent.
+    window: usize,
     /// The leader and term to which commands are sent.
     target: Option<(Member, Term)>,
     /// Whether the target has rejected commands. They are retried at the deadline.
@@ -178,6 +180,7 @@ impl SessionClient {
             queue_count: 0,
             queue_bytes: 0,
             flight_bytes: 0,
+            window: WINDOW_BYTES,
             target: None,
             refused: false,
             deadline: None,
@@ -393,6 +396,11 @@ impl SessionClient {
         if self.probe.take_if(is_decided).is_some() {
             self.resend();
         }
+    }
+
+    /// Limits the commands in flight to `bytes`, apart from the last one.
+    pub(crate) fn limit_window(&mut self, bytes: u64) {
+        self.window = bytes.min(WINDOW_BYTES as u64) as usize;
     }
 
     /// Postpones an expired retry by another timeout, because the leader is not accepting commands.
@@ -725,12 +733,12 @@ impl SessionClient {
 
     /// Builds batches from the queued commands, as long as the window allows.
     fn pack(&mut self, session: SessionId, has_lingered: bool, batches: &mut Vec<Batch>) {
-        let mut parts = Vec::new();
+        let (mut parts, bytes_max) = (Vec::new(), BATCH_BYTES_MAX.min(self.window));
         while self.may_pack(has_lingered) {
             let first = Sequence(self.front.0 + self.sent.len() as u64);
             let (mut count, mut bytes, mut kind) = (0, 0, None);
             while count < BATCH_COUNT_MAX
-                && bytes < BATCH_BYTES_MAX
+                && bytes < bytes_max
                 && let Some(queued) = self.queue.pop_front()
             {
                 if queued.commands.is_empty() {
@@ -741,7 +749,7 @@ impl SessionClient {
                     self.queue.push_front(queued);
                     break;
                 }
-                let (room, room_bytes) = (BATCH_COUNT_MAX - count, BATCH_BYTES_MAX - bytes);
+                let (room, room_bytes) = (BATCH_COUNT_MAX - count, bytes_max - bytes);
                 let (packed, left) = queued.commands.split(room, room_bytes);
                 let calls = queued.first.0..queued.first.0 + u64::from(packed.count());
                 if !left.is_empty() {
@@ -786,7 +794,7 @@ impl SessionClient {
         let is_full =
             self.queue_count >= BATCH_COUNT_MAX as usize || self.queue_bytes >= BATCH_BYTES_MAX;
         let may_send = self.flights.len() < FLIGHTS_MAX || is_full || has_lingered;
-        !self.queue.is_empty() && self.flight_bytes < WINDOW_BYTES && may_send
+        !self.queue.is_empty() && self.flight_bytes < self.window && may_send
     }
 
     /// Returns the index of the queue element that contains `call`. Uses binary search first,

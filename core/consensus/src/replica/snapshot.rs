@@ -71,6 +71,7 @@ impl Frozen {
         let (mut manifest, chunks) = self.to_stream();
         let chunks: Vec<Bytes> = chunks.collect::<Option<_>>()?;
         manifest.chunks = chunks.iter().map(|chunk| chunk_digest(chunk)).collect();
+        manifest.len = chunks.iter().map(|chunk| chunk.len() as u64).sum();
         Some(Snapshot::in_memory(manifest, chunks))
     }
 
@@ -92,6 +93,7 @@ impl Frozen {
             configuration: self.configuration.clone(),
             configured_at: self.configured_at,
             chunks: Vec::new(),
+            len: 0,
         }
     }
 

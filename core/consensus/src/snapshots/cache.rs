@@ -28,6 +28,8 @@ struct Pin {
     needs: Index,
     /// The time at which the pin expires, unless the peer sends another request.
     until: Instant,
+    /// Whether the peer has requested a chunk.
+    has_started: bool,
 }
 
 /// Specifies where the chunks of the latest snapshot are, and for how long.
@@ -49,8 +51,6 @@ enum Residence {
 #[derive(Debug)]
 pub(crate) struct SnapshotCache {
     latest: Option<Arc<Snapshot>>,
-    /// The size of the latest snapshot in bytes.
-    latest_bytes: usize,
     residence: Residence,
     /// The number of changes to the data that must be retained for peers.
     changes: u64,
@@ -73,7 +73,6 @@ impl SnapshotCache {
     pub(crate) fn new(config: &Config) -> Self {
         Self {
             latest: None,
-            latest_bytes: 0,
             residence: Residence::Memory,
             changes: 0,
             previous: None,
@@ -89,10 +88,14 @@ impl SnapshotCache {
         self.latest.as_ref()
     }
 
+    /// Returns the size of the latest snapshot in bytes, or zero.
+    pub(crate) fn latest_len(&self) -> u64 {
+        self.latest.as_ref().map_or(0, |it| it.manifest.len)
+    }
+
     /// Stores a newer snapshot.
     pub(crate) fn put(&mut self, now: Instant, snapshot: Arc<Snapshot>) {
         self.handle_timeout(now);
-        self.latest_bytes = usize::try_from(snapshot.len_bytes()).unwrap_or(usize::MAX);
         self.residence = Residence::Memory;
         self.changes += 1;
         let before = self.latest.replace(snapshot);
@@ -103,11 +106,10 @@ impl SnapshotCache {
         }
     }
 
-    /// Stores the manifest of a newer snapshot of `len` bytes, whose chunks are in the store.
-    pub(crate) fn put_stored(&mut self, now: Instant, manifest: Manifest, len: u64) {
+    /// Stores the manifest of a newer snapshot, whose chunks are in the store.
+    pub(crate) fn put_stored(&mut self, now: Instant, manifest: Manifest) {
         let chunks = Vec::new();
         self.put(now, Arc::new(Snapshot { manifest, chunks }));
-        self.latest_bytes = usize::try_from(len).unwrap_or(usize::MAX);
         self.residence = Residence::Store;
     }
 
@@ -125,9 +127,11 @@ impl SnapshotCache {
         self.latest.as_deref().filter(|_| is_stored)
     }
 
-    /// Returns whether a peer is fetching the snapshot in the store.
+    /// Returns whether a peer is fetching the chunks of the snapshot in the store. A peer that has
+    /// only the manifest may be waiting for disk space indefinitely.
     pub(crate) fn is_store_fetched(&self) -> bool {
-        self.stored().is_some_and(|it| self.is_fetched(it))
+        let stored = self.stored().map(|it| it.manifest.position);
+        (self.pins.values()).any(|pin| pin.has_started && Some(pin.position) == stored)
     }
 
     /// Returns whether the requested chunk must be read from the store, and renews the peer's pin
@@ -143,7 +147,7 @@ impl SnapshotCache {
             it.manifest.position == position && (number as usize) < it.manifest.chunks.len()
         });
         if is_stored {
-            self.pin(now, peer, position);
+            self.pin(now, peer, position, true);
         }
         is_stored
     }
@@ -160,7 +164,7 @@ impl SnapshotCache {
                 }
             });
             peer_ttl.or_insert(self.ttl);
-            self.pin(now, peer, position);
+            self.pin(now, peer, position, false);
         }
         answer
     }
@@ -181,7 +185,7 @@ impl SnapshotCache {
             .and_then(|snapshot| snapshot.chunks.get(number as usize)?.in_memory())
             .cloned();
         if bytes.is_some() {
-            self.pin(now, peer, position);
+            self.pin(now, peer, position, true);
         }
         Message::Chunk {
             position,
@@ -244,7 +248,7 @@ impl SnapshotCache {
             .filter(|from| *from < wanted)
             .collect();
         pins.sort_unstable();
-        let bytes_max = PINNED_BYTES.max(self.latest_bytes);
+        let bytes_max = PINNED_BYTES.max(self.latest_len().try_into().unwrap_or(usize::MAX));
         let mut keep = wanted;
         let mut bytes = 0_usize;
         let mut at = wanted;
@@ -278,7 +282,7 @@ impl SnapshotCache {
         }
     }
 
-    fn pin(&mut self, now: Instant, peer: PeerId, position: Position) {
+    fn pin(&mut self, now: Instant, peer: PeerId, position: Position, has_started: bool) {
         let until = now + self.ttl_of(&peer);
         let needs = position.index.next();
         self.pins.insert(
@@ -287,6 +291,7 @@ impl SnapshotCache {
                 position,
                 needs,
                 until,
+                has_started,
             },
         );
         self.evict_unpinned();

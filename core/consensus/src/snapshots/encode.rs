@@ -15,17 +15,28 @@ use crate::context::Context;
 use crate::events::SyncPoint;
 use crate::replica::Frozen;
 use crate::{
-    ChunkStream, ComputeWork, Config, ConflictDecision, DiskLevel, Manifest, Position,
-    ReplicatedState, StagedChunk, Summary, WriteId, chunk_digest,
+    ChunkStream, ComputeWork, Config, ConflictDecision, Index, Manifest, Position, ReplicatedState,
+    StagedChunk, Summary, WriteId, chunk_digest,
 };
 
 /// The assumed speed of saving a snapshot, in bytes per millisecond. It determines the delays with
 /// which the voters take turns to save a snapshot.
 const BYTES_PER_MILLISECOND: u64 = 100_000;
 
-/// Returns the size in bytes up to which a snapshot may use the reserve of the disk.
-const fn small_len(ctx: &Context) -> u64 {
-    ctx.limits.disk.reserve / 16
+/// Returns the maximum size in bytes of a snapshot in the store. A small snapshot may use the
+/// reserve, because it lets the member compact its log.
+fn len_max(ctx: &Context) -> u64 {
+    ctx.limits.disk.room().max(ctx.limits.disk.small_len())
+}
+
+/// Makes the store delete the chunks of an incomplete snapshot, by staging one of another snapshot.
+fn discard_staged(ctx: &mut Context) {
+    let chunk = StagedChunk {
+        position: Position::ZERO,
+        number: 0,
+        bytes: Bytes::new().into(),
+    };
+    ctx.disk.stage(chunk, &mut ctx.outputs);
 }
 
 /// The work of one job, which encodes and hashes the next chunks.
@@ -98,7 +109,6 @@ pub(crate) struct Encoding {
     pub(crate) point: Arc<Frozen>,
     /// The manifest, with the digests of the chunks so far.
     pub(crate) manifest: Manifest,
-    pub(crate) len: u64,
     pub(crate) destination: Destination,
     stage: EncodingStage,
     /// The time and the total log size for which the encoding waits, so that other voters save
@@ -138,7 +148,7 @@ pub(crate) struct SnapshotEncoder {
     encoded: Option<(Position, Summary)>,
     /// The last point whose state could not be restored from its chunks.
     failed: Option<Position>,
-    /// The last point that did not fit on the disk, and a lower bound on its size.
+    /// The last point that did not fit on the disk, and the space that it is assumed to need.
     too_large: Option<(Position, u64)>,
 }
 
@@ -160,37 +170,35 @@ impl SnapshotEncoder {
         self.encoding = None;
     }
 
-    /// Returns whether the disk is expected to have room for a snapshot of `point`. A small
-    /// snapshot may use the reserve, because it lets the member compact its log.
+    /// Returns whether a snapshot of `point` may fit on the disk. Only an attempt shows its size.
     pub(crate) fn fits(&self, point: &Frozen, ctx: &Context) -> bool {
-        let scaled = self.last.map_or(0, |last| {
-            let len = u128::from(last.len) * point.size_hint as u128;
-            let len = len.checked_div(last.size_hint as u128);
-            len.map_or(last.len, |len| len.try_into().unwrap_or(u64::MAX))
-        });
-        let known = self.too_large.filter(|(at, _)| *at == point.position);
-        let len = scaled.max(known.map_or(0, |(_, len)| len));
-        len <= ctx.limits.disk.room().max(small_len(ctx))
+        (self.too_large).is_none_or(|(at, len)| at != point.position || len <= len_max(ctx))
     }
 
-    /// Abandons a snapshot that has exhausted the disk, and deletes its chunks.
-    pub(crate) fn abandon_if_too_large(&mut self, ctx: &mut Context) {
-        let is_too_large = |encoding: &mut Encoding| {
-            ctx.limits.disk.level == DiskLevel::Exhausted
-                && matches!(encoding.destination, Destination::Store(_))
-                && !matches!(encoding.stage, EncodingStage::Complete)
-                && encoding.len > small_len(ctx)
+    /// Returns the index of the current encoding, if it is for the store.
+    pub(crate) fn saving(&self) -> Option<Index> {
+        let encoding = self.encoding.as_ref()?;
+        let is_stored = matches!(encoding.destination, Destination::Store(_));
+        is_stored.then_some(encoding.point.position.index)
+    }
+
+    /// Deletes the chunks of the current encoding, whose next step is then its first one.
+    pub(crate) fn rewind(&mut self, ctx: &mut Context) {
+        let Some(encoding) = &mut self.encoding else {
+            return;
         };
-        if let Some(encoding) = self.encoding.take_if(is_too_large) {
-            self.too_large = Some((encoding.point.position, 2 * encoding.len));
-            // A chunk of another snapshot makes the store discard the staged ones.
-            let chunk = StagedChunk {
-                position: Position::ZERO,
-                number: 0,
-                bytes: Bytes::new().into(),
-            };
-            ctx.disk.stage(chunk, &mut ctx.outputs);
+        encoding.start = None;
+        if encoding.manifest.len > 0 {
+            let (manifest, stream) = encoding.point.to_stream();
+            encoding.manifest = manifest;
+            encoding.stage = EncodingStage::Idle(stream, WriteId(0));
+            discard_staged(ctx);
         }
+    }
+
+    /// Returns the size in bytes of the log since the last snapshot, if its total is `log_bytes`.
+    pub(crate) fn growth(&self, log_bytes: u64) -> u64 {
+        log_bytes.saturating_sub(self.last.map_or(0, |last| last.log_bytes))
     }
 
     /// Returns the size in bytes of the last snapshot, or zero.
@@ -277,7 +285,6 @@ impl SnapshotEncoder {
         let (manifest, stream) = point.to_stream();
         self.encoding = Some(Encoding {
             manifest,
-            len: 0,
             destination,
             stage: EncodingStage::Idle(stream, WriteId(0)),
             start: Some((now + delay, point.log_bytes.saturating_add(growth))),
@@ -299,7 +306,8 @@ impl SnapshotEncoder {
             encoding.destination = Destination::Nowhere;
         }
         let start = &mut encoding.start;
-        start.take_if(|(at, bytes)| is_awaited || now >= *at || log_bytes >= *bytes);
+        let is_urgent = is_awaited || ctx.limits.disk.is_tight();
+        start.take_if(|(at, bytes)| is_urgent || now >= *at || log_bytes >= *bytes);
         // Waiting for the previous part bounds the memory, and lets other writes go first.
         let is_ready =
             matches!(encoding.stage, EncodingStage::Idle(_, write) if ctx.disk.is_durable(write));
@@ -332,10 +340,18 @@ impl SnapshotEncoder {
             self.encoding = None;
             return;
         };
+        let len = chunks
+            .iter()
+            .fold(encoding.manifest.len, |len, it| len + it.1.len() as u64);
+        if matches!(encoding.destination, Destination::Store(_)) && len > len_max(ctx) {
+            // The rest is unknown, so the point is tried again only with much more space.
+            (self.encoding, self.too_large) = (None, Some((position, 2 * len)));
+            return discard_staged(ctx);
+        }
+        encoding.manifest.len = len;
         for (digest, bytes) in chunks {
             let number = encoding.manifest.chunks.len() as u32;
             encoding.manifest.chunks.push(digest);
-            encoding.len += bytes.len() as u64;
             match &mut encoding.destination {
                 Destination::Store(_) => {
                     let chunk = StagedChunk {
@@ -366,7 +382,7 @@ impl SnapshotEncoder {
         self.complete()?;
         let encoding = self.encoding.take()?;
         self.encoded = Some((encoding.point.position, encoding.point.summary()));
-        self.record_size(&encoding.point, encoding.len);
+        self.record_size(&encoding.point, encoding.manifest.len);
         Some(encoding)
     }
 }

@@ -19,19 +19,25 @@ use std::sync::Arc;
 
 use smalti_base::id::PeerId;
 use smalti_base::mutant;
-use smalti_base::time::Instant;
+use smalti_base::time::{Duration, Instant};
 
 use super::cache::SnapshotCache;
+use super::download::DownloadRoom;
 use super::encode::{Destination, EncodedPart, Encoding, SnapshotEncoder};
 use super::writer::{SnapshotWriter, stage_snapshot};
 use crate::context::{Context, JobPurpose};
 use crate::events::{EventTracker, SyncPoint};
 use crate::raft::{Log, Raft};
 use crate::replica::{Applier, Frozen, Replica};
-use crate::{Entry, Index, Job, LIMIT_MIN, Message, Position, Snapshot, Summary};
+use crate::{DiskLevel, Entry, Index, Job, LIMIT_MIN, Message, Position, Snapshot, Summary};
 
 /// The maximum number of pending chunk reads for one peer. An honest peer requests fewer.
 const READS_PER_PEER_MAX: usize = 192;
+
+/// The pause between two snapshots while the node rejects commands, plus one millisecond for this
+/// many bytes of the snapshot. A member then spends about a tenth of its time on snapshots.
+const FULL_DISK_PAUSE: Duration = Duration::from_secs(5);
+const BYTES_PER_PAUSE_MILLISECOND: u64 = 10_000;
 
 /// Returns whether the stored snapshot may be replaced by one whose events were queued before
 /// `point`.
@@ -67,6 +73,12 @@ pub(crate) struct SnapshotServer {
     compacted: (Index, u64),
     /// The index at which the log starts once that compaction is complete.
     retain_from: Index,
+    /// The time at which a full disk permits the next snapshot. `None` once it has passed.
+    paused_until: Option<Instant>,
+    /// The total size of the log when low space last required a snapshot.
+    forced_at: u64,
+    /// See [`Status::saving`](crate::Status::saving).
+    saving: Option<Index>,
 }
 
 impl SnapshotServer {
@@ -88,6 +100,9 @@ impl SnapshotServer {
             requested_point: Position::ZERO,
             compacted: (Index::ZERO, 0),
             retain_from: Index::ZERO,
+            paused_until: None,
+            forced_at: 0,
+            saving: None,
         };
         if let Some(snapshot) = snapshot {
             server.offer_stored(now, ctx, snapshot);
@@ -187,10 +202,11 @@ impl SnapshotServer {
         &mut self.cache
     }
 
-    pub(crate) fn timeouts(&self) -> [(Option<Instant>, &'static str); 2] {
+    pub(crate) fn timeouts(&self) -> [(Option<Instant>, &'static str); 3] {
         [
             (self.cache.poll_timeout(), "snapshot cache"),
             (self.encoder.poll_timeout(), "staggered snapshot"),
+            (self.paused_until, "snapshot on a full disk"),
         ]
     }
 
@@ -204,7 +220,6 @@ impl SnapshotServer {
         (raft, applier): (&Raft, &mut Applier),
         events: &mut EventTracker,
     ) {
-        self.encoder.abandon_if_too_large(ctx);
         let log_bytes = applier.replica().log_bytes();
         let is_in_memory = self.complete_encoding(now, ctx, log_bytes, events);
         if applier.has_state() {
@@ -220,13 +235,77 @@ impl SnapshotServer {
         if is_in_memory {
             self.cache.release_latest();
         }
+        self.paused_until.take_if(|until| *until <= now);
         if self.encoder.is_idle() {
-            self.begin_encoding(now, ctx, (raft, applier.replica()), events);
+            let is_forced = self.force_point(now, ctx, applier);
+            self.begin_encoding(now, ctx, (raft, applier.replica()), events, is_forced);
+        }
+        if self.awaits_turn(ctx, events) {
+            return self.encoder.rewind(ctx);
         }
         let is_awaited = !self.waiting.is_empty();
         if let Some(step) = self.encoder.poll_step(ctx, now, log_bytes, is_awaited) {
             let purpose = JobPurpose::Encode(ctx.me().incarnation);
             ctx.start_job(purpose, Job::compute(step));
+        }
+    }
+
+    pub(crate) const fn saving(&self) -> Option<Index> {
+        self.saving
+    }
+
+    /// Requests a turn for the current snapshot, and returns whether its encoding must wait.
+    ///
+    /// Liveness: the headroom suffices for one snapshot. Several could all fail to complete.
+    fn awaits_turn(&mut self, ctx: &Context, events: &EventTracker) -> bool {
+        // A snapshot that cannot be published yet must not keep the other groups waiting.
+        let can_publish = ctx.has_backups() && !events.is_replaying();
+        let encoding = self.encoder.saving();
+        self.saving = (self.writer.completing()).or(encoding.filter(|_| can_publish));
+        // All groups can write a part before any of them learns that space has become low.
+        let disk = &ctx.limits.disk;
+        let parts_len = disk.groups.saturating_mul(ctx.config.inline_bytes_max);
+        encoding.is_some_and(|index| !can_publish || ctx.limits.turn != Some(index))
+            && (disk.is_tight() || disk.room_for_data() < parts_len)
+            && !mutant!(ctx.config, SnapshotTurnIgnored)
+    }
+
+    /// Makes the current state a snapshot point if that should free space that the node lacks.
+    /// Returns whether it has done so.
+    ///
+    /// Liveness: only a snapshot frees the log and the removed data. The size of that data is
+    /// unknown, so any change leads to a snapshot once the node rejects commands.
+    fn force_point(&mut self, now: Instant, ctx: &Context, applier: &mut Applier) -> bool {
+        let (replica, disk) = (applier.replica(), &ctx.limits.disk);
+        if !disk.is_tight()
+            || ctx.is_passive
+            || !applier.has_state()
+            || !self.writer.should_save(replica.applied().index)
+            || (self.cache.is_store_fetched() && disk.can_await_peer())
+            || mutant!(ctx.config, FullDiskNotCompacted)
+        {
+            return false;
+        }
+        let log_bytes = replica.log_bytes();
+        let growth =
+            (self.encoder.growth(log_bytes)).min(log_bytes - self.forced_at.min(log_bytes));
+        let is_due =
+            (disk.level != DiskLevel::Normal || disk.is_awaited) && self.paused_until.is_none();
+        if !is_due && growth < disk.reserve / 4 {
+            return false;
+        }
+        let pause = Duration::from_millis(self.encoder.last_len() / BYTES_PER_PAUSE_MILLISECOND);
+        (self.paused_until, self.forced_at) = (Some(now + FULL_DISK_PAUSE + pause), log_bytes);
+        applier.replica_mut().freeze();
+        true
+    }
+
+    /// Returns the space that is available to a snapshot that replaces this member's data.
+    pub(crate) fn download_room(&self, ctx: &Context, applier: &Applier) -> DownloadRoom {
+        let log_len = self.encoder.growth(applier.replica().log_bytes()) + applier.backlog();
+        DownloadRoom {
+            disk: ctx.limits.disk,
+            replaced_len: self.cache.latest_len() + log_len,
         }
     }
 
@@ -247,13 +326,14 @@ impl SnapshotServer {
         })
     }
 
-    /// Starts to encode the latest snapshot point if it is due, or if a peer waits for it.
+    /// Starts to encode the latest snapshot point if it is due or forced, or if a peer waits for it.
     fn begin_encoding(
         &mut self,
         now: Instant,
         ctx: &Context,
         (raft, replica): (&Raft, &Replica),
         events: &mut EventTracker,
+        is_forced: bool,
     ) {
         let Some(point) = self.usable_point(ctx, raft.log(), replica) else {
             return;
@@ -268,7 +348,8 @@ impl SnapshotServer {
             return;
         }
         let point = point.clone();
-        if !is_awaited && !self.encoder.is_due(&point) && !self.writer.is_repairing() {
+        let is_due = is_forced || self.encoder.is_due(&point) || self.writer.is_repairing();
+        if !is_awaited && !is_due {
             // Retaining the log until the next check could double the memory of a large state.
             self.base = (!is_durable).then_some(point);
             return;
@@ -301,7 +382,8 @@ impl SnapshotServer {
             let growth = log_bytes.saturating_sub(encoding.point.log_bytes);
             let awaits_peer = self.cache.is_store_fetched()
                 && self.waiting.is_empty()
-                && growth < encoding.len.max(ctx.config.snapshot_bytes);
+                && ctx.limits.disk.can_await_peer()
+                && growth < encoding.manifest.len.max(ctx.config.snapshot_bytes);
             // A state whose replay has emitted other events must not replace the log.
             !awaits_peer && may_replace_snapshot(ctx, events, synced) && !events.is_replaying()
         };
@@ -318,7 +400,7 @@ impl SnapshotServer {
         match encoding.destination {
             Destination::Store(_) => {
                 self.writer.complete(&manifest, false, ctx);
-                self.cache.put_stored(now, manifest, encoding.len);
+                self.cache.put_stored(now, manifest);
                 false
             }
             Destination::Peers(chunks) => {
@@ -350,8 +432,7 @@ impl SnapshotServer {
 
     fn offer_stored(&mut self, now: Instant, ctx: &Context, snapshot: &Snapshot) {
         if ctx.disk.is_persistent() {
-            let manifest = snapshot.manifest.clone();
-            self.cache.put_stored(now, manifest, snapshot.len_bytes());
+            self.cache.put_stored(now, snapshot.manifest.clone());
         }
     }
 
@@ -385,11 +466,16 @@ impl SnapshotServer {
     // ---- Compaction ----
 
     /// Returns the size in bytes of the log between two snapshots, and of the log that is retained
-    /// below a snapshot. It is at least the size of the state, which bounds the cost of snapshots.
+    /// below a snapshot. It is at least the size of the state, which bounds the cost of snapshots,
+    /// unless space is low.
     pub(crate) fn distance(&self, ctx: &Context) -> u64 {
-        let share = (ctx.limits.cache_bytes / 4).min(ctx.limits.disk.reserve / 2);
-        let distance = share.max(self.encoder.last_len()).max(LIMIT_MIN);
-        distance.min(ctx.config.snapshot_bytes)
+        let disk = &ctx.limits.disk;
+        let share = (ctx.limits.cache_bytes / 4).min(disk.reserve / 2);
+        let distance = match disk.is_tight() {
+            true => disk.reserve / 4,
+            false => share.max(self.encoder.last_len()),
+        };
+        distance.max(LIMIT_MIN).min(ctx.config.snapshot_bytes)
     }
 
     /// Makes a leader append a snapshot point if the log exceeds its budget, or if most of a large
@@ -439,7 +525,11 @@ impl SnapshotServer {
             return;
         }
         let (log, distance) = (raft.log(), self.distance(ctx));
-        let (longest, shortest) = self.writer.windows(covered, distance, &ctx.config, log);
+        let sizes = match ctx.limits.disk.is_tight() {
+            true => (distance, 0),
+            false => (ctx.config.snapshot_bytes, distance),
+        };
+        let (longest, shortest) = self.writer.windows(covered, sizes, &ctx.config, log);
         // A leader exceeds its budget rather than make a busy follower download a snapshot.
         let connected = raft.followers().filter(|(it, _)| ctx.is_connected(it));
         let needed = connected.map(|(_, progress)| progress.matched.next());
@@ -453,7 +543,10 @@ impl SnapshotServer {
             let size = |index| log.entry(index).map(Entry::size);
             self.retain_from = self.cache.retain_from(now, wanted, size);
         }
-        let keep = self.retain_from;
+        let keep = match ctx.limits.disk.can_await_peer() {
+            true => self.retain_from,
+            false => wanted,
+        };
         if let Some(through) = self.writer.next_compaction(keep, log, &ctx.disk) {
             raft.compact_through(ctx, through);
         }

@@ -40,8 +40,8 @@ pub(crate) struct SnapshotWriter {
     completing: VecDeque<(WriteId, Index)>,
     /// The index of the durable snapshot.
     saved: Index,
-    /// The last result of `windows`, and the snapshot index and the size for which it was computed.
-    windows: ((Index, Index), (Index, u64)),
+    /// The last result of `windows`, and the snapshot index and the sizes that it is for.
+    windows: ((Index, Index), (Index, (u64, u64))),
     /// Whether the last completed snapshot is damaged.
     is_damaged: bool,
     /// The write that completes the replacement of a damaged snapshot, until it is durable.
@@ -63,7 +63,7 @@ impl SnapshotWriter {
                 .into_iter()
                 .collect(),
             saved: Index::ZERO,
-            windows: ((Index::ZERO, Index::ZERO), (Index::ZERO, 0)),
+            windows: ((Index::ZERO, Index::ZERO), (Index::ZERO, (0, 0))),
             is_damaged: false,
             repair: None,
             compacting: WriteId(0),
@@ -79,6 +79,11 @@ impl SnapshotWriter {
             .back()
             .map_or(self.saved, |(_, index)| *index);
         self.is_durable && (index > completing || (self.is_damaged && index == completing))
+    }
+
+    /// Returns the index of a complete snapshot that has not replaced the durable one yet.
+    pub(crate) fn completing(&self) -> Option<Index> {
+        self.completing.front().map(|(_, index)| *index)
     }
 
     /// Records that the stored snapshot cannot be read, so that it is saved again.
@@ -114,17 +119,17 @@ impl SnapshotWriter {
     }
 
     /// Returns the first index to retain below the snapshot at `covered`, so that slightly lagging
-    /// members need no snapshot: for the configured window, and for one of at most `bytes`.
+    /// members need no snapshot: for a window of at most each of the two `sizes` in bytes.
     pub(crate) fn windows(
         &mut self,
         covered: Index,
-        bytes: u64,
+        sizes: (u64, u64),
         config: &Config,
         log: &Log,
     ) -> (Index, Index) {
-        if self.windows.1 != (covered, bytes) {
+        if self.windows.1 != (covered, sizes) {
             let from = |bytes| log.window_from(covered, config.log_window, bytes);
-            self.windows = ((from(config.snapshot_bytes), from(bytes)), (covered, bytes));
+            self.windows = ((from(sizes.0), from(sizes.1)), (covered, sizes));
         }
         self.windows.0
     }

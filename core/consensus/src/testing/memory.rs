@@ -81,6 +81,7 @@ impl StoreImage {
             snapshot: self.snapshot.clone(),
             entries: self.entries.iter().cloned().collect(),
             damage: None,
+            last_written: self.entries.back().map_or(Index::ZERO, |entry| entry.index),
         })
     }
 

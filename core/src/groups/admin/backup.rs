@@ -373,6 +373,13 @@ pub enum BackupError {
          delete the log and open it again, or restore into another log"
     )]
     HasMessages,
+    /// The restore has not started, because the node lacks this number of bytes of disk space.
+    #[error(
+        "the restore requires {} MiB more disk space on the node, and has not changed the group; \
+         free up space, or enlarge the volume",
+        .0.div_ceil(1 << 20)
+    )]
+    DiskFull(u64),
     /// Another restore was in progress, or the node was partitioned for too long.
     #[error("the restore was interrupted; try again")]
     Interrupted,

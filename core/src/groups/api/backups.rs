@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use smalti_base::id::{Digest, GroupId};
-use smalti_base::{text, wire};
+use smalti_base::{mutant, text, wire};
 use smalti_consensus::creation::GroupInput;
 use smalti_consensus::events::{EventBatch, EventLineage};
 use smalti_consensus::{
     Input, Outcome, Rejection, Replaced, ReplicatedState as _, RestoreError, RestoreOutcome,
-    RestoreStep, Version,
+    RestoreStep, Storage, Version,
 };
 use tokio::io::AsyncWrite;
 
@@ -146,7 +146,7 @@ impl Groups {
         let digest = RestoreStep::digest(&bytes);
         // The offset after the restored events, if the backup's events are restored.
         let mut events_end = self
-            .check_backup(group, backup.info(), state)
+            .check_backup(group, backup.info(), state, bytes.len() as u64)
             .await?
             .then_some(0);
         // Create the group if it does not exist. If it exists, the creation fails harmlessly, and
@@ -194,18 +194,32 @@ impl Groups {
         Ok(version)
     }
 
-    /// Validates a backup locally, because members that cannot decode it would stop. Returns
-    /// whether the group's events must be those of the backup.
+    /// Validates a backup of `len` bytes locally, because members that cannot decode it would stop.
+    /// Returns whether the group's events must be those of the backup.
     async fn check_backup(
         &self,
         group: GroupId,
         info: &BackupInfo,
         state: Vec<bytes::Bytes>,
+        len: u64,
     ) -> Result<bool, BackupError> {
+        // The state is stored in the log, and then in a snapshot. The backup of the replaced state
+        // uses the headroom.
+        let limits = (self.0.resources.store.as_ref()).map(|store| store.limits().get());
+        let missing = limits.map_or(0, |it| {
+            it.reserve.saturating_add(2 * len).saturating_sub(it.spare)
+        });
         let (machine, has_events) = (info.machine, !info.events().is_empty());
         let checked = self.read_state(group, Consistency::Weak, move |ours| {
             if ours.state.signature() != machine {
                 return Err(BackupError::StateMachineMismatch);
+            }
+            let config = ours.machine.config();
+            if missing > 0
+                && config.storage == Storage::Durable
+                && !mutant!(config, RestoreSpaceUnchecked)
+            {
+                return Err(BackupError::DiskFull(missing));
             }
             let required = ours
                 .state

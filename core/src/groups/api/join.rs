@@ -350,6 +350,7 @@ impl JoinOptions {
     fn join_creation(&self, registration: &Registration, access: &WriteAccess) {
         let (node, group) = (&self.groups.0, registration.group);
         let settings = GroupSettings {
+            name: registration.name.clone(),
             prover: Prover::new(&self.key, access, node.secret_key.clone()),
             storage: self.config.storage,
             join_only: self.join_only,

@@ -9,6 +9,7 @@ use crate::groups::worker::inbox::Event;
 use crate::runtime::run_blocking;
 use crate::store::Store;
 use crate::store::verification::Verification;
+use crate::watch;
 
 /// The interval at which an idle disk is measured, and the interval while it is full.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
@@ -25,15 +26,19 @@ const PAUSE_SECONDS_MAX: u64 = 24 * 3_600;
 
 impl Groups {
     pub(super) fn start_maintenance(&self) {
-        let tasks = &self.0.tasks;
-        tasks.spawn("distribute memory", self.clone().announce_share());
+        let (tasks, resources) = (&self.0.tasks, &self.0.resources);
+        let share = resources.cache_share.subscribe();
+        tasks.spawn("distribute memory", self.clone().announce_limits(share));
         tasks.spawn("review groups", self.clone().review_groups());
-        if let Some(store) = &self.0.resources.store {
+        if let Some(store) = &resources.store {
             tasks.spawn("resume stored groups", self.clone().resume_stored_groups());
+            let (space, cramped) = (store.limits().subscribe(), resources.cramped.subscribe());
+            tasks.spawn("announce free space", self.clone().announce_limits(space));
             tasks.spawn(
-                "announce free space",
-                self.clone().announce_space(store.clone()),
+                "announce needed space",
+                self.clone().announce_limits(cramped),
             );
+            tasks.spawn("announce turns", self.clone().announce_turns());
             tasks.spawn("measure the disk", self.clone().measure_disk(store.clone()));
             tasks.spawn("verify the disk", self.clone().verify_disk(store.clone()));
         }
@@ -48,23 +53,22 @@ impl Groups {
         })
     }
 
-    async fn announce_share(self) {
-        let mut share = self.0.resources.cache_share.subscribe();
-        while share.changed().await.is_ok() {
-            self.announce_limits();
+    /// Notifies all groups whenever an input of their limits changes.
+    async fn announce_limits<T: Send + Sync>(self, mut input: watch::Receiver<T>) {
+        while input.changed().await.is_ok() {
+            for group in self.joined() {
+                self.send_event(group, Event::LimitsChanged);
+            }
         }
     }
 
-    async fn announce_space(self, store: Store) {
-        let mut limits = store.limits().subscribe();
-        while limits.changed().await.is_ok() {
-            self.announce_limits();
-        }
-    }
-
-    fn announce_limits(&self) {
-        for group in self.joined() {
-            self.send_event(group, Event::LimitsChanged);
+    async fn announce_turns(self) {
+        let mut saving = self.0.resources.saving.subscribe();
+        while saving.changed().await.is_ok() {
+            let first = saving.borrow().front().copied();
+            if let Some((group, _)) = first {
+                self.send_event(group, Event::LimitsChanged);
+            }
         }
     }
 
@@ -72,7 +76,7 @@ impl Groups {
     async fn measure_disk(self, store: Store) {
         let (tasks, mut limits) = (&self.0.tasks, store.limits().subscribe());
         while let Some(disk) = self.0.skipped.disk().await {
-            store.probe().await;
+            store.probe();
             let measure = move || (disk.usage(), disk.space());
             let measured = run_blocking(&**tasks.runtime(), "measure the disk", measure).await;
             // After an error, the metrics show the previous measurement.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use smalti_base::id::GroupId;
-use smalti_base::time::Duration;
+use smalti_base::time::{Duration, Instant};
 use smalti_consensus::Input;
 
 use super::registry::Groups;
@@ -69,7 +69,13 @@ impl Groups {
 
     /// Returns the status and the metrics of each group.
     pub(crate) fn metrics(&self) -> Vec<GroupMetrics> {
-        let stall = self.0.resources.store.as_ref().and_then(Store::stall);
+        let store = self.0.resources.store.as_ref();
+        let (stall, is_full) = (
+            store.and_then(Store::stall),
+            store.is_some_and(Store::is_exhausted),
+        );
+        let pause = self.0.connections.liveness().last_pause();
+        let resumed_at = pause.map_or(Instant::ZERO, |pause| pause.end);
         let is_starting = !self.0.startup.has_ended.load(Ordering::Relaxed);
         let is_alone = lasting_peers(&self.0.discovery.catalog()).next().is_none();
         let now = self.0.tasks.runtime().now();
@@ -80,9 +86,14 @@ impl Groups {
             let read_stall = joined
                 .outputs
                 .as_ref()
-                .and_then(|store| store.reads.stall());
+                .and_then(|store| store.reads.stall(resumed_at));
             let stall = stall.max(read_stall).filter(|_| joined.is_durable);
-            let unavailable = Unavailable::of(&status, stall);
+            // A write that lacks space is repeated, and therefore looks like a stalled one.
+            let disk = stall.map(|duration| match is_full {
+                true => Unavailable::DiskFull,
+                false => Unavailable::DiskStalled(duration),
+            });
+            let unavailable = Unavailable::of(&status, disk);
             let scope = ReadinessScope {
                 is_starting,
                 is_open: supervisor.is_open(group),

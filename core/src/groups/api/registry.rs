@@ -219,6 +219,11 @@ impl Groups {
             .collect()
     }
 
+    /// See [`Inspection::registered`](crate::admin::Inspection::registered).
+    pub(crate) async fn registered(&self) -> Option<(usize, Vec<(GroupId, String)>)> {
+        self.0.creation.durable_groups().await
+    }
+
     /// See [`Admin::create`](crate::admin::Admin::create).
     pub(crate) fn force_creation(
         &self,

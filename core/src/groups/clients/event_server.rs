@@ -48,7 +48,10 @@ async fn resolve(
     loop {
         let status = store.status();
         // Each further read from a stalled disk would block another thread.
-        let is_stalled = store.reads.stall().is_some();
+        let is_stalled = store
+            .reads
+            .stall(smalti_base::time::Instant::ZERO)
+            .is_some();
         // A passive member lacks the events after its snapshot.
         let is_absent = status.generation.is_none() || groups.is_passive(group);
         if is_absent || is_stalled || is_sealed(groups, store, group) {

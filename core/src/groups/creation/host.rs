@@ -25,10 +25,14 @@ use crate::runtime::{Disk, oneshot};
 use crate::task::{Tasks, driver};
 use crate::tickets::Gate;
 
+/// The result of [`Bootstrap::durable_groups`].
+pub(crate) type DurableGroups = Option<(usize, Vec<(GroupId, String)>)>;
+
 pub(super) enum Event {
     Input(Input),
     Join(GroupId, Box<GroupSettings>, Option<Gate>, OutputSink),
     Delete(GroupId, AfterDelete, oneshot::Sender<bool>),
+    ListGroups(oneshot::Sender<DurableGroups>),
     Opened(Box<Link<Registrations>>, LinkRole),
     Message(
         RegistrationLinkId,
@@ -59,6 +63,8 @@ pub(super) struct CreationHost {
     groups: BTreeMap<GroupId, CreationGroup>,
     /// The callers that wait for a deletion, which can stop the group before it is confirmed.
     deletions: Vec<(GroupId, oneshot::Sender<bool>)>,
+    /// The callers that receive the durable groups at the end of the turn.
+    listers: Vec<oneshot::Sender<DurableGroups>>,
     links: BTreeMap<(PeerId, LinkRole), RegistrationLink>,
     links_opened: u64,
     /// Dropping a guard cancels the attempt to connect.
@@ -86,6 +92,7 @@ impl CreationHost {
             creation,
             groups: BTreeMap::new(),
             deletions: Vec::new(),
+            listers: Vec::new(),
             links: BTreeMap::new(),
             links_opened: 0,
             connecting: BTreeMap::new(),
@@ -276,6 +283,10 @@ impl driver::MachineHost for CreationHost {
                 self.deletions.push((group, done));
                 Some(Input::Group(group, GroupInput::ForceDelete(generation)))
             }
+            Event::ListGroups(reply) => {
+                self.listers.push(reply);
+                None
+            }
             Event::Opened(link, role) => self.opened(*link, role),
             Event::Message(id, message, _permit) if self.is_current(id) => {
                 match (id.key, message) {
@@ -333,6 +344,10 @@ impl driver::MachineHost for CreationHost {
 
     fn end_turn(&mut self, machine: &Bootstrap) -> ControlFlow<()> {
         *self.creation.unreachable.lock().ignore_poison() = machine.unreachable();
+        for reply in self.listers.drain(..) {
+            // The caller may no longer be waiting.
+            let _ = reply.send(machine.durable_groups());
+        }
         match self.is_shut_down {
             true => ControlFlow::Break(()),
             false => ControlFlow::Continue(()),

@@ -28,7 +28,7 @@ use smalti_discovery::BootstrapPeer;
 use tokio::sync::mpsc;
 
 pub(crate) use self::file::read as read_registrations;
-use self::host::{CreationHost, Event};
+use self::host::{CreationHost, DurableGroups, Event};
 pub(crate) use self::links::Registrations;
 use crate::connections::{Connections, Listener};
 use crate::discovery::Discovery;
@@ -191,6 +191,13 @@ impl Creation {
         let (guard, mut ended) = mpsc::channel(1);
         self.push(Event::ShutDown(guard));
         ended.recv().await;
+    }
+
+    /// See [`Bootstrap::durable_groups`]. Cancel safe.
+    pub(super) async fn durable_groups(&self) -> DurableGroups {
+        let (reply, groups) = oneshot::channel();
+        self.push(Event::ListGroups(reply));
+        groups.await.ok()?
     }
 
     fn input(&self, input: Input) {

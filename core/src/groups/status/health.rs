@@ -60,7 +60,8 @@ pub enum Unavailable {
     /// The node's stored data is [damaged](crate::groups::MemberFlags::is_suspended), and it has
     /// not caught up.
     Suspended,
-    /// The node's disk is full, so it does not replicate the data that the other voters accept.
+    /// The node does not replicate the group, because its disk is full or has no room for the
+    /// group's snapshot. It resumes automatically once it has space.
     DiskFull,
     /// A [restore](crate::groups::MemberFlags::is_restoring) is running or was interrupted.
     Restoring,
@@ -88,15 +89,12 @@ pub(in crate::groups) struct ReadinessScope {
 impl Unavailable {
     /// Returns the reason why a group with this status cannot serve. If several apply, the root
     /// cause is returned: a stalled disk, for example, also prevents a node from catching up.
-    pub(in crate::groups) fn of(
-        status: &GroupStatus,
-        disk_stall: Option<Duration>,
-    ) -> Option<Self> {
+    pub(in crate::groups) fn of(status: &GroupStatus, disk: Option<Self>) -> Option<Self> {
         if let Some(cause) = &status.stopped {
             return Some(Self::Stopped(cause.to_string().into()));
         }
-        if let Some(duration) = disk_stall {
-            return Some(Self::DiskStalled(duration));
+        if disk.is_some() {
+            return disk;
         }
         if status.flags.needs_state_machine {
             return Some(Self::Passive);
@@ -104,14 +102,14 @@ impl Unavailable {
         if status.flags.is_suspended && !status.is_online {
             return Some(Self::Suspended);
         }
+        if status.flags.is_left_behind {
+            return Some(Self::DiskFull);
+        }
         if let Some(unreachable) = &status.quorum_lost {
             return Some(Self::QuorumLost(unreachable.clone()));
         }
         if let Some(conflict) = status.conflict.filter(|_| status.is_sealed()) {
             return Some(Self::Conflict(conflict));
-        }
-        if status.flags.is_left_behind {
-            return Some(Self::DiskFull);
         }
         if status.flags.is_restoring {
             return Some(Self::Restoring);
@@ -219,7 +217,9 @@ impl Unavailable {
             Self::Conflict(_) => {
                 "choose a generation with `smalti group resolve GROUP --keep GENERATION`"
             }
-            Self::NoLeader => "if this persists, check the network and the load of the voters",
+            Self::NoLeader => {
+                "if this persists, look for problems of the voters in `smalti inspect`"
+            }
             Self::UndecodableValues(_) => "upgrade this node, or replace or remove the values",
             Self::MissingEvents(_) => {
                 "if this persists, start a member that has the events; if no copy exists, run \
@@ -300,9 +300,8 @@ mod tests {
         check(&status, None, true);
         check(&status.after_stop(Stopped::Left), Some("stopped"), false);
 
-        let stall = Duration::from_secs(7);
-        let reason = Unavailable::of(&status, Some(stall));
-        assert_eq!(reason, Some(Unavailable::DiskStalled(stall)));
+        let stall = Some(Unavailable::DiskStalled(Duration::from_secs(7)));
+        assert_eq!(Unavailable::of(&status, stall.clone()), stall);
 
         status.quorum_lost = Some([peer].into());
         check(&status, Some("quorum_lost"), false);

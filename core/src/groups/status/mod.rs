@@ -48,6 +48,9 @@ pub struct GroupStatus {
     pub voters: Arc<[PeerId]>,
     /// The position of the last entry in the node's log.
     pub last: Position,
+    /// The index at which the log of a [suspended](MemberFlags::is_suspended) member ended before
+    /// the damage. The member has discarded its entries from the first damaged one onwards.
+    pub last_before_damage: Option<Index>,
     /// The index of the first entry in the node's log. Earlier entries are compacted into the
     /// snapshot.
     pub first_retained: Index,
@@ -110,6 +113,7 @@ impl GroupStatus {
             leader: None,
             voters: Arc::new([]),
             last: Position::ZERO,
+            last_before_damage: None,
             first_retained: Index::ZERO.next(),
             committed: Index::ZERO,
             applied: Index::ZERO,
@@ -151,6 +155,7 @@ impl GroupStatus {
             leader,
             voters,
             last: status.last,
+            last_before_damage: status.last_before_damage,
             first_retained: status.first_retained,
             committed: status.commit,
             applied: status.applied,

@@ -8,6 +8,8 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_consensus::{Computation, Input, Job, JobId, JobResult, Replaced, StorageError};
 
+use tokio_util::sync::CancellationToken;
+
 use super::GroupWorker;
 use crate::groups::admin::backup::BackupInfo;
 use crate::groups::error::Stopped;
@@ -39,6 +41,8 @@ pub(super) struct Jobs {
     reading: FutureSet<FinishedJob>,
     /// The time at which the progress of the current transfer is logged next.
     log_progress_at: Option<Instant>,
+    /// Ends the jobs that wait for disk space.
+    stopping: CancellationToken,
 }
 
 impl Jobs {
@@ -53,6 +57,7 @@ impl Jobs {
     /// Waits until no job changes anything. Otherwise, a command could still take effect after the
     /// application has left the group and joined it again.
     pub(super) async fn stop_writing(&mut self) {
+        self.stopping.cancel();
         while !self.writing.is_empty() {
             self.writing.next().await;
         }
@@ -150,12 +155,14 @@ impl GroupWorker {
         run_blocking(&**self.parts.tasks.runtime(), name, || job.run())
     }
 
-    /// Returns the job that writes a backup file into the data directory.
+    /// Returns the job that writes a backup file into the data directory, once that has room for
+    /// it. If the member stops before, it repeats the job when it replays its log.
     fn write_backup(&self, replaced: Replaced) -> BoxFuture<'static, Option<JobResult>> {
         let parts = &self.parts;
         let (runtime, disk) = (parts.tasks.runtime(), parts.data_dir.clone());
         let group = (parts.group, &*parts.name);
         let info = BackupInfo::new(group, self.signature, runtime.wall(), &replaced, 0..0);
+        let len: u64 = replaced.state.iter().map(|chunk| chunk.len() as u64).sum();
         let write = Arc::new(move || {
             let disk = disk.as_ref().ok_or(io::ErrorKind::NotFound)?;
             let file = info.file_name();
@@ -169,8 +176,17 @@ impl GroupWorker {
             );
             io::Result::Ok(())
         });
-        let tasks = parts.tasks.clone();
+        let (tasks, name) = (parts.tasks.clone(), parts.name.clone());
+        let limits = (parts.resources.store.as_ref()).map(|store| store.limits().subscribe());
+        let stopping = self.jobs.stopping.clone();
         Box::pin(async move {
+            if let Some(mut limits) = limits.filter(|limits| limits.borrow().room() < len) {
+                tracing::warn!(group = %name, bytes = len, "waiting for disk space for a backup");
+                crate::select! {
+                    _ = limits.wait_for(|limits| limits.room() >= len) => {},
+                    () = stopping.cancelled() => return None,
+                }
+            }
             let attempt = || {
                 let write = write.clone();
                 let write =

@@ -19,6 +19,8 @@ pub(in crate::groups) struct GroupLog {
     /// The voters that were logged as unreachable.
     unreachable: BTreeSet<PeerId>,
     is_quorum_lost: bool,
+    /// Whether the member has no space for the snapshot that it needs.
+    is_oversized: bool,
     /// Whether the member stops only to start again with other options.
     pub(super) is_restarting: bool,
     /// Whether the member runs only to load the record of an earlier deletion.
@@ -50,6 +52,7 @@ impl GroupLog {
             is_record: status.flags.is_passive && status.generation.is_none(),
             unreachable: BTreeSet::new(),
             is_quorum_lost: false,
+            is_oversized: false,
             catch_up: None,
             catch_up_limit: LogLimit::default(),
         }
@@ -72,6 +75,11 @@ impl GroupLog {
         let (group, preference) = (&self.group, status.preference);
         if std::mem::replace(&mut self.preference, preference) != preference {
             tracing::info!(%group, ?preference, "leadership preference changed");
+        }
+        let was_oversized = self.is_oversized;
+        self.is_oversized = status.oversized_download.is_some();
+        if let Some(bytes) = status.oversized_download.filter(|_| !was_oversized) {
+            tracing::warn!(%group, bytes, "waiting for disk space for twice the group's snapshot");
         }
         let applied = status.applied;
         if status.flags.is_catching_up && self.catch_up.is_none() {

@@ -166,6 +166,8 @@ pub(super) struct GroupWorker {
     undecodable_values: u64,
     /// The demand for memory that was last reported to the node.
     demand: u64,
+    /// The last argument of [`NodeResources::set_snapshots`].
+    snapshots: (Option<Index>, bool),
     /// The log index at which the state is next reported to the simulator.
     next_report: Index,
     /// Open while this member leads the group.
@@ -201,6 +203,7 @@ impl GroupWorker {
             is_damaged: parts.resources.is_damaged(parts.group),
             undecodable_values: 0,
             demand: 0,
+            snapshots: (None, false),
             next_report: Index::ZERO,
             leadership: Span::default(),
             parts,
@@ -349,7 +352,10 @@ impl GroupWorker {
                 return;
             }
             Event::LimitsChanged => {
-                let limits = self.parts.resources.limits(self.parts.store.is_some());
+                let limits = self
+                    .parts
+                    .resources
+                    .limits(self.parts.group, self.parts.store.is_some());
                 self.parts.outputs.set_cache_limit(limits.cache_bytes / 2);
                 Input::Limits(limits)
             }
@@ -555,6 +561,10 @@ impl GroupWorker {
         let demand = self.parts.resources.demand_of(status.log_bytes);
         if std::mem::replace(&mut self.demand, demand) != demand {
             self.parts.resources.set_demand(self.parts.group, demand);
+        }
+        let snapshots = (status.saving, status.oversized_download.is_some());
+        if std::mem::replace(&mut self.snapshots, snapshots) != snapshots {
+            (self.parts.resources).set_snapshots(self.parts.group, snapshots);
         }
         let is_forming = status.generation.is_none();
         let differs = is_forming.then(|| self.parts.machine.incompatible_member());

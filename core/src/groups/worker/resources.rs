@@ -5,7 +5,7 @@ use std::sync::Mutex;
 
 use smalti_base::id::GroupId;
 use smalti_base::sync::IgnorePoison;
-use smalti_consensus::{Deletions, DiskLimits, NodeLimits};
+use smalti_consensus::{Deletions, DiskLimits, Index, NodeLimits};
 
 use crate::groups::status::metrics::DiskMetrics;
 use crate::store::Store;
@@ -27,6 +27,11 @@ pub(in crate::groups) struct NodeResources {
     demands: Mutex<BTreeMap<GroupId, u64>>,
     /// The number of bytes that any one group may cache.
     pub(in crate::groups) cache_share: watch::Sender<u64>,
+    /// The snapshots that the groups are saving, the oldest first. Only a change of the first one is
+    /// announced.
+    pub(in crate::groups) saving: watch::Sender<VecDeque<(GroupId, Index)>>,
+    /// The groups that wait for the space to download a snapshot.
+    pub(in crate::groups) cramped: watch::Sender<BTreeSet<GroupId>>,
     disk: Mutex<DiskMetrics>,
     /// The groups with unrepaired damage. A member can restart before it has repaired its damage.
     damaged: Mutex<BTreeSet<GroupId>>,
@@ -42,6 +47,8 @@ impl NodeResources {
             cache_bytes,
             demands: Mutex::default(),
             cache_share: watch::Sender::new(cache_bytes),
+            saving: watch::Sender::new(VecDeque::new()),
+            cramped: watch::Sender::new(BTreeSet::new()),
             disk: Mutex::default(),
             damaged: Mutex::default(),
             deletions: Mutex::default(),
@@ -49,12 +56,31 @@ impl NodeResources {
     }
 
     /// Returns the current limits of a group.
-    pub(super) fn limits(&self, is_durable: bool) -> NodeLimits {
+    pub(super) fn limits(&self, group: GroupId, is_durable: bool) -> NodeLimits {
         let store = self.store.as_ref().filter(|_| is_durable);
+        let first = self.saving.borrow().front().copied();
+        let mut disk = store.map_or_else(DiskLimits::default, |store| store.limits().get());
+        // Liveness: the logs of the other groups may occupy the space that the download needs.
+        disk.is_awaited = is_durable && !self.cramped.borrow().is_empty();
         NodeLimits {
-            disk: store.map_or_else(DiskLimits::default, |store| store.limits().get()),
+            disk,
             cache_bytes: self.cache_share.get(),
+            turn: first.and_then(|(of, index)| (of == group).then_some(index)),
         }
+    }
+
+    /// Sets the snapshot that `group` is saving, and whether it lacks the space for a download.
+    pub(super) fn set_snapshots(&self, group: GroupId, (index, is_cramped): (Option<Index>, bool)) {
+        self.cramped.send_if_modified(|cramped| match is_cramped {
+            true => cramped.insert(group),
+            false => cramped.remove(&group),
+        });
+        self.saving.send_if_modified(|saving| {
+            let first = saving.front().copied();
+            saving.retain(|(other, _)| *other != group);
+            saving.extend(index.map(|index| (group, index)));
+            saving.front().copied() != first
+        });
     }
 
     /// Returns the demand of a group that has applied `log_bytes`. It is rounded up to a power of

@@ -13,6 +13,9 @@ impl GroupWorker {
     pub(super) fn end(&mut self, reason: Stopped) -> WorkerExit {
         self.has_ended = true;
         self.parts.resources.set_demand(self.parts.group, 0);
+        self.parts
+            .resources
+            .set_snapshots(self.parts.group, (None, false));
         // A node leaves its in-memory groups when it shuts down. Report the shutdown as the reason
         // in that case.
         let is_volatile = self.config().storage == consensus::Storage::InMemory;

@@ -302,6 +302,9 @@ impl EventStore {
         match (self.plan(&offsets, purpose).await, missing_until) {
             (ReadPlan::Done(read), _) => read,
             (ReadPlan::Files(now), Some(end)) if now.epoch == range.epoch => {
+                for file in covering(&self.view.borrow().files, range) {
+                    tracing::warn!(group = %self.name, file = file.name(), "a file is damaged or missing");
+                }
                 report(EventRange { end, ..range });
                 EventRead::Damaged(end)
             }

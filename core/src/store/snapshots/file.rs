@@ -8,7 +8,7 @@ use bytes::{BufMut, Bytes};
 use smalti_consensus::{Chunk, ChunkHandle, StorageError};
 
 use crate::runtime::{Disk, DiskFile};
-use crate::store::files::{create_empty, disk_error};
+use crate::store::files::{create_empty, disk_error, warn_damaged};
 use crate::store::records::{Extent, FileId, FileKind, RecordWriter};
 
 /// The number of bytes after which a growing file is synced. One sync of the whole file would delay
@@ -65,9 +65,12 @@ impl ChunkHandle for FileChunk {
         let file = &self.file;
         let read = file_id(file.number).read_record(&*file.file, self.extent);
         let bytes = read.map_err(|error| disk_error(&error, READING))?;
-        bytes.ok_or_else(|| StorageError::Corrupt {
-            subject: file.description.clone(),
-            detail: format!("the chunk at offset {} is lost", self.extent.position),
+        bytes.ok_or_else(|| {
+            tracing::warn!(file = file.description, "a file is damaged or missing");
+            StorageError::Corrupt {
+                subject: file.description.clone(),
+                detail: format!("the chunk at offset {} is lost", self.extent.position),
+            }
         })
     }
 }
@@ -134,6 +137,7 @@ impl GrowingFile {
 
 /// Returns the error for a file that a manifest refers to, but that does not exist.
 pub(super) fn missing(disk: &dyn Disk, number: u64) -> StorageError {
+    warn_damaged(disk, &name_of(number));
     StorageError::Corrupt {
         subject: describe(disk, number),
         detail: "it is missing".to_owned(),

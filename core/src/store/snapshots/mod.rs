@@ -45,8 +45,6 @@ pub(crate) struct StoredSnapshot {
     pub(super) manifest: Manifest,
     /// The number of the file, if the snapshot has one.
     pub(super) file: Option<u64>,
-    /// The total size of the chunks in bytes.
-    len: u64,
     chunks: Vec<StoredChunk>,
 }
 
@@ -55,7 +53,7 @@ pub(crate) struct StoredSnapshot {
 pub(super) struct StagedSnapshot {
     pub(super) position: Position,
     chunks: BTreeMap<u32, StoredChunk>,
-    len: u64,
+    pub(super) len: u64,
     file: Option<u64>,
 }
 
@@ -195,7 +193,6 @@ impl SnapshotFiles {
         StoredSnapshot {
             manifest: manifest.clone(),
             file: staged.file,
-            len: staged.len,
             chunks: chunks.collect(),
         }
     }
@@ -220,7 +217,7 @@ impl SnapshotFiles {
     /// Returns all chunks of `snapshot`. The chunks of a large snapshot are not read.
     pub(super) fn load(&self, snapshot: &StoredSnapshot) -> Result<Snapshot, StorageError> {
         let mut chunks = self.open_chunks(snapshot.file, &snapshot.chunks)?;
-        if snapshot.len <= LOADED_LEN_MAX {
+        if snapshot.manifest.len <= LOADED_LEN_MAX {
             for chunk in &mut chunks {
                 *chunk = Chunk::Memory(chunk.read()?);
             }

@@ -40,6 +40,8 @@ pub(super) struct StoredGroup {
     metadata: LogMetadata,
     /// The locations of the live records. A damaged record has none.
     pub(super) records: BTreeMap<Index, Location>,
+    /// The total size of the live records in bytes.
+    records_len: u64,
     /// The snapshot, once it has been loaded or written.
     pub(super) snapshot: Option<StoredSnapshot>,
     staged: Option<StagedSnapshot>,
@@ -58,11 +60,23 @@ impl StoredGroup {
             id,
             head,
             metadata,
+            records_len: records.values().map(|it| u64::from(it.extent.len)).sum(),
             records,
             snapshot: None,
             staged: None,
             salvage: None,
         }
+    }
+
+    /// Returns the size in bytes of the log and the snapshot. The snapshot counts once the group is
+    /// loaded.
+    pub(super) fn stored_len(&self) -> u64 {
+        self.records_len + self.snapshot.as_ref().map_or(0, |it| it.manifest.len)
+    }
+
+    /// Returns the size in bytes of the snapshot that is being written.
+    pub(super) fn staged_len(&self) -> u64 {
+        self.staged.as_ref().map_or(0, |staged| staged.len)
     }
 
     // ---- Writing ----
@@ -204,7 +218,9 @@ impl StoredGroup {
         let group = self.id;
         let location = segments.append(&WalRecord::Data { group, key, origin }, write);
         segments.retain(location);
+        self.records_len += u64::from(location.extent.len);
         if let Some(replaced) = self.records.insert(key, location) {
+            self.records_len -= u64::from(replaced.extent.len);
             segments.release(replaced);
         }
     }
@@ -212,6 +228,7 @@ impl StoredGroup {
     fn release(&mut self, keys: impl RangeBounds<Index> + Clone, segments: &mut Segments) {
         while let Some((&key, &location)) = self.records.range(keys.clone()).next() {
             self.records.remove(&key);
+            self.records_len -= u64::from(location.extent.len);
             segments.release(location);
         }
     }
@@ -300,6 +317,7 @@ impl StoredGroup {
             snapshot,
             entries,
             damage,
+            last_written: self.head.log.map_or(Index::ZERO, |(_, last)| last),
         })
     }
 

@@ -12,9 +12,9 @@ use smalti_base::id::{GroupId, NetworkId, SecretKey};
 use smalti_base::wire;
 use smalti_consensus::StorageError;
 
-use super::{OPENING, warn_damaged};
+use super::{OPENING, log_repaired};
 use crate::runtime::Disk;
-use crate::store::files::{IDENTITY_NAMES, disk_error, read_bytes};
+use crate::store::files::{IDENTITY_NAMES, disk_error, read_bytes, warn_damaged};
 use crate::store::records::{FORMAT_VERSION, FileId, FileKind, format_version};
 
 /// The prefixes of the files that exist only after an identity was stored.
@@ -48,6 +48,8 @@ pub(super) struct StoredIdentity {
     is_dirty: bool,
     /// The file to write first. It holds the record already, or else the other file is intact.
     first: usize,
+    /// Whether that file is damaged.
+    is_damaged: bool,
 }
 
 /// Returns the format version and the record of one copy, each unless it is damaged. Returns `None`
@@ -86,6 +88,7 @@ impl StoredIdentity {
                         record,
                         is_dirty: true,
                         first,
+                        is_damaged: false,
                     }));
                 }
                 Ok(None) => {}
@@ -97,7 +100,7 @@ impl StoredIdentity {
         if let Some(mut newest) = intact.into_iter().max_by_key(|copy| copy.record.revision) {
             if is_single {
                 warn_damaged(disk, IDENTITY_NAMES[1 - newest.first]);
-                newest.first = 1 - newest.first;
+                (newest.first, newest.is_damaged) = (1 - newest.first, true);
             }
             return Ok(Some(newest));
         }
@@ -142,6 +145,7 @@ impl StoredIdentity {
             record,
             is_dirty: true,
             first: 0,
+            is_damaged: false,
         }
     }
 
@@ -207,9 +211,9 @@ impl StoredIdentity {
         let Some(damaged) = IDENTITY_NAMES.into_iter().position(|name| !is_intact(name)) else {
             return Ok(false);
         };
-        (self.is_dirty, self.first) = (true, damaged);
-        self.save(disk)?;
         warn_damaged(disk, IDENTITY_NAMES[damaged]);
+        (self.is_dirty, self.first, self.is_damaged) = (true, damaged, true);
+        self.save(disk)?;
         Ok(true)
     }
 
@@ -229,6 +233,9 @@ impl StoredIdentity {
             file.sync()?;
         }
         self.is_dirty = false;
+        if std::mem::take(&mut self.is_damaged) {
+            log_repaired(disk, IDENTITY_NAMES[self.first]);
+        }
         Ok(())
     }
 }

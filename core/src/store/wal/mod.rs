@@ -55,15 +55,15 @@ const OPENING: &str = "opening the store";
 const READING: &str = "reading the store";
 const WRITING: &str = "writing to the store";
 
+/// The free space in bytes without which the store is not opened.
+const FREE_MIN: u64 = 4 << 10;
+
 /// The typical size of a head in bytes.
 const HEAD_LEN: u64 = 256;
 
-/// The lowest limit in bytes to which a small volume reduces the size of segments.
-const SEGMENT_LEN_MIN: u64 = 64 << 10;
-
-fn warn_damaged(disk: &dyn Disk, file: &str) {
+fn log_repaired(disk: &dyn Disk, file: &str) {
     let directory = disk.describe();
-    tracing::warn!(directory, file, "a file is damaged or missing");
+    tracing::info!(directory, file, "replaced a damaged file");
 }
 
 /// The owner of a data directory, and the size of its segments.
@@ -149,6 +149,10 @@ impl Wal {
             StoredIdentity::new(options.network, &secret_key)
         });
         identity.check_owner(&*disk, &options.network, options.secret_key.as_ref())?;
+        // The node could not vote or store anything, and would wait without an error.
+        if matches!(disk.space(), Ok(Some(space)) if space.free < FREE_MIN) {
+            return Err(StorageError::Full { operation: OPENING });
+        }
         let mut wal = Self::recover(disk, identity, &names, options.segment_len).map_err(failed)?;
         wal.is_new = is_new;
         wal.sync()?;
@@ -161,8 +165,7 @@ impl Wal {
         names: &[String],
         segment_len: u64,
     ) -> io::Result<Self> {
-        let mut reserve = DiskReserve::new(disk.clone(), names);
-        let segment_len = segment_len.min((reserve.measure().reserve / 2).max(SEGMENT_LEN_MIN));
+        let mut reserve = DiskReserve::new(disk.clone());
         identity.save(&*disk)?;
         let recorded = identity.newest_segment();
         let mut scan = WalScan::default();
@@ -182,6 +185,7 @@ impl Wal {
             scan.record_missing(missing);
         }
         let mut segments = Segments::open(disk.clone(), segment_len, ends, newest, recorded)?;
+        segments.fit_into(&reserve.measure(0, 0));
         let mut groups = BTreeMap::new();
         for (id, head, records) in scan.into_groups(&identity.groups().keys().copied().collect()) {
             for location in records.values() {
@@ -243,11 +247,15 @@ impl Wal {
         // The commit lets a member compact its log, so its snapshot must be durable first.
         self.files.sync()?;
         let changed = std::mem::take(&mut self.changed);
+        let start = self.segments.position().offset;
         for id in &changed {
             let head = self.groups.get(id).map(|group| group.head.clone().into());
             self.segments.append(&WalRecord::Head(*id, head), |_| {});
         }
         self.segments.commit(changed.iter().map(tag).collect());
+        if changed.len() >= self.groups.len() {
+            self.segments.heads_len = self.segments.position().offset - start;
+        }
         self.segments.sync()?;
         let end = self.segments.position();
         // Safety: otherwise, a deleted segment would look like a shorter log, and a group whose
@@ -262,8 +270,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Adds some live records of the oldest segment to the next commit, if most of the log is dead.
-    /// The amount is proportional to the commit, so cleaning keeps up with any load.
+    /// Adds some live records of the oldest segment to the next commit, if cleaning is due.
     fn clean(&mut self) -> Result<(), StorageError> {
         let Some(oldest) = self.segments.to_clean() else {
             return Ok(());
@@ -277,7 +284,7 @@ impl Wal {
             }
             self.to_relocate.sort_by(|left, right| right.cmp(left));
         }
-        let limit = 4 * self.segments.uncommitted_len() + self.segments.step_len();
+        let limit = self.segments.cleaning_len();
         while self.segments.uncommitted_len() < limit
             && let Some((location, id, key)) = self.to_relocate.pop()
         {
@@ -387,15 +394,7 @@ impl StorageEngine for Wal {
     fn sync(&mut self) -> Result<(), StorageError> {
         self.check_open()?;
         let cleaned = self.clean();
-        let committed = match self.commit() {
-            Err(error)
-                if error.kind() == io::ErrorKind::StorageFull && self.reserve.release_ballast() =>
-            {
-                self.commit()
-            }
-            committed => committed,
-        };
-        committed.map_err(|error| disk_error(&error, WRITING))?;
+        self.commit().map_err(|error| disk_error(&error, WRITING))?;
         // The writes are durable, so these failures must not delay their acknowledgement.
         let maintained = self.maintain();
         let result = cleaned.and(maintained.map_err(|error| disk_error(&error, WRITING)));
@@ -432,7 +431,16 @@ impl StorageEngine for Wal {
     }
 
     fn limits(&mut self) -> DiskLimits {
-        self.reserve.measure()
+        let groups = || self.groups.values();
+        let headroom = groups().map(StoredGroup::stored_len).max().unwrap_or(0);
+        let staged = groups().map(StoredGroup::staged_len).sum();
+        let limits = self.reserve.measure(headroom, staged);
+        let free = limits.free.saturating_sub(staged);
+        self.segments.fit_into(&DiskLimits { free, ..limits });
+        DiskLimits {
+            groups: self.groups.len() as u64,
+            ..limits
+        }
     }
 
     fn forget(&mut self, id: &GroupId) -> Result<(), StorageError> {

@@ -6,12 +6,13 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use smalti_consensus::DiskLimits;
 
 use super::format::{GroupTag, Marker, START, WalPosition, WalRecord, encode, file_id, name_of};
+use super::log_repaired;
 use super::scan::{ScannedSegment, WalScan};
-use super::warn_damaged;
 use crate::runtime::{Disk, DiskFile};
-use crate::store::files::{create_empty, remove_if_present, unless_missing};
+use crate::store::files::{create_empty, remove_if_present, unless_missing, warn_damaged};
 use crate::store::records::{Extent, RecordWriter};
 
 /// The maximum size in bytes of one read that covers several records.
@@ -19,6 +20,9 @@ const READ_AHEAD_LEN_MAX: u64 = 1 << 20;
 
 /// The maximum number of unneeded bytes between two records of one read.
 const READ_GAP_MAX: u64 = 8 << 10;
+
+/// The lowest limit in bytes to which a small volume reduces the size of segments.
+const SEGMENT_LEN_MIN: u64 = 64 << 10;
 
 /// A part of a segment that has been read ahead.
 #[derive(Default)]
@@ -109,6 +113,11 @@ pub(super) struct Segments {
     disk: Arc<dyn Disk>,
     /// The size in bytes at which a segment is complete.
     segment_len: u64,
+    /// The value of `segment_len` on a large volume.
+    segment_len_max: u64,
+    limits: DiskLimits,
+    /// The size in bytes of the heads with which each segment starts.
+    pub(super) heads_len: u64,
     usage: BTreeMap<u64, SegmentUsage>,
     active: ActiveSegment,
     /// The older segment that was read last. No other one is open.
@@ -141,6 +150,9 @@ impl Segments {
         Ok(Self {
             disk,
             segment_len,
+            segment_len_max: segment_len,
+            limits: DiskLimits::default(),
+            heads_len: 0,
             usage: ends.into_iter().map(usage).collect(),
             active,
             reading: None,
@@ -162,8 +174,16 @@ impl Segments {
         self.active.writer.len() - self.active.committed
     }
 
+    /// Returns the size in bytes up to which cleaning fills the next commit. It is proportional to
+    /// the commit, so that cleaning keeps up with any load, and larger if space is low.
+    pub(super) fn cleaning_len(&self) -> u64 {
+        let len = self.uncommitted_len();
+        let steps = if self.limits.is_tight() { 32 } else { 1 };
+        len + (3 * len + steps * self.step_len()).min(self.segment_len)
+    }
+
     /// Returns the size in bytes of the steps in which a segment grows and is cleaned.
-    pub(super) const fn step_len(&self) -> u64 {
+    const fn step_len(&self) -> u64 {
         self.segment_len / 64
     }
 
@@ -343,6 +363,14 @@ impl Segments {
 
     // ---- Space ----
 
+    /// Adapts the size of segments and the cleaning to the disk, which can be resized at any time.
+    pub(super) fn fit_into(&mut self, limits: &DiskLimits) {
+        self.segment_len = (limits.reserve / 8)
+            .max(SEGMENT_LEN_MIN)
+            .min(self.segment_len_max);
+        self.limits = *limits;
+    }
+
     /// Counts a record as live.
     pub(super) fn retain(&mut self, location: Location) {
         self.usage.entry(location.segment).or_default().live += u64::from(location.extent.len);
@@ -353,13 +381,23 @@ impl Segments {
         self.usage.entry(location.segment).or_default().live -= u64::from(location.extent.len);
     }
 
-    /// Returns the oldest segment if more than half of the log is dead, or if a segment is damaged.
+    /// Returns the oldest segment if more than half of the log is dead, if a segment is damaged, or
+    /// if cleaning would free enough of a disk that is low on space.
     pub(super) fn to_clean(&self) -> Option<u64> {
         let sum = |of: fn(&SegmentUsage) -> u64| self.usage.values().map(of).sum::<u64>();
-        let limit = 2 * sum(|usage| usage.live) + 2 * self.segment_len;
-        let (oldest, _) = self.usage.first_key_value()?;
-        let is_due = sum(|usage| usage.written) > limit || self.damaged.last() >= Some(oldest);
-        (is_due && *oldest < self.active.number).then_some(*oldest)
+        let live = sum(|usage| usage.live);
+        // Cleaning writes heads and commit records itself, and would never end if those counted.
+        let closed = self.usage.range(..self.active.number);
+        let dead = closed.map(|(_, it)| (it.written - it.live).saturating_sub(self.heads_len));
+        let (oldest, usage) = self.usage.first_key_value()?;
+        // The active segment can hold as many dead bytes again.
+        let dead_len_max = self.limits.reserve / 8 + live / 32;
+        let is_due = sum(|usage| usage.written) > 2 * live + 2 * self.segment_len
+            || self.damaged.last() >= Some(oldest)
+            || (self.limits.is_tight() && dead.sum::<u64>() > dead_len_max);
+        // A commit that does not fit would be repeated forever.
+        let fits = usage.live + self.heads_len < self.limits.free;
+        (is_due && fits && *oldest < self.active.number).then_some(*oldest)
     }
 
     /// Removes the oldest segments that have no live record. The active segment must hold all heads
@@ -376,6 +414,9 @@ impl Segments {
                 unless_missing(self.disk.rename(&name, &format!("{name}.damaged")))?;
             } else {
                 remove_if_present(&*self.disk, &name)?;
+            }
+            if self.damaged.contains(oldest.key()) {
+                log_repaired(&*self.disk, &name);
             }
             self.reading.take_if(|(number, _)| number == oldest.key());
             oldest.remove();

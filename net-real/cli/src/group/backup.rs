@@ -1,19 +1,19 @@
 //! `smalti group backup`.
 
-use std::collections::BTreeMap;
-use std::fs::OpenOptions;
-use std::io;
+use std::fs::{File, OpenOptions};
+use std::io::{self, Seek as _, SeekFrom};
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use smalti::PeerId;
 use smalti::admin::BackupInfo;
-use tokio::io::AsyncWrite;
+use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 
+use super::archive::Marker;
 use super::credentials::{Credentials, explain};
 use super::plan::{find, leader};
 use super::progress::Progress;
-use super::target::Target;
+use super::target::{SHORT_ID_LEN, Target};
 use super::{UNCHECKED_TICKETS, print_line};
 use crate::Failure;
 use crate::observer::Observer;
@@ -68,10 +68,34 @@ struct Source {
     peer: PeerId,
 }
 
+impl Source {
+    async fn of(observer: &mut Observer, target: Target) -> Result<Self, Failure> {
+        let target = check_tickets(target)?;
+        let report = target.observe(observer).await;
+        let group = find(&report, target.group()).map_err(Failure::Impossible)?;
+        let (name, leader) = (
+            group.name.clone(),
+            leader(group).map_err(Failure::Impossible)?,
+        );
+        // A passive member has no state to back up.
+        let usable = group
+            .members
+            .iter()
+            .filter(|it| !it.passive && (it.online || it.peer == leader));
+        let peer = usable
+            .max_by_key(|it| (it.online, it.peer == leader))
+            .map(|it| it.peer);
+        let passive = "all members are passive; open the group on a node";
+        let peer = peer.ok_or_else(|| Failure::Impossible(passive.to_owned()))?;
+        Ok(Self { target, name, peer })
+    }
+}
+
 /// Writes the selected groups to a new file.
 pub(super) async fn create(
     observer: &mut Observer,
     options: BackupOptions<'_>,
+    except: &[String],
 ) -> Result<bool, Failure> {
     let shown = match options.is_piped() {
         true => "standard output".to_owned(),
@@ -86,96 +110,128 @@ pub(super) async fn create(
             "{shown} already exists and is not overwritten; choose another file name"
         )));
     }
-    let (mut sources, mut skipped) = (Vec::new(), Vec::new());
-    for target in targets(observer, options).await? {
-        let report = target.observe(observer).await;
-        let group = find(&report, target.group()).map_err(Failure::Impossible)?;
-        let (name, leader) = (
-            group.name.clone(),
-            leader(group).map_err(Failure::Impossible)?,
-        );
-        // A passive member has no state to back up.
-        let active = group.members.iter().filter(|it| it.online && !it.passive);
-        let active = active.map(|it| it.peer).max_by_key(|peer| *peer == leader);
-        let is_passive = group
-            .members
-            .iter()
-            .any(|it| it.peer == leader && it.passive);
-        let Some(peer) = active.or((!is_passive).then_some(leader)) else {
-            skipped.push(name);
-            continue;
-        };
+    let (sources, mut missing) = match options.group {
+        Some(group) => {
+            let target = Target::find(observer, group, options.credentials).await?;
+            (vec![Source::of(observer, target).await?], Vec::new())
+        }
+        None => all_sources(observer, options, except).await,
+    };
+    for Source { name, peer, .. } in &sources {
         let short = peer.short();
         options.print_line(&format!(
             "requesting a backup of group {name} from peer {short}, to be written to {shown}"
         ))?;
-        sources.push(Source { target, name, peer });
     }
-    let incomplete = (!skipped.is_empty()).then(|| {
-        Failure::Impossible(format!(
-            "not backed up, because all members are passive: {}; open each of these groups on a \
-             node, or delete it",
-            skipped.join(", ")
-        ))
-    });
-    if sources.is_empty()
-        && let Some(failure) = incomplete
-    {
-        return Err(failure);
-    }
-    if options.dry_run {
-        options.print_line("dry run: nothing was written")?;
-        return incomplete.map_or(Ok(true), Err);
-    }
-    let len = if options.is_piped() {
-        write_all(observer, options, &sources, &mut tokio::io::stdout()).await?
-    } else {
-        let failed = |error| Failure::Impossible(format!("failed to write {shown}: {error}"));
-        let (mut file, mut partial) = PartialFile::create(options.file).map_err(failed)?;
-        let written = write_all(observer, options, &sources, &mut file).await;
-        let len = written.inspect_err(|_| eprintln!("removing the incomplete file {shown}"))?;
-        file.sync_all().await.map_err(failed)?;
-        partial.0 = None;
-        len
-    };
-    options.print_line(&format!("done: wrote {len} bytes"))?;
-    incomplete.map_or(Ok(true), Err)
-}
-
-/// Returns the named group, or all groups that the credentials permit.
-async fn targets(
-    observer: &mut Observer,
-    options: BackupOptions<'_>,
-) -> Result<Vec<Target>, Failure> {
-    if let Some(group) = options.group {
-        let target = Target::find(observer, group, options.credentials).await?;
-        return Ok(vec![check_tickets(target)?]);
-    }
-    let claims = observer.claims().await;
-    let groups: BTreeMap<_, _> = claims.iter().map(|it| (it.group, &it.name)).collect();
-    let mut targets = Vec::new();
-    for (group, name) in groups {
-        match Target::among(observer, &claims, &group.to_string(), options.credentials).await? {
-            Ok(target) => targets.push(check_tickets(target)?),
-            Err(denial) => eprintln!("warning: skipping group {name}: {denial}"),
-        }
-    }
-    if targets.is_empty() {
+    if sources.is_empty() {
+        check_complete(&missing)?;
         let message = "no reachable peer has opened a group that the credentials permit";
         return Err(Failure::Impossible(message.to_owned()));
     }
-    Ok(targets)
+    if options.dry_run {
+        options.print_line("dry run: nothing was written")?;
+        return check_complete(&missing);
+    }
+    let len = if options.is_piped() {
+        let out = &mut tokio::io::stdout();
+        write_all(observer, options, &sources, &mut missing, (out, None)).await?
+    } else {
+        let failed = |error| Failure::Impossible(format!("failed to write {shown}: {error}"));
+        let (mut file, partial) = PartialFile::create(options.file).map_err(failed)?;
+        let shared = file.try_clone().await.map_err(failed)?.into_std().await;
+        let len = write_all(
+            observer,
+            options,
+            &sources,
+            &mut missing,
+            (&mut file, Some(&shared)),
+        )
+        .await?;
+        file.sync_all().await.map_err(failed)?;
+        partial.rename_to(options.file).map_err(failed)?;
+        len
+    };
+    let outcome = if missing.is_empty() {
+        "done"
+    } else {
+        "incomplete"
+    };
+    options.print_line(&format!("{outcome}: wrote {len} bytes"))?;
+    check_complete(&missing)
 }
 
-/// Writes one backup after the other, and returns their total size in bytes.
+fn check_complete(missing: &[String]) -> Result<bool, Failure> {
+    if missing.is_empty() {
+        return Ok(true);
+    }
+    Err(Failure::Impossible(format!(
+        "the backup lacks\n  {}\nMake these groups available, delete them, or omit them with --except.",
+        missing.join("\n  ")
+    )))
+}
+
+/// Returns the groups that can be backed up, and a description of each that is missing.
+async fn all_sources(
+    observer: &mut Observer,
+    options: BackupOptions<'_>,
+    except: &[String],
+) -> (Vec<Source>, Vec<String>) {
+    let (claims, registered) = (observer.claims().await, observer.registered());
+    let (mut sources, mut missing) = (Vec::new(), Vec::new());
+    if registered.is_none() {
+        missing.push(
+            "any unreachable groups: too few bootstrap peers have listed the groups".to_owned(),
+        );
+    }
+    let registered = registered.unwrap_or_default();
+    let mut groups = registered.clone();
+    groups.extend(claims.iter().map(|it| (it.group, it.name.clone())));
+    for (group, name) in groups {
+        let id = group.to_string();
+        let is_id = |it: &str| it.len() >= SHORT_ID_LEN && id.starts_with(it);
+        if except.iter().any(|it| *it == name || is_id(it)) {
+            continue;
+        }
+        let source = match Target::among(observer, &claims, &id, options.credentials).await {
+            _ if !claims.iter().any(|it| it.group == group) => {
+                Err(Failure::Impossible("no member is reachable".to_owned()))
+            }
+            Ok(Ok(target)) => Source::of(observer, target).await,
+            Ok(Err(denial)) if !registered.contains_key(&group) => {
+                eprintln!("warning: skipping group {name}: {denial}");
+                continue;
+            }
+            Ok(Err(denial)) => Err(Failure::Impossible(denial)),
+            Err(failure) => Err(failure),
+        };
+        match source {
+            Ok(source) => sources.push(source),
+            Err(failure) => missing.push(format!("group {name} ({}): {failure}", group.short())),
+        }
+    }
+    (sources, missing)
+}
+
+/// Writes one backup after the other, and returns their total size in bytes. `file` shares its
+/// position with `out`, unless that is a pipe.
 async fn write_all(
     observer: &Observer,
     options: BackupOptions<'_>,
     sources: &[Source],
-    out: &mut (dyn AsyncWrite + Send + Unpin),
+    missing: &mut Vec<String>,
+    (out, file): (&mut (dyn AsyncWrite + Send + Unpin), Option<&File>),
 ) -> Result<u64, Failure> {
-    let mut total = 0;
+    let unwritable = |error| Failure::Impossible(format!("failed to write the backup: {error}"));
+    let (mut total, is_archive) = (0, options.group.is_none());
+    if is_archive {
+        let groups = Marker::Groups(sources.iter().map(|it| it.name.clone()).collect());
+        groups.write(out).await.map_err(unwritable)?;
+    }
     for Source { target, name, peer } in sources {
+        let start = file
+            .map(|mut file| file.stream_position())
+            .transpose()
+            .map_err(unwritable)?;
         let (mut progress, before, len) = (Progress::new("received"), total, &mut total);
         let update = move |bytes| {
             progress.update(bytes);
@@ -186,34 +242,60 @@ async fn write_all(
             .admin()
             .backup_from(*peer, &target.credentials, out, update);
         let failed = |error| format!("group {name}: {}", explain(*peer, &error));
-        let info = taken.await.map_err(failed).map_err(Failure::Impossible)?;
-        let (index, messages) = (info.version().index, messages_of(&info));
-        options.print_line(&format!(
-            "group {name}: written up to log index {index}{messages}"
-        ))?;
+        match taken.await.map_err(failed) {
+            Ok(info) => {
+                let (index, messages) = (info.version().index, messages_of(&info));
+                options.print_line(&format!(
+                    "group {name}: written up to log index {index}{messages}"
+                ))?;
+            }
+            // No backup can follow a partial one, which cannot be taken back from a pipe.
+            Err(error) if is_archive && (total == before || file.is_some()) => {
+                out.flush().await.map_err(unwritable)?;
+                if let Some((mut file, start)) = file.zip(start) {
+                    file.set_len(start).map_err(unwritable)?;
+                    file.seek(SeekFrom::Start(start)).map_err(unwritable)?;
+                }
+                missing.push(error);
+                total = before;
+            }
+            Err(error) => return Err(Failure::Impossible(error)),
+        }
+    }
+    if is_archive {
+        let missing = missing.clone();
+        (Marker::End { missing }.write(out).await).map_err(unwritable)?;
     }
     Ok(total)
 }
 
-/// Removes an incomplete backup when it is dropped, also after an interrupt.
-struct PartialFile<'a>(Option<&'a Path>);
+/// The file of an unfinished backup, which is removed when it is dropped, also after an interrupt.
+struct PartialFile(PathBuf);
 
-impl<'a> PartialFile<'a> {
-    /// Creates a file that only this user can read.
-    fn create(path: &'a Path) -> io::Result<(tokio::fs::File, Self)> {
+impl PartialFile {
+    /// Creates a file next to `path` that only this user can read.
+    fn create(path: &Path) -> io::Result<(tokio::fs::File, Self)> {
+        let mut partial = path.as_os_str().to_owned();
+        partial.push(format!(".{}.partial", std::process::id()));
         let mut options = OpenOptions::new();
-        let file = options
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(path)?;
-        Ok((file.into(), Self(Some(path))))
+        let options = options.write(true).create_new(true).mode(0o600);
+        Ok((options.open(&partial)?.into(), Self(partial.into())))
+    }
+
+    fn rename_to(self, path: &Path) -> io::Result<()> {
+        // Another command may have created the file in the meantime.
+        if path.exists() {
+            return Err(io::ErrorKind::AlreadyExists.into());
+        }
+        std::fs::rename(&self.0, path)?;
+        let directory = path.parent().filter(|it| !it.as_os_str().is_empty());
+        File::open(directory.unwrap_or(Path::new(".")))?.sync_all()
     }
 }
 
-impl Drop for PartialFile<'_> {
+impl Drop for PartialFile {
     fn drop(&mut self) {
-        // The command reports the original error, and a restore rejects an incomplete file.
-        let _ = self.0.map(std::fs::remove_file);
+        // The file has been renamed, or the command reports the original error.
+        let _ = std::fs::remove_file(&self.0);
     }
 }

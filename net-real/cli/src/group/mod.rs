@@ -3,6 +3,7 @@
 //! Each command prints its effect, asks for confirmation if necessary, sends the operation to the
 //! members, and waits for it to complete.
 
+mod archive;
 mod backup;
 mod credentials;
 mod log;
@@ -53,7 +54,7 @@ pub(crate) async fn run((arguments, action): (OperatorArguments, Action)) -> Res
     let credentials = Credentials::new(credentials, Some(write_key))?;
     observe(observer, credentials.key(), async |observer| {
         credentials.tickets.present(observer)?;
-        if let Action::Backup(file) | Action::Restore(file) = &action {
+        if let Action::Backup(file, _) | Action::Restore(file) = &action {
             let options = backup::BackupOptions {
                 credentials: &credentials,
                 group: file.as_ref().map(|_| &*group),
@@ -61,8 +62,8 @@ pub(crate) async fn run((arguments, action): (OperatorArguments, Action)) -> Res
                 dry_run,
                 yes,
             };
-            return match action {
-                Action::Backup(_) => backup::create(observer, options).await,
+            return match &action {
+                Action::Backup(_, except) => backup::create(observer, options, except).await,
                 _ => restore::restore(observer, options).await,
             };
         }

@@ -27,7 +27,8 @@ pub(crate) enum Action {
     /// An entry at which the state machine panics.
     Skip(Cursor),
     /// Holds the file, or `None` with `--all`, where the only argument is the file.
-    Backup(Option<PathBuf>),
+    /// The list has the groups of `--except`.
+    Backup(Option<PathBuf>, Vec<String>),
     Restore(Option<PathBuf>),
     Retention(RetentionChange),
     /// The name of a consumer group, and the offsets of its dead letters.
@@ -60,8 +61,15 @@ fn recovery_effect(group: &Group, survivors: &[PeerId], missing: &[PeerId]) -> S
     )];
     if !suspended.is_empty() {
         lines.push(format!(
-            "The data of {} is damaged. Writes that no member has intact will be LOST, even if they were acknowledged.",
+            "The data of {} is damaged. A member's log ends before its first damaged entry, and only the longest log is used.\n\
+             All later writes will be LOST, even if they were acknowledged and are intact on a disk.",
             list(&suspended)
+        ));
+    }
+    if group.discarded > 0 {
+        lines.push(format!(
+            "At least {} log entries will be dropped, each with one or more writes. Consider a restore from a backup instead.",
+            group.discarded
         ));
     }
     if missing.is_empty() {
@@ -201,7 +209,7 @@ impl Plan {
             Action::Retention(change) => log::plan_retention(group, change)?,
             Action::Requeue(name, offsets) => log::plan_dead_letters(group, name, offsets, false)?,
             Action::Drop(name, offsets) => log::plan_dead_letters(group, name, offsets, true)?,
-            Action::Backup(_) | Action::Restore(_) => {
+            Action::Backup(..) | Action::Restore(_) => {
                 return Err("backup and restore do not use a plan".to_owned());
             }
         };
@@ -418,6 +426,8 @@ mod tests {
             log: None,
             retention: smalti::logs::Retention::default(),
             tolerates: 0,
+            generation: None,
+            discarded: 0,
             replicas: 3,
             under_replicated: false,
             leases: None,

@@ -8,8 +8,9 @@ use smalti::primitives::WallTime;
 use smalti::{GroupId, PeerId};
 use smalti_core::internal::BackupError;
 use tokio::fs::File;
-use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncSeekExt, BufReader};
+use tokio::io::{AsyncBufRead, AsyncSeekExt, BufReader};
 
+use super::archive::ArchiveReader;
 use super::backup::{BackupOptions, check_tickets, messages_of};
 use super::credentials::explain;
 use super::plan::{candidate, find, leader};
@@ -28,11 +29,18 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(15);
 
 const BUFFER_LEN: usize = 1 << 20;
 
-/// A group to restore, and the member that receives its backup.
+/// A group to restore.
 struct Destination {
     target: Target,
     name: String,
-    peer: PeerId,
+    step: Step,
+}
+
+enum Step {
+    SendTo(PeerId),
+    /// The group is a log that has messages, presumably from an earlier run of the command. The
+    /// value specifies whether they end at the same offset as those of the backup.
+    Skip(bool),
 }
 
 /// Replaces the state of the selected groups with the contents of a backup.
@@ -101,6 +109,7 @@ async fn restore_file(
         return Ok(false);
     }
     // An application may open a group only after another one is online.
+    let mut is_complete = true;
     loop {
         for (position, destination) in planned.drain(..) {
             let start = file.seek(SeekFrom::Start(position)).await;
@@ -108,7 +117,7 @@ async fn restore_file(
             let backup = Backup::open(&mut file)
                 .await
                 .map_err(|error| unreadable(options, &error))?;
-            send(observer, &destination, backup).await?;
+            is_complete &= send(observer, &destination, backup).await?;
         }
         let groups: Vec<_> = unopened.iter().map(|(_, info)| info.group()).collect();
         let Some(index) = wait_until_any_is_open(observer, &groups).await else {
@@ -121,7 +130,7 @@ async fn restore_file(
     for (_, info) in &unopened {
         report_unopened(info);
     }
-    Ok(unopened.is_empty())
+    Ok(is_complete && unopened.is_empty())
 }
 
 async fn is_open(observer: &mut Observer, group: GroupId) -> bool {
@@ -153,8 +162,8 @@ fn report_unopened(info: &BackupInfo) {
 async fn list_backups(
     file: &mut BufReader<File>,
 ) -> Result<Vec<(u64, BackupInfo)>, Box<dyn std::error::Error + Send + Sync>> {
-    let mut backups = Vec::new();
-    while backups.is_empty() || !file.fill_buf().await?.is_empty() {
+    let (mut backups, mut archive) = (Vec::new(), ArchiveReader::default());
+    while archive.has_next(file).await? || backups.is_empty() {
         let position = file.stream_position().await?;
         let backup = Backup::open(&mut *file).await?;
         let info = backup.info().clone();
@@ -179,8 +188,10 @@ async fn restore_stream(
     }
     let failed = |error| unreadable(options, &error);
     let named = named_target(observer, options).await?;
-    let (mut has_restored, mut is_complete, mut is_last) = (false, true, false);
-    while !is_last {
+    let (mut has_restored, mut is_complete, mut archive) = (false, true, ArchiveReader::default());
+    while !(has_restored && named.is_some())
+        && (archive.has_next(&mut input).await).map_err(|error| unreadable(options, &error))?
+    {
         let backup = Backup::open(&mut input).await.map_err(failed)?;
         let (info, source) = (backup.info(), backup.info().group());
         let plan = match &named {
@@ -194,14 +205,9 @@ async fn restore_stream(
         };
         has_restored |= plan.is_some();
         match plan.filter(|_| !options.dry_run) {
-            Some(destination) => send(observer, &destination, backup).await?,
+            Some(destination) => is_complete &= send(observer, &destination, backup).await?,
             None => backup.verify().await.map_err(failed)?,
         }
-        let rest = input.fill_buf().await;
-        let is_empty = rest
-            .map_err(|error| unreadable(options, &error))?
-            .is_empty();
-        is_last = is_empty || (has_restored && named.is_some());
     }
     if !has_restored {
         let message = "the input has no backup of a selected group; to restore into another group, \
@@ -235,6 +241,7 @@ async fn plan(
     info: &BackupInfo,
 ) -> Result<Option<Destination>, Failure> {
     let (source, of) = (info.group(), info.name());
+    let is_named = named.is_some();
     let target = if let Some(target) = named {
         target
     } else {
@@ -262,9 +269,18 @@ async fn plan(
     let group = find(&report, target.group()).map_err(Failure::Impossible)?;
     let name = group.name.clone();
     let is_restoring = group.members.iter().any(|it| it.reports("restoring"));
-    if group.log.as_ref().is_some_and(|log| log.offsets.end > 0) && !is_restoring {
-        let error = BackupError::HasMessages;
-        return Err(Failure::Impossible(format!("group {name}: {error}")));
+    let end = group.log.as_ref().map_or(0, |log| log.offsets.end);
+    if end > 0 && !is_restoring {
+        // A restored log never has the generation that was backed up.
+        if is_named || group.generation == Some(info.version().generation) {
+            let error = BackupError::HasMessages;
+            return Err(Failure::Impossible(format!("group {name}: {error}")));
+        }
+        print_line(&format!(
+            "log {name} already has messages, and will not be changed."
+        ))?;
+        let step = Step::Skip(end == info.events().end);
+        return Ok(Some(Destination { target, name, step }));
     }
     let peer = match (leader(group), candidate(group)) {
         (Err(_), Ok(peer)) if group.voters.is_empty() => {
@@ -280,14 +296,30 @@ async fn plan(
     if info.omits_events() {
         print_line(OMITTED_EVENTS)?;
     }
-    Ok(Some(Destination { target, name, peer }))
+    let step = Step::SendTo(peer);
+    Ok(Some(Destination { target, name, step }))
 }
 
+/// Consumes `backup`, and returns whether the group has its contents.
 async fn send(
     observer: &Observer,
-    Destination { target, name, peer }: &Destination,
+    Destination { target, name, step }: &Destination,
     backup: Backup<'_>,
-) -> Result<(), Failure> {
+) -> Result<bool, Failure> {
+    let peer = match step {
+        Step::SendTo(peer) => peer,
+        Step::Skip(is_restored) => {
+            let failed = |error| Failure::Impossible(format!("group {name}: {error}"));
+            backup.verify().await.map_err(failed)?;
+            match is_restored {
+                true => print_line(&format!(
+                    "done: log {name} already has the backup's offsets"
+                ))?,
+                false => eprintln!("error: {}", failed(BackupError::HasMessages.into())),
+            }
+            return Ok(*is_restored);
+        }
+    };
     let mut progress = Progress::new("sent");
     let update = move |bytes| progress.update(bytes);
     let restored =
@@ -302,7 +334,8 @@ async fn send(
         .map_err(Failure::Impossible)?;
     print_line(&format!(
         "done: group {name} is restored; lagging members will catch up"
-    ))
+    ))?;
+    Ok(true)
 }
 
 /// Describes the effect of a restore for the operator.

@@ -19,7 +19,7 @@ use crate::observer::{Claim, Observer, Report};
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The number of digits of an id that `smalti inspect` shows.
-const SHORT_ID_LEN: usize = 10;
+pub(super) const SHORT_ID_LEN: usize = 10;
 
 const HINT: &str = "Start an application that opens the group, also before `create` or `restore`.";
 

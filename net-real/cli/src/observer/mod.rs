@@ -221,6 +221,28 @@ impl Observer {
         self.latest.claims()
     }
 
+    /// Returns the durable groups according to the latest inspection, each with its name. Returns
+    /// `None` unless half of the bootstrap peers have responded, one of which has each registration.
+    pub(crate) fn registered(&self) -> Option<BTreeMap<GroupId, String>> {
+        let answers = self.latest.answers.values();
+        let registrars: Vec<_> = answers.filter(|it| it.bootstrap_peers.is_some()).collect();
+        let listed = registrars
+            .iter()
+            .filter_map(|it| it.bootstrap_peers)
+            .max()?;
+        // A minority of the bootstrap peers may have missed a deletion.
+        let count = |id| {
+            registrars
+                .iter()
+                .filter(|it| it.registered.contains_key(id))
+                .count()
+        };
+        let groups = registrars.iter().flat_map(|it| &it.registered);
+        let groups = groups.filter(|(id, _)| 2 * count(*id) >= registrars.len());
+        let groups = groups.map(|(id, name)| (*id, name.to_string()));
+        (2 * registrars.len() >= listed as usize).then(|| groups.collect())
+    }
+
     /// Inspects all peers, and ignores the group reports for which `is_included` returns `false`.
     async fn report(&mut self, is_included: impl Fn(PeerId, GroupId) -> bool) -> Report {
         let now = inspect_peers(&self.network, &self.runtime, Some(&self.latest), |_| true).await;

@@ -108,6 +108,11 @@ pub(crate) struct Group {
     pub(crate) term: u64,
     /// The highest commit index of any member.
     pub(crate) committed: u64,
+    #[serde(skip)]
+    pub(crate) generation: Option<smalti::groups::Generation>,
+    /// The number of entries that suspended members have discarded, and that no member has.
+    #[serde(skip)]
+    pub(crate) discarded: u64,
     pub(crate) voters: Vec<PeerId>,
     /// The unresponsive voters, if the group has lost its quorum.
     pub(crate) missing: Option<Vec<PeerId>>,
@@ -409,6 +414,11 @@ fn groups(answers: &InspectionResponses<'_>) -> Vec<Group> {
         let before = before.filter(|it| it.group == id);
         let before = before.map(|it| it.committed.0).max().unwrap_or(0);
         let committed = members.iter().map(|(_, it)| it.committed.0).max()?;
+        let last = members.iter().map(|(_, it)| it.last.0).max()?;
+        let written = members
+            .iter()
+            .filter_map(|(_, it)| it.last_before_damage)
+            .max();
         let is_healthy = |voter: &&PeerId| {
             let report = members.iter().find(|(peer, _)| peer == *voter);
             report.is_some_and(|(_, it)| {
@@ -442,6 +452,8 @@ fn groups(answers: &InspectionResponses<'_>) -> Vec<Group> {
             leader: latest.leader,
             term: latest.term.0,
             committed,
+            generation: latest.generation,
+            discarded: written.map_or(0, |written| written.0.saturating_sub(last)),
             voters: latest.voters.to_vec(),
             missing: latest.missing.as_ref().map(|missing| missing.to_vec()),
             collection: raw::collection_kind(latest),

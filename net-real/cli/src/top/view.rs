@@ -321,6 +321,8 @@ mod tests {
             log: None,
             retention: smalti::logs::Retention::default(),
             tolerates: 0,
+            generation: None,
+            discarded: 0,
             replicas: 3,
             under_replicated: false,
             leases: None,

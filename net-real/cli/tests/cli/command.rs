@@ -286,8 +286,11 @@ async fn all_groups_are_backed_up_and_restored_through_pipes() {
         .online_writer()
         .await
         .unwrap();
-    let restored = operate(&new, "restore", input()).await;
-    assert!(restored.status.success(), "{}", text(&restored.stderr));
+    // The second run stands for the repetition of an interrupted one.
+    for _ in 0..2 {
+        let restored = operate(&new, "restore", input()).await;
+        assert!(restored.status.success(), "{}", text(&restored.stderr));
+    }
     assert_eq!(map.strong().await.unwrap().get(&1), Some(&2));
     assert_eq!(log.read(0).await, Ok(7));
     assert_eq!(log.next_sequence("shop").await, Ok(1));

@@ -67,9 +67,42 @@ async fn a_backup_of_all_groups_saves_the_active_ones_and_names_the_passive_ones
     let errors = String::from_utf8_lossy(&backup.stderr);
     assert_eq!(backup.status.code(), Some(1), "{errors}");
     assert!(
-        errors.contains("all members are passive: archive;"),
+        errors.contains("group archive (") && errors.contains("all members are passive"),
         "{errors}"
     );
     assert!(errors.contains("backup of group stock") && !backup.stdout.is_empty());
     node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_of_all_groups_names_a_group_whose_only_member_is_down() {
+    let (directory, other) = (Scratch::new("registrar"), Scratch::new("absent"));
+    let first = start(&directory).await;
+    let _stock = open(&first, "stock").await;
+    let second = node().with_bootstrap(first.local().addr());
+    let second = second.with_data_dir(&other.0).build().await.unwrap();
+    open(&second, "orders").await.insert(1, 2).await.unwrap();
+    second.shutdown().await;
+
+    let operate = async |arguments: &str| {
+        let mut command = command(&first, &format!("group {arguments} --yes"));
+        command.env("SMALTI_OPERATOR_KEY", OPERATOR);
+        let output = command.current_dir(&other.0).output().await.unwrap();
+        let errors = String::from_utf8(output.stderr).unwrap();
+        (output.status.success(), errors)
+    };
+    let (is_done, errors) = operate("backup --all partial").await;
+    assert!(!is_done && errors.contains("group orders ("), "{errors}");
+    let (is_done, errors) = operate("restore --all partial").await;
+    assert!(is_done && errors.contains("lacks group orders"), "{errors}");
+    let (is_done, errors) = operate("backup --all whole --except orders").await;
+    assert!(is_done, "{errors}");
+
+    let whole = std::fs::read(other.0.join("whole")).unwrap();
+    let marker =
+        whole.iter().rposition(|byte| *byte == b'"').unwrap() - r#"{"end":{"missing"#.len();
+    std::fs::write(other.0.join("truncated"), &whole[..marker]).unwrap();
+    let (is_done, errors) = operate("restore --all truncated").await;
+    assert!(!is_done && errors.contains("may lack groups"), "{errors}");
+    first.shutdown().await;
 }

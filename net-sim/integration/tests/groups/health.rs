@@ -118,6 +118,20 @@ fn a_node_with_a_hung_disk_is_not_ready_and_the_others_continue() {
 }
 
 #[test]
+fn a_process_that_is_paused_during_a_write_reports_no_stalled_disk() {
+    let log = run(async |control, _| {
+        control.slow_disk("a", 1_000);
+        for _ in 0..5 {
+            control.sleep(Duration::from_millis(3_300)).await;
+            control.pause("a");
+            control.sleep(Duration::from_secs(8)).await;
+            control.resume("a");
+        }
+    });
+    assert!(!log.contains("disk stalled"), "{log}");
+}
+
+#[test]
 fn a_lost_quorum_is_reported_with_its_remedy_until_a_voter_returns() {
     run(async |control, nodes| {
         control.crash(["b", "c"]);

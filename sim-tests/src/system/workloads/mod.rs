@@ -11,6 +11,7 @@ mod machine;
 mod map;
 pub(super) mod ownership;
 mod queues;
+pub(super) mod space;
 mod streams;
 
 use smalti_core::collections::{PriorityQueue, Set, Vec};
@@ -37,6 +38,8 @@ pub(super) enum Feature {
     Backups,
     Ownership,
     Intrusion,
+    /// Rejects the writes of the other features, and is therefore not in [`Self::ALL`].
+    Space,
 }
 
 impl Feature {
@@ -75,6 +78,7 @@ impl Feature {
             Self::Backups => simulation.workload(backups::BackupWorkload::new(run)),
             Self::Ownership => simulation.workload(ownership::OwnershipWorkload::new(run)),
             Self::Intrusion => simulation.workload(intrusion::IntrusionWorkload::new(run)),
+            Self::Space => simulation.workload(space::SpaceWorkload::new(run)),
         }
     }
 }

@@ -27,6 +27,7 @@ use smalti_base::time::Instant;
 pub(crate) use self::events::EventFetch;
 use self::ranges::FetchWindow;
 use self::sources::{FetchTarget, Pick, Sources};
+pub(crate) use self::transfer::DownloadRoom;
 use self::transfer::{DownloadStep, SnapshotDownload};
 use super::serve::REPLY_BYTES;
 use crate::context::Context;
@@ -68,6 +69,8 @@ pub(crate) enum CatchUpOutput {
 pub(crate) struct CatchUp {
     generation: Generation,
     target: Index,
+    /// Whether the entries are fetched only after a snapshot.
+    starts_with_snapshot: bool,
     sources: Sources,
     ranges: FetchWindow,
     transfer: SnapshotDownload,
@@ -108,6 +111,7 @@ impl CatchUp {
         leader: PeerId,
     ) -> Self {
         let mut catch_up = Self::idle(config, gap, sources, leader);
+        catch_up.starts_with_snapshot = true;
         // Treat the entries as compacted on every source.
         for (source, _) in sources {
             let first_retained = gap.target.next();
@@ -121,6 +125,7 @@ impl CatchUp {
         let mut catch_up = Self {
             generation: gap.generation,
             target: gap.target,
+            starts_with_snapshot: false,
             sources: Sources::new(leader, config),
             ranges: FetchWindow::new(gap.have, config.fetch_batch()),
             transfer: SnapshotDownload::new(gap.is_canonical, gap.buffer_len),
@@ -149,6 +154,11 @@ impl CatchUp {
     ) {
         self.sources.set(sources, leader);
         self.pump(now);
+    }
+
+    /// Returns whether the catch-up was created by [`of_snapshot`](Self::of_snapshot).
+    pub(crate) const fn starts_with_snapshot(&self) -> bool {
+        self.starts_with_snapshot
     }
 
     /// Returns the leader as of the last update of the sources.
@@ -301,6 +311,17 @@ impl CatchUp {
     /// Returns the progress of the snapshot download in percent, if there is one.
     pub(crate) fn download_percent(&self) -> Option<usize> {
         self.transfer.percent()
+    }
+
+    /// Sets the space that a snapshot may use, and abandons a download that no longer fits.
+    pub(crate) fn set_room(&mut self, now: Instant, room: DownloadRoom) {
+        self.transfer.room = room;
+        self.transfer.check_room(now, true);
+    }
+
+    /// Returns the size in bytes of the latest snapshot, if it has not fitted.
+    pub(crate) const fn oversized_len(&self) -> Option<u64> {
+        self.transfer.oversized_len
     }
 
     /// Returns the next chunks to write to the store.

@@ -4,17 +4,51 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use smalti_base::id::PeerId;
-use smalti_base::time::Instant;
+use smalti_base::time::{Duration, Instant};
 
 use super::received::ReceivedChunks;
 use super::sources::{FetchTarget, Pick, Sources};
 use crate::{
-    CHUNK_LEN, CHUNK_LEN_MAX, CHUNKS_MAX, Generation, Index, Manifest, Position, Snapshot,
-    chunk_digest,
+    CHUNK_LEN, CHUNK_LEN_MAX, CHUNKS_MAX, DiskLimits, Generation, Index, Manifest, Position,
+    Snapshot, chunk_digest,
 };
 
 /// The maximum valid snapshot index. No log reaches it, and counting up from it cannot overflow.
 const INDEX_MAX: Index = Index(u64::MAX / 2);
+
+/// The shortest time after which a member without space requests the manifests again. Its disk or
+/// the snapshot may have changed by then.
+const OVERSIZED_PAUSE: Duration = Duration::from_secs(5);
+
+/// The disk space that is available to a download. The default is unlimited.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct DownloadRoom {
+    pub(crate) disk: DiskLimits,
+    /// The size in bytes of the snapshot and the log that the download replaces.
+    pub(crate) replaced_len: u64,
+}
+
+impl DownloadRoom {
+    /// Returns whether a snapshot of `len` bytes fits, of which `received` have arrived if the
+    /// download has started.
+    ///
+    /// Liveness: a download that does not fit stalls all groups of the node, and repeats forever.
+    fn fits(&self, len: u64, received: Option<u64>) -> bool {
+        let (disk, rest) = (&self.disk, len - received.unwrap_or(0));
+        // A download that has started has some slack, so that it does not fail by a few bytes.
+        let margin = disk.reserve / 4;
+        let (margin, slack) = received.map_or((margin, 0), |_| (0, margin));
+        let added = len.saturating_sub(self.replaced_len);
+        // The added data must leave space for the next snapshot of any group. That space may
+        // include the reserve, so that a node can replace a full one of the same size.
+        let keeps_headroom = rest.saturating_add(added) <= disk.free.saturating_add(slack)
+            && rest.min(added) <= disk.spare.saturating_add(slack);
+        // A snapshot that frees space, or that can apply a log's retention, may use the reserve.
+        let may_free = len <= self.replaced_len.max(disk.small_len());
+        (rest <= disk.room().saturating_sub(margin) && (keeps_headroom || may_free))
+            || (may_free && rest <= disk.free / 2)
+    }
+}
 
 #[derive(Debug)]
 enum DownloadStage {
@@ -35,7 +69,7 @@ enum DownloadStage {
         /// The first chunk that has not been received.
         next: u32,
     },
-    /// No source had a snapshot, or it became unavailable. The download is retried at this time.
+    /// No snapshot is available, or it does not fit. The download is retried at this time.
     Backoff(Instant),
 }
 
@@ -56,14 +90,19 @@ pub(crate) struct SnapshotDownload {
     is_canonical: bool,
     stage: DownloadStage,
     pub(super) received: ReceivedChunks,
+    pub(super) room: DownloadRoom,
+    /// The size of the last selected snapshot, if it has not fitted.
+    pub(super) oversized_len: Option<u64>,
 }
 
 impl SnapshotDownload {
-    pub(crate) const fn new(is_canonical: bool, buffer_len: u64) -> Self {
+    pub(crate) fn new(is_canonical: bool, buffer_len: u64) -> Self {
         Self {
             is_canonical,
             stage: DownloadStage::Idle,
             received: ReceivedChunks::new(buffer_len),
+            room: DownloadRoom::default(),
+            oversized_len: None,
         }
     }
 
@@ -77,6 +116,22 @@ impl SnapshotDownload {
             return None;
         };
         Some(*next as usize * 100 / manifest.chunks.len())
+    }
+
+    /// Abandons the selected snapshot unless it fits. The store then deletes its chunks.
+    pub(super) fn check_room(&mut self, now: Instant, has_started: bool) {
+        let DownloadStage::Chunks { manifest, next, .. } = &self.stage else {
+            return;
+        };
+        let received = manifest.len / manifest.chunks.len() as u64 * u64::from(*next);
+        let fits = (self.room).fits(manifest.len, has_started.then_some(received));
+        self.oversized_len = (!fits).then_some(manifest.len);
+        if !fits {
+            // Downloads that do not fit together must not start together again.
+            let jitter = OVERSIZED_PAUSE * u32::from(manifest.chunks[0].as_bytes()[0]) / 256;
+            self.received.take();
+            self.stage = DownloadStage::Backoff(now + OVERSIZED_PAUSE + jitter);
+        }
     }
 
     /// Starts the download by requesting manifests.
@@ -175,6 +230,7 @@ impl SnapshotDownload {
                 self.received.select(manifest);
             }
             self.stage = next;
+            self.check_room(now, false);
         }
         let DownloadStage::Chunks {
             manifest,

@@ -1,5 +1,6 @@
 //! Groups whose disks are full.
 
+use futures_util::future::{join_all, try_join_all};
 use smalti_core::collections::{Map, MapWriter};
 use smalti_core::groups::{CommandError, Unavailable};
 use smalti_core::logs::{Log, LogError, Retention};
@@ -85,29 +86,30 @@ fn full_disks_reject_only_new_data_until_a_deletion_frees_space() {
 }
 
 #[test]
-fn nodes_start_and_apply_a_retention_limit_although_another_process_has_filled_the_disks() {
+fn nodes_report_volumes_that_another_process_has_filled_and_resume_without_a_loss() {
     run(3, async |cluster| {
         resize(cluster, &MEMBERS, 8);
-        let logs = cluster
-            .open_texts(MEMBERS, Retention::default().max_bytes(4 << 20))
-            .await;
-        for first in (0..350).step_by(10) {
-            append_texts(&logs[0], first..first + 10).await;
-        }
-        sleep(5 * SECOND).await;
+        let [map, ..] = &open_maps(cluster).await;
+        map.insert(1, text(1)).await?;
         for disk in MEMBERS.map(|host| cluster.control().disk(host)) {
             let used: u64 = disk.files().values().sum();
             disk.put("other", vec![0; usize::try_from((8 << 20) - used)?]);
         }
-        cluster.reboot(&MEMBERS).await;
-        let logs = cluster.open_texts(MEMBERS, Retention::default()).await;
-        logs[2]
-            .set_retention(Retention::default().max_messages(1))
-            .await?;
-        while logs[0].append(String::new()).await == Err(FULL) {
+        assert!(map.insert(2, text(2)).await.is_err());
+        sleep(30 * SECOND).await;
+        for metrics in MEMBERS.map(|host| cluster.node(host).metrics().read()) {
+            assert_eq!(metrics.groups[0].unavailable, Some(Unavailable::DiskFull));
+            let space = metrics.disk.and_then(|disk| disk.space);
+            assert_eq!(space.map(|space| space.free), Some(0));
+        }
+
+        for host in MEMBERS {
+            cluster.control().disk(host).put("other", Vec::new());
+        }
+        while map.insert(3, text(3)).await.is_err() {
             sleep(SECOND).await;
         }
-        assert_eq!(logs[1].offsets().await?, 350..351);
+        assert!(map.strong().await?.contains_key(&1));
         Ok(())
     });
 }
@@ -134,4 +136,60 @@ fn a_member_with_a_smaller_disk_falls_behind_and_catches_up_once_it_is_enlarged(
         assert!(a.read(599).await? == text(599));
         Ok(())
     });
+}
+
+#[test]
+fn a_member_that_was_left_behind_resumes_once_the_map_has_shrunk() {
+    run(3, async |cluster| {
+        resize(cluster, &["c"], 4);
+        let [a, _b, c] = open_maps(cluster).await;
+        for key in 0..500 {
+            a.insert(key, text(key)).await?;
+        }
+        sleep(5 * SECOND).await;
+        assert!(c.status().flags.is_left_behind);
+        let sent = || MEMBERS.map(|host| cluster.control().bytes_sent(host));
+        let before: u64 = sent().iter().sum();
+        sleep(10 * SECOND).await;
+        assert!(sent().iter().sum::<u64>() - before < 1 << 20);
+
+        a.remove_many(0..500).await?;
+        sleep(30 * SECOND).await;
+        c.insert(0, text(0)).await?;
+        Ok(())
+    });
+}
+
+#[test]
+fn concurrent_writers_of_many_maps_leave_space_for_removals() {
+    for (count, mebibytes) in [(8, 8), (100, 8)] {
+        run(1, async move |cluster| {
+            resize(cluster, &["a"], mebibytes);
+            let node = cluster.node("a");
+            let open = |number| {
+                let builder = Map::<u64, String>::builder(&node, &format!("map-{number}"));
+                builder.with_config(durable()).online_writer()
+            };
+            let maps = try_join_all((0..count).map(open)).await?;
+            let fill = async |map: &MapWriter<u64, String>, first| {
+                for key in (first..).step_by(8) {
+                    if map.insert(key, "x".repeat(2_000)).await.is_err() {
+                        return;
+                    }
+                }
+            };
+            let writers = maps
+                .iter()
+                .map(|map| (0..8).map(move |first| fill(map, first)));
+            join_all(writers.flatten()).await;
+            for key in 0..2_000 {
+                maps[0].remove(u64::MAX - key).await?;
+            }
+            try_join_all(maps.iter().map(MapWriter::clear)).await?;
+            sleep(30 * SECOND).await;
+            maps[0].insert(0, text(0)).await?;
+            assert_eq!(cluster.control().disk("a").failures(), 0);
+            Ok(())
+        });
+    }
 }

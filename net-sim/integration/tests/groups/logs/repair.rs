@@ -174,6 +174,11 @@ fn a_recovery_continues_from_the_intact_part_of_a_damaged_log() {
         let map = open().await?;
         soon(map.when().quorum_lost()).await?;
         assert!(disk.files().contains_key(&format!("{segment}.damaged")));
+        let status = map.status();
+        let discarded = status
+            .last_before_damage
+            .map(|it| it.0 - status.last.index.0);
+        assert_eq!(discarded, Some(4));
         map.recover()?;
         soon(map.when().online()).await?;
         assert_eq!(map.len(), 6);

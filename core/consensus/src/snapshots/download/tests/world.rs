@@ -124,6 +124,7 @@ pub(crate) fn snapshot(index: u64, chunks: u32, flavour: Option<u8>) -> Snapshot
             },
             configured_at: Index(1),
             chunks: chunks.iter().map(|chunk| chunk_digest(chunk)).collect(),
+            len: chunks.iter().map(|chunk| chunk.len() as u64).sum(),
         },
         chunks: chunks.into_iter().map(Chunk::Memory).collect(),
     }
