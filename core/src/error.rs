@@ -120,6 +120,7 @@ classify! {
     type QueryError {
         Self::Undecodable(_) | Self::Invalid(_) => Incompatible,
         Self::Busy => Busy,
+        Self::TooManyWatches => LimitExceeded,
         Self::Discarded | Self::Unreachable(_) => Unavailable,
         Self::Conflict(_) => FailedPrecondition,
         Self::TimedOut => TimedOut,

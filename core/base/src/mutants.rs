@@ -321,8 +321,12 @@ mutants! {
         "a client resends no command to another generation",
     InvalidCommandForwarded:
         "a gateway forwards no command that would stop the members",
-    UpdatesNeverYield:
-        "a node that keeps updating a contended key pauses for the others",
+    CancelledUpdateSubmitted:
+        "an update that was cancelled is not submitted after a later write",
+    LossyCommandForwarded:
+        "while an older member exists, a gateway forwards only commands that it decodes completely",
+    WatchProgressIgnored:
+        "an idle watch continues at the next gateway from the last reported version",
     DigestNotCompared: "catalog entries with equal versions are ordered by their digests",
     RunNotCompared: "an entry of a later run replaces all entries of an earlier run",
     OtherNetworkAccepted: "a catalog accepts no entry of another network",

@@ -53,9 +53,9 @@ pub struct Row {
 }
 
 impl Row {
-    /// Returns the row of `change`.
+    /// Returns the row of `change`, with its value if `with_value` is set.
     #[must_use]
-    pub fn of(change: &AnyChange) -> Self {
+    pub fn of(change: &AnyChange, with_value: bool) -> Self {
         let (kind, key, priority, value) = parts(change);
         let encode = |key: &AnyKey| {
             encoding(key.element()).expect("each stored key has been encoded before")
@@ -64,7 +64,7 @@ impl Row {
             kind,
             key: key.map(encode),
             priority: priority.map(encode),
-            value: value.map(AnyValue::to_bytes),
+            value: value.filter(|_| with_value).map(AnyValue::to_bytes),
         }
     }
 }
@@ -128,12 +128,12 @@ impl FrozenContents {
             })
     }
 
-    /// Returns the number of elements, or of held keys.
+    /// Returns the number of elements or of held keys in `keys`.
     #[must_use]
-    pub fn count(&self) -> usize {
-        match self.leases() {
-            Some(table) => table.holders().count(),
-            None => self.contents.item_count(),
+    pub fn count(&self, keys: KeyRange) -> usize {
+        match keys == ALL_KEYS && self.leases().is_none() {
+            true => self.contents.item_count(),
+            false => self.as_changes(keys).count(),
         }
     }
 
@@ -182,11 +182,7 @@ impl FrozenContents {
             }
             Box::new(queue.iter().map(change).filter(move |it| it.is_in(&keys)))
         } else if let Some(table) = self.leases() {
-            match only.map(|key| table.describe(&key)) {
-                Some(AnyChange::Queue(QueueChange::Removed(_))) => Box::new(std::iter::empty()),
-                Some(held) => Box::new(std::iter::once(held)),
-                None => Box::new(table.holders().filter(move |it| it.is_in(&keys))),
-            }
+            Box::new(table.holders(keys))
         } else {
             crate::element::type_mismatch()
         }
@@ -194,9 +190,13 @@ impl FrozenContents {
 }
 
 impl AnyChange {
+    pub(crate) const fn key(&self) -> Option<&AnyKey> {
+        parts(self).1
+    }
+
     /// Returns whether the change has one of `keys`, or has no key.
     #[must_use]
     pub fn is_in(&self, keys: &KeyRange) -> bool {
-        parts(self).1.is_none_or(|key| keys.contains(key))
+        self.key().is_none_or(|key| keys.contains(key))
     }
 }

@@ -180,6 +180,12 @@ impl<T> History<T> {
         self.after.get_or_insert(index);
     }
 
+    /// Returns the fraction of the capacity that `entry` occupies.
+    pub(crate) fn share_of(&self, entry: &HistoryEntry<T>) -> f32 {
+        let changes = entry.changes.len() as f32 / CHANGES_MAX as f32;
+        changes.max(entry.bytes as f32 / self.bytes_max as f32)
+    }
+
     /// Returns the sequence number of the next entry.
     pub fn end(&self) -> u64 {
         self.first + self.entries.len() as u64

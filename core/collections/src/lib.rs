@@ -30,7 +30,7 @@
 //! | `history` | A bounded buffer of recent changes |
 //! | `export` | Contents and changes for readers that do not know the types |
 //! | `remote` | The reads of clients, and the checks of their commands |
-//! | `updates` | Fairness between nodes that update the same key |
+//! | `watches` | Finds the watches that a change concerns |
 //! | `snapshot` | Converts contents to and from snapshot chunks |
 
 mod caller;
@@ -50,8 +50,8 @@ pub mod remote;
 pub mod reply;
 pub mod sessions;
 mod snapshot;
-mod updates;
 pub mod value;
+mod watches;
 
 pub use codec::{Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder};
 pub use collection::{Collection, Key, OutOfBounds, Reply, Value};
@@ -66,5 +66,5 @@ pub use history::{ChangeCollector, History, HistoryEntry};
 pub use machine::CollectionMachine;
 pub use operations::Operations;
 pub use snapshot::{FrozenContents, collection};
-pub use updates::UpdateStreak;
 pub use value::{AnyValue, ExpectedValue, UndecodableValue};
+pub use watches::{Published, WatchId, WatchItem, WatchTable, WatcherId};

@@ -225,7 +225,7 @@ impl CollectionMachine {
     /// Removes expired keys from a map whose timer has fired, and sets the timer again.
     pub fn expire(&mut self, entry: ApplyContext) {
         if let Some(map) = (&mut *self.contents as &mut dyn Any).downcast_mut::<Map>() {
-            let mut changes = ChangeCollector::new(AnyChange::expired_size);
+            let mut changes = ChangeCollector::new(AnyChange::retained_size);
             map.expire(entry.elapsed, &mut changes);
             self.record(entry, 0, changes);
             self.reveal_if_complete();

@@ -8,7 +8,7 @@ use smalti_base::value::EncodeError;
 
 use super::codec::{ElementEncodeError, Encode, Encoder};
 use super::command::{Command, Condition, OnMismatch, Outcome, Response};
-use super::element::{AnyKey, Element, ErasedElement};
+use super::element::{AnyKey, Element, ErasedElement, Plain};
 use super::snapshot::FrozenContents;
 use super::value::{UndecodableValue, is_match};
 
@@ -65,6 +65,18 @@ impl Expectation {
             different: None,
             is_reported: false,
         })
+    }
+
+    /// Expects these bytes. As for a plain value, the members then report no mismatch.
+    pub(crate) const fn exactly(bytes: Bytes) -> Self {
+        Self {
+            key: None,
+            value: ErasedElement::Plain(Plain::Unit(())),
+            bytes,
+            stored: None,
+            different: None,
+            is_reported: false,
+        }
     }
 
     fn condition(&self) -> Condition {
@@ -126,6 +138,11 @@ impl Operations {
     /// Returns whether an operation removes a value in order to return it.
     pub const fn has_pops(&self) -> bool {
         self.summary.has_pops
+    }
+
+    /// Returns whether there is one operation, which compares no value.
+    pub const fn is_unconditional(&self) -> bool {
+        self.count == 1 && self.summary.expectations.is_empty()
     }
 
     /// Builds the command of a writer that has the given application version and

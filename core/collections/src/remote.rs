@@ -25,30 +25,27 @@ pub type EncodedRange = (Bound<Bytes>, Bound<Bytes>);
 /// A read of a collection.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum CollectionQuery {
-    /// The number of elements.
-    Len,
+    /// The number of elements in a range.
+    Count(EncodedRange),
     /// The member's encoding of the first of these keys that it can decode.
     Key(Vec<Bytes>),
-    /// The elements in a range, up to this number.
-    Rows(EncodedRange, u64),
-    /// Waits for changes in a range after a version. If they are no longer retained, the reply has
-    /// the rows of the range instead.
-    Changes(EncodedRange, Option<Version>),
+    /// The elements in a range up to this number, with their values if the flag is set.
+    Rows(EncodedRange, u64, bool),
     /// Waits until one of these claims of a session holds its key.
     Grants(SessionId, Vec<ClaimId>),
 }
 
-/// A part of the result of a [`CollectionQuery`].
+/// A part of the result of a [`CollectionQuery`] or of a watch.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum CollectionReply {
     /// The number of elements.
-    Len(u64),
+    Count(u64),
     /// A key.
     Key(Bytes),
     /// The next elements.
     Rows(Vec<Row>),
-    /// The next changes, which all belong to this version.
-    Changes(Version, Vec<Row>),
+    /// The next versions of a watch, each with all of its changes.
+    Changes(Vec<(Version, Vec<Row>)>),
     /// Claims that hold their keys, with their tokens.
     Grants(Vec<(ClaimId, u64)>),
 }
@@ -195,22 +192,41 @@ pub enum EncodedWrite {
     Insert(Option<Bytes>, Option<Bytes>),
     /// Removes a key, or the value of a cell.
     Remove(Option<Bytes>),
+    /// Removes a range of keys from a map.
+    RemoveRange(EncodedRange),
 }
 
 /// Produces the encoding of the [`MapOperation`](crate::MapOperation) with the same name.
 impl Encode for EncodedWrite {
     fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
-        let (variant, elements) = match self {
-            Self::Insert(key, value) => (0_u32, vec![key, value]),
-            Self::Remove(key) => (3, vec![key]),
-        };
-        to.count_removal(matches!(self, Self::Remove(_)));
-        variant.encode(to)?;
-        elements.into_iter().try_for_each(|element| {
-            to.element(|out| {
-                out.extend_from_slice(element.as_deref().unwrap_or(UNIT));
-                Ok(())
-            })
+        to.count_removal(!matches!(self, Self::Insert(..)));
+        match self {
+            Self::Insert(key, value) => {
+                (0_u32, Encoded::or_unit(key), Encoded::or_unit(value)).encode(to)
+            }
+            Self::Remove(key) => (3_u32, Encoded::or_unit(key)).encode(to),
+            Self::RemoveRange((start, end)) => {
+                let [start, end] = [start, end].map(|bound| bound.as_ref().map(|it| Encoded(it)));
+                (11_u32, start, end).encode(to)
+            }
+        }
+    }
+}
+
+/// An element that is already encoded.
+struct Encoded<'a>(&'a [u8]);
+
+impl<'a> Encoded<'a> {
+    fn or_unit(element: &'a Option<Bytes>) -> Self {
+        Self(element.as_deref().unwrap_or(UNIT))
+    }
+}
+
+impl Encode for Encoded<'_> {
+    fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
+        to.element(|out| {
+            out.extend_from_slice(self.0);
+            Ok(())
         })
     }
 }

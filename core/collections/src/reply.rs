@@ -5,6 +5,7 @@
 
 use std::marker::PhantomData;
 
+use bytes::Bytes;
 use serde::Deserialize;
 use smalti_base::value::DecodeError;
 use smalti_base::wire;
@@ -77,6 +78,7 @@ layouts! {
     [] u64 => u64, |reply| take(reply);
     [] usize => usize, |reply| take(reply);
     [] Vec<u64> => Vec<u64>, |reply| take(reply);
+    [] Bytes => Bytes, |reply| take(reply).map(Bytes::copy_from_slice);
     [] WasPresent => bool, |reply| Ok(take::<Option<&[u8]>>(reply)?.is_some());
     [] WasAbsent => bool, |reply| Ok(!WasPresent::take(reply)?);
     [T: Value] Stored<T> => T, |reply| element::decode(take(reply)?);

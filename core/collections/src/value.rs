@@ -77,6 +77,11 @@ impl AnyValue {
         Self::Bare(ErasedElement::value(value))
     }
 
+    /// Decodes a value that is then written as exactly these bytes.
+    pub fn written<T: Value>(bytes: &[u8]) -> Self {
+        ValueType::of::<T>().0(bytes)
+    }
+
     /// Returns the value as the local type, or the reason why that type rejects it.
     pub(crate) fn decoded(&self) -> Result<&dyn Element, &DecodeError> {
         match self {
@@ -265,6 +270,8 @@ impl std::error::Error for UndecodableValue {}
 pub enum ExpectedValue {
     /// The value as the writer supplied it.
     Supplied(ErasedElement<dyn Element>),
+    /// The exact bytes that the writer has read.
+    Bytes(Bytes),
     /// The index among the conditions of the command that a member is applying.
     Condition(usize),
 }
@@ -281,8 +288,13 @@ impl ExpectedValue {
         key: Option<&AnyKey>,
         to: &mut Encoder,
     ) -> Result<(), ElementEncodeError> {
-        if let (Some(Self::Supplied(value)), Some(batch)) = (expected, &mut to.batch) {
-            batch.expectations.push(Expectation::new(key, value)?);
+        let expectation = match expected {
+            Some(Self::Supplied(value)) => Expectation::new(key, value)?,
+            Some(Self::Bytes(bytes)) => Expectation::exactly(bytes.clone()),
+            Some(Self::Condition(_)) | None => return Ok(()),
+        };
+        if let Some(batch) = &mut to.batch {
+            batch.expectations.push(expectation);
         }
         Ok(())
     }

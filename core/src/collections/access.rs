@@ -3,6 +3,7 @@
 use std::any::Any;
 use std::sync::{Arc, OnceLock};
 
+use smalti_base::value::EncodeError;
 use smalti_collections::remote::{CollectionQuery, CollectionReply};
 use smalti_collections::{Command, ElementEncodeError, Operations, Outcome};
 
@@ -84,6 +85,14 @@ impl CollectionAccess {
                 return Err(CommandError::Unencodable { command, error }.into());
             }
         }
+        // A client's result can be lost with its gateway, and would be the only copy of the item.
+        if operations.has_pops() && self.replica.is_none() {
+            let error = EncodeError::custom(
+                "a client cannot pop or remove by position; use a consumer group",
+            );
+            let command = Batch::of(operations);
+            return Err(CommandError::Unencodable { command, error }.into());
+        }
         // A pop would remove a value that this node may be unable to return.
         if operations.has_pops()
             && let Some(replica) = &self.replica
@@ -103,15 +112,15 @@ impl CollectionAccess {
                 unverified_keys = replica.snapshot.unverified_keys();
             }
             let command = operations.command(self.application_version, unverified_keys);
+            let is_unconditional = operations.is_unconditional() && unverified_keys.is_none();
             // Safety: the group submits nothing until this node has caught up. A node with the
             // wrong key type stops before that, so its keys never reach the other members. The
             // gateway checks the keys of a client.
             let Executed { version, output } = match commands.execute::<Command<'_>>(command).await
             {
                 Ok(executed) => executed,
-                // The command was committed, but the state machine may have rejected it, so the
-                // outcome is unknown.
-                Err(CommandError::OutputLost) => break CommandError::Unknown,
+                // Only the lost output says whether a condition has rejected the command.
+                Err(CommandError::OutputLost) if !is_unconditional => break CommandError::Unknown,
                 Err(error) => break error.map(drop),
             };
             return match operations.resolve(output)? {

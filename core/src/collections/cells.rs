@@ -270,7 +270,7 @@ mod tests {
         drop(once);
         // Other settings make the member restart from its disk.
         let once = open(5);
-        let first = runtime.run(once.changes(None).next());
+        let first = runtime.run(once.watch(None).next());
         assert!(
             matches!(first, Some(Err(_))),
             "the state should have been restored from a snapshot"

@@ -3,6 +3,7 @@
 use std::borrow::Borrow;
 use std::fmt;
 use std::ops::{Bound, RangeBounds};
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use serde::Serialize;
@@ -14,16 +15,17 @@ use smalti_consensus::Version;
 use super::access::CollectionAccess;
 use super::handle::Writer;
 use super::watch::Watch;
-use super::{Cell, Map, Once, PriorityQueue, Set};
+use super::{Cell, KeyBounds, Map, MapChange, Once, PriorityQueue, Set};
 use crate::groups::{Gateway, Queried, QueryError, ReadMode};
 
 /// A handle that reads and writes a collection without a replica, returned by
 /// [`CollectionBuilder::client`](super::CollectionBuilder::client).
 ///
-/// A client has the write methods of a [`Writer`], with the same guarantees. Its reads are
+/// A client has the write methods of a [`Writer`] with the same guarantees, except those that pop
+/// or remove by position. It also rejects a batch with such an operation. Its reads are
 /// linearizable, take one round trip to its [`Gateway`] in addition to those of
 /// [`Reader::strong`](super::Reader::strong), and transfer only the requested elements. They are
-/// cancel safe. A client has at most 4,096 concurrent reads and watches.
+/// cancel safe. A client has at most 4,096 concurrent reads.
 ///
 /// The gateway rejects a write with a key or a value that it cannot decode, with
 /// [`CommandError::Unencodable`](crate::groups::CommandError::Unencodable).
@@ -41,10 +43,10 @@ use crate::groups::{Gateway, Queried, QueryError, ReadMode};
 pub type CollectionClient<C> = Writer<C, Gateway>;
 
 /// The range of all keys.
-pub(super) const ALL: EncodedRange = (Bound::Unbounded, Bound::Unbounded);
+const ALL: EncodedRange = (Bound::Unbounded, Bound::Unbounded);
 
 /// Returns the range that contains only `key`.
-pub(super) fn only(key: Bytes) -> EncodedRange {
+fn only(key: Bytes) -> EncodedRange {
     (Bound::Included(key.clone()), Bound::Included(key))
 }
 
@@ -65,7 +67,11 @@ fn encode_range<K: Serialize>(range: &impl RangeBounds<K>) -> Result<EncodedRang
     Ok((bound(range.start_bound())?, bound(range.end_bound())?))
 }
 
-fn decode<T: Value>(element: Option<&Bytes>) -> Result<T, QueryError> {
+fn encode_keys<K: Serialize>(range: impl KeyBounds<K>) -> Result<EncodedRange, QueryError> {
+    encode_range(&range.into_key_bounds())
+}
+
+pub(super) fn decode<T: Value>(element: Option<&Bytes>) -> Result<T, QueryError> {
     let decoded = value::decode(element.map_or(&[], |bytes| bytes));
     decoded.map_err(|cause| QueryError::Undecodable(UndecodableValue::new(None, cause)))
 }
@@ -87,11 +93,14 @@ impl CollectionAccess {
     pub(super) async fn rows<T>(
         &self,
         mode: ReadMode,
-        (keys, limit): (EncodedRange, usize),
+        (keys, limit, with_values): (EncodedRange, usize, bool),
         convert: impl Fn(Row) -> Result<T, QueryError>,
     ) -> Result<Queried<Vec<T>>, QueryError> {
         let Queried { version, result } = self
-            .query(mode, &CollectionQuery::Rows(keys, limit as u64))
+            .query(
+                mode,
+                &CollectionQuery::Rows(keys, limit as u64, with_values),
+            )
             .await?;
         let rows = result.into_iter().flat_map(|reply| match reply {
             CollectionReply::Rows(rows) => rows,
@@ -103,17 +112,54 @@ impl CollectionAccess {
         })
     }
 
-    /// Reads the value of `key`.
-    pub(crate) fn value<K: Serialize + ?Sized, V: Value>(
+    pub(crate) async fn count(&self, keys: EncodedRange) -> Result<u64, QueryError> {
+        let replies = self.query(ReadMode::Strong, &CollectionQuery::Count(keys));
+        match replies.await?.result[..] {
+            [CollectionReply::Count(count)] => Ok(count),
+            _ => Err(QueryError::Invalid("the result is malformed".to_owned())),
+        }
+    }
+
+    /// Reads the first `limit` entries of a map or of leases in `range`.
+    pub(crate) async fn entries<K: Key, V: Value>(
+        &self,
+        range: impl KeyBounds<K>,
+        limit: usize,
+    ) -> Result<Queried<Vec<(K, V)>>, QueryError> {
+        let entry = |row: Row| Ok((decode(row.key.as_ref())?, decode(row.value.as_ref())?));
+        self.rows(ReadMode::Strong, (encode_keys(range)?, limit, true), entry)
+            .await
+    }
+
+    /// Watches the entries of a map or of leases in `range`.
+    pub(crate) fn watch_entries<K: Key, V: Value>(
+        self: &Arc<Self>,
+        range: impl KeyBounds<K>,
+        since: Option<Version>,
+    ) -> Watch<MapChange<K, V>> {
+        Watch::of_client(self, encode_keys(range), since, row_decoder::<Map<K, V>>())
+    }
+
+    /// Reads the bytes of the value of `key`.
+    pub(super) fn stored<K: Serialize + ?Sized>(
         &self,
         mode: ReadMode,
         key: &K,
-    ) -> impl Future<Output = Result<Option<V>, QueryError>> + Send + use<'_, K, V> {
+    ) -> impl Future<Output = Result<Option<Bytes>, QueryError>> + Send + use<'_, K> {
         let key = encode(key);
         async move {
-            let rows = self.rows(mode, (only(key?), 1), |row| decode(row.value.as_ref()));
-            Ok(rows.await?.result.pop())
+            let rows = self.rows(mode, (only(key?), 1, true), |row| Ok(row.value));
+            Ok(rows.await?.result.pop().flatten())
         }
+    }
+
+    /// Reads the value of `key` linearizably.
+    pub(crate) fn value<K: Serialize + ?Sized, V: Value>(
+        &self,
+        key: &K,
+    ) -> impl Future<Output = Result<Option<V>, QueryError>> + Send + use<'_, K, V> {
+        let stored = self.stored(ReadMode::Strong, key);
+        async move { stored.await?.map(|bytes| decode(Some(&bytes))).transpose() }
     }
 }
 
@@ -134,15 +180,7 @@ impl<C: Collection> Writer<C, Gateway> {
     /// # Ok(()) }
     /// ```
     pub async fn len(&self) -> Result<u64, QueryError> {
-        match self
-            .access
-            .query(ReadMode::Strong, &CollectionQuery::Len)
-            .await?
-            .result[..]
-        {
-            [CollectionReply::Len(len)] => Ok(len),
-            _ => Err(QueryError::Invalid("the result is malformed".to_owned())),
-        }
+        self.access.count(ALL).await
     }
 
     /// Returns whether the collection has no elements.
@@ -179,7 +217,11 @@ impl<C: Collection> Writer<C, Gateway> {
     /// ```
     pub async fn contents(&self) -> Result<Queried<Vec<C::Change>>, QueryError> {
         self.access
-            .rows(ReadMode::Strong, (ALL, usize::MAX), row_decoder::<C>())
+            .rows(
+                ReadMode::Strong,
+                (ALL, usize::MAX, true),
+                row_decoder::<C>(),
+            )
             .await
     }
 
@@ -192,16 +234,11 @@ impl<C: Collection> Writer<C, Gateway> {
     /// # async fn example(prices: CollectionClient<Map<String, u64>>)
     /// #     -> Result<(), smalti::Error> {
     /// let mut watch = prices.watch(None);
-    /// println!("{:?}", watch.next().await?);
+    /// println!("{:?}", watch.next().await);
     /// # Ok(()) }
     /// ```
     pub fn watch(&self, since: impl Into<Option<Version>>) -> Watch<C::Change> {
-        Watch::new(
-            self.access.clone(),
-            Ok(ALL),
-            since.into(),
-            row_decoder::<C>(),
-        )
+        Watch::of_client(&self.access, Ok(ALL), since.into(), row_decoder::<C>())
     }
 }
 
@@ -223,7 +260,7 @@ impl<K: Key, V: Value> Writer<Map<K, V>, Gateway> {
     where
         K: Borrow<Q>,
     {
-        self.access.value(ReadMode::Strong, key).await
+        self.access.value(key).await
     }
 
     /// Returns the first `limit` entries whose keys are in `range`, in ascending order, and the
@@ -250,39 +287,74 @@ impl<K: Key, V: Value> Writer<Map<K, V>, Gateway> {
     /// ```
     pub async fn range(
         &self,
-        range: impl RangeBounds<K>,
+        range: impl KeyBounds<K>,
         limit: usize,
     ) -> Result<Queried<Vec<(K, V)>>, QueryError> {
-        let entry = |row: Row| Ok((decode(row.key.as_ref())?, decode(row.value.as_ref())?));
-        self.access
-            .rows(ReadMode::Strong, (encode_range(&range)?, limit), entry)
+        self.access.entries(range, limit).await
+    }
+
+    /// Like [`range`](Self::range), but the gateway sends only the keys.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`len`](Self::len), and if a key cannot be decoded.
+    ///
+    /// # Examples
+    /// See [`count`](Self::count).
+    pub async fn range_keys(
+        &self,
+        range: impl KeyBounds<K>,
+        limit: usize,
+    ) -> Result<Queried<Vec<K>>, QueryError> {
+        let key = |row: Row| decode(row.key.as_ref());
+        (self.access)
+            .rows(ReadMode::Strong, (encode_keys(range)?, limit, false), key)
             .await
     }
 
-    /// Returns a [watch](Self::watch) of the keys in `range`, which also yields
-    /// [`Cleared`](super::MapChange::Cleared). The gateway sends no changes of other keys.
+    /// Returns the number of keys in `range`.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`len`](Self::len).
     ///
     /// # Examples
     /// ```no_run
     /// # use smalti::collections::*;
     /// # async fn example(prices: CollectionClient<Map<String, u64>>)
     /// #     -> Result<(), smalti::Error> {
-    /// let fruit = || "fruit/".to_owned().."fruit0".to_owned();
-    /// let current = prices.range(fruit(), usize::MAX).await?;
-    /// let mut watch = prices.watch_range(fruit(), current.version);
+    /// let first = prices.range_keys(Prefix("fruit/"), 10).await?.result;
+    /// println!("{first:?} of {}", prices.count(Prefix("fruit/")).await?);
+    /// # Ok(()) }
+    /// ```
+    pub async fn count(&self, range: impl KeyBounds<K>) -> Result<u64, QueryError> {
+        self.access.count(encode_keys(range)?).await
+    }
+
+    /// Returns a [watch](Self::watch) of `key`, which also yields [`MapChange::Cleared`].
+    ///
+    /// # Examples
+    /// See [`watch_range`](Self::watch_range).
+    pub fn watch_key(&self, key: K, since: impl Into<Option<Version>>) -> Watch<MapChange<K, V>> {
+        self.watch_range(key.clone()..=key, since)
+    }
+
+    /// Returns a [watch](Self::watch) of the keys in `range`, which also yields
+    /// [`MapChange::Cleared`]. The gateway sends no changes of other keys.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::*;
+    /// # async fn example(prices: CollectionClient<Map<String, u64>>)
+    /// #     -> Result<(), smalti::Error> {
+    /// let current = prices.range(Prefix("fruit/"), usize::MAX).await?;
+    /// let mut watch = prices.watch_range(Prefix("fruit/"), current.version);
     /// # Ok(()) }
     /// ```
     pub fn watch_range(
         &self,
-        range: impl RangeBounds<K>,
+        range: impl KeyBounds<K>,
         since: impl Into<Option<Version>>,
-    ) -> Watch<super::MapChange<K, V>> {
-        Watch::new(
-            self.access.clone(),
-            encode_range(&range),
-            since.into(),
-            row_decoder::<Map<K, V>>(),
-        )
+    ) -> Watch<MapChange<K, V>> {
+        self.access.watch_entries(range, since.into())
     }
 }
 
@@ -306,7 +378,7 @@ impl<T: Key> Writer<Set<T>, Gateway> {
     {
         let rows = self
             .access
-            .rows(ReadMode::Strong, (only(encode(item)?), 1), Ok);
+            .rows(ReadMode::Strong, (only(encode(item)?), 1, false), Ok);
         Ok(!rows.await?.is_empty())
     }
 
@@ -325,12 +397,12 @@ impl<T: Key> Writer<Set<T>, Gateway> {
     /// ```
     pub async fn range(
         &self,
-        range: impl RangeBounds<T>,
+        range: impl KeyBounds<T>,
         limit: usize,
     ) -> Result<Queried<Vec<T>>, QueryError> {
         let item = |row: Row| decode(row.key.as_ref());
         self.access
-            .rows(ReadMode::Strong, (encode_range(&range)?, limit), item)
+            .rows(ReadMode::Strong, (encode_keys(range)?, limit, false), item)
             .await
     }
 }
@@ -350,7 +422,7 @@ impl<T: Value> Writer<super::Vec<T>, Gateway> {
     /// # Ok(()) }
     /// ```
     pub async fn get(&self, index: usize) -> Result<Option<T>, QueryError> {
-        self.access.value(ReadMode::Strong, &index).await
+        self.access.value(&index).await
     }
 
     /// Returns the items whose indexes are in `range`, and the version of the vector.
@@ -372,7 +444,11 @@ impl<T: Value> Writer<super::Vec<T>, Gateway> {
     ) -> Result<Queried<Vec<T>>, QueryError> {
         let item = |row: Row| decode(row.value.as_ref());
         self.access
-            .rows(ReadMode::Strong, (encode_range(&range)?, usize::MAX), item)
+            .rows(
+                ReadMode::Strong,
+                (encode_range(&range)?, usize::MAX, true),
+                item,
+            )
             .await
     }
 }
@@ -395,7 +471,7 @@ impl<P: Key, K: Key, V: Value> Writer<PriorityQueue<P, K, V>, Gateway> {
     where
         K: Borrow<Q>,
     {
-        self.access.value(ReadMode::Strong, key).await
+        self.access.value(key).await
     }
 }
 
@@ -414,7 +490,7 @@ impl<T: Value> Writer<Cell<T>, Gateway> {
     /// # Ok(()) }
     /// ```
     pub async fn get(&self) -> Result<Option<T>, QueryError> {
-        self.access.value(ReadMode::Strong, &()).await
+        self.access.value(&()).await
     }
 }
 
@@ -433,7 +509,7 @@ impl<T: Value> Writer<Once<T>, Gateway> {
     /// # Ok(()) }
     /// ```
     pub async fn get(&self) -> Result<Option<T>, QueryError> {
-        self.access.value(ReadMode::Strong, &()).await
+        self.access.value(&()).await
     }
 }
 

@@ -1,22 +1,24 @@
 //! Answers the queries of clients, and checks their commands.
 
-use std::future::poll_fn;
 use std::sync::{Arc, Weak};
+use std::task::{Context, Poll};
 
-use futures_util::FutureExt;
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{GroupId, UniqueId};
-use smalti_base::time::Duration;
 use smalti_base::wire;
 use smalti_collections::remote::{CollectionQuery, CollectionReply, ElementTypes};
-use smalti_collections::{AnyChange, Collection, KeyRange, Row};
-use smalti_consensus::Version;
+use smalti_collections::{
+    AnyChange, Collection, FrozenContents, KeyRange, Row, WatchId, WatchItem, WatcherId,
+};
+use smalti_consensus::{Version, VersionLimit};
 
-use super::changes::ChangeFollower;
 use super::member::MemberShared;
-use super::view::ErasedView;
 use super::{Cell, Map, Once, PriorityQueue, Set};
-use crate::groups::{ClientService, Condition, Groups, ReadContext, ServiceError, ServiceResult};
+use crate::groups::{
+    ClientService, ClientWatches, CommandRefusal, Condition, Groups, ReadAnswer, ReadContext,
+    ServiceError, ServiceResult, WatchEvent,
+};
 use crate::runtime::BoxFuture;
 
 /// The size of the rows in bytes at which a part of a result is full.
@@ -24,11 +26,6 @@ const PART_BYTES: usize = 128 << 10;
 
 /// The size of the changes in bytes at which a result includes no further version.
 const CHANGES_BYTES: usize = 1 << 20;
-
-/// The interval at which a watch learns of the versions that have changed only other keys. It would
-/// otherwise lag after a failover, because those changes have displaced its version from the
-/// history.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The size that each row counts for, in addition to its elements.
 const ROW_OVERHEAD: usize = 64;
@@ -79,13 +76,32 @@ impl CollectionKind {
 
 /// The service of a collection's member. It does not keep the collection open.
 pub(super) struct CollectionService {
-    types: ElementTypes,
+    types: Arc<ElementTypes>,
     shared: Weak<MemberShared>,
 }
 
 impl ClientService for CollectionService {
-    fn check(&self, command: &[u8]) -> Result<(), String> {
-        self.types.check(command)
+    /// Members store the bytes of a value as they are, so a gateway loses nothing.
+    fn check(&self, command: &[u8], _: VersionLimit) -> Result<(), CommandRefusal> {
+        self.types.check(command).map_err(CommandRefusal::Invalid)
+    }
+
+    fn read_now(&self, query: &[u8]) -> Result<Option<ReadAnswer>, ServiceError> {
+        let answer = self.short_answer(&wire::decode(query)?)?;
+        Ok(answer.map(|(reply, version)| ReadAnswer {
+            version,
+            parts: vec![encode(&reply)],
+        }))
+    }
+
+    fn watches(&self) -> Option<Box<dyn ClientWatches>> {
+        let shared = self.shared.upgrade()?;
+        Some(Box::new(GatewayWatches {
+            types: self.types.clone(),
+            id: shared.snapshot.with_watches(|table, _| table.open(true)),
+            shared,
+            is_progress_due: false,
+        }))
     }
 
     fn read<'a>(
@@ -100,123 +116,168 @@ impl ClientService for CollectionService {
 impl CollectionService {
     pub(super) fn new(types: ElementTypes, shared: &Arc<MemberShared>) -> Self {
         Self {
-            types,
+            types: Arc::new(types),
             shared: Arc::downgrade(shared),
         }
     }
 
-    async fn answer(&self, query: CollectionQuery, read: &mut ReadContext<'_>) -> ServiceResult {
-        let shared = self.shared.upgrade().ok_or(ServiceError::Unavailable)?;
-        let (reply, version) = match query {
-            CollectionQuery::Len => {
-                let view = shared.snapshot.view();
-                let version = view.version;
-                (
-                    CollectionReply::Len(view.into_current().count() as u64),
-                    version,
-                )
+    fn shared(&self) -> Result<Arc<MemberShared>, ServiceError> {
+        self.shared.upgrade().ok_or(ServiceError::Unavailable)
+    }
+
+    /// Answers a query, unless it must wait or its result has several parts.
+    fn short_answer(
+        &self,
+        query: &CollectionQuery,
+    ) -> Result<Option<(CollectionReply, Option<Version>)>, ServiceError> {
+        let (contents, version) = self.shared()?.snapshot.current();
+        let reply = match query {
+            CollectionQuery::Count(keys) => Some(CollectionReply::Count(
+                contents.count(self.types.keys(keys)?) as u64,
+            )),
+            CollectionQuery::Key(keys) => Some(CollectionReply::Key(self.types.encode_key(keys)?)),
+            CollectionQuery::Rows(keys, limit, with_values) => {
+                let mut changes = limited(&contents, self.types.keys(keys)?, *limit);
+                let part = next_rows(&mut changes, *with_values);
+                changes.next().is_none().then_some(part)
             }
-            CollectionQuery::Key(keys) => {
-                (CollectionReply::Key(self.types.encode_key(&keys)?), None)
-            }
-            CollectionQuery::Rows(keys, limit) => {
-                return send_rows(
-                    shared.snapshot.view(),
-                    (self.types.keys(&keys)?, limit),
-                    read,
-                )
-                .await;
-            }
-            CollectionQuery::Changes(keys, since) => {
-                return send_changes(shared, (self.types.keys(&keys)?, since), read).await;
-            }
-            CollectionQuery::Grants(session, claims) => loop {
-                // The applied index of the status does not advance while a value is undecodable.
-                let updated = Condition::counted(shared.snapshot.published(), &read.queue.status);
-                let contents = shared.snapshot.view().into_current();
+            CollectionQuery::Grants(session, claims) => {
                 let granted =
-                    |claim: &u64| Some((*claim, contents.leases()?.granted(session, *claim)?));
+                    |claim: &u64| Some((*claim, contents.leases()?.granted(*session, *claim)?));
                 let grants = Vec::from_iter(claims.iter().filter_map(granted));
-                if !grants.is_empty() {
-                    break (CollectionReply::Grants(grants), None);
-                }
-                drop(contents);
-                updated.await.map_err(|_| ServiceError::Unavailable)?;
-            },
+                (!grants.is_empty()).then_some(CollectionReply::Grants(grants))
+            }
         };
-        read.send(|| reply).await?;
-        Ok(version)
+        Ok(reply.map(|reply| (reply, version)))
     }
-}
 
-/// Takes the rows for one part from `changes`, and adds their size to `total`.
-fn next_rows(changes: &mut impl Iterator<Item = AnyChange>, total: &mut usize) -> Vec<Row> {
-    let (mut rows, end) = (Vec::new(), *total + PART_BYTES);
-    while *total < end
-        && let Some(change) = changes.next()
-    {
-        let row = Row::of(&change);
-        let elements = [&row.key, &row.priority, &row.value].into_iter().flatten();
-        *total += ROW_OVERHEAD + elements.map(bytes::Bytes::len).sum::<usize>();
-        rows.push(row);
-    }
-    rows
-}
-
-/// Sends up to `limit` elements of `view`, in at least one part.
-async fn send_rows(
-    view: ErasedView,
-    (keys, limit): (KeyRange, u64),
-    read: &mut ReadContext<'_>,
-) -> ServiceResult {
-    let (version, contents) = (view.version, view.into_current());
-    let mut changes = contents
-        .as_changes(keys)
-        .take(limit.try_into().unwrap_or(usize::MAX))
-        .peekable();
-    loop {
-        read.send(|| CollectionReply::Rows(next_rows(&mut changes, &mut 0)))
-            .await?;
-        if changes.peek().is_none() {
+    async fn answer(&self, query: CollectionQuery, read: &mut ReadContext<'_>) -> ServiceResult {
+        if let CollectionQuery::Rows(keys, limit, with_values) = query {
+            let _turn = read.turn().await;
+            let (contents, version) = self.shared()?.snapshot.current();
+            let mut changes = limited(&contents, self.types.keys(&keys)?, limit).peekable();
+            while changes.peek().is_some() {
+                read.send(|| next_rows(&mut changes, with_values)).await?;
+            }
             return Ok(version);
         }
+        loop {
+            // The applied index of the status does not advance while a value is undecodable.
+            let updated =
+                Condition::counted(self.shared()?.snapshot.published(), &read.queue.status);
+            if let Some((reply, version)) = self.short_answer(&query)? {
+                return read.send(|| reply).await.map(|()| version);
+            }
+            updated.await.map_err(|_| ServiceError::Unavailable)?;
+        }
     }
 }
 
-/// Waits for changes after `since`, and sends those that are available.
-async fn send_changes(
+fn encode(reply: &CollectionReply) -> Bytes {
+    Bytes::from(wire::encode(reply).expect("numbers and byte strings can always be encoded"))
+}
+
+fn limited(
+    contents: &FrozenContents,
+    keys: KeyRange,
+    limit: u64,
+) -> impl Iterator<Item = AnyChange> + Send {
+    contents
+        .as_changes(keys)
+        .take(limit.try_into().unwrap_or(usize::MAX))
+}
+
+fn size_of_row(row: &Row) -> usize {
+    let elements = [&row.key, &row.priority, &row.value].into_iter().flatten();
+    ROW_OVERHEAD + elements.map(Bytes::len).sum::<usize>()
+}
+
+/// Takes the rows for one part from `changes`.
+fn next_rows(changes: &mut impl Iterator<Item = AnyChange>, with_values: bool) -> CollectionReply {
+    let (mut rows, mut size) = (Vec::new(), 0);
+    while size < PART_BYTES
+        && let Some(change) = changes.next()
+    {
+        let row = Row::of(&change, with_values);
+        size += size_of_row(&row);
+        rows.push(row);
+    }
+    CollectionReply::Rows(rows)
+}
+
+/// The watches of one client.
+struct GatewayWatches {
+    types: Arc<ElementTypes>,
     shared: Arc<MemberShared>,
-    (keys, since): (KeyRange, Option<Version>),
-    read: &mut ReadContext<'_>,
-) -> ServiceResult {
-    let mut follower = ChangeFollower::new(shared, &read.queue.status, since);
-    follower.keys = Some(keys.clone());
-    let first = loop {
-        let (tasks, next) = (&read.queue.tasks, poll_fn(|cx| follower.poll(cx)));
-        match tasks
-            .timeout(PROGRESS_INTERVAL, "watch of a client", next)
-            .await
-        {
-            Some(first) => break first.ok_or(ServiceError::Unavailable)?,
-            None if follower.skipped.is_some() => return Ok(follower.skipped),
-            None => {}
+    id: WatcherId,
+    is_progress_due: bool,
+}
+
+impl GatewayWatches {
+    /// Ends `watch` with its `first` item and those that are available after it.
+    fn answer(&mut self, watch: WatchId, first: WatchItem) -> WatchEvent {
+        let (mut answer, mut part) = (ReadAnswer::default(), Vec::new());
+        let (mut next, mut size, mut sent) = (Some(first), 0, 0);
+        // If changes were missed after the first item, the client's next request learns of that.
+        while let Some(WatchItem::Changes(version, changes)) = next {
+            let rows = Vec::from_iter(changes.iter().map(|change| Row::of(change, true)));
+            size += rows.iter().map(size_of_row).sum::<usize>();
+            part.push((version, rows));
+            answer.version = Some(version);
+            next = (self.shared.snapshot).with_watches(|table, published| {
+                table.next(watch, published.filter(|_| size < CHANGES_BYTES)?.changes)
+            });
+            if size - sent >= PART_BYTES || !matches!(next, Some(WatchItem::Changes(..))) {
+                answer
+                    .parts
+                    .push(encode(&CollectionReply::Changes(std::mem::take(&mut part))));
+                sent = size;
+            }
         }
-    };
-    let mut next = match first {
-        Ok(changed) => changed,
-        Err(view) => return send_rows(view, (keys, u64::MAX), read).await,
-    };
-    let mut total = 0;
-    loop {
-        let (version, mut changes) = (next.version, next.changes.into_iter());
-        while changes.len() > 0 {
-            read.send(|| CollectionReply::Changes(version, next_rows(&mut changes, &mut total)))
-                .await?;
+        self.remove(watch.1);
+        WatchEvent::Answer(watch.1, answer)
+    }
+}
+
+impl ClientWatches for GatewayWatches {
+    fn add(&mut self, id: u64, keys: &[u8], since: Option<Version>) -> Result<(), ServiceError> {
+        let keys = self.types.keys(&wire::decode(keys)?)?;
+        self.shared.snapshot.add_watch((self.id, id), keys, since);
+        Ok(())
+    }
+
+    fn remove(&mut self, id: u64) {
+        (self.shared.snapshot).with_watches(|table, _| table.remove((self.id, id)));
+    }
+
+    fn request_progress(&mut self) {
+        self.is_progress_due = true;
+    }
+
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<WatchEvent> {
+        let mut progress = None;
+        let next = self.shared.snapshot.with_watches(|table, published| {
+            self.is_progress_due |= table.take_report(self.id);
+            if let Some(published) = published {
+                while let Some(watch) = table.first_ready(self.id) {
+                    if let Some(item) = table.next(watch, published.changes) {
+                        return Ok((watch, item));
+                    }
+                }
+                progress =
+                    (published.changes.1).filter(|_| std::mem::take(&mut self.is_progress_due));
+            }
+            Err(table.wait(self.id, cx.waker()))
+        });
+        match next {
+            Ok((watch, first)) => Poll::Ready(self.answer(watch, first)),
+            Err(_) => progress.map_or(Poll::Pending, |it| Poll::Ready(WatchEvent::Progress(it))),
         }
-        // The next query continues after this version, and learns of any missed changes.
-        match poll_fn(|cx| follower.poll(cx)).now_or_never() {
-            Some(Some(Ok(changed))) if total < CHANGES_BYTES => next = changed,
-            _ => return Ok(Some(version)),
-        }
+    }
+}
+
+impl Drop for GatewayWatches {
+    fn drop(&mut self) {
+        drop((self.shared.snapshot).with_watches(|table, _| table.close(self.id)));
     }
 }

@@ -7,14 +7,14 @@ use std::sync::Arc;
 
 use smalti_base::Error;
 use smalti_base::id::StoreId;
-use smalti_collections::{Collection, UndecodableValue, reply};
+use smalti_collections::{ALL_KEYS, Collection, KeyRange, UndecodableValue, reply};
 use smalti_consensus::Version;
 
 use super::access::{CollectionAccess, CommitResult};
-use super::changes::Changes;
 use super::error::WriteError;
 use super::opened::OpenCollection;
 use super::view::CollectionView;
+use super::watch::Watch;
 use super::when::CollectionConditions;
 use crate::collections::kinds::{Batch, ResultIndex, Results};
 use crate::groups::{CommandError, Executed, Group, GroupAdmin, QueryError};
@@ -69,14 +69,15 @@ pub struct Reader<C: Collection> {
 /// The writes of one handle are applied in the order that [`Group::execute`](crate::Group::execute)
 /// guarantees. The exception is a write that must be submitted again, which a later write may
 /// overtake. This can happen if a condition expects a value whose bytes differ from the stored
-/// ones, and to the first writes of a node whose key type has been renamed.
+/// ones, to the first writes of a node whose key type has been renamed, and to an
+/// [`update`](Self::update) that is still being awaited.
 ///
 /// Each write is one Raft log entry, so one write with many elements is much cheaper than many
 /// writes with one element. Use a [`Batch`] to combine different operations. Concurrent writes
 /// share replication work where possible.
 ///
 /// A [`CollectionClient`](super::CollectionClient) is a writer without a replica, and has the same
-/// write methods.
+/// write methods, except those that pop or remove by position.
 ///
 /// # Examples
 /// ```no_run
@@ -202,32 +203,19 @@ impl<C: Collection> Reader<C> {
         self.opened.online().await
     }
 
-    /// Returns a stream of the changes after the version `since`, or from the beginning if `since`
-    /// is `None`.
+    /// Returns a [`Watch`] of the changes after the version `since`, or from the beginning if
+    /// `since` is `None`.
     ///
-    /// Each item contains all changes of one version. To resume the stream on any node, pass the
-    /// version of the last item that you have processed.
-    ///
-    /// Each node retains its latest 16,384 changes, up to 16 MiB. If the requested changes are not
-    /// available, the stream yields [`Lagged`](super::Lagged) with the full contents. That happens
-    /// if the changes have been evicted, if this node caught up from a snapshot, or if the
-    /// collection has switched to a new [generation](crate::groups::GenerationChange). Finding
-    /// the first change and yielding each change are O(log n).
+    /// To resume a watch on any node, pass the version of the last item that you have processed.
     ///
     /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// let view = prices.view();
-    /// let mut changes = prices.changes(view.version());
-    /// while let Some(changed) = changes.next().await {
-    ///     println!("{:?}", changed?.changes);
-    /// }
-    /// # Ok(()) }
-    /// ```
-    pub fn changes(&self, since: impl Into<Option<Version>>) -> Changes<C> {
-        Changes::new(self.opened.changes(since.into()))
+    /// See [`Watch`].
+    pub fn watch(&self, since: impl Into<Option<Version>>) -> Watch<C::Change> {
+        self.watch_keys(ALL_KEYS, since.into())
+    }
+
+    pub(crate) fn watch_keys(&self, keys: KeyRange, since: Option<Version>) -> Watch<C::Change> {
+        Watch::of_member(self.opened.watch(keys, since), C::change)
     }
 }
 

@@ -1,16 +1,17 @@
 //! The read and write methods of `Map`.
 
 use std::borrow::Borrow;
-use std::ops::{Bound, RangeBounds};
+use std::ops::Bound;
 
 use smalti_base::time::Duration;
 use smalti_collections::reply::Stored;
 use smalti_collections::{AnyKey, AnyValue, ExpectedValue, Key, MapOperation as Operation, Value};
 use smalti_consensus::Version;
 
-use super::changes::Changes;
 use super::handle::{Reader, Writer};
+use super::keys::{KeyBounds, erased};
 use super::roles::{exchanges, roles, writes};
+use super::{MapChange, Watch};
 use crate::collections::kinds::{Batch, Map};
 
 /// A read-only handle to a [`Map`].
@@ -70,19 +71,33 @@ impl<K: Key, V: Value> Reader<Map<K, V>> {
     /// # Examples
     /// ```no_run
     /// # fn example(prices: smalti::collections::MapReader<String, u64>) {
-    /// let page: Vec<(String, u64)> = prices.range("b".to_owned()..).take(100).collect();
+    /// let page: Vec<(String, u64)> = prices.range("b"..).take(100).collect();
     /// # }
     /// ```
     #[must_use]
-    pub fn range<R: RangeBounds<K>>(
+    pub fn range<R: KeyBounds<K>>(
         &self,
         range: R,
     ) -> impl DoubleEndedIterator<Item = (K, V)> + use<K, V, R> {
-        OwnedRange {
-            map: self.view().contents(),
-            start: range.start_bound().cloned(),
-            end: range.end_bound().cloned(),
-        }
+        OwnedRange::new(self.view().contents(), range)
+    }
+
+    /// Like [`range`](Self::range), but returns only the keys.
+    #[must_use]
+    pub fn range_keys<R: KeyBounds<K>>(
+        &self,
+        range: R,
+    ) -> impl DoubleEndedIterator<Item = K> + use<K, V, R> {
+        self.range(range).map(|(key, _)| key)
+    }
+
+    /// Returns the number of keys in `range`. Takes time proportional to that number.
+    ///
+    /// # Examples
+    /// See [`KeyBounds`].
+    #[must_use]
+    pub fn count(&self, range: impl KeyBounds<K>) -> usize {
+        self.view().range(range).count()
     }
 
     /// Returns an iterator over the keys, in ascending order. See [`iter`](Self::iter).
@@ -97,11 +112,7 @@ impl<K: Key, V: Value> Reader<Map<K, V>> {
         self.iter().map(|(_, value)| value)
     }
 
-    /// Returns a stream of the changes of `key` after the version `since`, or from the beginning if
-    /// `since` is `None`.
-    ///
-    /// The stream also yields [`Cleared`](super::MapChange::Cleared), and behaves like
-    /// [`watch_range`](Self::watch_range) with a range of one key.
+    /// Returns a [watch](Self::watch) of `key`, which also yields [`MapChange::Cleared`].
     ///
     /// # Examples
     /// ```no_run
@@ -116,40 +127,30 @@ impl<K: Key, V: Value> Reader<Map<K, V>> {
     /// }
     /// # Ok(()) }
     /// ```
-    pub fn watch_key(&self, key: K, since: impl Into<Option<Version>>) -> Changes<Map<K, V>> {
+    pub fn watch_key(&self, key: K, since: impl Into<Option<Version>>) -> Watch<MapChange<K, V>> {
         self.watch_range(key.clone()..=key, since)
     }
 
-    /// Returns a stream of the changes of the keys in `range` after the version `since`, or from
-    /// the beginning if `since` is `None`.
-    ///
-    /// The stream also yields [`Cleared`](super::MapChange::Cleared), even if no key was in the
-    /// range. A range that ends before it starts contains no keys.
-    ///
-    /// The stream filters [`changes`](Self::changes), and yields [`Lagged`](super::Lagged) with the
-    /// whole map under the same conditions. The changes of all keys count towards the retention
-    /// limits. A stream that is being polled skips the changes of other keys as they occur, so
-    /// these changes make it lag only if they exceed the limits between two polls.
+    /// Returns a [watch](Self::watch) of the keys in `range`. It also yields
+    /// [`MapChange::Cleared`], even if no key was in the range.
     ///
     /// # Examples
     /// ```no_run
-    /// # use smalti::collections::MapWriter;
+    /// # use smalti::collections::{MapWriter, Prefix};
     /// # async fn example(prices: MapWriter<String, u64>)
     /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// let mut changes = prices.watch_range("a".to_owned().."c".to_owned(), prices.version());
-    /// while let Some(changed) = changes.next().await {
+    /// let mut fruit = prices.watch_range(Prefix("fruit/"), prices.version());
+    /// while let Some(changed) = fruit.next().await {
     ///     println!("{:?}", changed?.changes);
     /// }
     /// # Ok(()) }
     /// ```
     pub fn watch_range(
         &self,
-        range: impl RangeBounds<K>,
+        range: impl KeyBounds<K>,
         since: impl Into<Option<Version>>,
-    ) -> Changes<Map<K, V>> {
-        let bounds = [range.start_bound(), range.end_bound()];
-        let [start, end] = bounds.map(|bound| bound.cloned().map(AnyKey::new));
-        self.changes(since).with_keys((start, end))
+    ) -> Watch<MapChange<K, V>> {
+        self.watch_keys(erased(range), since.into())
     }
 }
 
@@ -161,8 +162,13 @@ struct OwnedRange<K: Key, V: Value> {
 }
 
 impl<K: Key, V: Value> OwnedRange<K, V> {
+    fn new(map: Map<K, V>, range: impl KeyBounds<K>) -> Self {
+        let (start, end) = range.into_key_bounds();
+        Self { map, start, end }
+    }
+
     fn remaining(&self) -> impl DoubleEndedIterator<Item = (K, V)> {
-        let entries = self.map.range((self.start.as_ref(), self.end.as_ref()));
+        let entries = self.map.between((self.start.as_ref(), self.end.as_ref()));
         entries.map(|(key, value)| (key.clone(), value.clone()))
     }
 }
@@ -220,7 +226,7 @@ writes!([K: Key, V: Value] Map<K, V> {
     ///
     /// The TTL starts when the leader appends the write, and does not depend on any wall clock. A
     /// key can expire late, for example during an election, and remains visible until then. A key
-    /// with a zero TTL expires immediately after the write. Change streams report the expiry as
+    /// with a zero TTL expires immediately after the write. Watches report the expiry as
     /// [`Removed`](crate::collections::MapChange::Removed).
     ///
     /// Any later write that sets the key's value replaces the TTL. After a write without a TTL,
@@ -257,7 +263,7 @@ writes!([K: Key, V: Value] Map<K, V> {
     /// O(log n).
     ///
     /// The new TTL starts with this write. If `ttl` is `None`, the key no longer expires. The value
-    /// is unchanged, so change streams report nothing.
+    /// is unchanged, so watches report nothing.
     writer {
         /// # Examples
         /// ```no_run
@@ -377,6 +383,32 @@ writes!([K: Key, V: Value] Map<K, V> {
     }
     fn remove_many(keys: impl IntoIterator<Item = K>) -> u64 =
         Operation::RemoveMany(keys.into_iter().map(AnyKey::new).collect());
+
+    /// Removes the keys in `range` atomically and returns their number. O(log n) per key.
+    writer {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::{MapWriter, Prefix};
+        /// # async fn example(prices: MapWriter<String, u64>)
+        /// # -> Result<(), Box<dyn std::error::Error>> {
+        /// let removed = prices.remove_range(Prefix("fruit/")).await?.output;
+        /// # Ok(()) }
+        /// ```
+    }
+    batch {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::{MapWriter, Prefix};
+        /// # async fn example(prices: MapWriter<String, u64>)
+        /// # -> Result<(), Box<dyn std::error::Error>> {
+        /// let mut batch = prices.batch();
+        /// batch.remove_range(Prefix("fruit/"));
+        /// batch.insert("fruit/apple".to_owned(), 60);
+        /// prices.commit(batch).await?;
+        /// # Ok(()) }
+        /// ```
+    }
+    fn remove_range(range: impl KeyBounds<K>) -> u64 = Operation::RemoveRange(erased(range));
 
     /// Removes all entries and returns their number. O(1) for the caller.
     writer {

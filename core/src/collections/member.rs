@@ -216,15 +216,6 @@ impl ReplicatedState for CollectionMember {
 
     fn publish(&self, version: Option<Version>) {
         let machine = self.lock().take();
-        if self.undecodable_values > 0 {
-            // The new contents are hidden from reads, which continue to see the earlier contents.
-            // The published version must therefore not advance.
-            if let Some(machine) = machine {
-                let snapshot = &self.shared.snapshot;
-                snapshot.publish(machine, snapshot.version());
-            }
-            return;
-        }
         let Some(mut machine) = machine else {
             return self.shared.snapshot.advance_version(version);
         };

@@ -47,9 +47,10 @@
 // | `shared_snapshot` | Shares the contents between the member and the handles |
 // | `view` | Snapshots of the contents |
 // | `when` | Conditions to wait for |
-// | `changes` | Change streams |
+// | `watch` | The watches of members and clients |
+// | `keys` | Ranges and prefixes of keys |
 // | `access` | The type-erased writes and queries that members and clients share |
-// | `client`, `watch`, `raw` | The reads of clients, with and without types |
+// | `client`, `raw` | The reads of clients, with and without types |
 // | `export` | Answers the queries of clients |
 // | `update` | Combines the updates of one key |
 // | `lease_expiry` | Expires the sessions of leases |
@@ -60,13 +61,13 @@
 mod access;
 mod builder;
 mod cells;
-mod changes;
 mod client;
 mod config;
 pub(crate) mod declare;
 mod error;
 pub(crate) mod export;
 mod handle;
+mod keys;
 pub(crate) mod kinds;
 mod lease_expiry;
 mod map;
@@ -86,13 +87,14 @@ mod when;
 pub(crate) use access::{CollectionAccess, QueryReplies};
 pub use builder::{CollectionBuilder, Replicated};
 pub use cells::{CellReader, CellWriter, OnceReader, OnceWriter};
-pub use changes::{Changed, Changes, Lagged};
 pub use client::CollectionClient;
 pub use config::CollectionConfig;
 pub(crate) use config::LOG_KIND;
 pub use error::WriteError;
 pub(crate) use export::CollectionKind;
 pub use handle::{Reader, Writer};
+pub(crate) use keys::erased;
+pub use keys::{KeyBounds, Prefix};
 pub use map::{MapReader, MapWriter};
 pub(crate) use opened::{CollectionType, wait_until_joined};
 pub use queue::{PriorityQueueReader, PriorityQueueWriter};
@@ -105,7 +107,7 @@ pub use smalti_collections::{
 pub use smalti_consensus::Version;
 pub use vec::{VecReader, VecWriter};
 pub use view::CollectionView;
-pub use watch::Watch;
+pub use watch::{Changed, Lagged, Watch};
 pub use when::CollectionConditions;
 
 pub use self::declare::{CollectionDef, CollectionReader, CollectionWriter};

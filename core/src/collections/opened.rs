@@ -9,17 +9,17 @@ use smalti_base::error::{Error, ErrorKind, context};
 use smalti_base::id::StoreId;
 use smalti_base::time::Duration;
 use smalti_collections::remote::ElementTypes;
-use smalti_collections::{Collection, CollectionMachine, Contents};
+use smalti_collections::{Collection, CollectionMachine, Contents, KeyRange};
 use smalti_consensus::Version;
 
 use super::access::CollectionAccess;
-use super::changes::ChangeFollower;
 use super::config::CollectionConfig;
 use super::error::incompatible_key;
 use super::export::{CollectionKind, CollectionService};
 use super::lease_expiry;
 use super::member::{CollectionMember, MemberShared};
 use super::view::ErasedView;
+use super::watch::MemberWatch;
 use crate::Network;
 use crate::groups::{
     Condition, Consistency, ContentType, Group, GroupAccess, GroupBuilder, GroupStatus,
@@ -282,9 +282,9 @@ impl OpenCollection {
         })
     }
 
-    /// See [`Reader::changes`](super::Reader::changes).
-    pub(super) fn changes(&self, since: Option<Version>) -> ChangeFollower {
-        ChangeFollower::new(self.shared.clone(), self.group.watched(), since)
+    /// See [`Reader::watch`](super::Reader::watch).
+    pub(super) fn watch(&self, keys: KeyRange, since: Option<Version>) -> MemberWatch {
+        MemberWatch::new(self.shared.clone(), self.group.watched(), keys, since)
     }
 
     /// Returns a counter that increases whenever new contents are published.

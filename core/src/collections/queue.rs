@@ -332,6 +332,65 @@ writes!([P: Key, K: Key, V: Value] PriorityQueue<P, K, V> {
             range.end_bound().cloned().map(AnyKey::new),
         );
 
+    /// Sets the maximum number of entries, or removes the limit if `capacity` is `None`.
+    ///
+    /// Returns the number of evicted entries. O(log n) per evicted entry.
+    writer {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::PriorityQueueWriter;
+        /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
+        /// # -> Result<(), Box<dyn std::error::Error>> {
+        /// let evicted = jobs.set_capacity(Some(1_000)).await?.output;
+        /// println!("evicted {evicted} jobs");
+        /// # Ok(()) }
+        /// ```
+    }
+    batch {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::PriorityQueueWriter;
+        /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
+        /// # -> Result<(), Box<dyn std::error::Error>> {
+        /// let mut batch = jobs.batch();
+        /// batch.set_capacity(None);
+        /// batch.insert(1, 1002, "clean up".to_owned());
+        /// jobs.commit(batch).await?;
+        /// # Ok(()) }
+        /// ```
+    }
+    fn set_capacity(capacity: Option<u64>) -> u64 = Operation::SetCapacity(capacity);
+
+    /// Removes all entries and returns their number. The capacity is unchanged. O(1) for the
+    /// caller.
+    writer {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::PriorityQueueWriter;
+        /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
+        /// # -> Result<(), Box<dyn std::error::Error>> {
+        /// let cancelled = jobs.clear().await?.output;
+        /// println!("cancelled {cancelled} jobs");
+        /// # Ok(()) }
+        /// ```
+    }
+    batch {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::PriorityQueueWriter;
+        /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
+        /// # -> Result<(), Box<dyn std::error::Error>> {
+        /// let mut batch = jobs.batch();
+        /// batch.clear();
+        /// batch.insert(255, 1003, "shut down".to_owned());
+        /// jobs.commit(batch).await?;
+        /// # Ok(()) }
+        /// ```
+    }
+    fn clear() -> u64 = Operation::Clear;
+});
+
+writes!(members [P: Key, K: Key, V: Value] PriorityQueue<P, K, V> {
     /// Removes and returns the entry with the lowest priority. O(log n).
     writer {
         /// # Examples
@@ -389,63 +448,6 @@ writes!([P: Key, K: Key, V: Value] PriorityQueue<P, K, V> {
     }
     fn pop_max() -> Option<(P, K, V)> as Option<(Stored<P>, Stored<K>, Stored<V>)> =
         Operation::PopMax;
-
-    /// Sets the maximum number of entries, or removes the limit if `capacity` is `None`.
-    ///
-    /// Returns the number of evicted entries. O(log n) per evicted entry.
-    writer {
-        /// # Examples
-        /// ```no_run
-        /// # use smalti::collections::PriorityQueueWriter;
-        /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
-        /// # -> Result<(), Box<dyn std::error::Error>> {
-        /// let evicted = jobs.set_capacity(Some(1_000)).await?.output;
-        /// println!("evicted {evicted} jobs");
-        /// # Ok(()) }
-        /// ```
-    }
-    batch {
-        /// # Examples
-        /// ```no_run
-        /// # use smalti::collections::PriorityQueueWriter;
-        /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
-        /// # -> Result<(), Box<dyn std::error::Error>> {
-        /// let mut batch = jobs.batch();
-        /// batch.set_capacity(None);
-        /// batch.insert(1, 1002, "clean up".to_owned());
-        /// jobs.commit(batch).await?;
-        /// # Ok(()) }
-        /// ```
-    }
-    fn set_capacity(capacity: Option<u64>) -> u64 = Operation::SetCapacity(capacity);
-
-    /// Removes all entries and returns their number. The capacity is unchanged. O(1) for the
-    /// caller.
-    writer {
-        /// # Examples
-        /// ```no_run
-        /// # use smalti::collections::PriorityQueueWriter;
-        /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
-        /// # -> Result<(), Box<dyn std::error::Error>> {
-        /// let cancelled = jobs.clear().await?.output;
-        /// println!("cancelled {cancelled} jobs");
-        /// # Ok(()) }
-        /// ```
-    }
-    batch {
-        /// # Examples
-        /// ```no_run
-        /// # use smalti::collections::PriorityQueueWriter;
-        /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
-        /// # -> Result<(), Box<dyn std::error::Error>> {
-        /// let mut batch = jobs.batch();
-        /// batch.clear();
-        /// batch.insert(255, 1003, "shut down".to_owned());
-        /// jobs.commit(batch).await?;
-        /// # Ok(()) }
-        /// ```
-    }
-    fn clear() -> u64 = Operation::Clear;
 });
 
 exchanges!([P: Key, K: Key, V: Value] PriorityQueue<P, K, V> {

@@ -4,14 +4,13 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use smalti_collections::remote::{CollectionQuery, CollectionReply, EncodedWrite};
-use smalti_collections::reply::WasPresent;
+use smalti_collections::remote::{CollectionQuery, CollectionReply, EncodedRange, EncodedWrite};
+use smalti_collections::reply::{Layout, WasPresent};
 use smalti_collections::{Operations, Row};
 use smalti_consensus::Version;
 
 use super::Batch;
 use super::access::CollectionAccess;
-use super::client::{ALL, only};
 use super::error::WriteError;
 use super::export::CollectionKind;
 use super::watch::Watch;
@@ -60,23 +59,32 @@ impl RawClient {
         }
     }
 
-    /// Returns the element with `key`, or the first `limit` elements if `key` is `None`.
+    /// Returns the first `limit` elements in `keys`, with their values if `with_values` is set.
     ///
     /// # Errors
     /// [`QueryError::Unreachable`] if no member answers in time.
     pub async fn rows(
         &self,
-        key: Option<Bytes>,
+        keys: EncodedRange,
         limit: usize,
+        with_values: bool,
     ) -> Result<Queried<Vec<Row>>, QueryError> {
         self.access
-            .rows(ReadMode::Strong, (key.map_or(ALL, only), limit), Ok)
+            .rows(ReadMode::Strong, (keys, limit, with_values), Ok)
             .await
     }
 
-    /// Returns a watch of `key`, or of all keys, after the version `since`.
-    pub fn watch(&self, key: Option<Bytes>, since: Option<Version>) -> Watch<Row> {
-        Watch::new(self.access.clone(), Ok(key.map_or(ALL, only)), since, Ok)
+    /// Returns the number of elements in `keys`.
+    ///
+    /// # Errors
+    /// [`QueryError::Unreachable`] if no member answers in time.
+    pub async fn count(&self, keys: EncodedRange) -> Result<u64, QueryError> {
+        self.access.count(keys).await
+    }
+
+    /// Returns a watch of `keys` after the version `since`.
+    pub fn watch(&self, keys: EncodedRange, since: Option<Version>) -> Watch<Row> {
+        Watch::of_client(&self.access, Ok(keys), since, Ok)
     }
 
     /// Sets the value of a key in a map, inserts an item without a value into a set, or sets the
@@ -90,7 +98,10 @@ impl RawClient {
         key: Option<Bytes>,
         value: Option<Bytes>,
     ) -> Result<Version, WriteError<()>> {
-        Ok(self.write(EncodedWrite::Insert(key, value)).await?.version)
+        Ok(self
+            .write::<WasPresent>(EncodedWrite::Insert(key, value))
+            .await?
+            .version)
     }
 
     /// Removes a key from a map or a set, or the value from a cell, and returns whether it was
@@ -99,18 +110,28 @@ impl RawClient {
     /// # Errors
     /// Fails under the same conditions as [`insert`](Self::insert).
     pub async fn remove(&self, key: Option<Bytes>) -> Result<Executed<bool>, WriteError<()>> {
-        self.write(EncodedWrite::Remove(key)).await
+        self.write::<WasPresent>(EncodedWrite::Remove(key)).await
     }
 
-    /// Returns whether the key was present.
-    async fn write(&self, write: EncodedWrite) -> Result<Executed<bool>, WriteError<()>> {
+    /// Removes a range of keys from a map, and returns their number.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`insert`](Self::insert).
+    pub async fn remove_range(&self, keys: EncodedRange) -> Result<Executed<u64>, WriteError<()>> {
+        self.write::<u64>(EncodedWrite::RemoveRange(keys)).await
+    }
+
+    async fn write<L: Layout>(
+        &self,
+        write: EncodedWrite,
+    ) -> Result<Executed<L::Output>, WriteError<()>> {
         use CollectionKind::{Cell, Map, Set};
         let mut batch = Batch::<super::Cell<()>>::of(Operations::default());
         // The numbers of the operations have other meanings in the other kinds.
         if !matches!(self.kind, Map | Set | Cell) {
             return Err(CommandError::Refused(Batch::of(batch.operations)).into());
         }
-        let index = batch.push::<WasPresent>(&write);
+        let index = batch.push::<L>(&write);
         let Executed { version, output } = self.access.commit(batch.operations).await?;
         let output = output.get(&index).map_err(CommandError::Undecodable)?;
         Ok(Executed { version, output })

@@ -102,7 +102,7 @@ macro_rules! roles {
 /// In each signature, `as` is followed by the return type of the `Writer` method, and then by the
 /// function in the `handle` module that extracts the returned value.
 macro_rules! operations {
-    ([$($generics:tt)*] $collection:ty {
+    ([$($generics:tt)*] $collection:ty, [$($any:ident)?] $handle:ty {
         $(
             $(#[$doc:meta])*
             writer { $(#[$writer_example:meta])* }
@@ -122,7 +122,7 @@ macro_rules! operations {
             )*
         }
 
-        impl<$($generics)*, A> crate::collections::handle::Writer<$collection, A> {
+        impl<$($generics)*, $($any)?> crate::collections::handle::Writer<$collection, $handle> {
             $(
                 $(#[$doc])*
                 ///
@@ -146,9 +146,15 @@ macro_rules! operations {
     };
 }
 
-/// Defines unconditional [`operations`].
+/// Defines unconditional [`operations`]. With `members`, clients lack the methods.
 macro_rules! writes {
-    ([$($generics:tt)*] $collection:ty {
+    (members [$($generics:tt)*] $collection:ty { $($body:tt)* }) => {
+        writes!([$($generics)*] $collection, [] crate::collections::Reader<$collection> { $($body)* });
+    };
+    ([$($generics:tt)*] $collection:ty { $($body:tt)* }) => {
+        writes!([$($generics)*] $collection, [A] A { $($body)* });
+    };
+    ([$($generics:tt)*] $collection:ty, [$($any:ident)?] $handle:ty {
         $(
             $(#[$doc:meta])*
             writer { $(#[$writer_example:meta])* }
@@ -157,7 +163,7 @@ macro_rules! writes {
                 $(as $layout:ty)? = $operation:expr;
         )*
     }) => {
-        crate::collections::roles::operations!([$($generics)*] $collection {
+        crate::collections::roles::operations!([$($generics)*] $collection, [$($any)?] $handle {
             $(
                 $(#[$doc])*
                 writer { $(#[$writer_example])* }
@@ -181,7 +187,7 @@ macro_rules! exchanges {
                 $(as $layout:ty)? = $operation:expr;
         )*
     }) => {
-        crate::collections::roles::operations!([$($generics)*] $collection {
+        crate::collections::roles::operations!([$($generics)*] $collection, [A] A {
             $(
                 $(#[$doc])*
                 writer { $(#[$writer_example])* }

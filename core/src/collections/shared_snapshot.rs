@@ -10,10 +10,13 @@
 //! is one, and otherwise blocks until the state machine is returned.
 
 use std::sync::{Condvar, Mutex, MutexGuard};
+use std::task::Waker;
 
 use smalti_base::id::Digest;
 use smalti_base::sync::IgnorePoison;
-use smalti_collections::{AnyChange, CollectionMachine, History};
+use smalti_collections::{
+    AnyChange, CollectionMachine, FrozenContents, History, KeyRange, Published, WatchId, WatchTable,
+};
 use smalti_consensus::Version;
 
 use super::view::ErasedView;
@@ -34,6 +37,10 @@ pub(super) struct PublishedState {
     machine: Option<Box<CollectionMachine>>,
     /// The version of the published contents.
     version: Option<Version>,
+    /// Like `version`, but also of contents that are hidden because of an undecodable value.
+    latest: Option<Version>,
+    is_hidden: bool,
+    watches: WatchTable,
     /// See [`CollectionMachine::unverified_keys`].
     unverified_keys: Option<Digest>,
     /// The view of the published contents, once a reader has requested it.
@@ -47,6 +54,15 @@ pub(super) struct PublishedState {
     waiting: usize,
 }
 
+/// The history that watches read.
+pub(super) struct PublishedHistory<'a> {
+    pub(super) changes: Published<'a>,
+    /// Whether the contents have an undecodable value, so that only clients may see them.
+    pub(super) is_hidden: bool,
+    /// Returns the contents at the end of the history.
+    pub(super) view: &'a dyn Fn() -> Option<ErasedView>,
+}
+
 impl SharedSnapshot {
     /// Creates a shared snapshot that publishes an empty state machine.
     pub(super) fn new(machine: CollectionMachine) -> Self {
@@ -55,6 +71,9 @@ impl SharedSnapshot {
                 unverified_keys: machine.unverified_keys(),
                 machine: Some(Box::new(machine)),
                 version: None,
+                latest: None,
+                is_hidden: false,
+                watches: WatchTable::default(),
                 view: None,
                 history: None,
                 deleted: None,
@@ -86,34 +105,51 @@ impl SharedSnapshot {
     /// follow each other without a pause, so readers must not have to wait for the state machine.
     pub(super) fn take_for_job(&self) -> Box<CollectionMachine> {
         let machine = self.take(true);
-        self.lock().history = (!machine.is_hidden()).then(|| machine.history().clone());
+        self.lock().history = Some(machine.history().clone());
         machine
     }
 
-    /// Publishes the contents of `machine` at `version`, and wakes all waiters.
+    /// Publishes the contents of `machine` at `version`, and wakes the conditions and the watches
+    /// that are concerned.
     pub(super) fn publish(&self, machine: Box<CollectionMachine>, version: Option<Version>) {
         let mut state = self.lock();
-        state.version = version;
+        (state.latest, state.is_hidden) = (version, machine.is_hidden());
+        // Reads continue to see the earlier contents, so their version must not advance.
+        if !state.is_hidden {
+            state.version = version;
+        }
         state.published += 1;
         state.unverified_keys = machine.unverified_keys();
         // Drop the old view after releasing the lock, because it may be the last owner of much
         // data.
         let previous = (state.view.take(), state.history.take());
+        let woken = state.watches.dispatch((machine.history(), version));
         state.machine = Some(machine);
         self.release(state);
+        woken.into_iter().for_each(Waker::wake);
         drop(previous);
     }
 
-    /// Advances the version of the unchanged contents without waking any waiter. The version
-    /// remains `None` if nothing has been written.
+    /// Advances the version of the unchanged contents, which wakes only the watches of another
+    /// generation. The version remains `None` if nothing has been written.
     pub(super) fn advance_version(&self, version: Option<Version>) {
-        let mut state = self.lock();
-        if state.version.is_some() && version.is_some() {
-            state.version = version;
-            if let Some(view) = &mut state.view {
-                view.version = version;
-            }
+        let mut guard = self.lock();
+        let state = &mut *guard;
+        if state.latest.is_none() || version.is_none() {
+            return;
         }
+        state.latest = version;
+        if !state.is_hidden {
+            state.version = version;
+            state
+                .view
+                .iter_mut()
+                .for_each(|view| view.version = version);
+        }
+        let history = state.machine.as_ref().map(|machine| machine.history());
+        let woken = history.map(|history| state.watches.dispatch((history, version)));
+        drop(guard);
+        woken.into_iter().flatten().for_each(Waker::wake);
     }
 
     /// Takes back the state machine of a member that has failed.
@@ -153,10 +189,21 @@ impl SharedSnapshot {
     /// Returns the published contents. Blocks if commands are being applied and no view of the
     /// published contents exists.
     pub(super) fn view(&self) -> ErasedView {
+        self.view_with_latest().0
+    }
+
+    /// Like [`view`](Self::view), but also returns contents that have undecodable values. They must
+    /// not be passed to the application.
+    pub(super) fn current(&self) -> (FrozenContents, Option<Version>) {
+        let (view, latest) = self.view_with_latest();
+        (view.into_current(), latest)
+    }
+
+    fn view_with_latest(&self) -> (ErasedView, Option<Version>) {
         let mut state = self.lock();
         loop {
             if let Some(view) = state.deleted.clone().or_else(|| state.view()) {
-                return view;
+                return (view, state.latest.filter(|_| state.deleted.is_none()));
             }
             state.waiting += 1;
             let woken = self.machine_returned.wait(state);
@@ -187,22 +234,37 @@ impl SharedSnapshot {
         Some(with_machine(machine, state.version))
     }
 
-    /// Calls `read` with the published history, its version, and a function that returns the
-    /// matching view. Returns `None` if the history is hidden, deleted or being changed.
-    pub(super) fn with_history<R>(
+    /// Calls `read` with the watches, and with the history unless it is deleted or being changed.
+    pub(super) fn with_watches<R>(
         &self,
-        read: impl FnOnce(&History<AnyChange>, Option<Version>, &dyn Fn() -> ErasedView) -> R,
-    ) -> Option<R> {
-        let state = self.lock();
-        if state.deleted.is_some() {
-            return None;
-        }
-        let Some(machine) = &state.machine else {
-            let (history, view) = (state.history.as_ref()?, state.view.as_ref()?);
-            return Some(read(history, state.version, &|| view.clone()));
+        read: impl FnOnce(&mut WatchTable, Option<PublishedHistory<'_>>) -> R,
+    ) -> R {
+        let state = &mut *self.lock();
+        let (machine, view, version) = (state.machine.as_deref(), &state.view, state.latest);
+        let history = machine
+            .map(CollectionMachine::history)
+            .or(state.history.as_ref());
+        let view = || {
+            view.clone()
+                .or_else(|| Some(ErasedView::of(machine?, version)))
         };
-        let view = || ErasedView::of(machine, state.version);
-        (!machine.is_hidden()).then(|| read(machine.history(), state.version, &view))
+        let history = history.filter(|_| state.deleted.is_none());
+        let published = history.map(|history| PublishedHistory {
+            changes: (history, version),
+            is_hidden: state.is_hidden,
+            view: &view,
+        });
+        read(&mut state.watches, published)
+    }
+
+    /// Adds a watch of the changes of `keys` after `since`.
+    pub(super) fn add_watch(&self, id: WatchId, keys: KeyRange, since: Option<Version>) {
+        self.with_watches(|table, published| {
+            table.add(id, keys, since);
+            published
+                .into_iter()
+                .for_each(|it| table.settle(id, it.changes));
+        });
     }
 
     /// Returns a counter that increases whenever new contents are published.

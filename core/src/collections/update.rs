@@ -1,52 +1,61 @@
 //! Atomic updates of one key of a map, which each node queues and combines.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
+use std::task::Poll;
 
+use bytes::{Bytes, BytesMut};
+use smalti_base::mutant;
 use smalti_base::sync::IgnorePoison;
-use smalti_base::value::EncodeError;
-use smalti_collections::reply::Stored;
-use smalti_collections::{AnyKey, AnyValue, ExpectedValue, Key, MapOperation, UpdateStreak, Value};
+use smalti_base::time::Duration;
+use smalti_base::value::{self, EncodeError};
+use smalti_collections::{AnyKey, AnyValue, ExpectedValue, Key, MapOperation, Value};
 
 use super::access::CollectionAccess;
+use super::client::decode;
 use super::error::WriteError;
 use super::handle::{Writer, exchanged};
 use super::kinds::{Batch, Map};
 use crate::groups::{CommandError, Executed, QueryError, ReadMode};
 use crate::runtime::oneshot;
 
-/// The number of idle keys whose streaks a node remembers.
-const STREAKS_MAX: usize = 1_024;
-
 type Updated<V> = Result<Executed<Option<V>>, CommandError<()>>;
 
 struct QueuedUpdate<V> {
     apply: Box<dyn FnMut(Option<V>) -> Option<V> + Send>,
-    /// Set by the task while the update may be applied, or by the caller when it times out.
-    is_taken: Arc<AtomicBool>,
+    ttl: Option<Duration>,
+    /// Whether a command that may apply the update has been submitted.
+    is_submitted: Arc<AtomicBool>,
     /// Receives the result, or the panic of `apply`.
     reply: oneshot::Sender<std::thread::Result<Updated<V>>>,
 }
 
-struct UpdateQueues<K, V> {
-    /// The new updates of each key that has a task.
-    queued: BTreeMap<K, Vec<QueuedUpdate<V>>>,
-    streaks: BTreeMap<K, UpdateStreak>,
+/// The new updates of each key that has a task.
+type UpdateQueues<K, V> = Mutex<BTreeMap<K, Vec<QueuedUpdate<V>>>>;
+
+/// When it is dropped, waits until no task is between checking its updates and submitting them.
+struct SubmitBarrier<'a, K, V>(&'a UpdateQueues<K, V>);
+
+impl<K, V> Drop for SubmitBarrier<'_, K, V> {
+    fn drop(&mut self) {
+        drop(self.0.lock());
+    }
 }
 
 impl<K: Key, V: Value, A> Writer<Map<K, V>, A> {
     /// Replaces the value of `key` atomically with the result of `update`, and returns the new
     /// value. `None` stands for an absent key. A key that remains present keeps its
-    /// [TTL](Self::insert_with_ttl). A key that `update` creates has no TTL, so leave an absent key
-    /// absent if all keys should expire, and create it with
-    /// [`insert_if_absent_with_ttl`](Self::insert_if_absent_with_ttl).
+    /// [TTL](Self::insert_with_ttl). A key that `update` creates has none, unless you use
+    /// [`update_with_ttl`](Self::update_with_ttl).
     ///
     /// The concurrent updates of one key through this handle and its clones are applied in order,
-    /// and share one compare-and-exchange. If another node has changed the value in the meantime,
+    /// and share one compare-and-exchange. If the stored bytes have changed in the meantime,
     /// `update` is called again with the current value. It must therefore have no side effects, and
-    /// must not block. Nodes that keep updating the same key take turns.
+    /// must not block. If several nodes keep updating one key, those that are far from the leader
+    /// can time out.
     ///
     /// # Errors
     /// The update may have been applied unless the error
@@ -63,7 +72,8 @@ impl<K: Key, V: Value, A> Writer<Map<K, V>, A> {
     /// Panics if `update` panics. The other updates are not affected.
     ///
     /// # Cancel safety
-    /// If the future is dropped, the update may still be applied, at most once.
+    /// If the future is dropped, the update may still be applied, at most once, and never after a
+    /// write that this handle starts later. The same holds after a timeout.
     ///
     /// # Examples
     /// ```no_run
@@ -78,23 +88,61 @@ impl<K: Key, V: Value, A> Writer<Map<K, V>, A> {
         key: K,
         update: impl FnMut(Option<V>) -> Option<V> + Send + 'static,
     ) -> Result<Executed<Option<V>>, CommandError<()>> {
-        let queues = self.access.updates.get_or_init(|| {
-            let (queued, streaks) = (BTreeMap::new(), BTreeMap::new());
-            Arc::new(Mutex::new(UpdateQueues::<K, V> { queued, streaks }))
-        });
-        let queues: Arc<Mutex<UpdateQueues<K, V>>> = queues
-            .clone()
-            .downcast()
-            .expect("a map has one pair of types");
+        self.queue_update(key, None, Box::new(update)).await
+    }
+
+    /// Like [`update`](Self::update), but a key that `update` creates expires after `ttl`. A key
+    /// that was present keeps its TTL.
+    ///
+    /// # Errors
+    /// Fails like [`update`](Self::update).
+    ///
+    /// # Panics
+    /// Panics if `update` panics.
+    ///
+    /// # Cancel safety
+    /// The same as for [`update`](Self::update).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(hits: smalti::collections::MapWriter<String, u64>)
+    /// #     -> Result<(), smalti::Error> {
+    /// let minute = std::time::Duration::from_secs(60);
+    /// let count = hits.update_with_ttl("acme".into(), minute, |it| Some(it.unwrap_or(0) + 1));
+    /// println!("request number {:?} of this minute", count.await?.output);
+    /// # Ok(()) }
+    /// ```
+    pub async fn update_with_ttl(
+        &self,
+        key: K,
+        ttl: Duration,
+        update: impl FnMut(Option<V>) -> Option<V> + Send + 'static,
+    ) -> Result<Executed<Option<V>>, CommandError<()>> {
+        self.queue_update(key, Some(ttl), Box::new(update)).await
+    }
+
+    async fn queue_update(
+        &self,
+        key: K,
+        ttl: Option<Duration>,
+        apply: Box<dyn FnMut(Option<V>) -> Option<V> + Send>,
+    ) -> Updated<V> {
+        let queues =
+            (self.access.updates).get_or_init(|| Arc::new(UpdateQueues::<K, V>::default()));
+        let queues: Arc<UpdateQueues<K, V>> =
+            (queues.clone().downcast()).expect("a map has one pair of types");
+        // The barrier is dropped after `result`, which closes the reply.
+        let barrier = SubmitBarrier(&queues);
         let (commands, (reply, result)) = (&self.access.access.commands, oneshot::channel());
-        let is_taken = Arc::new(AtomicBool::new(false));
+        let is_submitted = Arc::new(AtomicBool::new(false));
         let update = QueuedUpdate {
-            apply: Box::new(update),
-            is_taken: is_taken.clone(),
+            apply,
+            ttl,
+            is_submitted: is_submitted.clone(),
             reply,
         };
         let is_first = {
-            let queued = &mut queues.lock().ignore_poison().queued;
+            let mut queued = queues.lock().ignore_poison();
             let is_first = !queued.contains_key(&key);
             queued.entry(key.clone()).or_default().push(update);
             is_first
@@ -102,18 +150,18 @@ impl<K: Key, V: Value, A> Writer<Map<K, V>, A> {
         if is_first {
             let updater = KeyUpdater {
                 access: self.access.clone(),
-                queues,
+                queues: queues.clone(),
                 key: Some(key),
             };
             commands.tasks.spawn("update a key", updater.run());
         }
-        match commands
-            .tasks
+        let result = (commands.tasks)
             .timeout(commands.command_timeout, "update", result)
-            .await
-        {
+            .await;
+        drop(barrier);
+        match result {
             Some(Ok(result)) => result.unwrap_or_else(|panic| resume_unwind(panic)),
-            None if !is_taken.swap(true, Ordering::SeqCst) => Err(CommandError::TimedOut(())),
+            None if !is_submitted.load(Ordering::SeqCst) => Err(CommandError::TimedOut(())),
             // The update is in flight, or the node has shut down.
             None | Some(Err(_)) => Err(CommandError::Unknown),
         }
@@ -123,7 +171,7 @@ impl<K: Key, V: Value, A> Writer<Map<K, V>, A> {
 /// The task that applies the updates of one key.
 struct KeyUpdater<K: Key, V> {
     access: Arc<CollectionAccess>,
-    queues: Arc<Mutex<UpdateQueues<K, V>>>,
+    queues: Arc<UpdateQueues<K, V>>,
     /// The key, until the task has removed its queue.
     key: Option<K>,
 }
@@ -131,84 +179,58 @@ struct KeyUpdater<K: Key, V> {
 impl<K: Key, V: Value> KeyUpdater<K, V> {
     async fn run(mut self) {
         let Some(key) = self.key.clone() else { return };
-        let access = self.access.clone();
-        let (runtime, config) = (
-            access.access.commands.tasks.runtime(),
-            access.access.groups.default_config(),
-        );
-        let mut streak = self
-            .queues
-            .lock()
-            .ignore_poison()
-            .streaks
-            .remove(&key)
-            .unwrap_or_default();
         let (mut updates, mut known) = (Vec::new(), None);
-        while self.take_queued(&mut updates, streak) {
-            if runtime.now() < streak.resumes_at {
-                runtime
-                    .sleep_until(streak.resumes_at, "turn of another node")
-                    .await;
-                known = None;
-                continue;
-            }
-            let current = match known.take() {
-                Some(current) => Ok(current),
-                None => access.value(ReadMode::Weak, &key).await.map_err(not_read),
+        while self.take_queued(&mut updates) {
+            let stored = match known {
+                Some(stored) => Ok(stored),
+                None => self
+                    .access
+                    .stored(ReadMode::Weak, &key)
+                    .await
+                    .map_err(not_read),
             };
-            let result = match current {
-                Ok(current) => self.attempt(&key, current, &mut updates).await,
+            let result = match stored {
+                Ok(stored) => self.attempt(&key, stored, &mut updates).await,
                 Err(error) => Err(error),
             };
-            match result {
-                Ok(Ok(Executed {
-                    version,
-                    output: values,
-                })) => {
-                    streak.won(config, runtime.now(), version.index);
-                    known = values.last().cloned();
-                    for (update, output) in updates.drain(..values.len()).zip(values) {
-                        update.end(Ok(Executed { version, output }));
-                    }
-                }
-                Ok(Err(actual)) => {
-                    (streak, known) = (UpdateStreak::default(), Some(actual));
-                    updates
-                        .iter()
-                        .for_each(|it| it.is_taken.store(false, Ordering::SeqCst));
-                }
-                Err(error) => updates
-                    .drain(..)
-                    .for_each(|update| update.end(Err(error.clone()))),
-            }
+            let fail = |error: CommandError<()>| {
+                updates.drain(..).for_each(|it| it.end(Err(error.clone())))
+            };
+            known = result.map_err(fail).ok();
         }
     }
 
     /// Adds the new updates to `updates`. Returns `false` and removes the queue if there are none.
-    fn take_queued(&mut self, updates: &mut Vec<QueuedUpdate<V>>, streak: UpdateStreak) -> bool {
+    fn take_queued(&mut self, updates: &mut Vec<QueuedUpdate<V>>) -> bool {
         let mut queues = self.queues.lock().ignore_poison();
-        let queued = self.key.as_ref().and_then(|key| queues.queued.get_mut(key));
+        let queued = self.key.as_ref().and_then(|key| queues.get_mut(key));
         updates.extend(queued.map(std::mem::take).unwrap_or_default());
-        updates.retain(|update| !update.reply.is_closed());
+        let cancelled = Vec::from_iter(updates.extract_if(.., |it| self.is_cancelled(it)));
         if let Some(key) = self.key.take_if(|_| updates.is_empty()) {
-            queues.queued.remove(&key);
-            if queues.streaks.len() >= STREAKS_MAX {
-                queues.streaks.pop_first();
-            }
-            queues.streaks.insert(key, streak);
+            queues.remove(&key);
         }
+        // A closure may own another update, whose barrier takes the lock.
+        drop(queues);
+        drop(cancelled);
         self.key.is_some()
     }
 
-    /// Applies the first `updates` to `current`, and stores the result. Returns the value after
-    /// each applied update, or the actual value if it was not `current`.
+    fn is_cancelled(&self, update: &QueuedUpdate<V>) -> bool {
+        let config = self.access.access.groups.default_config();
+        update.reply.is_closed() && !mutant!(config, CancelledUpdateSubmitted)
+    }
+
+    /// Tries to apply the first `updates` to the `stored` value, and ends them if that succeeds.
+    /// Returns the value that is stored afterwards.
     async fn attempt(
         &self,
         key: &K,
-        current: Option<V>,
+        stored: Option<Bytes>,
         updates: &mut Vec<QueuedUpdate<V>>,
-    ) -> Result<Result<Executed<Vec<Option<V>>>, Option<V>>, CommandError<()>> {
-        let mut values: Vec<Option<V>> = Vec::new();
+    ) -> Result<Option<Bytes>, CommandError<()>> {
+        let current = stored.as_ref().map(|bytes| decode::<V>(Some(bytes)));
+        let current = current.transpose().map_err(not_read)?;
+        let (mut values, mut ttl) = (Vec::<Option<V>>::new(), None);
         for mut update in std::mem::take(updates) {
             let previous = values.last().unwrap_or(&current).clone();
             // A removal also removes the TTL, so later updates need another command.
@@ -216,9 +238,7 @@ impl<K: Key, V: Value> KeyUpdater<K, V> {
                 updates.push(update);
                 continue;
             }
-            if update.is_taken.swap(true, Ordering::SeqCst) {
-                continue;
-            }
+            ttl = if previous.is_none() { update.ttl } else { ttl };
             match catch_unwind(AssertUnwindSafe(|| (update.apply)(previous))) {
                 Ok(value) => {
                     values.push(value);
@@ -227,31 +247,71 @@ impl<K: Key, V: Value> KeyUpdater<K, V> {
                 Err(panic) => drop(update.reply.send(Err(panic))),
             }
         }
-        let new = values.last().unwrap_or(&current).clone().map(AnyValue::new);
+        let Some(new) = values.last() else {
+            return Ok(stored);
+        };
+        let new = new.as_ref().map(encode).transpose()?;
         let operation = MapOperation::Update(
             AnyKey::new(key.clone()),
-            current.map(ExpectedValue::new),
-            new,
+            stored.clone().map(ExpectedValue::Bytes),
+            new.as_deref().map(AnyValue::written::<V>),
+            ttl,
         );
         let mut batch = Batch::<Map<K, V>>::new();
-        let index = batch.push::<Result<(), Option<Stored<V>>>>(&operation);
-        match exchanged::<(), _, _>(self.access.commit(batch.operations).await, &index) {
-            Ok(Ok(Executed { version, .. })) => Ok(Ok(Executed {
-                version,
-                output: values,
-            })),
-            Ok(Err(actual)) => Ok(Err(actual.output)),
+        let index = batch.push::<Result<(), Option<Bytes>>>(&operation);
+        let (mut commit, included) = (
+            self.access.commit(batch.operations),
+            &mut updates[..values.len()],
+        );
+        // Safety: the first poll fixes the order among the handle's writes. A caller that cancels
+        // its update passes the lock before its next write, so that write cannot be overtaken.
+        let started = poll_fn(|cx| {
+            let included = &mut *included;
+            let _queues = self.queues.lock();
+            Poll::Ready((!included.iter().any(|it| self.is_cancelled(it))).then(|| {
+                set_submitted(included, true);
+                commit.as_mut().poll(cx)
+            }))
+        });
+        let committed = match started.await {
+            Some(Poll::Ready(committed)) => committed,
+            Some(Poll::Pending) => commit.await,
+            None => return Ok(stored),
+        };
+        match exchanged::<(), _, _>(committed, &index) {
+            Ok(Ok(Executed { version, .. })) => {
+                for (update, output) in updates.drain(..values.len()).zip(values) {
+                    update.end(Ok(Executed { version, output }));
+                }
+                Ok(new)
+            }
+            Ok(Err(actual)) => {
+                set_submitted(updates, false);
+                Ok(actual.output)
+            }
             Err(WriteError::Command(error)) => Err(error.map(drop)),
             Err(error) => Err(not_sent(&error)),
         }
     }
 }
 
+fn set_submitted<V>(updates: &[QueuedUpdate<V>], is_submitted: bool) {
+    (updates.iter()).for_each(|it| it.is_submitted.store(is_submitted, Ordering::SeqCst));
+}
+
+fn encode<V: Value>(value: &V) -> Result<Bytes, CommandError<()>> {
+    let mut bytes = BytesMut::new();
+    let encoded = value::encode_readable(value, &mut bytes);
+    encoded.map_err(|error| CommandError::Unencodable { command: (), error })?;
+    Ok(bytes.freeze())
+}
+
 /// Fails the queued updates if the node cancels the task.
 impl<K: Key, V> Drop for KeyUpdater<K, V> {
     fn drop(&mut self) {
         if let Some(key) = &self.key {
-            self.queues.lock().ignore_poison().queued.remove(key);
+            let queued = self.queues.lock().ignore_poison().remove(key);
+            drop(queued);
         }
     }
 }

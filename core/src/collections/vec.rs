@@ -130,62 +130,6 @@ writes!([T: Value] Vec<T> {
     }
     fn push_front(item: T) -> () = Operation::PushFront(AnyValue::new(item));
 
-    /// Removes and returns the last item. O(log n).
-    writer {
-        /// # Examples
-        /// ```no_run
-        /// # use smalti::collections::VecWriter;
-        /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
-        /// if let Some(line) = log.pop_back().await?.output {
-        ///     println!("removed the last line: {line}");
-        /// }
-        /// # Ok(()) }
-        /// ```
-    }
-    batch {
-        /// # Examples
-        /// ```no_run
-        /// # use smalti::collections::VecWriter;
-        /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
-        /// let mut batch = log.batch();
-        /// // Replace the last line.
-        /// batch.pop_back();
-        /// batch.push_back("finished".to_owned());
-        /// log.commit(batch).await?;
-        /// # Ok(()) }
-        /// ```
-    }
-    fn pop_back() -> Option<T> as Option<Stored<T>> =
-        Operation::PopBack;
-
-    /// Removes and returns the first item. O(log n).
-    writer {
-        /// # Examples
-        /// ```no_run
-        /// # use smalti::collections::VecWriter;
-        /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
-        /// while let Some(line) = log.pop_front().await?.output {
-        ///     println!("{line}");
-        /// }
-        /// # Ok(()) }
-        /// ```
-    }
-    batch {
-        /// # Examples
-        /// ```no_run
-        /// # use smalti::collections::VecWriter;
-        /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
-        /// let mut batch = log.batch();
-        /// let oldest = batch.pop_front();
-        /// batch.push_back("started".to_owned());
-        /// let results = log.commit(batch).await?.output;
-        /// println!("dropped {:?}", results.get(&oldest)?);
-        /// # Ok(()) }
-        /// ```
-    }
-    fn pop_front() -> Option<T> as Option<Stored<T>> =
-        Operation::PopFront;
-
     /// Inserts an item at `index`, shifting later items to the right. O(log n).
     ///
     /// Fails with [`OutOfBounds`](crate::collections::WriteError::OutOfBounds) if `index` is
@@ -214,36 +158,6 @@ writes!([T: Value] Vec<T> {
         /// ```
     }
     fn insert(index: usize, item: T) -> () = Operation::Insert(index as u64, AnyValue::new(item));
-
-    /// Removes and returns the item at `index`, shifting later items to the left. O(log n).
-    ///
-    /// Fails with [`OutOfBounds`](crate::collections::WriteError::OutOfBounds) if there is no item
-    /// at `index`.
-    writer {
-        /// # Examples
-        /// ```no_run
-        /// # use smalti::collections::VecWriter;
-        /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
-        /// let line = log.remove(2).await?.output;
-        /// println!("removed the third line: {line}");
-        /// # Ok(()) }
-        /// ```
-    }
-    batch {
-        /// # Examples
-        /// ```no_run
-        /// # use smalti::collections::VecWriter;
-        /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
-        /// let mut batch = log.batch();
-        /// let previous = batch.remove(0);
-        /// batch.push_front("header".to_owned());
-        /// let results = log.commit(batch).await?.output;
-        /// println!("replaced {}", results.get(&previous)?);
-        /// # Ok(()) }
-        /// ```
-    }
-    fn remove(index: usize) -> T as Stored<T> =
-        Operation::Remove(index as u64);
 
     /// Swaps the items at two indexes. O(log n).
     ///
@@ -351,4 +265,92 @@ writes!([T: Value] Vec<T> {
         /// ```
     }
     fn clear() -> u64 = Operation::Clear;
+});
+
+writes!(members [T: Value] Vec<T> {
+    /// Removes and returns the last item. O(log n).
+    writer {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::VecWriter;
+        /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
+        /// if let Some(line) = log.pop_back().await?.output {
+        ///     println!("removed the last line: {line}");
+        /// }
+        /// # Ok(()) }
+        /// ```
+    }
+    batch {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::VecWriter;
+        /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
+        /// let mut batch = log.batch();
+        /// // Replace the last line.
+        /// batch.pop_back();
+        /// batch.push_back("finished".to_owned());
+        /// log.commit(batch).await?;
+        /// # Ok(()) }
+        /// ```
+    }
+    fn pop_back() -> Option<T> as Option<Stored<T>> =
+        Operation::PopBack;
+
+    /// Removes and returns the first item. O(log n).
+    writer {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::VecWriter;
+        /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
+        /// while let Some(line) = log.pop_front().await?.output {
+        ///     println!("{line}");
+        /// }
+        /// # Ok(()) }
+        /// ```
+    }
+    batch {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::VecWriter;
+        /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
+        /// let mut batch = log.batch();
+        /// let oldest = batch.pop_front();
+        /// batch.push_back("started".to_owned());
+        /// let results = log.commit(batch).await?.output;
+        /// println!("dropped {:?}", results.get(&oldest)?);
+        /// # Ok(()) }
+        /// ```
+    }
+    fn pop_front() -> Option<T> as Option<Stored<T>> =
+        Operation::PopFront;
+
+    /// Removes and returns the item at `index`, shifting later items to the left. O(log n).
+    ///
+    /// Fails with [`OutOfBounds`](crate::collections::WriteError::OutOfBounds) if there is no item
+    /// at `index`.
+    writer {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::VecWriter;
+        /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
+        /// let line = log.remove(2).await?.output;
+        /// println!("removed the third line: {line}");
+        /// # Ok(()) }
+        /// ```
+    }
+    batch {
+        /// # Examples
+        /// ```no_run
+        /// # use smalti::collections::VecWriter;
+        /// # async fn example(log: VecWriter<String>) -> Result<(), Box<dyn std::error::Error>> {
+        /// let mut batch = log.batch();
+        /// let previous = batch.remove(0);
+        /// batch.push_front("header".to_owned());
+        /// let results = log.commit(batch).await?.output;
+        /// println!("replaced {}", results.get(&previous)?);
+        /// # Ok(()) }
+        /// ```
+    }
+    fn remove(index: usize) -> T as Stored<T> =
+        Operation::Remove(index as u64);
 });

@@ -70,13 +70,6 @@ impl<C: Collection> CollectionView<C> {
         }
     }
 
-    pub(super) fn map<D: Collection>(self, convert: fn(C) -> D) -> CollectionView<D> {
-        CollectionView {
-            contents: convert(self.contents),
-            version: self.version,
-        }
-    }
-
     /// Returns the version of the snapshot, or `None` if this node had not applied any write.
     #[must_use]
     pub fn version(&self) -> Option<Version> {

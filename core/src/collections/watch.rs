@@ -1,150 +1,373 @@
-//! The watches of clients.
+//! The watches of members and clients.
 
 use std::collections::VecDeque;
 use std::fmt;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 
-use smalti_collections::Row;
-use smalti_collections::remote::{CollectionQuery, CollectionReply, EncodedRange};
+use bytes::Bytes;
+use futures_core::Stream;
+use smalti_base::time::Duration;
+use smalti_base::wire;
+use smalti_collections::remote::{CollectionReply, EncodedRange};
+use smalti_collections::{AnyChange, KeyRange, Row, WatchId, WatchItem};
 use smalti_consensus::Version;
 
-use super::access::{CollectionAccess, QueryReplies};
-use super::changes::{Changed, Lagged};
-use crate::groups::{Queried, QueryError, ReadMode};
+use super::access::CollectionAccess;
+use super::member::MemberShared;
+use crate::groups::{GroupStatus, QueryError, ReadMode, WatchSlot, decode_parts};
 use crate::runtime::BoxFuture;
+use crate::task::warn_limited;
+use crate::watch::{self, Waiter};
 
-/// The changes of the next version, or the complete contents of the watched range.
-type WatchItem<T> = Result<Changed<T>, Lagged<Changed<T>>>;
+/// The delay after which a client that has too many reads reloads a range again.
+const BUSY_DELAY: Duration = Duration::from_millis(100);
 
-/// A client's watch of a collection, which continues at another gateway after a failure without a
-/// gap or a duplicate.
+/// All changes that one version has made to the watched keys.
 ///
-/// The watch requests changes only while [`next`](Self::next) is called, about 1 MiB at a time. It
-/// reports [`Lagged`] under the same conditions as a member's
-/// [change stream](super::Reader::changes). The error contains the complete contents of the watched
-/// range as insertions, which replace everything that the watch has yielded so far.
+/// A version contains several changes if it is the result of a batch, or of concurrent writes that
+/// were committed together. A watch never splits these changes, so a watch that resumes after
+/// [`version`](Self::version) neither misses nor repeats a change.
+///
+/// # Examples
+/// See [`Watch`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Changed<T> {
+    /// The version that includes these changes and all earlier changes.
+    pub version: Version,
+    /// The changes, in the order in which they were applied.
+    pub changes: Vec<T>,
+}
+
+/// The error for a [`Watch`] that has missed changes.
+///
+/// The contents in the error replace everything that the watch has yielded so far. The watch
+/// continues with the changes that follow them.
+///
+/// # Examples
+/// See [`Watch`].
+#[derive(Clone, PartialEq, Eq)]
+pub struct Lagged<T> {
+    /// The version of the contents.
+    pub version: Version,
+    /// The contents of the watched range, as the insertions that would create them.
+    pub contents: Vec<T>,
+}
+
+impl<T> fmt::Display for Lagged<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the watch lagged; resynchronize from the current contents")
+    }
+}
+
+impl<T> fmt::Debug for Lagged<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl<T> std::error::Error for Lagged<T> {}
+
+type Watched<T> = Result<Changed<T>, Lagged<T>>;
+
+/// Converts each change of `item`.
+fn convert<T, U>(
+    item: Watched<T>,
+    convert: impl Fn(T) -> Result<U, QueryError>,
+) -> Result<Watched<U>, QueryError> {
+    let all = |changes: Vec<T>| changes.into_iter().map(convert).collect::<Result<_, _>>();
+    Ok(match item {
+        Ok(Changed { version, changes }) => Ok(Changed {
+            version,
+            changes: all(changes)?,
+        }),
+        Err(Lagged { version, contents }) => Err(Lagged {
+            version,
+            contents: all(contents)?,
+        }),
+    })
+}
+
+/// A [`Stream`] of the changes of a collection or of a range of its keys, with one item for each
+/// version that has changed them.
+///
+/// Members and clients create a watch with `watch`, and on a map also with `watch_key` and
+/// `watch_range`. It yields each change once and in order. A client's watch continues at another
+/// gateway after a failure, and waits without a time limit while it has none.
+///
+/// A write costs nothing for the watches of other keys, and never makes them lag. A client has at
+/// most 32,768 watches, each of which counts once for every 128 bytes of its bounds. A member has no
+/// limit.
+///
+/// Each member retains its latest 16,384 changes, up to 16 MiB. The watch yields [`Lagged`] if the
+/// next change that it needs is no longer retained, if the member has caught up from a snapshot or
+/// has had an undecodable value, or after a restore or a
+/// [generation change](crate::groups::GenerationChange).
 ///
 /// # Examples
 /// ```no_run
-/// # use smalti::collections::*;
-/// # async fn example(prices: CollectionClient<Map<String, u64>>) -> Result<(), smalti::Error> {
-/// let mut watch = prices.watch(None);
-/// loop {
-///     match watch.next().await? {
-///         Ok(next) => println!("apply {:?}", next.changes),
-///         Err(lagged) => println!("replace the cache with {:?}", lagged.view.changes),
+/// # use smalti::collections::MapReader;
+/// # async fn example(prices: MapReader<String, u64>) {
+/// let mut watch = prices.watch(prices.version());
+/// while let Some(next) = watch.next().await {
+///     match next {
+///         Ok(changed) => println!("apply {:?}", changed.changes),
+///         Err(lagged) => println!("replace the cache with {:?}", lagged.contents),
 ///     }
 /// }
+/// println!("the watch has ended: {:?}", watch.stop_reason());
 /// # }
 /// ```
-#[must_use = "a watch does nothing unless `next` is called"]
-pub struct Watch<T> {
-    access: Arc<CollectionAccess>,
-    keys: Result<EncodedRange, QueryError>,
-    /// The version of the last item that was received.
-    since: Option<Version>,
-    decode: Box<dyn Fn(Row) -> Result<T, QueryError> + Send + Sync>,
-    query: Option<BoxFuture<'static, QueryReplies>>,
-    received: VecDeque<WatchItem<Row>>,
+#[must_use = "streams do nothing unless polled"]
+#[doc(alias("changes"))]
+pub struct Watch<T>(Source<T>);
+
+type RowDecoder<T> = Box<dyn Fn(Row) -> Result<T, QueryError> + Send + Sync>;
+
+enum Source<T> {
+    Member(MemberWatch, fn(AnyChange) -> T),
+    Client(ClientWatch, RowDecoder<T>),
+    Ended(QueryError),
 }
 
 impl<T> Watch<T> {
-    pub(super) fn new(
-        access: Arc<CollectionAccess>,
+    pub(super) const fn of_member(watch: MemberWatch, convert: fn(AnyChange) -> T) -> Self {
+        Self(Source::Member(watch, convert))
+    }
+
+    pub(super) fn of_client(
+        access: &Arc<CollectionAccess>,
         keys: Result<EncodedRange, QueryError>,
         since: Option<Version>,
         decode: impl Fn(Row) -> Result<T, QueryError> + Send + Sync + 'static,
     ) -> Self {
-        Self {
-            access,
-            keys,
-            since,
-            decode: Box::new(decode),
-            query: None,
-            received: VecDeque::new(),
-        }
+        Self(
+            match keys.and_then(|keys| ClientWatch::new(access, keys, since)) {
+                Ok(watch) => Source::Client(watch, Box::new(decode)),
+                Err(error) => Source::Ended(reported(access, error)),
+            },
+        )
     }
 
-    /// Waits for the changes of the next version.
+    /// Waits for the changes of the next version. Returns `None` once the watch has
+    /// [ended](Self::stop_reason).
     ///
     /// # Errors
-    /// - [`QueryError::Unreachable`] if the client has had no gateway for the command timeout. The
-    ///   next call continues where this one has stopped.
-    /// - [`QueryError::Undecodable`] if this node cannot decode a change. The watch stays before
-    ///   that version.
-    /// - [`QueryError::Invalid`] if the members have another key type.
-    /// - [`QueryError::Stopped`] if the collection was deleted or the node has shut down.
+    /// Returns [`Lagged`] if changes are no longer available. The next call continues after the
+    /// contents in the error.
     ///
     /// # Cancel safety
     /// This method is cancel safe.
     ///
     /// # Examples
     /// See [`Watch`].
-    pub async fn next(&mut self) -> Result<WatchItem<T>, QueryError> {
-        loop {
-            let decode = |Changed { version, changes }: &Changed<Row>| {
-                let changes = changes
-                    .iter()
-                    .cloned()
-                    .map(&self.decode)
-                    .collect::<Result<_, _>>()?;
-                Ok::<_, QueryError>(Changed {
-                    version: *version,
-                    changes,
-                })
-            };
-            let next = match self.received.front() {
-                Some(Ok(rows)) => Ok(decode(rows)?),
-                Some(Err(lagged)) => Err(Lagged {
-                    view: decode(&lagged.view)?,
-                }),
-                None => {
-                    self.receive().await?;
-                    continue;
-                }
-            };
-            self.received.pop_front();
-            return Ok(next);
+    pub async fn next(&mut self) -> Option<Result<Changed<T>, Lagged<T>>> {
+        std::future::poll_fn(|cx| self.poll(cx)).await
+    }
+
+    /// Returns why the watch has ended, or `None` if it has not ended.
+    ///
+    /// - [`QueryError::Stopped`] if the collection has stopped on this node. If it was
+    ///   [deleted](super::Stopped::Deleted), discard everything that the watch has yielded.
+    /// - [`QueryError::TooManyWatches`] if a client had reached its limit.
+    /// - [`QueryError::Undecodable`] if a client cannot decode a change.
+    /// - [`QueryError::Invalid`] if a client has another key type than the members.
+    ///
+    /// # Examples
+    /// See [`Watch`].
+    #[must_use]
+    pub fn stop_reason(&self) -> Option<QueryError> {
+        match &self.0 {
+            Source::Ended(reason) => Some(reason.clone()),
+            Source::Member(..) | Source::Client(..) => None,
         }
     }
 
-    async fn receive(&mut self) -> Result<(), QueryError> {
-        let query = CollectionQuery::Changes(self.keys.clone()?, self.since);
-        let replies = self
-            .query
-            .get_or_insert_with(|| self.access.query(ReadMode::Wait, &query))
-            .await;
-        self.query = None;
-        let Queried { version, result } = replies?;
-        for reply in result {
-            match (reply, self.received.back_mut(), version) {
-                (CollectionReply::Changes(version, rows), Some(Ok(last)), _)
-                    if last.version == version =>
-                {
-                    last.changes.extend(rows);
-                }
-                (CollectionReply::Rows(rows), Some(Err(last)), _) => {
-                    last.view.changes.extend(rows);
-                }
-                (CollectionReply::Changes(version, changes), ..) => {
-                    self.received.push_back(Ok(Changed { version, changes }));
-                }
-                (CollectionReply::Rows(changes), _, Some(version)) => {
-                    let view = Changed { version, changes };
-                    self.received.push_back(Err(Lagged { view }));
-                }
-                _ => return Err(QueryError::Invalid("the result is malformed".to_owned())),
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Watched<T>>> {
+        let item = match &mut self.0 {
+            Source::Member(watch, change) => {
+                ready!(watch.poll(cx)).and_then(|item| convert(item, |it| Ok(change(it))))
             }
-        }
-        self.since = version;
-        Ok(())
+            Source::Client(watch, decode) => {
+                let item = ready!(watch.poll(cx)).and_then(|item| convert(item, &*decode));
+                item.map_err(|error| reported(&watch.access, error))
+            }
+            Source::Ended(_) => return Poll::Ready(None),
+        };
+        Poll::Ready(item.map_err(|reason| self.0 = Source::Ended(reason)).ok())
+    }
+}
+
+/// Logs why a client's watch ends, because a loop over its items would not notice the error.
+fn reported(access: &CollectionAccess, error: QueryError) -> QueryError {
+    let commands = &access.access.commands;
+    if !matches!(error, QueryError::Stopped(_)) {
+        warn_limited!(commands.tasks, group = %commands.name, %error, "watch ended");
+    }
+    error
+}
+
+impl<T> Stream for Watch<T> {
+    type Item = Result<Changed<T>, Lagged<T>>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.poll(cx)
     }
 }
 
 impl<T> fmt::Debug for Watch<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Watch")
-            .field("since", &self.since)
-            .finish_non_exhaustive()
+        f.debug_struct("Watch").finish_non_exhaustive()
+    }
+}
+
+/// A watch of the local replica.
+pub(super) struct MemberWatch {
+    shared: Arc<MemberShared>,
+    id: WatchId,
+    keys: KeyRange,
+    stop: Waiter,
+}
+
+impl MemberWatch {
+    pub(super) fn new(
+        shared: Arc<MemberShared>,
+        status: &watch::Sender<GroupStatus>,
+        keys: KeyRange,
+        since: Option<Version>,
+    ) -> Self {
+        let id = (
+            shared.snapshot.with_watches(|table, _| table.open(false)),
+            0,
+        );
+        shared.snapshot.add_watch(id, keys.clone(), since);
+        let stop = status.stop_waiter();
+        Self {
+            shared,
+            id,
+            keys,
+            stop,
+        }
+    }
+
+    fn poll(&mut self, cx: &Context<'_>) -> Poll<Result<Watched<AnyChange>, QueryError>> {
+        // Read the status first, so that changes that precede the stop are not missed.
+        let stopped = self.stop.register(cx);
+        let next = self.shared.snapshot.with_watches(|table, published| {
+            let next = published.filter(|it| !it.is_hidden).and_then(|published| {
+                Some(match table.next(self.id, published.changes)? {
+                    WatchItem::Changes(version, changes) => Ok(Changed { version, changes }),
+                    WatchItem::Lagged(version) => Err((version, (published.view)()?)),
+                })
+            });
+            next.ok_or_else(|| table.wait(self.id.0, cx.waker()))
+        });
+        let Ok(next) = next else {
+            return stopped.map_or(Poll::Pending, |it| {
+                Poll::Ready(Err(QueryError::Stopped(it)))
+            });
+        };
+        Poll::Ready(Ok(next.map_err(|(version, view)| Lagged {
+            version,
+            contents: view.contents.as_changes(self.keys.clone()).collect(),
+        })))
+    }
+}
+
+impl Drop for MemberWatch {
+    fn drop(&mut self) {
+        drop((self.shared.snapshot).with_watches(|table, _| table.close(self.id.0)));
+    }
+}
+
+/// The next items of a client's watch, and the version after them.
+type WatchedRows = Result<(VecDeque<Watched<Row>>, Option<Version>), QueryError>;
+
+/// A watch through a gateway. It always has one request, whose position advances while it is idle.
+struct ClientWatch {
+    access: Arc<CollectionAccess>,
+    /// The encoding of an [`EncodedRange`].
+    keys: Bytes,
+    received: VecDeque<Watched<Row>>,
+    request: BoxFuture<'static, WatchedRows>,
+    /// Follows `request`, so that the gateway learns of the cancellation before the next watch.
+    slot: WatchSlot,
+}
+
+impl ClientWatch {
+    fn new(
+        access: &Arc<CollectionAccess>,
+        keys: EncodedRange,
+        since: Option<Version>,
+    ) -> Result<Self, QueryError> {
+        let keys = wire::encode(&keys).expect("byte strings can always be encoded");
+        let (slot, keys) = (access.access.watch_slot(keys.len())?, Bytes::from(keys));
+        Ok(Self {
+            request: Self::request(access, &slot, &keys, since),
+            access: access.clone(),
+            keys,
+            received: VecDeque::new(),
+            slot,
+        })
+    }
+
+    fn request(
+        access: &Arc<CollectionAccess>,
+        slot: &WatchSlot,
+        keys: &Bytes,
+        since: Option<Version>,
+    ) -> BoxFuture<'static, WatchedRows> {
+        let (answer, reloads) = (slot.request(keys.clone(), since), slot.reloads());
+        let (access, keys) = (access.clone(), keys.clone());
+        Box::pin(async move {
+            let answer = answer.await?;
+            let Some(last) = answer.version else {
+                let _permit = reloads.acquire().await;
+                let keys = wire::decode(&keys).expect("the watch has encoded its keys");
+                return Box::pin(reload(&access, keys)).await;
+            };
+            let versions = decode_parts(answer)?
+                .into_iter()
+                .flat_map(|reply| match reply {
+                    CollectionReply::Changes(versions) => versions,
+                    _ => Vec::new(),
+                });
+            let items = versions.map(|(version, changes)| Ok(Changed { version, changes }));
+            Ok((items.collect(), Some(last)))
+        })
+    }
+
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Watched<Row>, QueryError>> {
+        loop {
+            if let Some(item) = self.received.pop_front() {
+                return Poll::Ready(Ok(item));
+            }
+            let (items, since) = ready!(self.request.as_mut().poll(cx))?;
+            self.received = items;
+            self.request = Self::request(&self.access, &self.slot, &self.keys, since);
+        }
+    }
+}
+
+/// Reads the contents of a watch that has lagged, however long that takes.
+async fn reload(access: &CollectionAccess, keys: EncodedRange) -> WatchedRows {
+    loop {
+        match access
+            .rows(ReadMode::Strong, (keys.clone(), usize::MAX, true), Ok)
+            .await
+        {
+            Ok(rows) => {
+                let contents = rows.result;
+                let lagged = rows
+                    .version
+                    .map(|version| Err(Lagged { version, contents }));
+                return Ok((lagged.into_iter().collect(), rows.version));
+            }
+            Err(QueryError::Busy | QueryError::Unreachable(_)) => {
+                (access.access.groups.sleep(BUSY_DELAY, "reload a watch")).await;
+            }
+            Err(error) => return Err(error),
+        }
     }
 }

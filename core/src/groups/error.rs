@@ -6,6 +6,7 @@ use smalti_base::error::{Error, invalid_input};
 use smalti_base::id::PeerId;
 use smalti_base::value::{DecodeError, EncodeError};
 use smalti_consensus::VersionLimit;
+use smalti_consensus::clients::WATCHES_MAX;
 use smalti_consensus::{
     COMMAND_LEN_MAX, Conflict, Generation, ReadError, StateRefusal, StopReason,
 };
@@ -380,6 +381,9 @@ pub enum QueryError {
     /// Too many queries are pending.
     #[error("too many queries are pending; wait for some of them to complete")]
     Busy,
+    /// A client has the maximum number of watches.
+    #[error("the client has reached its limit of {WATCHES_MAX} watches; watch a range of keys")]
+    TooManyWatches,
     /// The queried generation was discarded in favor of another one.
     #[error("the queried generation was discarded after a split brain; try again")]
     Discarded,

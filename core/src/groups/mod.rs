@@ -86,10 +86,13 @@ pub(crate) use api::join::LocalReplica;
 pub use api::pending::{Executed, Pending, PendingMany};
 pub use api::registry::Groups;
 pub(crate) use api::registry::{GroupsSetup, start};
-pub(crate) use api::service::{ClientService, ReadContext, ServiceError, ServiceResult};
+pub(crate) use api::service::{
+    ClientService, ClientWatches, CommandRefusal, ReadContext, ServiceError, ServiceResult,
+    WatchEvent,
+};
 pub(crate) use bonds::links::BondProtocol as BondLinks;
 pub use clients::{Gateway, GroupClient};
-pub(crate) use clients::{GroupAccess, decode_parts};
+pub(crate) use clients::{GroupAccess, WatchSlot, decode_parts};
 pub(crate) use creation::{Registrations, Setup as CreationSetup, read_registrations};
 pub(crate) use error::empty_key;
 pub use error::{CommandError, QueryError, Stopped};

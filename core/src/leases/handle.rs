@@ -2,7 +2,7 @@
 
 use std::borrow::Borrow;
 use std::fmt;
-use std::ops::Deref;
+use std::ops::{Deref, RangeBounds};
 use std::sync::Arc;
 
 use serde::Serialize;
@@ -18,13 +18,18 @@ use super::lease::Lease;
 use crate::Network;
 use crate::collections::kinds::TypedLeases;
 use crate::collections::{
-    Changes, CollectionBuilder, CollectionConditions, Map, Reader, Replicated, Version,
+    CollectionBuilder, CollectionConditions, KeyBounds, MapChange, Reader, Replicated, Version,
+    Watch, erased,
 };
-use crate::groups::{Gateway, GroupAdmin, QueryError, ReadMode};
+use crate::groups::{Gateway, GroupAdmin, Queried, QueryError};
 use crate::runtime::BoxFuture;
+use crate::task::warn_limited;
 
 const TTL_DEFAULT: Duration = Duration::from_secs(10);
 const TTL_MIN: Duration = Duration::from_millis(100);
+
+/// The delay after which a request that could not be committed is repeated.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// A set of keys, each of which is held by at most one node at a time. See the [module](super).
 ///
@@ -154,9 +159,8 @@ impl<K: Key, V: Value, A> Leases<K, V, A> {
     /// are not reentrant, so a second request of the same node also waits.
     ///
     /// # Errors
-    /// Fails if the request is not committed, if the key or the value cannot be stored, or if the
-    /// node shuts down. A request follows the handle's previous command, so it fails after at most
-    /// two command timeouts.
+    /// Fails if the key or the value cannot be stored, or if the leases stop on this node. While the
+    /// group has no quorum, the request waits, and logs a warning after each command timeout.
     ///
     /// # Cancel safety
     /// If the future is dropped, the request leaves the queue.
@@ -171,7 +175,17 @@ impl<K: Key, V: Value, A> Leases<K, V, A> {
     /// # Ok(()) }
     /// ```
     pub async fn acquire(&self, key: K, value: V) -> Result<Lease<K, V>, Error> {
-        let lease = self.request(key, value, true).await?;
+        let access = &self.task.table.access;
+        let lease = loop {
+            match self.request(key.clone(), value.clone(), true).await {
+                Err(error) if error.is_retryable() => {
+                    let (tasks, leases) = (&access.commands.tasks, &access.commands.name);
+                    warn_limited!(tasks, %leases, %error, "still waiting for a lease");
+                    access.groups.sleep(RETRY_DELAY, "retry of a lease").await;
+                }
+                result => break result?,
+            }
+        };
         lease.ok_or_else(|| {
             failure(
                 ErrorKind::FailedPrecondition,
@@ -183,7 +197,8 @@ impl<K: Key, V: Value, A> Leases<K, V, A> {
     /// Acquires `key` if it is free, and otherwise returns `None`.
     ///
     /// # Errors
-    /// Fails like [`acquire`](Self::acquire).
+    /// Fails like [`acquire`](Self::acquire), and also if the request is not committed. A request
+    /// follows the handle's previous command, so it fails after at most two command timeouts.
     ///
     /// # Cancel safety
     /// If the future is dropped, the key is released.
@@ -200,6 +215,50 @@ impl<K: Key, V: Value, A> Leases<K, V, A> {
     /// ```
     pub async fn try_acquire(&self, key: K, value: V) -> Result<Option<Lease<K, V>>, Error> {
         self.request(key, value, false).await
+    }
+
+    /// Returns a [`Watch`] of the holders after the version `since`, or from the beginning if
+    /// `since` is `None`.
+    ///
+    /// It behaves like that of a map from the held keys to their values. A key is inserted when it
+    /// gets a new holder or a new value, and is removed when it becomes free. Renewals and waiters
+    /// cause no change.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::leases::Leases;
+    /// # async fn example(shards: Leases<u32, String>) -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut watch = shards.watch(shards.version());
+    /// while let Some(changed) = watch.next().await {
+    ///     println!("{:?}", changed?.changes);
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub fn watch(&self, since: impl Into<Option<Version>>) -> Watch<MapChange<K, V>> {
+        self.watch_range(.., since)
+    }
+
+    /// Returns a [watch](Self::watch) of the holder of `key`.
+    ///
+    /// # Examples
+    /// See [`watch`](Self::watch).
+    pub fn watch_key(&self, key: K, since: impl Into<Option<Version>>) -> Watch<MapChange<K, V>> {
+        self.watch_range(key.clone()..=key, since)
+    }
+
+    /// Returns a [watch](Self::watch) of the holders of the keys in `range`.
+    ///
+    /// # Examples
+    /// See [`watch`](Self::watch).
+    pub fn watch_range(
+        &self,
+        range: impl KeyBounds<K>,
+        since: impl Into<Option<Version>>,
+    ) -> Watch<MapChange<K, V>> {
+        match &self.replica {
+            Some(replica) => replica.watch_keys(erased(range), since.into()),
+            None => self.task.table.watch_entries(range, since.into()),
+        }
     }
 
     async fn request(
@@ -232,7 +291,29 @@ impl<K: Key, V: Value> Leases<K, V, Gateway> {
     where
         K: Borrow<Q>,
     {
-        self.task.table.value(ReadMode::Strong, key).await
+        self.task.table.value(key).await
+    }
+
+    /// Returns the first `limit` held keys in `range` with their values, in ascending order, and
+    /// the version at which a watch continues. The read is linearizable.
+    ///
+    /// # Errors
+    /// Fails like [`get`](Self::get).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::{collections::Prefix, groups::Gateway, leases::Leases};
+    /// # async fn example(services: Leases<String, String, Gateway>) -> Result<(), smalti::Error> {
+    /// let instances = services.range(Prefix("billing/"), usize::MAX).await?;
+    /// let mut watch = services.watch_range(Prefix("billing/"), instances.version);
+    /// # Ok(()) }
+    /// ```
+    pub async fn range(
+        &self,
+        range: impl KeyBounds<K>,
+        limit: usize,
+    ) -> Result<Queried<Vec<(K, V)>>, QueryError> {
+        self.task.table.entries(range, limit).await
     }
 }
 
@@ -279,31 +360,16 @@ impl<K: Key, V: Value> Leases<K, V> {
         entries.map(|(key, value)| (key.into_owned(), value.into_owned()))
     }
 
+    /// Like [`iter`](Self::iter), but returns only the keys in `range`.
+    pub fn range<R: KeyBounds<K>>(&self, range: R) -> impl Iterator<Item = (K, V)> + use<K, V, R> {
+        let range = range.into_key_bounds();
+        self.iter().filter(move |(key, _)| range.contains(key))
+    }
+
     /// Returns the version of the local replica, or `None` if it has no writes yet.
     #[must_use]
     pub fn version(&self) -> Option<Version> {
         self.replica().version()
-    }
-
-    /// Returns a stream of the changes of the holders after the version `since`, or from the
-    /// beginning if `since` is `None`.
-    ///
-    /// The stream behaves like [that of a map](Reader::changes) from the held keys to their values.
-    /// A key is inserted when it gets a new holder or a new value, and is removed when it becomes
-    /// free. Renewals and waiters cause no change.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::leases::Leases;
-    /// # async fn example(shards: Leases<u32, String>) -> Result<(), Box<dyn std::error::Error>> {
-    /// let mut changes = shards.changes(shards.version());
-    /// while let Some(changed) = changes.next().await {
-    ///     println!("{:?}", changed?.changes);
-    /// }
-    /// # Ok(()) }
-    /// ```
-    pub fn changes(&self, since: impl Into<Option<Version>>) -> Changes<Map<K, V>> {
-        self.replica().changes(since).into_map()
     }
 
     /// Returns a factory for conditions. Each request, renewal and release counts as an
@@ -365,7 +431,7 @@ impl<K: Key, A> Leases<K, (), A> {
     /// Acquires `key` without a value if it is free, and otherwise returns `None`.
     ///
     /// # Errors
-    /// Fails like [`acquire`](Self::acquire).
+    /// Fails like [`try_acquire`](Self::try_acquire).
     ///
     /// # Cancel safety
     /// If the future is dropped, the key is released.

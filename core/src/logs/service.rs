@@ -8,12 +8,14 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::wire;
 use smalti_collections::log::{LogChore, Queue};
 use smalti_collections::sessions::SessionId;
+use smalti_consensus::VersionLimit;
 
 use super::admin::ExportedLog;
 use super::fetch::{FetchError, MessageFetcher};
 use super::maintenance::{CHORE_PAUSE, run_chore};
 use crate::groups::{
-    ClientService, CommandSender, Condition, Groups, ReadContext, ServiceError, ServiceResult,
+    ClientService, CommandRefusal, CommandSender, Condition, Groups, ReadContext, ServiceError,
+    ServiceResult,
 };
 use crate::runtime::BoxFuture;
 use crate::watch;
@@ -68,7 +70,7 @@ pub(super) struct LogService {
 
 impl ClientService for LogService {
     /// Members never decode a message, and refuse a malformed command without an effect.
-    fn check(&self, _: &[u8]) -> Result<(), String> {
+    fn check(&self, _: &[u8], _: VersionLimit) -> Result<(), CommandRefusal> {
         Ok(())
     }
 
@@ -114,6 +116,7 @@ impl LogService {
                 read.send(|| state().status(&name, end)).await
             }
             LogQuery::DeadLetters(name) => {
+                let _turn = read.turn().await;
                 let Some(letters) = state().dead_letters(&name) else {
                     return Ok(());
                 };
@@ -135,6 +138,7 @@ impl LogService {
         offsets: &[u64],
         read: &mut ReadContext<'_>,
     ) -> Result<(), ServiceError> {
+        let _turn = read.turn().await;
         let mut fetcher = {
             let mut idle = self.fetchers.lock().ignore_poison();
             let found = idle

@@ -62,7 +62,7 @@ pub struct Config {
     ///
     /// The states themselves are not included. A group exceeds its share if its state is larger
     /// than a quarter of that share, because it retains about twice the state's size in entries. A
-    /// larger budget lets members and change streams lag further before they need a snapshot.
+    /// larger budget lets members and watches lag further before they need a snapshot.
     pub cache_bytes: Option<u64>,
     /// How long bootstrap peers without stored state wait for existing members.
     /// See [`with_bootstrap_wait`](super::NetworkBuilder::with_bootstrap_wait).

@@ -34,6 +34,8 @@ pub use super::stopped::Stopped;
 struct WatchChannel<T> {
     state: RwLock<WatchState<T>>,
     signal: Signal,
+    /// Like `signal`, but only for the end of the channel.
+    end: Signal,
 }
 
 struct WatchState<T> {
@@ -177,6 +179,7 @@ impl<T> Sender<T> {
         Self(Arc::new(WatchChannel {
             state: RwLock::new(state),
             signal: Signal::default(),
+            end: Signal::default(),
         }))
     }
 
@@ -235,10 +238,17 @@ impl<T> Sender<T> {
         self.0.signal.waiter()
     }
 
+    /// Returns a waiter that is woken only when the value becomes final.
+    pub(crate) fn stop_waiter(&self) -> Waiter {
+        self.0.end.waiter()
+    }
+
     /// Marks the value as final. Waits that it does not satisfy fail with `reason`.
     pub(crate) fn end(&self, reason: Stopped) {
-        self.0.signal.lock().stopped = Some(reason);
-        self.0.signal.wake_all();
+        for signal in [&self.0.signal, &self.0.end] {
+            signal.lock().stopped = Some(reason.clone());
+            signal.wake_all();
+        }
     }
 
     /// Returns the reason why the value can no longer change, if there is one.

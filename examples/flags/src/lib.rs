@@ -143,7 +143,7 @@ async fn remove(
 async fn changes(
     State(flags): State<Writer>,
 ) -> Sse<impl Stream<Item = Result<Event, Infallible>> + use<>> {
-    let changes = flags.changes(flags.version());
+    let changes = flags.watch(flags.version());
     Sse::new(changes.flat_map(|changed| {
         let events = match changed {
             Ok(changed) => changed.changes.into_iter().map(event).collect(),

@@ -528,6 +528,7 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
             },
             Sequence(edge),
             position.index,
+            edge,
             Vec::<(Index, Option<Bytes>)>::new(),
         );
         let sessions = encode(&vec![session]).expect("numbers can be encoded");

@@ -11,8 +11,9 @@ use smalti::discovery::BootstrapPeer;
 use smalti::env::list_item;
 use smalti::groups::Cursor;
 
+use crate::data::element::RangeArguments;
 use crate::data::write::WriteArguments;
-use crate::data::{CollectionArguments, TapArguments};
+use crate::data::{CollectionArguments, GetArguments, TapArguments};
 use crate::group::{Action, CredentialArguments, WriteKeyArguments};
 use crate::log::LogCommand;
 use crate::ticket::TicketArguments;
@@ -70,7 +71,10 @@ impl Arguments {
             Command::Id(id) => (1, id.logging),
             Command::Secret(flags) => (1, *flags),
             Command::Inspect(inspect) => (1, inspect.observer.common.logging),
-            Command::Get(read) | Command::Watch(read) => (1, read.observer.common.logging),
+            Command::Get {
+                arguments: read, ..
+            }
+            | Command::Watch(read) => (1, read.observer.common.logging),
             Command::Put { arguments, .. }
             | Command::Remove { arguments, .. }
             | Command::Append { arguments, .. } => (1, arguments.observer.common.logging),
@@ -133,7 +137,13 @@ pub(crate) enum Command {
     ///
     /// Example: smalti get prices bread -n market -b "$NODE"
     #[command(after_long_help = EXIT_CODES, allow_negative_numbers = true)]
-    Get(CollectionArguments),
+    Get {
+        #[command(flatten)]
+        options: GetArguments,
+
+        #[command(flatten)]
+        arguments: CollectionArguments,
+    },
     /// Print a collection and then its changes as JSON lines
     ///
     /// The command requires the same credentials as `smalti get`. It runs until Ctrl-C, and
@@ -180,6 +190,9 @@ pub(crate) enum Command {
 
         /// The key or the item, as JSON or as a plain string; omit it for a cell
         key: Option<String>,
+
+        #[command(flatten)]
+        range: RangeArguments,
 
         #[command(flatten)]
         arguments: WriteArguments,

@@ -43,7 +43,9 @@ fn main() -> ExitCode {
             exit_code_of_check(runtime.block_on(group::run(command.into_parts())))
         }
         Command::Log { command } => exit_code_of_check(runtime.block_on(command.run())),
-        Command::Get(arguments) => exit_code_of_check(runtime.block_on(data::get(arguments))),
+        Command::Get { arguments, options } => {
+            exit_code_of_check(runtime.block_on(data::get(arguments, options)))
+        }
         Command::Watch(arguments) => exit_code_of_check(runtime.block_on(data::watch(arguments))),
         Command::Put {
             name,
@@ -54,8 +56,9 @@ fn main() -> ExitCode {
         Command::Remove {
             name,
             key,
+            range,
             arguments,
-        } => exit_code_of_check(runtime.block_on(remove(&name, arguments, key))),
+        } => exit_code_of_check(runtime.block_on(remove(&name, arguments, (key, range)))),
         Command::Append {
             name,
             message,

@@ -196,7 +196,9 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::ClientEvictsMember
         | Mutant::SessionOutlivesGeneration
         | Mutant::InvalidCommandForwarded
-        | Mutant::UpdatesNeverYield
+        | Mutant::CancelledUpdateSubmitted
+        | Mutant::LossyCommandForwarded
+        | Mutant::WatchProgressIgnored
         | Mutant::QueueTimeoutRetried
         // The sans-IO campaigns have no bootstrap peers, readers or members with other options.
         | Mutant::DifferencesIgnored

@@ -117,6 +117,8 @@ pub(super) struct Contract {
     disturbed_at: Option<Duration>,
     /// The latest time of any fault that affected any host, apart from a graceful restart.
     faulted_at: Duration,
+    /// The latest time at which a fault affected a host that is not a server.
+    outsider_faulted_at: Duration,
     /// The hosts whose CPU is slow, including the reader.
     slow_hosts: BTreeSet<NodeIndex>,
     /// Whether the nodes produce rare outcomes deliberately, such as the loss of a lease.
@@ -159,6 +161,7 @@ impl Contract {
             degraded_at: None,
             unreadable_at: None,
             faulted_at: Duration::ZERO,
+            outsider_faulted_at: Duration::ZERO,
             slow_hosts: BTreeSet::new(),
             is_buggified: false,
             clock_steps: Duration::ZERO,
@@ -274,6 +277,13 @@ impl Contract {
     pub(super) fn record_fault(&mut self, fault: &Fault) {
         if !matches!(fault, Fault::Terminate(_) | Fault::Restart(_)) {
             self.faulted_at = self.now;
+        }
+        if fault
+            .node()
+            .is_some_and(|host| !self.servers.contains_key(&host))
+            || self.is_outsider_impaired()
+        {
+            self.outsider_faulted_at = self.now;
         }
         match fault {
             Fault::Links(links) => self.links = *links,
@@ -558,6 +568,28 @@ impl Contract {
     pub(super) fn is_faultless_for(&self, period: Duration) -> bool {
         let since = self.now.saturating_sub(period);
         self.is_calm_since(since) && self.faulted_at < since
+    }
+
+    /// Returns whether neither the network nor the disks are slow.
+    pub(super) fn can_carry_bulk(&self) -> bool {
+        self.degraded_at.is_none_or(|at| at + SECOND < self.now)
+    }
+
+    fn is_outsider_impaired(&self) -> bool {
+        let mut hosts = self
+            .partitions
+            .iter()
+            .flatten()
+            .flatten()
+            .chain(&self.slow_hosts);
+        hosts.any(|host| !self.servers.contains_key(host))
+    }
+
+    /// Returns whether a client on another host than the servers has waited too long since its
+    /// `latest` write. It may first wait for the group, and then need as long to find a gateway.
+    pub(super) fn is_client_overdue(&self, latest: Duration) -> bool {
+        let since = latest.max(self.excused_at).max(self.outsider_faulted_at);
+        !self.is_outsider_impaired() && self.now > since + 2 * self.outage_max()
     }
 
     fn check_progress(&self) -> Result<(), String> {

@@ -78,14 +78,21 @@ impl SystemSetup {
             features.retain(|it| matches!(it, Feature::Calls | Feature::Streams));
             features.push(Feature::Space);
         }
+        let has_client_load =
+            !has_small_disks && chance(&mut Streams::new(seed).stream("client load"), 100_000);
+        if has_client_load {
+            features.retain(|it| matches!(it, Feature::Map | Feature::Leases));
+            features.push(Feature::Clients);
+        }
         let (has_zones, lists_servers) = (chance(rng, 200_000), chance(rng, 400_000));
         let replicas = replicas.unwrap_or(match has_zones {
-            // Full disks for minutes are expensive to simulate.
-            _ if has_small_disks => pick(rng, &[3, 3, 4]),
+            // Full disks for minutes and large values are expensive to simulate.
+            _ if has_small_disks || has_client_load => pick(rng, &[3, 3, 4]),
             true => pick(rng, &[3, 4, 6, 7, 7]),
             false => pick(rng, &[3, 3, 3, 3, 4, 5]),
         });
-        let has_clients = chance(&mut Streams::new(seed).stream("clients"), 600_000);
+        let has_clients =
+            chance(&mut Streams::new(seed).stream("clients"), 600_000) || has_client_load;
         let nats = [Nat::FullCone, Nat::PortRestricted, Nat::Symmetric];
         let has_reader = chance(rng, 250_000)
             || has_clients

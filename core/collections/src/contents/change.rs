@@ -24,23 +24,16 @@ pub enum AnyChange {
 impl AnyChange {
     /// Returns the encoded size of a change that can be larger than its command, and 0 otherwise.
     ///
-    /// Only a queue change contains data that its command may lack: the key of the affected entry
-    /// and the parts of the entry that did not change.
+    /// A command lacks the keys that expire or are in a range, and the parts of a queue's entry
+    /// that did not change.
     pub(crate) fn retained_size(&self) -> usize {
-        let Self::Queue(change) = self else {
-            return 0;
-        };
-        match change {
-            QueueChange::Inserted(priority, key, value) => encoded(&(priority, key, value)).len(),
-            QueueChange::Removed(key) => encoded(key).len(),
-            QueueChange::Cleared => 0,
-        }
-    }
-
-    /// Returns the encoded size of the change for an expired key, which no command accounts for.
-    pub(crate) fn expired_size(&self) -> usize {
         match self {
-            Self::Map(MapChange::Removed(key)) => encoded(key).len(),
+            Self::Queue(QueueChange::Inserted(priority, key, value)) => {
+                encoded(&(priority, key, value)).len()
+            }
+            Self::Queue(QueueChange::Removed(key)) | Self::Map(MapChange::Removed(key)) => {
+                encoded(key).len()
+            }
             _ => 0,
         }
     }

@@ -7,7 +7,7 @@ use smalti_base::time::Duration;
 use super::deadlines::Deadlines;
 use super::kind::ContentsKind;
 use super::shape::MapShape;
-use super::{AnyChange, Probe};
+use super::{AnyChange, Probe, is_ordered};
 use crate::caller::CommandCaller;
 use crate::codec::{
     Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder, encoded, field,
@@ -47,19 +47,6 @@ impl Map {
     /// Creates an empty map.
     pub fn new(types: MapTypes) -> Self {
         Self::with_shape(MapShape::Map, types)
-    }
-
-    /// Creates a map with the given entries, none of which has a TTL.
-    pub(crate) fn with_entries(
-        types: MapTypes,
-        entries: impl Iterator<Item = (AnyKey, AnyValue)>,
-    ) -> Self {
-        let entries: im::OrdMap<AnyKey, AnyValue> = entries.collect();
-        Self {
-            undecodable: entries.values().map(AnyValue::undecodable_count).sum(),
-            entries,
-            ..Self::new(types)
-        }
     }
 
     /// Creates an empty set.
@@ -230,12 +217,19 @@ pub enum MapOperation {
         /// The new value, or `None` to remove the key.
         new: Option<AnyValue>,
     },
-    /// Like `CompareExchange`, but a key that is present keeps its TTL.
-    Update(AnyKey, Option<ExpectedValue>, Option<AnyValue>),
+    /// Like `CompareExchange`, but a key that is present keeps its TTL, and a new key gets this one.
+    Update(
+        AnyKey,
+        Option<ExpectedValue>,
+        Option<AnyValue>,
+        Option<Duration>,
+    ),
     /// Removes a key.
     Remove(AnyKey),
     /// Removes keys.
     RemoveMany(Vec<AnyKey>),
+    /// Removes the keys in a range.
+    RemoveRange(KeyRange),
     /// Removes all entries.
     Clear,
     /// Aborts the whole command unless the current value equals `expected`.
@@ -258,9 +252,10 @@ impl Encode for MapOperation {
         to.count_removal(matches!(
             self,
             Self::CompareExchange { new: None, .. }
-                | Self::Update(_, _, None)
+                | Self::Update(_, _, None, _)
                 | Self::Remove(_)
                 | Self::RemoveMany(_)
+                | Self::RemoveRange(_)
                 | Self::Clear
                 | Self::Require { .. }
                 | Self::SetTtl(..)
@@ -282,10 +277,11 @@ impl Encode for MapOperation {
             Self::InsertWithTtl(key, value, ttl) => (7_u32, key, value, ttl).encode(to),
             Self::InsertIfAbsent(key, value, ttl) => (8_u32, key, value, ttl).encode(to),
             Self::SetTtl(key, ttl) => (9_u32, key, ttl).encode(to),
-            Self::Update(key, expected, new) => {
+            Self::Update(key, expected, new, ttl) => {
                 ExpectedValue::register(expected.as_ref(), Some(key), to)?;
-                (10_u32, key, expected.is_some(), new).encode(to)
+                ((10_u32, key, expected.is_some(), new), ttl).encode(to)
             }
+            Self::RemoveRange((start, end)) => (11_u32, start, end).encode(to),
         }
     }
 }
@@ -315,7 +311,13 @@ impl Decode for MapOperation {
             7 => Self::InsertWithTtl(field(from, key)?, field(from, value)?, field(from, ())?),
             8 => Self::InsertIfAbsent(field(from, key)?, field(from, value)?, field(from, ())?),
             9 => Self::SetTtl(field(from, key)?, field(from, ())?),
-            10 => Self::Update(field(from, key)?, field(from, ())?, field(from, value)?),
+            10 => Self::Update(
+                field(from, key)?,
+                field(from, ())?,
+                field(from, value)?,
+                field(from, ())?,
+            ),
+            11 => Self::RemoveRange((field(from, key)?, field(from, key)?)),
             _ => return Err(unknown_variant()),
         };
         shape
@@ -385,8 +387,9 @@ impl ContentsKind for Map {
                 let exchanged = self.compare_exchange(key, expected, (new, None), caller, changes);
                 encoded(&exchanged)
             }
-            MapOperation::Update(key, expected, new) => {
-                let new = (new, self.deadlines.get(&key));
+            MapOperation::Update(key, expected, new, ttl) => {
+                let created = ttl.filter(|_| expected.is_none()).map(deadline);
+                let new = (new, self.deadlines.get(&key).or(created));
                 let exchanged = self.compare_exchange(key, expected.as_ref(), new, caller, changes);
                 encoded(&exchanged.map(drop))
             }
@@ -397,6 +400,12 @@ impl ContentsKind for Map {
                     self.remove(key, changes);
                 }
                 encoded(&((before - self.len()) as u64))
+            }
+            MapOperation::RemoveRange(keys) => {
+                let entries = is_ordered(&keys).then(|| self.entries.range::<_, AnyKey>(keys));
+                let keys = entries.into_iter().flatten().map(|(key, _)| key.clone());
+                let removal = MapOperation::RemoveMany(keys.collect());
+                return self.execute_operation(removal, caller, changes);
             }
             MapOperation::Clear => {
                 let before = self.len();

@@ -145,7 +145,7 @@ impl Encode for VecOperation {
             Self::PopBack => to.pop(2),
             Self::PopFront => to.pop(3),
             Self::Insert(index, item) => (4_u32, index, item).encode(to),
-            Self::Remove(index) => (5_u32, index).encode(to),
+            Self::Remove(index) => to.pop(5).and_then(|()| index.encode(to)),
             Self::Swap(a, b) => (6_u32, a, b).encode(to),
             Self::Truncate(len) => (7_u32, len).encode(to),
             Self::Extend(items) => (8_u32, items).encode(to),

@@ -10,7 +10,7 @@ use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::Instant;
 
-use crate::contents::{Map, Probe};
+use crate::contents::Probe;
 use crate::element::{AnyKey, KeyType};
 use crate::history::ChangeCollector;
 use crate::sessions::{Renewal, Session, SessionExpiry, SessionId};
@@ -138,12 +138,6 @@ impl LeaseTable {
         queues.filter_map(|(key, queue)| Some((key, queue.front()?.value.clone())))
     }
 
-    /// Converts the table into a map of the held keys and the values of their holders.
-    #[must_use]
-    pub fn into_map(self) -> Map {
-        Map::with_entries(self.types, self.into_entries())
-    }
-
     /// Returns the token of a claim if the claim holds its key.
     #[must_use]
     pub fn granted(&self, session: SessionId, claim: ClaimId) -> Option<u64> {
@@ -157,8 +151,8 @@ impl LeaseTable {
     }
 
     /// Returns the changes that describe the current holders.
-    pub(crate) fn holders(&self) -> impl Iterator<Item = AnyChange> + Send {
-        self.queues.keys().map(|key| self.describe(key))
+    pub(crate) fn holders(&self, keys: crate::KeyRange) -> impl Iterator<Item = AnyChange> + Send {
+        (self.queues.range::<_, AnyKey>(keys)).map(|(key, _)| self.describe(key))
     }
 
     pub(crate) fn describe(&self, key: &AnyKey) -> AnyChange {

@@ -7,14 +7,20 @@ use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
-use super::protocol::{ClientMessage, GatewayMessage, GatewayStatus, MESSAGE_LEN_MAX, READ_WINDOW};
+use super::protocol::{
+    ClientMessage, GatewayMessage, GatewayStatus, MESSAGE_LEN_MAX, READ_WINDOW, READS_MAX,
+};
 use crate::replica::{Applied, SessionClient};
 use crate::{
     CallId, Commands, Config, Index, Outcome, Rejection, SEQUENCE_MAX, SessionOwner, Term, Version,
 };
 
-/// The maximum number of concurrent reads and watches of one client.
-pub const READS_MAX: usize = 4_096;
+/// The minimum interval at which a client that only reads returns to its first choice of a gateway.
+/// Each client adds up to twice as much, so that they do not all move at once.
+const RETURN_INTERVAL_MIN: Duration = Duration::from_secs(30);
+
+/// The number of consecutive idle intervals for which a request may fail to reach the gateway.
+const UNHEARD_INTERVALS_MAX: u32 = 2;
 
 /// The interval at which the timeouts of reads are checked.
 const READ_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -42,7 +48,7 @@ pub struct ReadAnswer {
 /// The reason why a read has failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReadFailure {
-    /// The client has [`READS_MAX`] reads.
+    /// The client has too many reads.
     Busy,
     /// No gateway has made progress within the timeout.
     TimedOut,
@@ -69,6 +75,24 @@ impl ClientRead {
     }
 }
 
+#[derive(Debug)]
+struct PendingWatch {
+    keys: Bytes,
+    since: Option<Version>,
+    /// The position among the watches of the current stream, once the watch has been sent.
+    number: Option<u64>,
+    parts: Vec<Bytes>,
+}
+
+impl PendingWatch {
+    fn request(&mut self, id: u64, count: &mut u64) -> ClientMessage {
+        *count += 1;
+        self.number = Some(*count);
+        let (keys, since) = (self.keys.clone(), self.since);
+        ClientMessage::Watch { id, keys, since }
+    }
+}
+
 /// The commands and the reads of one client of one group.
 #[derive(Debug)]
 pub struct ClientMachine {
@@ -87,6 +111,15 @@ pub struct ClientMachine {
     /// The calls that were cancelled because a gateway cannot decode them, with the reason.
     invalid: BTreeMap<CallId, String>,
     reads: BTreeMap<u64, ClientRead>,
+    watches: BTreeMap<u64, PendingWatch>,
+    /// The number of watches that were sent to the current gateway, and its last progress report.
+    watch_count: u64,
+    progress: Option<(u64, Version)>,
+    /// The number of consecutive idle intervals in which the gateway has neither received nor
+    /// answered a pending request.
+    unheard: u32,
+    return_interval: Duration,
+    return_at: Instant,
     /// The beginning of the next part.
     fragments: Vec<u8>,
     /// The number of received bytes of results that the gateway does not know of yet.
@@ -111,6 +144,12 @@ impl ClientMachine {
             status: None,
             invalid: BTreeMap::new(),
             reads: BTreeMap::new(),
+            watches: BTreeMap::new(),
+            watch_count: 0,
+            progress: None,
+            unheard: 0,
+            return_interval: RETURN_INTERVAL_MIN * (1_000 + random as u32 % 2_000) / 1_000,
+            return_at: Instant::ZERO,
             fragments: Vec::new(),
             unreported: 0,
             check_at: Instant::ZERO,
@@ -138,6 +177,30 @@ impl ClientMachine {
         Some(self.status?.leader?.0.peer)
     }
 
+    /// Returns whether the client should move to its first choice now. Without such moves, the
+    /// clients that only read would all end up at the member that has restarted least recently.
+    pub fn poll_return(&mut self, now: Instant) -> bool {
+        let is_due = now >= self.return_at && self.session.session().is_none();
+        // A result that has arrived in part would start again.
+        let is_due = is_due && self.reads.values().all(|read| read.parts.is_empty());
+        if is_due {
+            self.return_at = now + self.return_interval;
+        }
+        is_due
+    }
+
+    /// Returns whether the gateway still sends, but does not receive or answer requests.
+    #[must_use]
+    pub const fn is_unheard(&self) -> bool {
+        self.unheard >= UNHEARD_INTERVALS_MAX
+    }
+
+    /// Returns whether the client has a session, which it should close when it ends.
+    #[must_use]
+    pub const fn has_session(&self) -> bool {
+        self.session.session().is_some()
+    }
+
     /// Returns whether a command has been sent and is not complete.
     #[must_use]
     pub fn has_sent(&self) -> bool {
@@ -149,6 +212,20 @@ impl ClientMachine {
         self.status = None;
         self.messages.clear();
         (self.fragments, self.unreported) = (Vec::new(), 0);
+        (self.watch_count, self.unheard) = (0, 0);
+        let progress =
+            (self.progress.take()).filter(|_| !mutant!(self.config, WatchProgressIgnored));
+        for watch in self.watches.values_mut() {
+            watch.parts.clear();
+            if let Some((number, (count, version))) = watch.number.take().zip(progress)
+                && number <= count
+                && watch.since.is_none_or(|since| {
+                    since.generation == version.generation && since.index < version.index
+                })
+            {
+                watch.since = Some(version);
+            }
+        }
         // Without a leader, the session marks all commands for resending.
         self.session.outgoing(now, None, Term::default());
     }
@@ -156,7 +233,7 @@ impl ClientMachine {
     /// Starts to use a gateway, which has reported whether this client may write.
     pub fn attach(&mut self, now: Instant, may_write: bool) {
         self.detach(now);
-        self.may_write = may_write;
+        (self.may_write, self.return_at) = (may_write, now + self.return_interval);
         let (seen, session) = (self.seen, self.session.session());
         self.messages.push(ClientMessage::Attach { seen, session });
     }
@@ -197,9 +274,31 @@ impl ClientMachine {
         self.reads.insert(id, read);
     }
 
-    /// Ends a read without an answer.
+    /// Starts a [watch](ClientMessage::Watch), which has no timeout. The caller never uses `id`
+    /// again, and has at most [`WATCHES_MAX`](super::WATCHES_MAX) watches.
+    pub fn watch(&mut self, id: u64, keys: Bytes, since: Option<Version>) {
+        let mut watch = PendingWatch {
+            keys,
+            since,
+            number: None,
+            parts: Vec::new(),
+        };
+        let request = self
+            .status
+            .map(|_| watch.request(id, &mut self.watch_count));
+        self.messages.extend(request);
+        self.watches.insert(id, watch);
+    }
+
+    /// Removes a read or a watch, and returns the parts of its result.
+    fn end_read(&mut self, id: u64) -> Option<Vec<Bytes>> {
+        let read = self.reads.remove(&id).map(|read| read.parts);
+        read.or_else(|| Some(self.watches.remove(&id)?.parts))
+    }
+
+    /// Ends a read or a watch without an answer.
     pub fn cancel_read(&mut self, id: u64) {
-        if self.reads.remove(&id).is_some() && self.status.is_some() {
+        if self.end_read(id).is_some() && self.status.is_some() {
             self.messages.push(ClientMessage::Cancel(id));
         }
     }
@@ -207,6 +306,18 @@ impl ClientMachine {
     /// Handles a message of the current gateway.
     pub fn receive(&mut self, now: Instant, message: GatewayMessage) {
         let session = self.session.session();
+        // The answer to a watch does not show that the gateway still receives.
+        let is_answer = match &message {
+            GatewayMessage::Part(id, _) | GatewayMessage::Answered(id, _) => {
+                self.reads.contains_key(id)
+            }
+            GatewayMessage::Idle(has_received) => *has_received,
+            GatewayMessage::Progress(..) => false,
+            _ => true,
+        };
+        if is_answer {
+            self.unheard = 0;
+        }
         match (message, self.status) {
             (GatewayMessage::Status(status), _) => self.set_status(status),
             (GatewayMessage::Refused(_), _) | (_, None) => {}
@@ -266,6 +377,8 @@ impl ClientMachine {
                 if let Some(read) = self.reads.get_mut(&id) {
                     read.parts.push(part);
                     read.progress_at = now;
+                } else if let Some(watch) = self.watches.get_mut(&id) {
+                    watch.parts.push(part);
                 }
             }
             (GatewayMessage::Answered(id, result), Some(status)) => {
@@ -274,18 +387,26 @@ impl ClientMachine {
                 {
                     self.see(version.index);
                 }
-                if let Some(ClientRead { parts, .. }) = self.reads.remove(&id) {
+                if let Some(parts) = self.end_read(id) {
                     let answer = result.map(|version| ReadAnswer { version, parts });
                     self.answers
                         .push_back((id, answer.map_err(ReadFailure::Invalid)));
                 }
             }
-            (GatewayMessage::Idle, _) => {
-                let waits = self
-                    .reads
-                    .values_mut()
-                    .filter(|it| it.mode == ReadMode::Wait);
-                waits.for_each(|read| read.progress_at = now);
+            (GatewayMessage::Progress(count, version), _) => self.progress = Some((count, version)),
+            (GatewayMessage::Idle(_), _) => {
+                let mut is_waiting = !self.session.is_idle();
+                for read in self.reads.values_mut() {
+                    match read.mode {
+                        ReadMode::Wait => read.progress_at = now,
+                        ReadMode::Weak | ReadMode::Strong => is_waiting = true,
+                    }
+                }
+                self.unheard = if is_waiting && !is_answer {
+                    self.unheard + 1
+                } else {
+                    0
+                };
             }
         }
     }
@@ -311,6 +432,9 @@ impl ClientMachine {
             for (id, read) in &mut self.reads {
                 read.parts.clear();
                 self.messages.push(read.request(*id));
+            }
+            for (id, watch) in &mut self.watches {
+                (self.messages).push(watch.request(*id, &mut self.watch_count));
             }
         }
     }

@@ -135,6 +135,9 @@ impl GatewayMachine {
                 client.probe.get_or_insert((probe, last));
                 self.has_waiting = true;
             }
+            ClientMessage::Close => {
+                return client.session.map(Batch::closing).map(Forwarded::Commands);
+            }
             // The driver runs the reads, and a client repeats a request that came too early.
             _ => {}
         }

@@ -10,15 +10,17 @@ mod client;
 mod gateway;
 mod protocol;
 mod selection;
+mod stream;
 #[cfg(all(test, feature = "testing"))]
 mod tests;
 
-pub use self::client::{ClientMachine, READS_MAX, ReadAnswer, ReadFailure, ReadMode};
+pub use self::client::{ClientMachine, ReadAnswer, ReadFailure, ReadMode};
 pub(crate) use self::gateway::{Forwarded, GatewayMachine};
 pub use self::protocol::{
     CLIENTS_ALPN, ClientId, ClientMessage, ClientRequest, FRAGMENT_LEN, GatewayAccepted,
     GatewayMessage, GatewayRefusal, GatewayStatus, IDLE_INTERVAL, MESSAGE_LEN_MAX, READ_WINDOW,
-    Service,
+    Service, WATCHES_MAX,
 };
 pub use self::selection::MemberSelection;
+pub use self::stream::{ClientStream, GatewayHealth, OFFLINE_TIMEOUT};
 pub use crate::replica::Applied;

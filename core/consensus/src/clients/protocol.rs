@@ -34,6 +34,12 @@ pub const FRAGMENT_LEN: usize = 32 << 10;
 /// slow path.
 pub const READ_WINDOW: usize = 256 << 10;
 
+/// The maximum number of concurrent reads of one client.
+pub(super) const READS_MAX: usize = 4_096;
+
+/// The maximum number of watches of one client.
+pub const WATCHES_MAX: usize = 32_768;
+
 /// Identifies the stream of a client on its gateway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClientId(pub u64);
@@ -96,6 +102,9 @@ pub enum GatewayRefusal {
     /// The group was deleted while the member was serving the client.
     #[error("the group was deleted")]
     Deleted,
+    /// The member would ignore a part of a command, at which an older member could stop.
+    #[error("the member cannot decode the command without loss, and an older member exists")]
+    Lossy,
 }
 
 impl GatewayRefusal {
@@ -131,10 +140,22 @@ pub enum ClientMessage {
         /// The query, whose encoding depends on the kind of the group.
         query: Bytes,
     },
-    /// Cancels a read.
+    /// Starts a watch, which is answered once with its next changes. An answer without a version
+    /// means that the changes are no longer retained.
+    Watch {
+        /// The id of the watch, which differs from those of the reads.
+        id: u64,
+        /// The keys, whose encoding depends on the kind of the group.
+        keys: Bytes,
+        /// The version after which the changes are needed.
+        since: Option<Version>,
+    },
+    /// Cancels a read or a watch.
     Cancel(u64),
     /// Reports that this many further bytes of results have arrived.
     Received(usize),
+    /// Ends the client's session and the stream.
+    Close,
 }
 
 /// The state of a group as its gateway sees it.
@@ -171,8 +192,11 @@ pub enum GatewayMessage {
     Part(u64, Bytes),
     /// Ends a read, with the version that it has seen or the reason why the query is invalid.
     Answered(u64, Result<Option<Version>, String>),
-    /// The gateway is healthy.
-    Idle,
+    /// Of the stream's first watches up to this number, those without an answer have no change up
+    /// to this version.
+    Progress(u64, Version),
+    /// The gateway is healthy. The flag is set if bytes have arrived since the previous `Idle`.
+    Idle(bool),
     /// The gateway ends the stream.
     Refused(GatewayRefusal),
 }

@@ -150,6 +150,28 @@ fn a_lack_of_voters_rejects_only_the_commands_that_are_not_in_the_log() {
     assert_eq!(gateway.replica.commands(), 2);
 }
 
+#[test]
+fn a_session_ends_with_its_client_or_else_drops_its_outputs_after_ten_minutes() {
+    let config = &Config::default();
+    let (mut log, mut client) = interrupted(config);
+    let (mut gateway, session) = (TestGateway::new(config, true), SessionId(Index(2)));
+    for (minutes, is_retained) in [(9, true), (11, false)] {
+        let mut later = batch(99, 1, &[None]);
+        later.time.elapsed = minutes * 60_000_000;
+        push(&mut log, Payload::Commands(later));
+        gateway.turn(&mut log, Vec::new());
+        let retained = gateway.replica.sessions().get(session).unwrap();
+        assert_eq!(retained.outputs_bytes() > 0, is_retained);
+    }
+    gateway.serve(&mut log, &mut client);
+    assert!(matches!(
+        client.poll_ended(),
+        Some((_, Outcome::OutputLost { .. }))
+    ));
+    gateway.turn(&mut log, vec![ClientMessage::Close]);
+    assert!(gateway.replica.sessions().get(session).is_none());
+}
+
 fn assert_lagging_gateway_waits(config: Config) {
     let config = &{ config };
     let (mut log, mut client) = interrupted(config);

@@ -193,6 +193,19 @@ pub struct Batch {
 }
 
 impl Batch {
+    /// Returns the batch that ends the session of a client.
+    pub(crate) fn closing(session: SessionId) -> Self {
+        let mut commands = CommandsBuilder::with_kind(CommandKind::Close);
+        commands.push_cancelled();
+        Self {
+            session,
+            first: Sequence(1),
+            acked_through: Sequence::ZERO,
+            time: LogTime::default(),
+            commands: commands.take(),
+        }
+    }
+
     /// Returns whether the batch is non-empty and well formed. Every batch from another member must
     /// pass this check before it is used.
     #[must_use]
@@ -223,6 +236,8 @@ pub(crate) enum CommandKind {
     Restore,
     /// Each command is a [`Retention`](crate::Retention), which replaces the current one.
     Retention,
+    /// A placeholder that ends the session of a client.
+    Close,
 }
 
 impl CommandKind {
@@ -232,7 +247,7 @@ impl CommandKind {
             Self::Application => adds_data(command),
             // The last step stores nothing, and an abandoned restore ends with it too.
             Self::Restore => !matches!(wire::decode(command), Ok(RestoreStep::Commit { .. })),
-            Self::Retention => false,
+            Self::Retention | Self::Close => false,
         }
     }
 }

@@ -200,6 +200,7 @@ records! {
         Application,
         Restore,
         Retention,
+        Close,
     }
     struct SessionOwner { member: Member, run: Run, is_client: bool }
     struct Member { peer: PeerId, incarnation: Incarnation }

@@ -500,6 +500,7 @@ impl Replica {
         if mutant!(self.config, RetentionIgnoresHold) {
             self.effects.set_hold(None);
         }
+        (self.sessions).expire_outputs(self.effects.time().elapsed, time.elapsed);
         let epoch = self.generation.map(|it| EventEpoch::new(it, at.term));
         self.effects
             .begin_entry(epoch.unwrap_or_default(), at.index, time);
@@ -518,6 +519,9 @@ impl Replica {
         let session_bytes_max = self.rules().session_bytes_max;
         let (config, state) = (&self.config, self.state.as_deref_mut().expect(LENT));
         let id = batch.session;
+        if batch.commands.kind() == crate::CommandKind::Close {
+            return self.sessions.close(id);
+        }
         // Recreating a session that has ended would allow its commands to be applied again.
         if mutant!(config, SessionImplicit) && self.sessions.get(id).is_none() {
             let mut session = Session::new(self.owner, id);
@@ -533,6 +537,7 @@ impl Replica {
         // Any member may be the gateway of a client.
         let is_reported = session.owner() == self.owner || session.owner().is_client;
         session.touch(context.index, batch.acked_through);
+        session.used_at = self.effects.time().elapsed;
         let expected = session.last().next();
         // An earlier command was lost in transit. If these commands were applied, its retry would
         // be treated as a duplicate, and be acknowledged without ever being applied.

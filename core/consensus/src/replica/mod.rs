@@ -31,4 +31,6 @@ pub(crate) use self::conflict_state::ConflictState;
 pub(crate) use self::jobs::{Capture, FinishedWork, StateOutcome, StateWork};
 #[cfg(feature = "testing")]
 pub(crate) use self::sessions::EncodedSession;
-pub(crate) use self::snapshot::{DownloadedSnapshot, Frozen, SnapshotHeader};
+#[cfg(feature = "testing")]
+pub(crate) use self::snapshot::SnapshotHeader;
+pub(crate) use self::snapshot::{DownloadedSnapshot, Frozen};

@@ -23,6 +23,9 @@ const OUTPUT_OVERHEAD: u64 = 32;
 /// then become idle.
 const OUTPUTS_BYTES_MAX: u64 = 64 << 20;
 
+/// The time in microseconds for which an unused session of a client retains its outputs.
+const OUTPUTS_TTL: u64 = 600_000_000;
+
 /// The session table. Cloning takes constant time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Sessions {
@@ -85,6 +88,31 @@ impl Sessions {
                 .filter(|(_, it)| it.owner.is_client == of_clients);
             if let Some((_, unused)) = all.map(|(id, session)| (session.used, *id)).min() {
                 self.remove(unused);
+            }
+        }
+    }
+
+    /// Ends the session of a client.
+    pub(crate) fn close(&mut self, id: SessionId) {
+        if self.get(id).is_some_and(|session| session.owner.is_client) {
+            self.remove(id);
+        }
+    }
+
+    /// Drops the outputs that clients have abandoned, while the group's clock advances from
+    /// `before` to `now`. The sessions remain, so that a late retry is still recognized.
+    pub(crate) fn expire_outputs(&mut self, before: u64, now: u64) {
+        if before / (OUTPUTS_TTL / 10) == now / (OUTPUTS_TTL / 10) {
+            return;
+        }
+        for (id, session) in &self.all.clone() {
+            if session.owner.is_client
+                && session.outputs_bytes > 0
+                && now.saturating_sub(session.used_at) >= OUTPUTS_TTL
+                && let Some(changed) = self.get_mut(*id)
+            {
+                changed.drop_oldest(u64::MAX);
+                self.account(session.outputs_bytes, 0);
             }
         }
     }
@@ -230,6 +258,8 @@ pub(crate) struct Session {
     last: Sequence,
     /// The index of the session's last batch, or of the entry that opened it.
     used: Index,
+    /// The group's clock at the session's last batch, in microseconds.
+    pub(super) used_at: u64,
     /// The outputs of the latest commands, in order.
     outputs: VecDeque<RetainedOutputs>,
     outputs_bytes: u64,
@@ -257,6 +287,7 @@ pub(crate) struct EncodedSession {
     owner: SessionOwner,
     last: Sequence,
     used: Index,
+    used_at: u64,
     outputs: Vec<EncodedOutput>,
 }
 
@@ -275,6 +306,7 @@ impl From<&Session> for EncodedSession {
             owner: session.owner,
             last: session.last,
             used: session.used,
+            used_at: session.used_at,
             outputs: session.stored().collect(),
         }
     }
@@ -286,6 +318,7 @@ impl From<EncodedSession> for Session {
             owner: encoded.owner,
             last: Sequence(encoded.last.0 - encoded.outputs.len() as u64),
             used: encoded.used,
+            used_at: encoded.used_at,
             outputs: VecDeque::new(),
             outputs_bytes: 0,
         };
@@ -310,7 +343,7 @@ impl EncodedOutput {
 impl PartialEq for Session {
     fn eq(&self, other: &Self) -> bool {
         // Equal sessions may group their outputs differently.
-        let all = |it: &Self| (it.owner, it.last, it.used);
+        let all = |it: &Self| (it.owner, it.last, it.used, it.used_at);
         all(self) == all(other) && self.stored().eq(other.stored())
     }
 }
@@ -324,6 +357,7 @@ impl Session {
             owner,
             last: Sequence::ZERO,
             used: id.0,
+            used_at: 0,
             outputs: VecDeque::new(),
             outputs_bytes: 0,
         }
@@ -728,6 +762,7 @@ mod tests {
             owner: owner(1, 1, 0),
             last: Sequence(last),
             used: Index(used),
+            used_at: 0,
             outputs: outputs.iter().copied().map(stored).collect(),
         };
         let decode = |sessions: Vec<(SessionId, EncodedSession)>| {

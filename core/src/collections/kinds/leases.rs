@@ -7,7 +7,6 @@ use smalti_collections::leases::LeaseTable;
 use smalti_collections::value::ValueType;
 use smalti_collections::{AnyChange, Collection, Contents, Key, MapChange, QueueChange, Value};
 
-use super::Map;
 use super::typed::TypedContents;
 
 /// A [`LeaseTable`] with keys of type `K` and values of type `V`.
@@ -15,11 +14,6 @@ use super::typed::TypedContents;
 pub(crate) struct TypedLeases<K, V>(TypedContents<LeaseTable, (K, V)>);
 
 impl<K: Key, V: Value> TypedLeases<K, V> {
-    /// Returns the held keys with the values of their holders.
-    pub(crate) fn into_map(self) -> Map<K, V> {
-        Map::of(Arc::new(self.0.into_contents().into_map()))
-    }
-
     pub(crate) fn table(&self) -> &LeaseTable {
         &self.0
     }

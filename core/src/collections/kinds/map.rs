@@ -11,6 +11,7 @@ use smalti_collections::element::{AnyKey, KeyType, type_mismatch};
 use smalti_collections::value::{AnyValue, ValueType};
 use smalti_collections::{MapChange, contents};
 
+use crate::collections::KeyBounds;
 use crate::collections::kinds::typed::TypedContents;
 
 /// A replicated map that is ordered by key.
@@ -78,12 +79,19 @@ impl<K: Key, V: Value> Map<K, V> {
     /// # use smalti::collections::MapWriter;
     /// # async fn example(prices: MapWriter<String, u64>)
     /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// for (name, price) in prices.view().range("a".to_owned().."c".to_owned()) {
+    /// for (name, price) in prices.view().range("a".."c") {
     ///     println!("{name}: {price}");
     /// }
     /// # Ok(()) }
     /// ```
-    pub fn range<R: RangeBounds<K>>(&self, range: R) -> impl DoubleEndedIterator<Item = (&K, &V)> {
+    pub fn range(&self, range: impl KeyBounds<K>) -> impl DoubleEndedIterator<Item = (&K, &V)> {
+        self.between(range.into_key_bounds())
+    }
+
+    pub(crate) fn between<R: RangeBounds<K>>(
+        &self,
+        range: R,
+    ) -> impl DoubleEndedIterator<Item = (&K, &V)> {
         let entries = is_ordered(&range).then(|| {
             let start = range.start_bound().map(comparator::<K, K>);
             let end = range.end_bound().map(comparator::<K, K>);

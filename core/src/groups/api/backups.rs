@@ -460,7 +460,7 @@ mod tests {
         let taken = runtime.run(groups.backup(group, &mut bytes)).unwrap();
         insert("bread", 4);
         insert("wine", 9);
-        let mut changes = prices.changes(None);
+        let mut changes = prices.watch(None);
         let last = MapChange::Inserted("wine".to_owned(), 9);
         while !runtime
             .run(changes.next())
@@ -476,7 +476,7 @@ mod tests {
         assert_eq!(prices.get("bread"), Some(3));
         assert_eq!(prices.get("wine"), None);
         let lagged = runtime.run(changes.next()).unwrap().unwrap_err();
-        assert_eq!(lagged.view.version(), Some(restored));
+        assert_eq!(lagged.version, restored);
         insert("wine", 8);
         assert!(runtime.run(changes.next()).unwrap().is_ok());
 

@@ -70,6 +70,8 @@ pub struct Groups(pub(in crate::groups) Arc<GroupsShared>);
 
 pub(in crate::groups) struct GroupsShared {
     pub(in crate::groups) tasks: Tasks,
+    /// The workers of clients, which close their sessions before the node shuts down.
+    pub(in crate::groups) clients: Tasks,
     pub(in crate::groups) local: PeerId,
     pub(in crate::groups) secret_key: SecretKey,
     /// The node's name, which identifies a process across restarts with a new key.
@@ -168,6 +170,7 @@ pub(crate) fn start(setup: GroupsSetup<'_>) -> Groups {
     let cache_bytes = setup.cache_bytes.unwrap_or(CACHE_BYTES);
     let groups = Groups(Arc::new(GroupsShared {
         tasks: tasks.clone(),
+        clients: tasks.child(),
         local: setup.secret_key.peer_id(),
         secret_key: setup.secret_key,
         name: setup.name,
@@ -613,7 +616,7 @@ impl Groups {
             self.0
                 .tasks
                 .timeout(LEAVE_TIMEOUT, "leave messages", self.0.creation.shut_down());
-        futures_util::future::join(left, self.0.multiplexer.close()).await;
+        futures_util::future::join3(left, self.0.multiplexer.close(), self.0.clients.ended()).await;
     }
 
     /// Releases the data directory. All tasks of the node must have ended.

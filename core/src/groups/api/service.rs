@@ -2,13 +2,14 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
 use bytes::{Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smalti_base::{value, wire};
-use smalti_consensus::Version;
-use smalti_consensus::clients::{GatewayMessage, MESSAGE_LEN_MAX};
+use smalti_consensus::clients::{GatewayMessage, MESSAGE_LEN_MAX, ReadAnswer};
+use smalti_consensus::{Version, VersionLimit};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::commands::CommandQueue;
@@ -27,13 +28,26 @@ const QUEUED_RESULTS_MAX: usize = 64;
 /// The size in bytes above which a part is large. Only one large part is queued at a time.
 const SMALL_PART_LEN_MAX: usize = 4 << 10;
 
+/// The number of reads of one client that can hold a view or a large result at the same time.
+const LONG_READS_MAX: usize = 4;
+
 /// The version that a read has seen, if it matters for later reads.
 pub(crate) type ServiceResult = Result<Option<Version>, ServiceError>;
 
 /// The part of a gateway that depends on the kind of its group.
 pub(crate) trait ClientService: Send + Sync + 'static {
-    /// Checks that the members can decode `command`, and otherwise returns the reason.
-    fn check(&self, command: &[u8]) -> Result<(), String>;
+    /// Checks that the members, which have these `versions`, can decode `command`.
+    fn check(&self, command: &[u8], versions: VersionLimit) -> Result<(), CommandRefusal>;
+
+    /// Answers `query` if its result is short and available. Otherwise, [`read`](Self::read) must.
+    fn read_now(&self, _query: &[u8]) -> Result<Option<ReadAnswer>, ServiceError> {
+        Ok(None)
+    }
+
+    /// Returns the watches for one stream, or `None` if the group has none.
+    fn watches(&self) -> Option<Box<dyn ClientWatches>> {
+        None
+    }
 
     /// Answers `query` from the local replica.
     fn read<'a>(
@@ -41,6 +55,34 @@ pub(crate) trait ClientService: Send + Sync + 'static {
         query: &'a [u8],
         read: &'a mut ReadContext<'_>,
     ) -> BoxFuture<'a, ServiceResult>;
+}
+
+/// The reason why a gateway does not forward a command.
+pub(crate) enum CommandRefusal {
+    /// No member can decode the command.
+    Invalid(String),
+    /// This member would ignore a part of the command, and an older one may not.
+    Lossy,
+}
+
+/// The watches of one client. Each of them ends with its first answer.
+pub(crate) trait ClientWatches: Send {
+    fn add(&mut self, id: u64, keys: &[u8], since: Option<Version>) -> Result<(), ServiceError>;
+
+    fn remove(&mut self, id: u64);
+
+    /// Makes [`poll`](Self::poll) report the progress once all watches are idle.
+    fn request_progress(&mut self);
+
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<WatchEvent>;
+}
+
+/// An event of [`ClientWatches`].
+pub(crate) enum WatchEvent {
+    /// The next changes of a watch, or no version if it has lagged.
+    Answer(u64, ReadAnswer),
+    /// No watch has a change up to this version.
+    Progress(Version),
 }
 
 /// The reason why a member does not answer a query.
@@ -80,13 +122,22 @@ pub(in crate::groups) struct ResultSender {
     pub(in crate::groups) messages: mpsc::Sender<QueuedResult>,
     /// The single permit to encode a part.
     encoding: Arc<Semaphore>,
+    long_reads: Arc<Semaphore>,
 }
 
 impl ResultSender {
     pub(in crate::groups) fn channel() -> (Self, mpsc::Receiver<QueuedResult>) {
         let (messages, receiver) = mpsc::channel(QUEUED_RESULTS_MAX);
         let encoding = Arc::new(Semaphore::new(1));
-        (Self { messages, encoding }, receiver)
+        let long_reads = Arc::new(Semaphore::new(LONG_READS_MAX));
+        (
+            Self {
+                messages,
+                encoding,
+                long_reads,
+            },
+            receiver,
+        )
     }
 }
 
@@ -100,6 +151,15 @@ pub(crate) struct ReadContext<'a> {
 }
 
 impl ReadContext<'_> {
+    /// Waits until the read may take a view or produce a large result, which it may retain until it
+    /// drops the permit. A slow client could otherwise retain one version for each of its reads.
+    pub(crate) async fn turn(&self) -> Option<OwnedSemaphorePermit> {
+        match &self.output {
+            ReadOutput::Local(_) => None,
+            ReadOutput::Remote(_, results) => results.long_reads.clone().acquire_owned().await.ok(),
+        }
+    }
+
     /// Sends the next part. `part` is called only once the stream's queue has room, so that the
     /// waiting reads of a slow client hold no encoded results.
     pub(crate) async fn send<T: Serialize>(
@@ -149,9 +209,10 @@ pub(super) fn answer<M: StateMachine<Query: DeserializeOwned, QueryResult: Seria
 pub(super) struct MachineService<M>(pub(super) Option<QueryHandler<M>>);
 
 impl<M: StateMachine> ClientService for MachineService<M> {
-    fn check(&self, command: &[u8]) -> Result<(), String> {
-        let checked = catch_unwind(AssertUnwindSafe(|| Adapter::<M>::check(command)));
-        checked.unwrap_or_else(|_| Err("decoding the command has panicked".to_owned()))
+    fn check(&self, command: &[u8], versions: VersionLimit) -> Result<(), CommandRefusal> {
+        let checked = catch_unwind(AssertUnwindSafe(|| Adapter::<M>::check(command, versions)));
+        let panicked = || CommandRefusal::Invalid("decoding the command has panicked".to_owned());
+        checked.unwrap_or_else(|_| Err(panicked()))
     }
 
     fn read<'a>(
@@ -169,6 +230,7 @@ impl<M: StateMachine> ClientService for MachineService<M> {
                 let answered = catch_unwind(AssertUnwindSafe(|| answer(&it.machine, &query)));
                 answered.unwrap_or_else(|_| Err("the query has panicked on the gateway".to_owned()))
             });
+            let _turn = read.turn().await;
             let queried = read.queue.query(Consistency::Weak, query).await;
             let queried = queried.map_err(|_| ServiceError::Unavailable)?;
             let result = queried.result?;

@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smalti_base::wire;
 
-use super::handle::Gateway;
+use super::handle::{Gateway, WatchSlot};
 use crate::groups::api::service::ReadOutput;
 use crate::groups::{
     ClientService, CommandSender, Group, Groups, QueryError, ReadAnswer, ReadContext, ReadMode,
@@ -44,6 +44,14 @@ impl GroupAccess {
             commands: gateway.commands(),
             groups: gateway.groups().clone(),
             reads: ReadPath::Client(gateway.clone()),
+        }
+    }
+
+    /// Reserves the slots for a watch of a client, whose encoded keys have `len` bytes.
+    pub(crate) fn watch_slot(&self, len: usize) -> Result<WatchSlot, QueryError> {
+        match &self.reads {
+            ReadPath::Client(gateway) => gateway.watch_slot(len),
+            ReadPath::Member(_) => unreachable!("a member watches its own replica"),
         }
     }
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use smalti_base::id::GroupId;
 use smalti_base::mutant;
-use smalti_base::time::Duration;
 use smalti_consensus::Index;
+use smalti_consensus::clients::OFFLINE_TIMEOUT;
 use smalti_consensus::clients::{GatewayRefusal, IDLE_INTERVAL};
 use smalti_consensus::events::{EventPosition, EventReply, EventStart, EventStatus};
 
@@ -14,9 +14,6 @@ use crate::connections::LinkError;
 use crate::connections::link::LinkSender;
 use crate::groups::Groups;
 use crate::store::events::reader::{EventRead, EventStore, StoreView};
-
-/// The time after which a member without a leader makes its readers try another member.
-pub(super) const OFFLINE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns whether this member's generation of `group` is sealed.
 ///

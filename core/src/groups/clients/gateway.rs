@@ -1,39 +1,41 @@
-//! A gateway's side of the stream of one client.
+//! Drives the gateway's side of the stream of one client.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::Either;
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::mutant;
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
 use smalti_consensus::clients::{
-    Applied, ClientId, ClientMessage, FRAGMENT_LEN, GatewayMessage, GatewayRefusal, IDLE_INTERVAL,
-    MESSAGE_LEN_MAX, READ_WINDOW, READS_MAX,
+    ClientId, ClientMessage, ClientStream, GatewayHealth, GatewayMessage, GatewayRefusal,
 };
-use smalti_consensus::{Batch, Index, Sequence};
+use smalti_consensus::{Batch, Sequence};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::event_server::OFFLINE_TIMEOUT;
 use super::server::{ClientProtocol, queue, receive};
 use crate::connections::LinkError;
 use crate::connections::link::{LinkReceiver, LinkSender};
-use crate::groups::api::service::{ReadOutput, ResultSender};
+use crate::groups::api::service::{QueuedResult, ReadOutput, ResultSender};
 use crate::groups::worker::inbox::{ClientEvent, Event};
-use crate::groups::{ClientService, CommandQueue, Groups, QueryError, ReadContext, ServiceError};
+use crate::groups::{
+    ClientService, ClientWatches, CommandQueue, CommandRefusal, Groups, QueryError, ReadAnswer,
+    ReadContext, ServiceError, ServiceResult, WatchEvent,
+};
 use crate::task::optional;
 use crate::task::timer::Timer;
-
-/// The number of consecutive idle intervals for which a client may accept no data. It limits how
-/// long a read retains an old version of the state.
-const STALLED_INTERVALS_MAX: u32 = 30;
 
 /// The budget for the messages of one client in the queue of the member, in KiB.
 const QUEUED_KIB_MAX: usize = 1_024;
 
-/// The estimated memory of a running read in bytes, in addition to its query.
-const READ_OVERHEAD: usize = 2 << 10;
+/// The maximum number of messages from each source in one turn.
+const MESSAGES_PER_TURN_MAX: usize = 1_024;
 
 /// The delay after which a linearizable read is repeated if the member has too many.
 const BUSY_DELAY: Duration = Duration::from_millis(20);
@@ -48,10 +50,9 @@ pub(super) fn check_health(
         return Err(GatewayRefusal::Passive);
     }
     let status = groups.status_of(group).ok_or(GatewayRefusal::Unavailable)?;
-    // A log that lacks some of its events still accepts commands.
-    let is_current = status.is_online || !status.missing_events.is_empty();
+    // A member that lacks some events, or cannot decode some values, still applies commands.
     let is_usable = status.generation.is_some() && status.stopped.is_none();
-    (is_usable && (is_current || allows_stale))
+    (is_usable && (status.flags.is_current || allows_stale))
         .then_some(())
         .ok_or(GatewayRefusal::Unavailable)
 }
@@ -67,15 +68,11 @@ pub(super) struct GatewayStream {
     may_write: bool,
     reports: mpsc::UnboundedReceiver<GatewayMessage>,
     budget: Arc<Semaphore>,
-    /// The running reads, each with its cost in bytes.
-    reads: BTreeMap<u64, (DropGuard, usize)>,
-    read_bytes: usize,
-    /// The id of a read, and the unsent rest of its current part.
-    part: Option<(u64, Bytes)>,
-    /// The number of sent bytes of results that the client has not reported yet.
-    in_flight: usize,
-    /// The number of consecutive idle intervals in which the client has accepted no data.
-    stalls: u32,
+    machine: ClientStream,
+    /// The reads that wait or have long results. Each of them has a task.
+    running: BTreeMap<u64, DropGuard>,
+    results: (ResultSender, mpsc::Receiver<QueuedResult>),
+    watches: Option<Box<dyn ClientWatches>>,
 }
 
 impl GatewayStream {
@@ -97,17 +94,16 @@ impl GatewayStream {
             groups: groups.clone(),
             group,
             allows_stale,
+            machine: ClientStream::new(member.tasks.runtime().now()),
             member,
             service,
             id,
             may_write,
             reports,
             budget: Arc::new(Semaphore::new(QUEUED_KIB_MAX)),
-            reads: BTreeMap::new(),
-            read_bytes: 0,
-            part: None,
-            in_flight: 0,
-            stalls: 0,
+            running: BTreeMap::new(),
+            results: ResultSender::channel(),
+            watches: None,
         }
     }
 
@@ -122,175 +118,219 @@ impl GatewayStream {
         charge: impl Fn(usize),
     ) -> Result<GatewayRefusal, LinkError> {
         let runtime = self.member.tasks.runtime().clone();
-        let (results, mut parts) = ResultSender::channel();
-        let (mut timer, mut check_at) =
-            (Timer::new(runtime.clone()), runtime.now() + IDLE_INTERVAL);
-        // The applied index, the commit index and the unsent bytes at the last check.
-        let (mut progress, mut unsent_before) = ((Index::ZERO, Index::ZERO), 0);
-        let mut messages = Vec::new();
+        let (mut timer, mut reports) = (Timer::new(runtime.clone()), Vec::new());
+        let mut confirmation = None;
         loop {
-            while let Some(fragment) = self.next_fragment() {
-                queue(sender, &fragment)?;
+            if self.machine.start_confirmation() {
+                let (groups, member) = (self.groups.clone(), self.member.clone());
+                confirmation = Some(Box::pin(catch_up(groups, member)));
+            }
+            if let Some(refusal) = self.send_available(sender)? {
+                return Ok(refusal);
             }
             let unsent = sender.unsent();
-            let has_room = self.in_flight < READ_WINDOW && unsent < READ_WINDOW;
-            charge(unsent + receiver.buffered() + self.read_bytes);
+            charge(unsent + receiver.buffered() + self.machine.cost());
+            let (has_room, accepts) = (
+                self.machine.has_room(unsent),
+                self.machine.accepts_messages(),
+            );
+            let (parts, watches) = (&mut self.results.1, &mut self.watches);
+            let produced = poll_fn(|cx| match (parts.poll_recv(cx), &mut *watches) {
+                (Poll::Pending, Some(watches)) => watches.poll(cx).map(Either::Right),
+                (result, _) => result.map(Either::Left),
+            });
             crate::select! {
                 flushed = optional((unsent > 0).then(|| sender.flush())) => {
                     flushed?;
-                    unsent_before = 0;
+                    self.machine.flushed();
                 },
-                _ = timer.until(Some((check_at, "health of a gateway"))) => {
-                    let status = self.member.status.get();
-                    // A member that cannot apply still answers the failure detector.
-                    let (applied, committed) = std::mem::replace(&mut progress, (status.applied, status.committed));
-                    let is_stuck = status.applied == applied && applied < committed;
-                    let before = std::mem::replace(&mut unsent_before, sender.unsent());
-                    let is_unread = before > 0 && sender.unsent() >= before;
-                    self.stalls = if is_unread || self.in_flight >= READ_WINDOW { self.stalls + 1 } else { 0 };
-                    messages.push(match check_health(&self.groups, self.group, self.allows_stale) {
-                        Err(refusal) => GatewayMessage::Refused(refusal),
-                        Ok(()) if is_stuck || self.stalls > STALLED_INTERVALS_MAX => {
-                            GatewayMessage::Refused(GatewayRefusal::Unavailable)
-                        }
-                        Ok(()) => GatewayMessage::Idle,
-                    });
-                    check_at = runtime.now() + IDLE_INTERVAL;
-                },
-                count = self.reports.recv_many(&mut messages, 1_024) => if count == 0 {
-                    return Ok(GatewayRefusal::Unavailable);
-                },
-                mut result = optional(has_room.then(|| parts.recv())) => {
-                    // Take all results that fit into the window, so that they share packets.
-                    while let Some((message, _permit)) = result {
-                        match message {
-                            GatewayMessage::Part(id, part) => self.part = Some((id, part)),
-                            end => messages.push(end),
-                        }
-                        messages.extend(std::iter::from_fn(|| self.next_fragment()));
-                        result = (self.in_flight < READ_WINDOW).then(|| parts.try_recv().ok()).flatten();
+                _ = timer.until(Some((self.machine.poll_timeout(), "health of a gateway"))) => {
+                    let (health, buffers) = (self.health(), (sender.unsent(), receiver.buffered()));
+                    if let Err(refusal) = self.machine.check(runtime.now(), health, buffers) {
+                        return Ok(refusal);
                     }
+                    self.watches.iter_mut().for_each(|watches| watches.request_progress());
                 },
-                message = receive(receiver) => {
-                    messages.extend(self.handle(message?, &results).await.map_err(|it| receiver.violation(it))?);
-                },
-            }
-            for mut message in messages.drain(..) {
-                match &mut message {
-                    GatewayMessage::Refused(refusal) => return Ok(*refusal),
-                    // A partitioned member would otherwise keep its clients waiting.
-                    GatewayMessage::Status(status) if status.leader.is_none() => {
-                        check_at = check_at.min(runtime.now() + OFFLINE_TIMEOUT);
+                count = self.reports.recv_many(&mut reports, MESSAGES_PER_TURN_MAX) => {
+                    if count == 0 {
+                        return Ok(GatewayRefusal::Unavailable);
                     }
-                    GatewayMessage::Answered(id, _) => self.end_read(*id),
-                    GatewayMessage::Applied(Applied::Ended { outputs, .. }) => {
-                        // Only a single output can be too large, and the client reports it as lost.
-                        let len = outputs
-                            .iter()
-                            .flat_map(|it| it.iter().flatten())
-                            .map(<[u8]>::len);
-                        if len.sum::<usize>() > MESSAGE_LEN_MAX - (64 << 10) {
-                            *outputs = None;
+                    let now = runtime.now();
+                    reports.drain(..).for_each(|report| self.machine.push_report(now, report));
+                },
+                is_confirmed = optional(confirmation.as_mut()) => {
+                    // After a failure, the client repeats its reads at another member.
+                    if !is_confirmed {
+                        return Ok(GatewayRefusal::Unavailable);
+                    }
+                    confirmation = None;
+                    self.machine.confirmed();
+                },
+                first = optional(accepts.then(|| receive(receiver))) => {
+                    let mut next = Some(first);
+                    for count in 1..=MESSAGES_PER_TURN_MAX {
+                        let message = next.take().transpose()?;
+                        let Some(message) = message else { break };
+                        (self.machine.receive(&message))
+                            .map_err(|it| receiver.violation(LinkError::Violation(it.to_owned())))?;
+                        if let Some(refusal) = self.handle(message).await {
+                            return Ok(refusal);
+                        }
+                        if count < MESSAGES_PER_TURN_MAX {
+                            next = receive(receiver).now_or_never();
                         }
                     }
-                    _ => {}
-                }
-                queue(sender, &message)?;
+                },
+                next = optional(has_room.then_some(produced)) => match next {
+                    Either::Left(result) => result.into_iter().for_each(|(it, _permit)| self.push_result(it)),
+                    Either::Right(event) => self.push_watch_event(event),
+                },
             }
         }
     }
 
-    /// Returns the next bytes of the current part, if the window has room.
-    fn next_fragment(&mut self) -> Option<GatewayMessage> {
-        let (id, mut rest) = self.part.take_if(|_| self.in_flight < READ_WINDOW)?;
-        let bytes = rest.split_to(rest.len().min(FRAGMENT_LEN));
-        self.in_flight += bytes.len();
-        if rest.is_empty() {
-            return Some(GatewayMessage::Part(id, bytes));
+    fn health(&self) -> GatewayHealth {
+        let status = self.member.status.get();
+        GatewayHealth {
+            refusal: check_health(&self.groups, self.group, self.allows_stale).err(),
+            // The published index does not advance while a value is undecodable.
+            applied: match status.undecodable_values {
+                0 => status.applied,
+                _ => status.committed,
+            },
+            committed: status.committed,
         }
-        self.part = Some((id, rest));
-        Some(GatewayMessage::Fragment(bytes))
     }
 
-    /// Handles a message of the client, and returns the immediate reply if there is one.
-    async fn handle(
+    /// Queues all messages for which the stream has room, so that they share packets. Returns the
+    /// reason if the stream must end.
+    fn send_available(
         &mut self,
-        message: ClientMessage,
-        results: &ResultSender,
-    ) -> Result<Option<GatewayMessage>, LinkError> {
-        let mut kib = 1;
-        match &message {
-            ClientMessage::Read { id, .. }
-                if self.reads.len() >= READS_MAX || self.reads.contains_key(id) =>
-            {
-                return Err(LinkError::Violation(
-                    "too many reads, or a repeated read".to_owned(),
-                ));
-            }
-            ClientMessage::Read {
-                id,
-                is_strong,
-                query,
-            } => {
-                self.start_read((*id, *is_strong), query.clone(), results.clone());
-                return Ok(None);
-            }
-            ClientMessage::Cancel(id) => {
-                self.end_read(*id);
-                return Ok(None);
-            }
-            ClientMessage::Received(bytes) => {
-                (self.in_flight, self.stalls) = (self.in_flight.saturating_sub(*bytes), 0);
-                return Ok(None);
-            }
-            ClientMessage::Submit(batch) => {
-                if let Some(invalid) = self.find_invalid(batch) {
-                    return Ok(Some(invalid));
+        sender: &mut LinkSender<ClientProtocol>,
+    ) -> Result<Option<GatewayRefusal>, LinkError> {
+        // The sources take turns, and each of them is tried once more after the last result.
+        let mut empty = 0;
+        for source in (0..3).cycle() {
+            while let Some(message) = self.machine.poll_message(sender.unsent()) {
+                match message {
+                    GatewayMessage::Refused(refusal) => return Ok(Some(refusal)),
+                    message => queue(sender, &message)?,
                 }
-                kib = batch
-                    .commands
-                    .len_bytes()
-                    .div_ceil(1_024)
-                    .clamp(1, QUEUED_KIB_MAX);
             }
-            ClientMessage::Attach { .. } | ClientMessage::Open(_) | ClientMessage::Probe(_) => {}
-        }
-        if let Ok(budget) = self.budget.clone().acquire_many_owned(kib as u32).await {
-            (self.member).send_event(Event::Client(
-                self.id,
-                ClientEvent::Message(message, budget),
-            ));
+            if empty == 3 || !self.machine.has_room(sender.unsent()) {
+                break;
+            }
+            let produced = match source {
+                0 => (self.machine.next_read()).map(|(id, query)| self.read(id, query)),
+                1 => (self.results.1.try_recv().ok()).map(|(it, _permit)| self.push_result(it)),
+                _ => {
+                    let cx = &mut Context::from_waker(Waker::noop());
+                    match self.watches.as_mut().map(|watches| watches.poll(cx)) {
+                        Some(Poll::Ready(event)) => Some(event),
+                        _ => None,
+                    }
+                    .map(|event| self.push_watch_event(event))
+                }
+            };
+            empty = produced.map_or(empty + 1, |()| 0);
         }
         Ok(None)
     }
 
+    fn push_result(&mut self, message: GatewayMessage) {
+        if let GatewayMessage::Answered(id, _) = message {
+            self.running.remove(&id);
+        }
+        self.machine.push_result(message);
+    }
+
+    fn push_answer(&mut self, id: u64, answer: Result<ReadAnswer, ServiceError>) {
+        let result = answer.map(|ReadAnswer { version, parts }| {
+            for part in parts {
+                self.machine.push_result(GatewayMessage::Part(id, part));
+            }
+            version
+        });
+        self.machine.push_result(end_of(id, result));
+    }
+
+    fn push_watch_event(&mut self, event: WatchEvent) {
+        match event {
+            WatchEvent::Answer(id, answer) => self.push_answer(id, Ok(answer)),
+            WatchEvent::Progress(version) => self.machine.push_progress(version),
+        }
+    }
+
+    /// Passes on a message of the client. Returns the reason if the stream must end.
+    async fn handle(&mut self, message: ClientMessage) -> Option<GatewayRefusal> {
+        let mut kib = 1;
+        match &message {
+            ClientMessage::Read { .. } | ClientMessage::Received(_) => return None,
+            ClientMessage::Watch { id, keys, since } => {
+                self.watches = self.watches.take().or_else(|| self.service.watches());
+                let watches = self.watches.as_mut().ok_or(ServiceError::Unavailable);
+                if let Err(error) = watches.and_then(|it| it.add(*id, keys, *since)) {
+                    self.push_answer(*id, Err(error));
+                }
+                return None;
+            }
+            ClientMessage::Cancel(id) => {
+                self.running.remove(id);
+                self.watches
+                    .iter_mut()
+                    .for_each(|watches| watches.remove(*id));
+                return None;
+            }
+            ClientMessage::Submit(batch) => match self.find_refused(batch) {
+                Some((_, CommandRefusal::Lossy)) => return Some(GatewayRefusal::Lossy),
+                Some((sequence, CommandRefusal::Invalid(reason))) => {
+                    let invalid = GatewayMessage::Invalid(batch.session, sequence, reason);
+                    (self.machine).push_report(self.member.tasks.runtime().now(), invalid);
+                    return None;
+                }
+                None => kib = (batch.commands.len_bytes().div_ceil(1_024)).clamp(1, QUEUED_KIB_MAX),
+            },
+            ClientMessage::Attach { .. }
+            | ClientMessage::Open(_)
+            | ClientMessage::Probe(_)
+            | ClientMessage::Close => {}
+        }
+        let end = (message == ClientMessage::Close).then_some(GatewayRefusal::Unavailable);
+        if let Ok(budget) = self.budget.clone().acquire_many_owned(kib as u32).await {
+            let event = ClientEvent::Message(message, budget);
+            self.member.send_event(Event::Client(self.id, event));
+        }
+        end
+    }
+
     /// Safety: a member stops at a key or a command that it cannot decode. A member with the wrong
     /// types stops before it writes, because it cannot read the log, but a client never reads it.
-    fn find_invalid(&self, batch: &Batch) -> Option<GatewayMessage> {
+    fn find_refused(&self, batch: &Batch) -> Option<(Sequence, CommandRefusal)> {
         if !self.may_write || mutant!(self.groups.default_config(), InvalidCommandForwarded) {
             return None;
         }
-        batch
-            .commands
-            .iter()
-            .zip(0..)
-            .find_map(|(command, offset)| {
-                let reason = self.service.check(command?).err()?;
-                let sequence = Sequence(batch.first.0.saturating_add(offset));
-                Some(GatewayMessage::Invalid(batch.session, sequence, reason))
-            })
+        let versions = *self.member.version_limit.lock().ignore_poison();
+        let mut commands = batch.commands.iter().zip(0..);
+        commands.find_map(|(command, offset)| {
+            let refusal = self.service.check(command?, versions).err()?;
+            if matches!(refusal, CommandRefusal::Lossy)
+                && mutant!(self.groups.default_config(), LossyCommandForwarded)
+            {
+                return None;
+            }
+            Some((Sequence(batch.first.0.saturating_add(offset)), refusal))
+        })
     }
 
-    fn start_read(&mut self, (id, is_strong): (u64, bool), query: Bytes, results: ResultSender) {
-        let (cancelled, cost) = (CancellationToken::new(), READ_OVERHEAD + query.len());
-        self.reads
-            .insert(id, (cancelled.clone().drop_guard(), cost));
-        self.read_bytes += cost;
-        let (groups, member, service) = (
-            self.groups.clone(),
-            self.member.clone(),
-            self.service.clone(),
-        );
+    /// Answers a read immediately if possible, and otherwise starts a task for it.
+    fn read(&mut self, id: u64, query: Bytes) {
+        if let Some(answer) = self.service.read_now(&query).transpose() {
+            return self.push_answer(id, answer);
+        }
+        let cancelled = CancellationToken::new();
+        self.running.insert(id, cancelled.clone().drop_guard());
+        let (groups, member) = (self.groups.clone(), self.member.clone());
+        let (service, results) = (self.service.clone(), self.results.0.clone());
         let may_write = self.may_write;
         let read = async move {
             let output = ReadOutput::Remote(id, results.clone());
@@ -300,28 +340,13 @@ impl GatewayStream {
                 may_write,
                 output,
             };
-            let result = match !is_strong || catch_up(&groups, &member).await {
-                true => service.read(&query, &mut context).await,
-                false => Err(ServiceError::Unavailable),
-            };
-            let message = match result {
-                Ok(version) => GatewayMessage::Answered(id, Ok(version)),
-                Err(ServiceError::Invalid(reason)) => GatewayMessage::Answered(id, Err(reason)),
-                // The client repeats its reads at another member.
-                Err(ServiceError::Unavailable) => {
-                    GatewayMessage::Refused(GatewayRefusal::Unavailable)
-                }
-            };
+            let result = service.read(&query, &mut context).await;
             // The stream may have ended.
-            let _ = results.messages.send((message, None)).await;
+            let _ = results.messages.send((end_of(id, result), None)).await;
         };
         self.member.tasks.spawn("read for a client", async move {
             cancelled.run_until_cancelled(read).await;
         });
-    }
-
-    fn end_read(&mut self, id: u64) {
-        self.read_bytes -= self.reads.remove(&id).map_or(0, |(_, cost)| cost);
     }
 }
 
@@ -331,8 +356,18 @@ impl Drop for GatewayStream {
     }
 }
 
+/// Returns the message that ends the read `id`.
+fn end_of(id: u64, result: ServiceResult) -> GatewayMessage {
+    match result {
+        Ok(version) => GatewayMessage::Answered(id, Ok(version)),
+        Err(ServiceError::Invalid(reason)) => GatewayMessage::Answered(id, Err(reason)),
+        // The client repeats its reads at another member.
+        Err(ServiceError::Unavailable) => GatewayMessage::Refused(GatewayRefusal::Unavailable),
+    }
+}
+
 /// Performs a linearizable read, and returns whether it has succeeded.
-async fn catch_up(groups: &Groups, member: &CommandQueue) -> bool {
+async fn catch_up(groups: Groups, member: Arc<CommandQueue>) -> bool {
     loop {
         match member.catch_up().await {
             Err(QueryError::Busy) => groups.sleep(BUSY_DELAY, "read for a client").await,

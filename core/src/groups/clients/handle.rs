@@ -14,15 +14,15 @@ use smalti_base::id::{GroupId, PeerId, UniqueId};
 use smalti_base::time::Duration;
 use smalti_base::value;
 use smalti_consensus::VersionLimit;
-use smalti_consensus::clients::Service;
+use smalti_consensus::clients::{Service, WATCHES_MAX};
 use smalti_consensus::events::FollowEnd;
-use smalti_consensus::{COMMAND_LEN_MAX, Difference};
-use tokio::sync::{Semaphore, mpsc};
+use smalti_consensus::{COMMAND_LEN_MAX, Difference, Version};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::DropGuard;
 
 use super::access::decode_parts;
 use super::search::MemberSearch;
-use super::worker::{ClientState, ClientWorker, ReadRequest};
+use super::worker::{ClientState, ClientWorker, ReadKind, ReadRequest};
 use crate::groups::api::backlog::CommandBacklog;
 use crate::groups::api::commands::BUDGET;
 use crate::groups::state::adapter::Adapter;
@@ -32,6 +32,13 @@ use crate::groups::{
 };
 use crate::runtime::{BoxFuture, oneshot};
 use crate::watch;
+
+/// The size in bytes of the encoded bounds for which a watch occupies one slot.
+const WATCH_SLOT_LEN: usize = 128;
+
+/// The number of lagged watches that reload their contents at the same time, so that they leave the
+/// slots of reads to the application.
+const RELOADS_MAX: usize = 256;
 
 /// A client's connection to a group, through one member at a time.
 ///
@@ -61,6 +68,8 @@ struct ClientShared {
     state: watch::Receiver<ClientState>,
     reads: mpsc::UnboundedSender<ReadRequest>,
     next_read: AtomicU64,
+    watch_slots: Arc<Semaphore>,
+    reloads: Arc<Semaphore>,
     signature: UniqueId,
     allows_stale: bool,
     _closing: DropGuard,
@@ -115,7 +124,7 @@ impl ClientOptions {
                 search,
                 Service::Gateway { allows_stale },
             );
-            tasks.spawn("client", worker.run(commands, requests, closing.clone()));
+            (groups.0.clients).spawn("client", worker.run(commands, requests, closing.clone()));
             let closing = closing.drop_guard();
 
             let is_refused = |state: &ClientState| {
@@ -150,6 +159,8 @@ impl ClientOptions {
                 state,
                 reads,
                 next_read: AtomicU64::new(0),
+                watch_slots: Arc::new(Semaphore::new(WATCHES_MAX)),
+                reloads: Arc::new(Semaphore::new(RELOADS_MAX)),
                 signature: status.signature,
                 allows_stale,
                 _closing: closing,
@@ -231,12 +242,36 @@ impl<M: StateMachine> GroupBuilder<M> {
 }
 
 /// Cancels a read unless it has been answered.
-struct ReadGuard<'a>(&'a ClientShared, Option<u64>);
+struct ReadGuard(Gateway, Option<u64>);
 
-impl Drop for ReadGuard<'_> {
+impl Drop for ReadGuard {
     fn drop(&mut self) {
         // Sending fails only if the client has stopped.
-        let _ = self.1.map(|id| self.0.reads.send(ReadRequest::Cancel(id)));
+        let _ = self
+            .1
+            .map(|id| self.0.0.reads.send(ReadRequest::Cancel(id)));
+    }
+}
+
+/// The permission of a client to have one watch at its gateway.
+pub(crate) struct WatchSlot {
+    gateway: Gateway,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl WatchSlot {
+    /// Requests the next changes immediately. The previous request must have ended.
+    pub(crate) fn request(
+        &self,
+        keys: Bytes,
+        since: Option<Version>,
+    ) -> impl Future<Output = Result<ReadAnswer, QueryError>> + use<> {
+        self.gateway.start(ReadKind::Watch(since), keys)
+    }
+
+    /// Returns the permits to reload the contents after a lag.
+    pub(crate) fn reloads(&self) -> Arc<Semaphore> {
+        self.gateway.0.reloads.clone()
     }
 }
 
@@ -300,19 +335,37 @@ impl Gateway {
             ReadMode::Strong if self.0.allows_stale => ReadMode::Weak,
             mode => mode,
         };
-        let (id, (reply, answer)) = (
-            self.0.next_read.fetch_add(1, Ordering::Relaxed),
-            oneshot::channel(),
-        );
+        self.start(ReadKind::Read(mode), query).await
+    }
+
+    /// Reserves the slots for a watch whose encoded keys have `len` bytes.
+    pub(super) fn watch_slot(&self, len: usize) -> Result<WatchSlot, QueryError> {
+        let count = len.div_ceil(WATCH_SLOT_LEN).try_into().unwrap_or(u32::MAX);
+        let permit = self.0.watch_slots.clone().try_acquire_many_owned(count);
+        Ok(WatchSlot {
+            gateway: self.clone(),
+            _permit: permit.map_err(|_| QueryError::TooManyWatches)?,
+        })
+    }
+
+    fn start(
+        &self,
+        kind: ReadKind,
+        query: Bytes,
+    ) -> impl Future<Output = Result<ReadAnswer, QueryError>> + use<> {
+        let id = self.0.next_read.fetch_add(1, Ordering::Relaxed);
+        let (reply, answer) = oneshot::channel();
         // If the client has stopped, the request is dropped and `answer` fails.
         let _ = self
             .0
             .reads
-            .send(ReadRequest::Start(id, mode, query, reply));
-        let mut guard = ReadGuard(&self.0, Some(id));
-        let answer = answer.await;
-        guard.1 = None;
-        answer.unwrap_or_else(|_| Err(QueryError::Stopped(self.0.queue.stop_reason())))
+            .send(ReadRequest::Start(id, kind, query, reply));
+        let guard = ReadGuard(self.clone(), Some(id));
+        async move {
+            let (mut guard, answer) = (guard, answer.await);
+            guard.1 = None;
+            answer.unwrap_or_else(|_| Err(QueryError::Stopped(guard.0.0.queue.stop_reason())))
+        }
     }
 }
 

@@ -21,5 +21,6 @@ mod worker;
 
 pub(crate) use access::{GroupAccess, decode_parts};
 pub(crate) use event_client::{EventClient, Followed};
+pub(crate) use handle::WatchSlot;
 pub use handle::{Gateway, GroupClient};
 pub(crate) use server::{ClientProtocol, serve};

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use smalti_base::id::PeerId;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
@@ -12,12 +13,12 @@ use smalti_consensus::clients::{
     ReadFailure, ReadMode, Service,
 };
 use smalti_consensus::events::FollowEnd;
-use smalti_consensus::{CallId, Outcome, Rejection};
+use smalti_consensus::{CallId, Outcome, Rejection, Version};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::search::{ClientTarget, MemberLink, MemberSearch};
-use super::server::queue;
+use super::server::{queue, receive};
 use crate::groups::worker::calls::PendingCalls;
 use crate::groups::worker::inbox::Event;
 use crate::groups::{CommandQueue, GroupStatus, QueryError, Stopped};
@@ -41,11 +42,20 @@ const MOVE_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of members whose failures an error lists.
 const FAILURES_MAX: usize = 8;
 
+/// The longest time for which a client that ends waits until its gateway has closed the session.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A read, or a watch of the changes after a version.
+pub(super) enum ReadKind {
+    Read(ReadMode),
+    Watch(Option<Version>),
+}
+
 /// A read of a handle, or its cancellation.
 pub(super) enum ReadRequest {
     Start(
         u64,
-        ReadMode,
+        ReadKind,
         Bytes,
         oneshot::Sender<Result<ReadAnswer, QueryError>>,
     ),
@@ -91,11 +101,11 @@ struct GatewayLink {
     incoming: mpsc::Receiver<Result<GatewayMessage, FollowEnd>>,
 }
 
-/// The move of a client from a follower to the leader.
+/// The move of a client to a better gateway.
 #[derive(Default)]
-struct LeaderMove {
+struct GatewayMove {
     request: Option<BoxFuture<'static, Result<MemberLink, FollowEnd>>>,
-    /// The stream to the leader, and the time until which it waits for the commands in flight.
+    /// The stream to the new gateway, and the time until which it waits for the commands in flight.
     ready: Option<(MemberLink, Instant)>,
     /// The target of the last attempt, and the time before which it is not tried again.
     tried: Option<(PeerId, Instant)>,
@@ -110,7 +120,7 @@ pub(super) struct ClientWorker {
     reads: BTreeMap<u64, oneshot::Sender<Result<ReadAnswer, QueryError>>>,
     search: MemberSearch,
     link: Option<GatewayLink>,
-    leader: LeaderMove,
+    moving: GatewayMove,
     /// The status that was last published.
     published: Option<GatewayStatus>,
     /// The reason that the handles receive when the worker ends.
@@ -140,7 +150,7 @@ impl ClientWorker {
             reads: BTreeMap::new(),
             search,
             link: None,
-            leader: LeaderMove::default(),
+            moving: GatewayMove::default(),
             published: None,
             stop_reason: Stopped::ShutDown,
         }
@@ -180,9 +190,9 @@ impl ClientWorker {
                     Ok(link) => self.attach(runtime.now(), link),
                     Err((peer, end)) => self.record_failure(peer, end),
                 },
-                found = optional(self.leader.request.as_mut()) => {
-                    self.leader.request = None;
-                    self.leader.ready = found.ok().map(|link| (link, runtime.now() + DRAIN_TIMEOUT));
+                found = optional(self.moving.request.as_mut()) => {
+                    self.moving.request = None;
+                    self.moving.ready = found.ok().map(|link| (link, runtime.now() + DRAIN_TIMEOUT));
                 },
                 count = optional(incoming) => messages.extend((count == 0).then_some(Err(FollowEnd::Lost))),
                 is_open = local => if !is_open { break },
@@ -206,9 +216,20 @@ impl ClientWorker {
         // Callers read the reason as soon as their requests fail.
         self.publish_stop();
         commands.close();
+        let link = self.link.take().filter(|_| self.machine.has_session());
         self.machine.stop();
         while let Ok(event) = commands.try_recv() {
             self.execute(runtime.now(), event);
+        }
+        let tasks = self.queue.tasks.clone();
+        drop((self, reads));
+        if let Some(mut link) = link
+            && link.outgoing.send(ClientMessage::Close).is_ok()
+        {
+            let closed = async { while let Some(Ok(_)) = link.incoming.recv().await {} };
+            tasks
+                .timeout(CLOSE_TIMEOUT, "close a session", closed)
+                .await;
         }
     }
 
@@ -247,9 +268,12 @@ impl ClientWorker {
 
     fn read(&mut self, now: Instant, request: ReadRequest) {
         match request {
-            ReadRequest::Start(id, mode, query, reply) => {
+            ReadRequest::Start(id, kind, query, reply) => {
                 self.reads.insert(id, reply);
-                self.machine.read(now, id, mode, query);
+                match kind {
+                    ReadKind::Read(mode) => self.machine.read(now, id, mode, query),
+                    ReadKind::Watch(since) => self.machine.watch(id, query, since),
+                }
             }
             ReadRequest::Cancel(id) => {
                 self.reads.remove(&id);
@@ -302,7 +326,11 @@ impl ClientWorker {
                     self.state
                         .send_if_modified(|it| !std::mem::take(&mut it.failures).is_empty());
                 }
-                return self.machine.receive(now, message);
+                self.machine.receive(now, message);
+                if !self.machine.is_unheard() || self.search.target.members() == [peer] {
+                    return;
+                }
+                FollowEnd::Stalled
             }
         };
         let (tasks, group) = (&self.queue.tasks, &self.queue.name);
@@ -326,7 +354,7 @@ impl ClientWorker {
 
     /// Sends the messages and the results of a turn, and returns the next deadline.
     fn end_turn(&mut self, now: Instant) -> Option<Instant> {
-        let drained_at = self.move_to_leader(now);
+        let drained_at = self.change_gateway(now);
         // New commands wait for the move. The output of a command that is resent to another gateway
         // may have been evicted.
         if drained_at.is_none() {
@@ -355,30 +383,31 @@ impl ClientWorker {
         deadlines.into_iter().flatten().min()
     }
 
-    /// Connects to the leader while the current gateway continues to serve, which saves a hop for
-    /// each command. Returns the time until which the move waits for the commands in flight.
-    fn move_to_leader(&mut self, now: Instant) -> Option<Instant> {
-        let (leader, current) = (&mut self.leader, self.link.as_ref().map(|link| link.peer));
-        if let Some((link, until)) = leader.ready.take() {
+    /// Connects to a better gateway while the current one continues to serve. The leader saves a
+    /// hop for each command. Returns the time until which the move waits for the commands in flight.
+    fn change_gateway(&mut self, now: Instant) -> Option<Instant> {
+        let (moving, current) = (&mut self.moving, self.link.as_ref().map(|link| link.peer));
+        if let Some((link, until)) = moving.ready.take() {
             if current.is_some() && self.machine.has_sent() && now < until {
-                leader.ready = Some((link, until));
+                moving.ready = Some((link, until));
                 return Some(until);
             }
             self.attach(now, link);
-        } else if let Some(peer) = self.machine.preferred_gateway()
-            && Some(peer) != current
-            && leader.request.is_none()
-            && leader
-                .tried
-                .is_none_or(|(tried, until)| tried != peer || now >= until)
-        {
-            leader.tried = Some((peer, now + MOVE_INTERVAL));
-            let request = self
-                .search
-                .target
-                .clone()
-                .connect(peer, self.service, Duration::ZERO);
-            leader.request = Some(Box::pin(request));
+            return None;
+        }
+        let is_new =
+            |peer: &PeerId| (moving.tried).is_none_or(|(it, until)| it != *peer || now >= until);
+        let target = match current.is_some() && self.machine.poll_return(now) {
+            true => self.search.target.members().first().copied(),
+            false => self.machine.preferred_gateway().filter(is_new),
+        };
+        if let Some(peer) = target.filter(|it| Some(*it) != current && moving.request.is_none()) {
+            moving.tried = Some((peer, now + MOVE_INTERVAL));
+            let service = Service::Gateway {
+                allows_stale: false,
+            };
+            let request = (self.search.target.clone()).connect(peer, service, Duration::ZERO);
+            moving.request = Some(Box::pin(request));
         }
         None
     }
@@ -435,8 +464,17 @@ async fn run_link(
         }
     };
     let receive = async {
+        let mut batch = 0;
         loop {
-            let message = target.receive(timeout, receiver).await;
+            // A message that has already arrived needs neither a timer nor the failure detector.
+            let arrived = (batch > 0)
+                .then(|| receive(receiver).now_or_never())
+                .flatten();
+            batch = arrived.as_ref().map_or(RECEIVED_MAX, |_| batch - 1);
+            let message = match arrived {
+                Some(message) => message.map_err(|_| FollowEnd::Lost),
+                None => target.receive(timeout, receiver).await,
+            };
             let has_ended = message.is_err();
             if incoming.send(message).await.is_err() || has_ended {
                 return;

@@ -14,12 +14,13 @@ use smalti_base::value::{self, DecodeError, EncodeError};
 use smalti_base::{mutant, wire};
 use smalti_consensus::{
     ApplyContext, ChunkReader, ChunkStream, Config, FrozenState, OutputsBuilder, Position,
-    ReplicatedState, RestoreError, StateRefusal, TestDecoder, Version,
+    ReplicatedState, RestoreError, StateRefusal, TestDecoder, Version, VersionLimit,
 };
 
 use super::codec::{CommandCodec, push_output, push_refusal};
 use super::guarded::entry_of;
 use super::machine::{Snapshot, StateMachine};
+use crate::groups::CommandRefusal;
 use crate::groups::error::Stopped;
 
 /// The application versions of a command or a snapshot.
@@ -116,16 +117,29 @@ impl<M: StateMachine> Adapter<M> {
         }
     }
 
-    /// Returns the reason why this member could not apply a command, if there is one.
-    pub(in crate::groups) fn check(command: &[u8]) -> Result<(), String> {
-        match Self::decode_command(command, Position::ZERO, &Config::default()) {
-            Decoded::Command { .. } => Ok(()),
-            Decoded::Malformed => Err("the command is malformed".to_owned()),
-            Decoded::Refused(StateRefusal::Command(_, error)) => {
-                Err(format!("the members cannot decode it: {error}"))
+    /// Checks that the members, which have these `versions`, can apply a command.
+    pub(in crate::groups) fn check(
+        command: &[u8],
+        versions: VersionLimit,
+    ) -> Result<(), CommandRefusal> {
+        let reason = match Self::decode_command(command, Position::ZERO, &Config::default()) {
+            // Safety: this member ignores the unknown fields of an older writer, but a member with
+            // the writer's version stops at them.
+            Decoded::Command { .. } if versions.check(M::VERSION).is_err() => {
+                let mut body = command;
+                let header = wire::take::<Versions>(&mut body);
+                let is_lossless =
+                    header.is_ok() && value::decode_lossless::<M::Command>(body).is_ok();
+                return is_lossless.then_some(()).ok_or(CommandRefusal::Lossy);
             }
-            Decoded::Refused(refusal) => Err(Stopped::from(refusal).to_string()),
-        }
+            Decoded::Command { .. } => return Ok(()),
+            Decoded::Malformed => "the command is malformed".to_owned(),
+            Decoded::Refused(StateRefusal::Command(_, error)) => {
+                format!("the members cannot decode it: {error}")
+            }
+            Decoded::Refused(refusal) => Stopped::from(refusal).to_string(),
+        };
+        Err(CommandRefusal::Invalid(reason))
     }
 
     /// Decodes a snapshot or a backup, and returns it with the version that it requires.

@@ -144,6 +144,8 @@ impl Unavailable {
     ) -> bool {
         match self {
             Self::DiskStalled(_) => true,
+            // All nodes of one release have this problem, and must stay reachable for its repair.
+            Self::UndecodableValues(_) => false,
             // The node would otherwise hide that it no longer replicates the group.
             Self::Stopped(_) if scope.is_hosted => !matches!(
                 status.stopped,
@@ -164,7 +166,6 @@ impl Unavailable {
             }
             Self::Stopped(_)
             | Self::Conflict(_)
-            | Self::UndecodableValues(_)
             | Self::MissingEvents(_)
             | Self::Suspended
             | Self::DiskFull => true,

@@ -55,7 +55,7 @@ pub(super) async fn watch(network: &Network, commands: Commands) -> Result<()> {
 impl Subscriber for Watch<MapChange<u64, String>> {
     async fn receive(&mut self, batch: &mut Vec<Stamp>) -> Result<()> {
         // The changes that a lagging watch has missed count as lost.
-        if let Ok(changed) = self.next().await? {
+        if let Ok(changed) = self.next().await.ok_or("the watch has ended")? {
             for change in changed.changes {
                 if let MapChange::Inserted(_, value) = change {
                     batch.push(Stamp::of_value(value.as_bytes())?);

@@ -1,27 +1,37 @@
 //! `smalti get` and `smalti watch`.
 
+use std::ops::Bound;
+use std::time::Duration;
+
 use smalti::Consistency;
 use smalti::collections::{Lagged, Version};
 use smalti_base::value::to_json;
 use smalti_core::internal::raw::{ChangeKind, CollectionKind, Row};
 
 use super::element::find_key;
-use super::{CollectionArguments, Line, collection, connect, failed, finish};
+use super::{CollectionArguments, GetArguments, Line, collection, connect, failed, finish};
 use crate::Failure;
 use crate::group::Credentials;
 use crate::observer::observe_members;
 
+/// The interval at which an idle watch checks that it has a gateway.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Prints the contents of a collection.
-pub(crate) async fn get(arguments: CollectionArguments) -> Result<bool, Failure> {
-    finish(run(arguments, false).await, false)
+pub(crate) async fn get(
+    arguments: CollectionArguments,
+    options: GetArguments,
+) -> Result<bool, Failure> {
+    finish(run(arguments, Some(options)).await, false)
 }
 
 /// Prints the contents of a collection, and then its changes.
 pub(crate) async fn watch(arguments: CollectionArguments) -> Result<bool, Failure> {
-    finish(run(arguments, true).await, true)
+    finish(run(arguments, None).await, true)
 }
 
-async fn run(arguments: CollectionArguments, watch: bool) -> Result<bool, Failure> {
+async fn run(arguments: CollectionArguments, get: Option<GetArguments>) -> Result<bool, Failure> {
+    let (watch, with_values) = (get.is_none(), !arguments.keys_only);
     let credentials = Credentials::new(arguments.credentials, None)?;
     let (name, text) = (arguments.name, arguments.key);
     let consistency = match arguments.allow_stale {
@@ -38,17 +48,35 @@ async fn run(arguments: CollectionArguments, watch: bool) -> Result<bool, Failur
                 peer.short()
             );
         }
-        let key = match &text {
-            Some(text) => Some(find_key(&client, &name, text).await?),
-            None => None,
+        let keys = match &text {
+            Some(text) => {
+                let key = Bound::Included(find_key(&client, &name, text).await?);
+                (key.clone(), key)
+            }
+            None => arguments.range.find(&client, &name).await?,
         };
-        let contents = client.rows(key.clone(), usize::MAX).await.map_err(failed)?;
+        if get.as_ref().is_some_and(|options| options.count) {
+            let count = client.count(keys).await.map_err(failed)?;
+            return Line::default()
+                .with("count", Some(count))
+                .print()
+                .map(|()| true);
+        }
+        let limit = get.and_then(|options| options.limit).unwrap_or(usize::MAX);
+        let contents = client
+            .rows(keys.clone(), limit, with_values)
+            .await
+            .map_err(failed)?;
         let print = |rows: &[Row], version| {
-            rows.iter()
-                .try_for_each(|row| row_line(row, client.kind(), (watch, version)).print())
+            rows.iter().try_for_each(|row| {
+                let value = row.value.as_deref().filter(|_| with_values).map(to_json);
+                row_line(row, client.kind(), (watch, version))
+                    .with("value", value)
+                    .print()
+            })
         };
         if !watch {
-            return match text.filter(|_| contents.is_empty()) {
+            return match text.filter(|_| contents.is_empty() && limit > 0) {
                 Some(text) => Err(Failure::Impossible(format!(
                     "collection '{name}' has no key {text}"
                 ))),
@@ -61,17 +89,23 @@ async fn run(arguments: CollectionArguments, watch: bool) -> Result<bool, Failur
             Line::event("synced").print()
         };
         print_snapshot(&contents, contents.version)?;
-        let mut changes = client.watch(key, contents.version);
+        let mut changes = client.watch(keys.clone(), contents.version);
         drop(contents);
         loop {
             let lost =
                 |error| Failure::Impossible(format!("reading '{name}' was interrupted: {error}"));
-            match changes.next().await.map_err(lost)? {
-                Ok(next) => print(&next.changes, Some(next.version))?,
-                Err(Lagged { view: all }) => {
+            match tokio::time::timeout(CHECK_INTERVAL, changes.next()).await {
+                Ok(Some(Ok(next))) => print(&next.changes, Some(next.version))?,
+                Ok(Some(Err(Lagged { version, contents }))) => {
                     Line::event("lagged").print()?;
-                    print_snapshot(&all.changes, Some(all.version))?;
+                    print_snapshot(&contents, Some(version))?;
                 }
+                Ok(None) => return changes.stop_reason().map(lost).map_or(Ok(true), Err),
+                // A watch waits indefinitely, but a read reports why no member answers.
+                Err(_) if gateway.peer().is_none() => {
+                    client.rows(keys.clone(), 0, false).await.map_err(lost)?;
+                }
+                Err(_) => {}
             }
         }
     })
@@ -107,5 +141,4 @@ fn row_line(row: &Row, kind: CollectionKind, (watch, version): (bool, Option<Ver
     };
     line.with("key", row.key.as_deref().map(to_json))
         .with(priority, row.priority.as_deref().map(to_json))
-        .with("value", row.value.as_deref().map(to_json))
 }

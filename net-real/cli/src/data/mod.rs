@@ -1,7 +1,7 @@
 //! The commands that read and write application data as JSON.
 
 mod collection;
-mod element;
+pub(crate) mod element;
 pub(crate) mod log;
 pub(crate) mod source;
 mod tap;
@@ -31,6 +31,13 @@ pub(crate) struct CollectionArguments {
     #[arg(value_name = "KEY")]
     key: Option<String>,
 
+    #[command(flatten)]
+    range: element::RangeArguments,
+
+    /// Print no values
+    #[arg(long)]
+    keys_only: bool,
+
     /// Read from a member that has no leader or has not caught up
     #[arg(long, env = "SMALTI_ALLOW_STALE")]
     allow_stale: bool,
@@ -40,6 +47,18 @@ pub(crate) struct CollectionArguments {
 
     #[command(flatten)]
     credentials: CredentialArguments,
+}
+
+/// The options that only `get` has.
+#[derive(Debug, Args)]
+pub(crate) struct GetArguments {
+    /// Print at most N entries
+    #[arg(long, value_name = "N")]
+    limit: Option<usize>,
+
+    /// Print only the number of entries
+    #[arg(long, conflicts_with_all = ["limit", "keys_only"])]
+    count: bool,
 }
 
 #[derive(Debug, Args)]

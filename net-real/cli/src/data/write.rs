@@ -7,7 +7,7 @@ use smalti::groups::{CommandError, Gateway};
 use smalti::logs::LogError;
 use smalti_core::internal::raw::{CollectionKind, RawClient};
 
-use super::element::{candidates, find_key, parse};
+use super::element::{RangeArguments, candidates, find_key, parse};
 use super::{Line, collection, failed, source};
 use crate::Failure;
 use crate::args::ObserverArguments;
@@ -111,14 +111,25 @@ pub(crate) async fn put(
     .await
 }
 
-/// Removes a key from a map or a set, or the value from a cell.
+/// Removes a range from a map, a key from a map or a set, or the value from a cell.
 pub(crate) async fn remove(
     name: &str,
     arguments: WriteArguments,
-    key: Option<String>,
+    (key, range): (Option<String>, RangeArguments),
 ) -> Result<bool, Failure> {
     run(name, arguments, async |observer, gateway| {
         let client = collection(observer, name, &gateway)?;
+        if range.is_set() {
+            if client.kind() != CollectionKind::Map {
+                return Err(failed(format_args!(
+                    "'{name}' is not a map, so no range can be removed"
+                )));
+            }
+            let removed = client.remove_range(range.find(&client, name).await?);
+            let removed = removed.await.map_err(explain)?;
+            let line = Line::default().with("version", Some(removed.version.index));
+            return Ok(line.with("removed", Some(removed.output)));
+        }
         let expected = ["a key", "an item", "no key"];
         let key = match (client.kind(), &key) {
             (CollectionKind::Map | CollectionKind::Set, Some(key)) => {

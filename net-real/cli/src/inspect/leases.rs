@@ -1,5 +1,6 @@
 //! Reads the lease holders for `smalti inspect`, using the credentials of a reader.
 
+use std::ops::Bound::Unbounded;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -66,7 +67,7 @@ async fn read(
         return Ok(false);
     };
     let rows = client
-        .rows(None, LEASES_MAX + 1)
+        .rows((Unbounded, Unbounded), LEASES_MAX + 1, true)
         .await
         .map_err(|error| failed(&error))?;
     for row in rows.iter().take(LEASES_MAX) {

@@ -292,7 +292,7 @@ async fn the_memory_budget_limits_the_log_and_the_change_history() {
         let node = node.build().await.unwrap();
         let map = Map::<u8, String>::builder(&node, "budget");
         let map = map.online_writer().await.unwrap();
-        let mut changes = map.changes(None);
+        let mut changes = map.watch(None);
         for _ in 0..300 {
             map.insert(0, "x".repeat(20_000)).await.unwrap();
         }

@@ -43,7 +43,7 @@ fn replaying_changes_reproduces_contents() {
         .host("reader", |network| async move {
             let map = Numbers::builder(&network, ID).online_reader().await?;
             let mut followed = BTreeMap::new();
-            let mut changes = map.changes(None);
+            let mut changes = map.watch(None);
             let mut half = None;
             while !followed.contains_key(&99) {
                 let changed = changes.next().await.ok_or("the map has stopped")??;
@@ -57,7 +57,7 @@ fn replaying_changes_reproduces_contents() {
             assert!(map.iter().eq(followed));
             // A feed that starts at a version returns only later changes.
             let version = half.ok_or("round 25 was not seen")?;
-            let mut again = map.changes(version);
+            let mut again = map.watch(version);
             let first = again.next().await.ok_or("the map has stopped")??;
             assert!(first.version.index > version.index);
             assert_eq!(

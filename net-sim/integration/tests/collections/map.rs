@@ -219,7 +219,7 @@ fn late_joiner_receives_snapshot_while_writes_continue() {
             .online_reader()
             .await?;
         // A feed that starts at the current version misses no later change.
-        let mut changes = map.changes(map.version());
+        let mut changes = map.watch(map.version());
         let changed = changes.next().await.ok_or("the map has stopped")??;
         assert!(matches!(changed.changes[0], MapChange::Inserted(number, _) if number > 5_000));
         let strong = map.strong().await?;
@@ -235,16 +235,15 @@ fn late_joiner_receives_snapshot_while_writes_continue() {
             "{log:?}"
         );
         // Entries restored from the snapshot are not reported as changes.
-        let mut changes = map.changes(None);
+        let mut changes = map.watch(None);
         let lagged = changes
             .next()
             .await
             .ok_or("the map has stopped")?
             .unwrap_err();
-        assert!(lagged.view.len() > 5_000);
+        assert!(lagged.contents.len() > 5_000);
         let changed = changes.next().await.ok_or("the map has stopped")??;
-        let after = lagged.view.version().ok_or("the view has no version")?;
-        assert!(changed.version.index > after.index);
+        assert!(changed.version.index > lagged.version.index);
         Ok(())
     });
     simulation.run().unwrap();

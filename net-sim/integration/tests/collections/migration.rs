@@ -149,10 +149,10 @@ async fn release(network: &Network, number: u32, stored: Stored, is_complete: bo
         assert_eq!([0, 1].map(|key| queue.get(&key).unwrap()), both);
         assert_eq!(all.cell.clone()?.read(), Some(required(1)));
         assert_eq!(all.once.clone()?.read(), Some(required(1)));
-        let mut changes = map.changes(None);
+        let mut changes = map.watch(None);
         let lagged = changes.next().await.unwrap().unwrap_err();
         assert_eq!(
-            (lagged.view.len(), lagged.view.version()),
+            (lagged.contents.len(), Some(lagged.version)),
             (2, map.version())
         );
         all.put(0, required(7)).await?;

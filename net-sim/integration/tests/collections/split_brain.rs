@@ -56,7 +56,7 @@ async fn write(network: Network, keys: u32, value: u32, done: Rc<Cell<u32>>) -> 
 /// one. Reading begins at the start of the discarded generation.
 async fn follow(network: Network) -> AppResult {
     let map = Numbers::builder(&network, ID).online_reader().await?;
-    let mut changes = map.changes(None);
+    let mut changes = map.watch(None);
     let (mut at, mut received) = (None::<Version>, Vec::new());
     let lagged = loop {
         match changes.next().await.ok_or("the map has stopped")? {
@@ -73,9 +73,13 @@ async fn follow(network: Network) -> AppResult {
     };
     assert_eq!(received, [0, 1].map(|key| MapChange::Inserted(key, 2)));
     let lost = at.ok_or("no change was received")?;
-    let mut at = lagged.view.version().ok_or("the view has no version")?;
+    let mut at = lagged.version;
     assert_ne!(at.generation, lost.generation);
-    let mut followed: BTreeMap<u32, u32> = lagged.view.contents().into_iter().collect();
+    let mut followed =
+        BTreeMap::from_iter(lagged.contents.into_iter().map(|change| match change {
+            MapChange::Inserted(key, value) => (key, value),
+            other => panic!("the contents include {other:?}"),
+        }));
     assert!(followed.values().all(|value| *value == 1), "{followed:?}");
     let has_enough = |followed: &BTreeMap<u32, u32>| followed.range(AFTER..).count() >= 5;
     while !has_enough(&followed) || map.version() != Some(at) {
@@ -92,13 +96,10 @@ async fn follow(network: Network) -> AppResult {
     }
     assert!(map.iter().eq(followed));
     // A version of the discarded generation has no meaning in the surviving one.
-    let mut again = map.changes(lost);
+    let mut again = map.watch(lost);
     let lagged = again.next().await.ok_or("the map has stopped")?;
     let lagged = lagged.expect_err("the feed should lag across a generation change");
-    assert_eq!(
-        lagged.view.version().map(|it| it.generation),
-        Some(at.generation)
-    );
+    assert_eq!(lagged.version.generation, at.generation);
     let reached = timeout(Duration::from_secs(5), map.when().reaches(lost)).await;
     assert!(
         reached.is_err(),

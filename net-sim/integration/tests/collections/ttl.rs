@@ -192,7 +192,7 @@ fn member_that_installs_a_snapshot_expires_the_key() {
         }
         replicas.is_late_joining.set(true);
         control.wait_until(|| replicas.count(|_| true) == 4).await;
-        let first = replicas.map(LATE).changes(None).next().await;
+        let first = replicas.map(LATE).watch(None).next().await;
         assert!(matches!(first, Some(Err(_))), "no snapshot was installed");
         replicas.assert_expiry(&control, 4, due, DELAY_MAX).await;
     });
@@ -281,7 +281,7 @@ fn watches_yield_the_changes_of_their_keys_after_a_version() {
 }
 
 #[test]
-fn changes_of_other_keys_do_not_lag_a_waiting_watch() {
+fn changes_of_other_keys_do_not_lag_a_watch() {
     let simulation = Simulation::new(172).host("a", |network| async move {
         let map = Numbers::builder(&network, "tokens").online_writer().await?;
         let since = map.insert(1, 0).await?.version;
@@ -297,7 +297,7 @@ fn changes_of_other_keys_do_not_lag_a_waiting_watch() {
         let changed = changed.ok_or("the map has stopped")??;
         assert_eq!(changed.changes, [MapChange::Inserted(1, 1)]);
         assert_eq!(changed.version, written?.version);
-        assert!(matches!(idle.next().await, Some(Err(_))));
+        assert_eq!(idle.next().await, Some(Ok(changed)));
         Ok(())
     });
     simulation.run().unwrap();

@@ -60,7 +60,7 @@ async fn open_until_offline(network: &Network) -> MapWriter<u32, Old> {
 fn handle_is_offline_until_the_value_expires() {
     async fn old(network: Network) -> AppResult {
         let orders = open_until_offline(&network).await;
-        let mut changes = orders.changes(orders.version());
+        let mut changes = orders.watch(orders.version());
         let written = orders.insert(3, Old::Paid).await?;
         assert!(orders.keys().eq([1]) && !orders.status().is_online);
         let groups = network.metrics().read().groups;
@@ -90,7 +90,7 @@ fn handle_is_offline_until_the_value_expires() {
 
         orders.when().reaches(written.version).await?;
         assert!(orders.keys().eq([1, 3]) && orders.status().is_online);
-        assert_eq!(changes.next().await.unwrap().unwrap_err().view.len(), 2);
+        assert_eq!(changes.next().await.unwrap().unwrap_err().contents.len(), 2);
         Ok(())
     }
     simulation()

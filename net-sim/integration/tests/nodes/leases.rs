@@ -86,7 +86,7 @@ fn changes_report_each_holder_and_each_new_value() {
     let simulation = Simulation::new(0)
         .host("observer", |network| async move {
             let shards = Leases::<u8, u32>::builder(&network, LOCKS).writer().await?;
-            let (mut changes, mut received) = (shards.changes(None), Vec::new());
+            let (mut changes, mut received) = (shards.watch(None), Vec::new());
             while received.len() < 4 {
                 received.extend(changes.next().await.ok_or("stopped")??.changes);
             }
@@ -123,10 +123,13 @@ fn lagging_changes_contain_the_current_holders() {
         let _other = other.lock(1).await?;
 
         // The version belongs to another generation.
-        let next = shards.changes(other.version()).next().await;
-        let view = next.ok_or("stopped")?.unwrap_err().view;
-        assert!(view.iter().eq([(&1, &10), (&2, &20)]));
-        assert_eq!(view.version(), shards.version());
+        let next = shards.watch(other.version()).next().await;
+        let lagged = next.ok_or("stopped")?.unwrap_err();
+        assert_eq!(
+            lagged.contents,
+            [Inserted(1, 10), Inserted(2, 20)]
+        );
+        assert_eq!(Some(lagged.version), shards.version());
         Ok(())
     });
     simulation.run().unwrap();

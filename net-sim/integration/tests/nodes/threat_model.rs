@@ -270,7 +270,11 @@ async fn perform(
             Ok(())
         }
         "Get a key as a client" => Ok(prices().await?.get(&0).await.map(drop)?),
-        "Watch as a client" => Ok(prices().await?.watch(None).next().await.map(drop)?),
+        "Watch as a client" => {
+            let mut watch = prices().await?.watch(None);
+            watch.next().await;
+            Ok(watch.stop_reason().map_or(Ok(()), Err)?)
+        }
         "Write as a client" => Ok(prices().await?.insert(2, 2).await.map(drop)?),
         "Append as a client" => Ok(journal().client().await?.append(1).await.map(drop)?),
         "Work in a consumer group as a client" => {

@@ -77,7 +77,7 @@ fn every_wait_fails_and_every_stream_ends_when_the_node_shuts_down() {
                 producer.events().count().boxed_local(),
                 consumer.events().count().boxed_local(),
                 map.events().count().boxed_local(),
-                map.changes(None).count().boxed_local(),
+                map.watch(None).count().boxed_local(),
             ])
         };
         let group_events = group.events();

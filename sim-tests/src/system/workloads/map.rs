@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use smalti_core::collections::{
-    Changed, CollectionClient, CollectionView, Lagged, Map, MapChange, Reader, Writer,
+    Changed, CollectionClient, CollectionView, Map, MapChange, Reader, Watch, Writer,
 };
-use smalti_core::groups::{Generation, GenerationChangeCause, Index, QueryError, Version};
+use smalti_core::groups::{Generation, GenerationChangeCause, Index, Version};
 use smalti_core::{Error, Network, select};
 use smalti_sim::history::ClientId;
 use smalti_sim::linearizability::{
@@ -328,36 +328,21 @@ impl MapWorkload {
 
     /// Rebuilds the contents from changes. The watch often resumes from its stored version, also
     /// after a restart of the process.
-    async fn watch(&self, host: &str, map: &Reader<Entries>) -> Failure {
+    async fn watch(
+        &self,
+        name: &str,
+        start: impl Fn(Option<Version>) -> Watch<MapChange<MapKey, Payload>>,
+    ) -> Failure {
         loop {
-            let mut changes = map.changes(self.watched_version(host));
-            for _ in 0..=self.run.roll(8) {
-                match changes.next().await.ok_or("the watch has ended")? {
-                    Ok(changed) => self.record_change(host, changed),
+            let mut watch = start(self.watched_version(name));
+            for _ in 0..=self.run.roll(16) {
+                match watch.next().await.ok_or("the watch has ended")? {
+                    Ok(changed) => self.record_change(name, changed),
                     Err(lagged) => {
-                        self.record_lag(host, lagged.view.version(), plain(&lagged.view));
-                    }
-                }
-            }
-            drop(changes);
-            self.run.pause().await;
-        }
-    }
-
-    /// Like `watch`, but through a gateway.
-    async fn watch_as_client(&self, name: &str, map: &CollectionClient<Entries>) -> Failure {
-        loop {
-            let mut watch = map.watch(self.watched_version(name));
-            for _ in 0..=self.run.roll(32) {
-                match watch.next().await {
-                    Ok(Ok(changed)) => self.record_change(name, changed),
-                    Ok(Err(Lagged { view: all })) => {
                         let mut contents = PlainMap::new();
-                        apply(&mut contents, all.changes);
-                        self.record_lag(name, Some(all.version), contents);
+                        apply(&mut contents, lagged.contents);
+                        self.record_lag(name, Some(lagged.version), contents);
                     }
-                    Err(QueryError::Unreachable(_)) => {}
-                    Err(error) => return Err(error.into()),
                 }
             }
             drop(watch);
@@ -404,7 +389,7 @@ impl MapWorkload {
         };
         select! {
             failure = self.operate(replica, &map, writer.as_ref()) => failure,
-            failure = self.watch(replica.name(), &map) => failure,
+            failure = self.watch(replica.name(), |since| map.watch(since)) => failure,
         }
     }
 
@@ -419,7 +404,7 @@ impl MapWorkload {
         let (map, name) = (self.run.client(connect).await?, client_name(replica.name()));
         select! {
             failure = self.operate_as_client(&name, &map) => failure,
-            failure = self.watch_as_client(&name, &map) => failure,
+            failure = self.watch(&name, |since| map.watch(since)) => failure,
         }
     }
 }

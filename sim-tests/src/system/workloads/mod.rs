@@ -2,6 +2,7 @@
 
 mod backups;
 mod calls;
+mod clients;
 mod dynamic;
 pub(super) mod intrusion;
 mod jobs;
@@ -40,6 +41,8 @@ pub(super) enum Feature {
     Intrusion,
     /// Rejects the writes of the other features, and is therefore not in [`Self::ALL`].
     Space,
+    /// Saturates the links, and is therefore not in [`Self::ALL`].
+    Clients,
 }
 
 impl Feature {
@@ -78,6 +81,7 @@ impl Feature {
             Self::Backups => simulation.workload(backups::BackupWorkload::new(run)),
             Self::Ownership => simulation.workload(ownership::OwnershipWorkload::new(run)),
             Self::Intrusion => simulation.workload(intrusion::IntrusionWorkload::new(run)),
+            Self::Clients => simulation.workload(clients::ClientWorkload::new(run)),
             Self::Space => simulation.workload(space::SpaceWorkload::new(run)),
         }
     }

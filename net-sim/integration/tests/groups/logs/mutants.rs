@@ -222,10 +222,28 @@ fn invalid_command_forwarded() {
 }
 
 #[test]
-fn updates_never_yield() {
+fn cancelled_update_submitted() {
     assert_detected(
-        Mutant::UpdatesNeverYield,
-        clients::updates::assert_distant_node_gets_turns,
-        "the client gets a turn",
+        Mutant::CancelledUpdateSubmitted,
+        clients::updates::assert_cancelled_update_is_not_reordered,
+        "a removed key stays absent",
+    );
+}
+
+#[test]
+fn lossy_command_forwarded() {
+    assert_detected(
+        Mutant::LossyCommandForwarded,
+        clients::gateways::assert_older_members_are_protected,
+        "no member stops",
+    );
+}
+
+#[test]
+fn watch_progress_ignored() {
+    assert_detected(
+        Mutant::WatchProgressIgnored,
+        clients::watches::assert_idle_watch_survives_a_failover,
+        "an idle watch does not lag",
     );
 }

@@ -139,15 +139,16 @@ fn the_handles_and_watches_of_a_deleted_map_report_the_deletion() {
         let node = shop.node("shop-2");
         let connect = async move { Numbers::builder(&node, ACME).client().await };
         let client = shop.on("shop-2", connect).await.unwrap();
-        let (mut watch, mut changes) = (client.watch(None), maps[1].changes(None));
-        assert!(watch.next().await.is_ok() && changes.next().await.is_some());
+        let (mut watch, mut changes) = (client.watch(None), maps[1].watch(None));
+        assert!(watch.next().await.is_some() && changes.next().await.is_some());
 
         shop.delete("shop-0", &maps[0]).await.unwrap();
         let deleted = QueryError::Stopped(Stopped::Deleted);
-        assert_eq!(watch.next().await.unwrap_err(), deleted);
+        for watch in [&mut watch, &mut changes] {
+            assert!(watch.next().await.is_none());
+            assert_eq!(watch.stop_reason().as_ref(), Some(&deleted));
+        }
         assert_eq!(client.get(&1).await.unwrap_err(), deleted);
-        assert!(changes.next().await.is_none());
-        assert_eq!(changes.stop_reason(), Some(Stopped::Deleted));
         for map in &maps {
             assert_eq!((map.get(&1), map.version()), (None, None));
             assert_eq!(map.strong().await.err().as_ref(), Some(&deleted));

@@ -130,7 +130,7 @@ pub(crate) async fn run(
     let mut outputs = ledger.outputs::<Message>().build()?;
     let mut worker = consumer_group(&log).join().await?;
     let mut dead_letters = consumer_group(&log).dead_letters().await?;
-    let mut changes = cache.changes(cache.version());
+    let mut changes = cache.watch(cache.version());
 
     let node = node_of(client_of(options.first));
     let (is_stopped, mut next_output) = (Cell::new(false), None);

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use smalti_core::ErrorKind;
-use smalti_core::collections::{self, Cell, Lagged, Map, MapChange, PriorityQueue, Set};
+use smalti_core::collections::{self, Cell, Lagged, Map, MapChange, Prefix, PriorityQueue, Set};
 use smalti_core::groups::{ConsensusConfig, QueryError};
+use smalti_core::leases::Leases;
 use smalti_sim::faults::LinkFaults;
 use smalti_sim::{sleep, timeout};
 
@@ -14,7 +15,7 @@ use super::super::{SECOND, durable, in_memory, soon, until};
 use super::{MAP, Prices, open_prices, prices_client};
 use crate::nodes::threat_model::{Staff, add_ticket};
 
-fn inserted(key: &str, value: u64) -> MapChange<String, u64> {
+pub(super) fn inserted(key: &str, value: u64) -> MapChange<String, u64> {
     MapChange::Inserted(key.to_owned(), value)
 }
 
@@ -73,6 +74,10 @@ fn a_client_uses_each_kind_of_collection() {
             .await?;
         list.extend([5, 6, 7]).await?;
         assert_eq!((list.get(1).await?, list.get(3).await?), (Some(6), None));
+        let mut batch = list.batch();
+        batch.remove(0);
+        let error = list.commit(batch).await.unwrap_err();
+        assert!(error.to_string().contains("consumer group"), "{error}");
         assert_eq!(list.range(1..9).await?.result, [6, 7]);
 
         let _cell = Cell::<u8>::builder(&member, "cell").online_writer().await?;
@@ -112,7 +117,7 @@ fn writes_and_a_watch_continue_exactly_once_after_the_gateway_has_crashed() {
         };
         let observe = async {
             for value in 0..200 {
-                let Ok(Ok(next)) = watch.next().await else {
+                let Some(Ok(next)) = watch.next().await else {
                     panic!("the watch has lagged or failed");
                 };
                 assert_eq!(next.changes, [inserted("bread", value)]);
@@ -174,16 +179,15 @@ fn operations_fail_after_the_timeout_if_no_member_is_reachable() {
             client.get("tea").await,
             Err(QueryError::Unreachable(_))
         ));
-        assert!(matches!(
-            watch.next().await,
-            Err(QueryError::Unreachable(_))
-        ));
-        assert!(cluster.now() - began < 16 * SECOND);
+        assert!(cluster.now() - began < 11 * SECOND);
+        assert_eq!(timeout(60 * SECOND, watch.next()).await, None);
 
         cluster.control().repair_all();
         until(|| client.peer().is_some()).await;
         client.insert("bread".into(), 2).await?;
-        assert!(matches!(watch.next().await?, Ok(it) if it.changes == [inserted("bread", 2)]));
+        assert!(
+            matches!(watch.next().await.unwrap(), Ok(it) if it.changes == [inserted("bread", 2)])
+        );
         Ok(())
     });
 }
@@ -195,25 +199,29 @@ fn a_watch_yields_only_its_range_also_after_it_has_lagged() {
         let members = open_prices(cluster).await;
         let client = prices_client(cluster).await;
         let start = client.insert("apple".into(), 0).await?.version;
-        let mut watch = client.watch_range("b".to_owned().."c".to_owned(), start);
+        let mut watch = client.watch_range("b".."c", start);
         members[0].insert("cake".into(), 1).await?;
         members[0]
             .extend([("apple".into(), 2), ("bread".into(), 3)])
             .await?;
-        assert!(matches!(watch.next().await?, Ok(it) if it.changes == [inserted("bread", 3)]));
+        assert!(
+            matches!(watch.next().await.unwrap(), Ok(it) if it.changes == [inserted("bread", 3)])
+        );
 
         // The change history is shorter than this batch.
         client
             .extend((0..20_000).map(|value| ("bun".into(), value)))
             .await?;
         let contents = [inserted("bread", 3), inserted("bun", 19_999)];
-        assert!(matches!(watch.next().await?, Err(Lagged { view: it }) if it.changes == contents));
+        assert!(
+            matches!(watch.next().await.unwrap(), Err(Lagged { contents: it, .. }) if it == contents)
+        );
         Ok(())
     });
 }
 
 #[test]
-fn a_watch_ends_when_the_ticket_expires() {
+fn a_watch_pauses_while_the_ticket_has_expired() {
     run(1, async |cluster| {
         let (member, node) = (cluster.node("a"), cluster.node(OUTSIDER));
         add_ticket(&member, 1_000 * SECOND)?;
@@ -229,9 +237,10 @@ fn a_watch_ends_when_the_ticket_expires() {
             sleep(21 * SECOND).await;
             map.insert("bread".into(), 1).await
         };
-        let (next, written) = join(watch.next(), write).await;
-        written?;
-        assert!(next.unwrap_err().to_string().contains("ticket"));
+        let (next, written) = join(timeout(60 * SECOND, watch.next()), write).await;
+        assert_eq!(next, None);
+        add_ticket(&node, 1_000 * SECOND)?;
+        assert_eq!(watch.next().await.unwrap()?.version, written?.version);
         Ok(())
     });
 }
@@ -281,29 +290,44 @@ fn a_client_with_another_key_type_cannot_stop_the_members() {
     assert_wrong_keys_are_rejected(ConsensusConfig::default());
 }
 
-#[cfg(feature = "long")]
 #[test]
-fn a_quiet_watch_does_not_lag_after_a_failover() {
-    run(3, async |cluster| {
-        let members = open_prices(cluster).await;
-        let client = prices_client(cluster).await;
-        let mut watch = client.watch_range(.."b".to_owned(), client.contents().await?.version);
-        let gateway = cluster.index_of(client.peer());
-        let write = async {
-            let other = &members[(gateway + 1) % 3];
-            // Together, these batches are longer than the change history.
-            for _ in 0..20 {
-                other
-                    .extend((0..1_000).map(|value| ("tea".into(), value)))
-                    .await?;
-                sleep(SECOND).await;
-            }
-            cluster.control().crash(MEMBERS[gateway]);
-            other.insert("apple".into(), 1).await
-        };
-        let (next, written) = join(watch.next(), write).await;
-        written?;
-        assert!(matches!(next?, Ok(it) if it.changes == [inserted("apple", 1)]));
+fn members_and_clients_have_the_same_operations_on_ranges() {
+    run(1, async |cluster| {
+        let (member, node) = (cluster.node("a"), cluster.node(OUTSIDER));
+        let map = Prices::builder(&member, MAP).online_writer().await?;
+        let client = Prices::builder(&node, MAP).client().await?;
+        let keys = ["a", "a/", "a/x", "a/y", "a0", "b"];
+        let since = map.extend(keys.map(|key| (key.into(), 1))).await?.version;
+        let prefix = Prefix("a/");
+        assert_eq!((map.count(prefix), client.count(prefix).await?), (3, 3));
+        assert!(map.range_keys("a/x"..="a0").eq(["a/x", "a/y", "a0"]));
+        assert_eq!(client.range_keys("a/x".., 2).await?.result, keys[2..4]);
+        let watches = [
+            map.watch_range(prefix, since),
+            client.watch_range(prefix, since),
+        ];
+        assert_eq!(client.remove_range("b".."a").await?.output, 0);
+        assert_eq!(client.remove_range("a/x".."b").await?.output, 3);
+        assert!(map.strong().await?.keys().eq(["a", "a/", "b"]));
+        for mut watch in watches {
+            let removed = ["a/x", "a/y"].map(|key| MapChange::Removed(key.to_owned()));
+            assert_eq!(watch.next().await.unwrap()?.changes, removed);
+        }
+
+        let _services = Leases::<String, u64>::builder(&member, "services")
+            .online_writer()
+            .await?;
+        let services = Leases::<String, u64>::builder(&node, "services")
+            .client()
+            .await?;
+        let _leases = join_all(keys.map(|key| services.acquire(key.into(), 7))).await;
+        let held = services.range(prefix, 1).await?;
+        assert_eq!(held.result, [("a/".to_owned(), 7)]);
+        let mut watch = services.watch_range(prefix, held.version);
+        services.acquire("a/z".into(), 8).await?.release().await;
+        for change in [inserted("a/z", 8), MapChange::Removed("a/z".into())] {
+            assert_eq!(watch.next().await.unwrap()?.changes, [change]);
+        }
         Ok(())
     });
 }

@@ -1,10 +1,11 @@
 //! Clients without a replica. The client is the outsider, which has no data directory.
 
 mod collections;
-
+pub(super) mod gateways;
 #[cfg(feature = "long")]
 mod services;
 pub(super) mod updates;
+pub(super) mod watches;
 
 use smalti_core::Network;
 use smalti_core::collections::{CollectionClient, Map, MapWriter};

@@ -1,16 +1,16 @@
 //! `Map::update` on members and on clients.
 
-use std::cell::Cell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 
 use futures_util::future::{join, join_all};
+use smalti_core::collections::Map;
 use smalti_core::groups::ConsensusConfig;
 use smalti_sim::faults::LinkFaults;
-use smalti_sim::sleep;
+use smalti_sim::{sleep, timeout};
 
 use super::super::cluster::{MEMBERS, OUTSIDER, run, run_with};
 use super::super::{SECOND, until};
-use super::{open_prices, prices_client};
+use super::{MAP, open_prices, prices_client};
 
 fn increment(count: Option<u64>) -> Option<u64> {
     count.unwrap_or(0).checked_add(1)
@@ -56,44 +56,61 @@ fn an_update_keeps_the_ttl_and_can_remove_the_key() {
     });
 }
 
-pub(in super::super) fn assert_distant_node_gets_turns(config: ConsensusConfig) {
+pub(in super::super) fn assert_cancelled_update_is_not_reordered(config: ConsensusConfig) {
     run_with(3, config, async |cluster| {
-        let members = open_prices(cluster).await;
-        let slow = LinkFaults::constant(SECOND / 20);
-        cluster.control().path(OUTSIDER, MEMBERS, slow);
+        let _members = open_prices(cluster).await;
         let client = prices_client(cluster).await;
-        let leader = &members[cluster.index_of(client.leader())];
-        let is_done = Cell::new(false);
-        let near = async {
-            while !is_done.get() {
-                leader
-                    .update("hits".into(), increment)
-                    .await
-                    .expect("the leader runs");
-            }
-        };
-        let distant = async {
-            let began = cluster.now();
-            for _ in 0..5 {
-                client
-                    .update("hits".into(), increment)
-                    .await
-                    .expect("the client gets a turn");
-            }
-            is_done.set(true);
-            assert!(
-                cluster.now() - began < 10 * SECOND,
-                "the client gets a turn within 10 s"
+        client.insert("start".into(), 0).await?;
+        cluster
+            .control()
+            .path(OUTSIDER, MEMBERS, LinkFaults::constant(SECOND / 50));
+        for delay in (0..20).map(|step| SECOND / 100 * step) {
+            timeout(delay, client.update("hits".into(), increment)).await;
+            client.remove("hits".into()).await?;
+            sleep(SECOND / 2).await;
+            assert_eq!(
+                client.get("hits").await?,
+                None,
+                "a removed key stays absent"
             );
-        };
-        join(near, distant).await;
+        }
         Ok(())
     });
 }
 
 #[test]
-fn a_busy_leader_does_not_starve_a_distant_client() {
-    assert_distant_node_gets_turns(ConsensusConfig::default());
+fn a_cancelled_update_is_not_applied_after_a_later_write() {
+    assert_cancelled_update_is_not_reordered(ConsensusConfig::default());
+}
+
+#[test]
+fn an_update_compares_bytes_and_gives_only_a_new_key_its_ttl() {
+    /// Each decoded copy has another order, and does not equal itself.
+    type Readings = HashMap<u32, f64>;
+    run(1, async |cluster| {
+        let (member, node) = (cluster.node("a"), cluster.node(OUTSIDER));
+        let map = Map::<u8, Readings>::builder(&member, MAP)
+            .online_writer()
+            .await?;
+        let client = Map::<u8, Readings>::builder(&node, MAP).client().await?;
+        let began = cluster.now();
+        for sensor in 0..9 {
+            let record = move |all: Option<Readings>| {
+                Some(
+                    all.into_iter()
+                        .flatten()
+                        .chain([(sensor, f64::NAN)])
+                        .collect(),
+                )
+            };
+            client.update_with_ttl(0, 10 * SECOND, record).await?;
+            sleep(SECOND).await;
+        }
+        assert_eq!(map.get(&0).map(|all| all.len()), Some(9));
+        until(|| map.is_empty()).await;
+        assert!(cluster.now() - began < 12 * SECOND);
+        Ok(())
+    });
 }
 
 #[test]

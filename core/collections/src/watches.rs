@@ -1,0 +1,427 @@
+//! The watches of one replica, and their positions in its [`History`].
+//!
+//! A watch is *idle* if the history has no change for it. An idle watch is listed in an interval
+//! tree, and its position is implicitly the end of the history. A write therefore visits only the
+//! watches that it concerns, like a write to the synced watchers of etcd.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Bound, Range};
+use std::task::Waker;
+
+use interavl::IntervalTree;
+use smalti_consensus::{Generation, Index, Version};
+
+use crate::{AnyChange, AnyKey, History, HistoryEntry, KeyRange};
+
+/// A task that follows any number of watches: that of a member's watch, or the stream of a client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct WatcherId(u64);
+
+/// A watcher, and the number that it has given to one of its watches.
+pub type WatchId = (WatcherId, u64);
+
+/// The history of a replica, and the version at its end.
+pub type Published<'a> = (&'a History<AnyChange>, Option<Version>);
+
+/// The next item of a watch.
+#[derive(Debug)]
+pub enum WatchItem {
+    /// The watched changes of one version.
+    Changes(Version, Vec<AnyChange>),
+    /// Changes were missed. The watch continues after this version, which is the published one.
+    Lagged(Version),
+}
+
+/// A point between two keys.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Cut {
+    Lowest,
+    /// The point directly below the key, or directly above it if the flag is set.
+    At(AnyKey, bool),
+    Highest,
+}
+
+fn interval((start, end): &KeyRange) -> Range<Cut> {
+    let cut = |bound: &Bound<AnyKey>, is_end: bool, unbounded| match bound {
+        Bound::Included(key) => Cut::At(key.clone(), is_end),
+        Bound::Excluded(key) => Cut::At(key.clone(), !is_end),
+        Bound::Unbounded => unbounded,
+    };
+    cut(start, false, Cut::Lowest)..cut(end, true, Cut::Highest)
+}
+
+/// The keys of a watch, and its position.
+struct Cursor {
+    keys: KeyRange,
+    since: Index,
+    /// The generation that the position refers to. `None` if the watch starts at the beginning and
+    /// has not yielded anything yet.
+    generation: Option<Generation>,
+    /// The sequence number of the next history entry, once it is known.
+    next: Option<u64>,
+}
+
+impl Cursor {
+    /// Skips the entries that do not concern the watch. Returns the sequence number of the first
+    /// one that does, or the published version if entries were missed.
+    fn seek(&mut self, (history, now): Published<'_>) -> Result<Option<u64>, Version> {
+        let Some(now) = now else {
+            return Ok(None);
+        };
+        // The log indexes of two generations are not comparable. A gap in the history does not
+        // always reveal a switch, because the new generation can begin with the same state.
+        if self.generation.is_some_and(|it| it != now.generation) {
+            return Err(now);
+        }
+        let first = self.next.or_else(|| history.above(self.since));
+        let next = self.next.insert(first.ok_or(now)?);
+        while let Some(entry) = history.get(*next).ok_or(now)? {
+            // This node may be behind the requested start version.
+            if entry.index > self.since && entry.changes.iter().any(|it| it.is_in(&self.keys)) {
+                return Ok(Some(*next));
+            }
+            *next += 1;
+        }
+        Ok(None)
+    }
+
+    fn take(&mut self, published @ (history, now): Published<'_>) -> Option<WatchItem> {
+        let first = match self.seek(published) {
+            Ok(first) => first?,
+            Err(now) => {
+                (self.since, self.next) = (now.index, Some(history.end()));
+                self.generation = Some(now.generation);
+                return Some(WatchItem::Lagged(now));
+            }
+        };
+        let (generation, index) = (now?.generation, history.get(first)??.index);
+        // A log entry is published as a whole, so the history contains all commands of a version.
+        let entries = (first..).map_while(|number| history.get(number)?);
+        let entries = entries.take_while(|entry| entry.index == index);
+        self.next = Some(first + entries.clone().count() as u64);
+        self.generation = Some(generation);
+        let changes = entries.flat_map(|entry| &entry.changes);
+        let changes = changes.filter(|it| it.is_in(&self.keys)).cloned().collect();
+        Some(WatchItem::Changes(Version { generation, index }, changes))
+    }
+}
+
+#[derive(Default)]
+struct Watcher {
+    cursors: BTreeMap<u64, Cursor>,
+    /// The watches that are not idle.
+    ready: BTreeSet<u64>,
+    waker: Option<Waker>,
+}
+
+/// The watches of one replica.
+#[derive(Default)]
+pub struct WatchTable {
+    watchers: BTreeMap<WatcherId, Watcher>,
+    last_id: u64,
+    /// The idle watches by their keys. Those with an empty range are absent.
+    idle: IntervalTree<Cut, BTreeSet<WatchId>>,
+    /// The watchers that have ready watches, but have found the history unavailable.
+    blocked: BTreeSet<WatcherId>,
+    /// The watchers that report their progress, each with whether a report is due.
+    reporting: BTreeMap<WatcherId, bool>,
+    /// The part of the history's capacity that was written since reports were last due.
+    unreported: f32,
+    /// The generation and the end of the history that the idle watches have reached.
+    dispatched: (Option<Generation>, u64),
+}
+
+impl std::fmt::Debug for WatchTable {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("WatchTable").finish_non_exhaustive()
+    }
+}
+
+impl WatchTable {
+    /// Adds a watcher. If it `reports_progress`, it is woken before its last reported position
+    /// leaves the history.
+    pub fn open(&mut self, reports_progress: bool) -> WatcherId {
+        self.last_id += 1;
+        let id = WatcherId(self.last_id);
+        self.watchers.insert(id, Watcher::default());
+        self.reporting
+            .extend(reports_progress.then_some((id, false)));
+        id
+    }
+
+    /// Removes a watcher and its watches, and returns its waker.
+    pub fn close(&mut self, id: WatcherId) -> Option<Waker> {
+        while let Some(number) = self.watchers.get(&id)?.cursors.keys().next() {
+            self.remove((id, *number));
+        }
+        self.blocked.remove(&id);
+        self.reporting.remove(&id);
+        self.watchers.remove(&id)?.waker
+    }
+
+    /// Adds a watch of the changes of `keys` after `since`. It is ready until it is
+    /// [settled](Self::settle).
+    pub fn add(&mut self, (id, number): WatchId, keys: KeyRange, since: Option<Version>) {
+        let cursor = Cursor {
+            keys,
+            since: since.map_or(Index::ZERO, |since| since.index),
+            generation: since.map(|since| since.generation),
+            next: None,
+        };
+        if let Some(watcher) = self.watchers.get_mut(&id) {
+            watcher.cursors.insert(number, cursor);
+            watcher.ready.insert(number);
+        }
+    }
+
+    /// Removes a watch.
+    pub fn remove(&mut self, watch @ (id, number): WatchId) {
+        self.make_ready(watch, 0);
+        if let Some(watcher) = self.watchers.get_mut(&id) {
+            watcher.cursors.remove(&number);
+            watcher.ready.remove(&number);
+        }
+    }
+
+    /// Returns the oldest watch of a watcher that is not idle.
+    #[must_use]
+    pub fn first_ready(&self, id: WatcherId) -> Option<WatchId> {
+        Some((id, *self.watchers.get(&id)?.ready.first()?))
+    }
+
+    /// Returns the next item of a watch, or `None` if the watch is idle afterwards.
+    pub fn next(&mut self, watch: WatchId, published: Published<'_>) -> Option<WatchItem> {
+        let watcher = self.watchers.get_mut(&watch.0)?;
+        let cursor = watcher.cursors.get_mut(watcher.ready.get(&watch.1)?)?;
+        let item = cursor.take(published);
+        self.settle(watch, published);
+        item
+    }
+
+    /// Makes a ready watch idle, unless it has an item.
+    pub fn settle(&mut self, watch @ (id, number): WatchId, published: Published<'_>) {
+        if let Some(watcher) = self.watchers.get_mut(&id)
+            && let Some(cursor) = watcher.cursors.get_mut(&number)
+            && watcher.ready.contains(&number)
+            && cursor.seek(published) == Ok(None)
+        {
+            watcher.ready.remove(&number);
+            let keys = interval(&cursor.keys);
+            if !keys.is_empty() {
+                self.idle.entry(keys).or_default().insert(watch);
+            }
+        }
+    }
+
+    /// Sets the waker of a watcher that has no item, and returns the previous one.
+    pub fn wait(&mut self, id: WatcherId, waker: &Waker) -> Option<Waker> {
+        let watcher = self.watchers.get_mut(&id)?;
+        self.blocked.extend(watcher.ready.first().map(|_| id));
+        watcher.waker.replace(waker.clone())
+    }
+
+    /// Returns whether a watcher should report its progress, and clears that state.
+    pub fn take_report(&mut self, id: WatcherId) -> bool {
+        self.reporting.get_mut(&id).is_some_and(std::mem::take)
+    }
+
+    /// Finds the idle watches that the new entries concern, and returns the wakers to wake. Must be
+    /// called whenever the published history or generation has changed.
+    #[must_use]
+    pub fn dispatch(&mut self, (history, now): Published<'_>) -> Vec<Waker> {
+        let reached = (now.map(|now| now.generation), history.end());
+        let (generation, first) = std::mem::replace(&mut self.dispatched, reached);
+        if self.watchers.is_empty() {
+            return Vec::new();
+        }
+        let mut woken = std::mem::take(&mut self.blocked);
+        if generation != reached.0 || history.get(first).is_none() {
+            self.make_all_ready(first, &mut woken);
+        } else {
+            let entries = (first..).map_while(|number| Some((number, history.get(number)??)));
+            for (number, entry) in entries {
+                self.unreported += history.share_of(entry);
+                self.dispatch_entry(number, entry, &mut woken);
+            }
+        }
+        // A client resumes at another member from its last report, so that member must still have
+        // the changes since then.
+        if self.unreported >= 0.25 {
+            self.unreported = 0.0;
+            self.reporting
+                .values_mut()
+                .for_each(|is_due| *is_due = true);
+            woken.extend(self.reporting.keys());
+        }
+        let waker = |id| self.watchers.get_mut(&id)?.waker.take();
+        woken.into_iter().filter_map(waker).collect()
+    }
+
+    fn dispatch_entry(
+        &mut self,
+        number: u64,
+        entry: &HistoryEntry<AnyChange>,
+        woken: &mut BTreeSet<WatcherId>,
+    ) {
+        for change in &entry.changes {
+            let Some(key) = change.key() else {
+                return self.make_all_ready(number, woken);
+            };
+            let point = Cut::At(key.clone(), false)..Cut::At(key.clone(), true);
+            let touched = self.idle.iter_overlaps(&point).flat_map(|(_, all)| all);
+            for watch in Vec::from_iter(touched.copied()) {
+                self.make_ready(watch, number);
+                woken.insert(watch.0);
+            }
+        }
+    }
+
+    fn make_all_ready(&mut self, next: u64, woken: &mut BTreeSet<WatcherId>) {
+        self.idle = IntervalTree::default();
+        let has_idle = |(_, it): &(_, &mut Watcher)| it.ready.len() < it.cursors.len();
+        for (id, watcher) in self.watchers.iter_mut().filter(has_idle) {
+            woken.insert(*id);
+            for (number, cursor) in &mut watcher.cursors {
+                if watcher.ready.insert(*number) {
+                    cursor.next = cursor.next.map(|_| next);
+                }
+            }
+        }
+    }
+
+    /// Makes an idle watch continue at the entry `next`.
+    fn make_ready(&mut self, watch @ (id, number): WatchId, next: u64) {
+        if let Some(watcher) = self.watchers.get_mut(&id)
+            && let Some(cursor) = watcher.cursors.get_mut(&number)
+            && watcher.ready.insert(number)
+        {
+            cursor.next = cursor.next.map(|_| next);
+            let keys = interval(&cursor.keys);
+            if !keys.is_empty()
+                && let Some(watches) = self.idle.get_mut(&keys)
+                && watches.remove(&watch)
+                && watches.is_empty()
+            {
+                self.idle.remove(&keys);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use smalti_base::id::Digest;
+
+    use super::*;
+    use crate::{ALL_KEYS, SetChange};
+
+    fn version(generation: u8, index: u64) -> Option<Version> {
+        Some(Version {
+            generation: Generation(Digest::from_bytes([generation; 32])),
+            index: Index(index),
+        })
+    }
+
+    #[derive(Default)]
+    struct Replica {
+        table: WatchTable,
+        history: History<AnyChange>,
+        now: Option<Version>,
+    }
+
+    impl Replica {
+        fn watch(&mut self, keys: KeyRange, since: Option<Version>) -> WatchId {
+            let watch = (self.table.open(false), 0);
+            self.table.add(watch, keys, since);
+            self.table.settle(watch, (&self.history, self.now));
+            watch
+        }
+
+        /// Publishes one log entry, with one command for each element of `commands`.
+        fn write(&mut self, generation: u8, index: u64, commands: &[&[u64]]) {
+            let change = |key: &u64| AnyChange::Set(SetChange::Inserted(AnyKey::new(*key)));
+            for keys in commands {
+                (self.history).push(Index(index), 1, keys.iter().map(change).collect());
+            }
+            self.now = version(generation, index);
+            drop(self.table.dispatch((&self.history, self.now)));
+        }
+
+        /// Returns the keys of each available version, with `None` for each gap.
+        fn drain(&mut self, watch: WatchId) -> Vec<Option<Vec<u64>>> {
+            let key = |change: &AnyChange| *change.key().unwrap().get::<u64>();
+            let items = std::iter::from_fn(|| self.table.next(watch, (&self.history, self.now)));
+            Vec::from_iter(items.map(|item| match item {
+                WatchItem::Changes(_, changes) => Some(changes.iter().map(key).collect()),
+                WatchItem::Lagged(_) => None,
+            }))
+        }
+    }
+
+    #[test]
+    fn indexes_are_not_compared_across_generations() {
+        // This node installs an empty snapshot at index 5 of generation 1. That generation is
+        // discarded before the node applies any command. Generation 2 begins with the same empty
+        // state, so the history records no gap between the generations.
+        let mut replica = Replica::default();
+        let watch = replica.watch(ALL_KEYS, None);
+        replica.history.restart();
+        replica.history.begin(Index(5));
+        replica.write(1, 5, &[]);
+        assert_eq!(replica.drain(watch), [None]);
+        replica.write(2, 3, &[&[30]]);
+        assert_eq!(replica.drain(watch), [None]);
+        replica.write(2, 4, &[&[40]]);
+        assert_eq!(replica.drain(watch), [Some(vec![40])]);
+    }
+
+    #[test]
+    fn generation_change_lags_a_watch_that_is_ahead() {
+        let mut replica = Replica::default();
+        replica.write(1, 2, &[&[20]]);
+        let [ahead, caught_up] = [5, 2].map(|since| replica.watch(ALL_KEYS, version(1, since)));
+        replica.write(1, 3, &[&[30]]);
+        assert_eq!(replica.drain(ahead), []);
+        assert_eq!(replica.drain(caught_up), [Some(vec![30])]);
+        replica.write(2, 5, &[&[50]]);
+        assert_eq!(
+            [ahead, caught_up].map(|it| replica.drain(it)),
+            [[None], [None]]
+        );
+    }
+
+    #[test]
+    fn all_changes_of_a_log_entry_are_yielded_together() {
+        let mut replica = Replica::default();
+        let watch = replica.watch(ALL_KEYS, None);
+        replica.write(1, 2, &[&[20, 21], &[22]]);
+        replica.write(1, 3, &[&[30]]);
+        assert_eq!(
+            replica.drain(watch),
+            [Some(vec![20, 21, 22]), Some(vec![30])]
+        );
+    }
+
+    #[test]
+    fn a_write_readies_exactly_the_watches_of_its_key_and_the_others_never_lag() {
+        use std::ops::RangeBounds;
+        let bounds = (1..4).flat_map(|key| [Bound::Included(key), Bound::Excluded(key)]);
+        let bounds = Vec::from_iter(bounds.chain([Bound::Unbounded]));
+        let ranges = (bounds.iter()).flat_map(|start| bounds.iter().map(|end| (*start, *end)));
+        let mut replica = Replica::default();
+        replica.write(1, 1, &[&[9]]);
+        let watches = Vec::from_iter(ranges.map(|range: (Bound<u64>, _)| {
+            let keys = (range.0.map(AnyKey::new), range.1.map(AnyKey::new));
+            (range, replica.watch(keys, replica.now))
+        }));
+        for key in 0..5 {
+            // Each write displaces the previous one from the history.
+            replica.write(1, key + 2, &[&[key; 10_000]]);
+            for (range, watch) in &watches {
+                let is_ready = replica.table.first_ready(watch.0).is_some();
+                assert_eq!(is_ready, range.contains(&key), "{range:?} after {key}");
+                assert!(!replica.drain(*watch).contains(&None), "{range:?} lags");
+            }
+        }
+    }
+}

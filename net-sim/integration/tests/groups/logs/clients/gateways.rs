@@ -1,0 +1,168 @@
+//! The sessions of clients, their choice of a gateway, and the checks of that gateway.
+
+use std::marker::PhantomData;
+
+use futures_util::future::join_all;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use smalti_core::collections::Map;
+use smalti_core::groups::{ApplyContext, ConsensusConfig, GroupKey, Serialized, StateMachine};
+use smalti_core::leases::Leases;
+use smalti_core::primitives::{Bytes, UniqueId};
+use smalti_sim::{sleep, timeout};
+
+use super::super::cluster::{MEMBERS, OUTSIDER, run, run_with};
+use super::super::{SECOND, until};
+use super::{MAP, open_prices, prices_client};
+
+#[test]
+fn a_client_receives_more_results_than_its_budget_at_once() {
+    run(1, async |cluster| {
+        let (member, node) = (cluster.node("a"), cluster.node(OUTSIDER));
+        let map = Map::<u32, Bytes>::builder(&member, MAP)
+            .online_writer()
+            .await?;
+        for key in 0..40 {
+            map.insert(key, Bytes::from(vec![0; 1 << 20])).await?;
+        }
+        let client = Map::<u32, Bytes>::builder(&node, MAP).client().await?;
+        for removed in join_all((0..40).map(|key| client.remove(key))).await {
+            assert!(removed?.output.is_some());
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_client_leaves_a_gateway_that_does_not_hear_it_and_returns_later() {
+    run(3, async |cluster| {
+        let _members = open_prices(cluster).await;
+        let client = prices_client(cluster).await;
+        sleep(100 * SECOND).await;
+        let first = client.peer();
+        (cluster.control()).partition_oneway(OUTSIDER, MEMBERS[cluster.index_of(first)]);
+        assert_eq!(
+            timeout(6 * SECOND, client.get("bread")).await,
+            Some(Ok(None))
+        );
+        cluster.control().repair_all();
+        sleep(100 * SECOND).await;
+        assert_eq!(client.peer(), first);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_client_watches_and_removes_a_value_that_the_members_cannot_decode() {
+    run(1, async |cluster| {
+        let (member, node) = (cluster.node("a"), cluster.node(OUTSIDER));
+        let map = Map::<u8, u8>::builder(&member, MAP).online_writer().await?;
+        let canary = Map::<u8, u64>::builder(&node, MAP).online_writer().await?;
+        canary.insert(1, 1_000).await?;
+        until(|| map.status().undecodable_values == 1).await;
+        assert_eq!(member.metrics().read().not_ready(), None);
+        canary.leave().await?;
+        drop(canary);
+
+        let client = Map::<u8, u64>::builder(&node, MAP).client().await?;
+        let mut watch = client.watch(client.contents().await?.version);
+        client.insert(2, 2).await?;
+        assert_eq!(watch.next().await.unwrap().unwrap_err().contents.len(), 2);
+        assert_eq!(client.remove(1).await?.output, Some(1_000));
+        assert!(map.strong().await?.keys().eq(&[2]));
+        Ok(())
+    });
+}
+
+#[test]
+fn a_lock_waits_through_a_lost_quorum() {
+    run(3, async |cluster| {
+        let open = async |node| {
+            let locks = Leases::<u8>::builder(&node, "locks")
+                .online_writer()
+                .await
+                .unwrap();
+            until(|| locks.status().voters.len() == 3).await;
+            locks
+        };
+        let [locks, ..] = &cluster.on_each(MEMBERS, open).await;
+        cluster.control().partition("a", ["b", "c"]);
+        let mut lock = std::pin::pin!(locks.lock(1));
+        assert!(timeout(200 * SECOND, lock.as_mut()).await.is_none());
+        cluster.control().repair_all();
+        assert!(lock.await?.is_held());
+        Ok(())
+    });
+}
+
+#[derive(Serialize, Deserialize)]
+struct Deposit {
+    cents: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+struct NotedDeposit {
+    cents: u64,
+    note: u8,
+}
+
+struct Account<C, const VERSION: u32>(PhantomData<C>);
+
+impl<C: Serialize + DeserializeOwned + Send + 'static, const V: u32> StateMachine
+    for Account<C, V>
+{
+    const VERSION: u32 = V;
+    type Command = C;
+    type Output = ();
+    type Query = ();
+    type QueryResult = ();
+    type Snapshot = Serialized<()>;
+
+    fn required_version(_: &C) -> u32 {
+        1
+    }
+
+    fn signature(&self) -> UniqueId {
+        "account".into()
+    }
+
+    fn apply(&mut self, _: C, _: ApplyContext) {}
+
+    fn query(&self, (): ()) {}
+
+    fn snapshot(&self) -> Self::Snapshot {
+        Serialized(())
+    }
+
+    fn restore(&mut self, _: Self::Snapshot) {}
+}
+
+pub(in super::super) fn assert_older_members_are_protected(config: ConsensusConfig) {
+    run_with(3, config, async |cluster| {
+        let builder = |host| {
+            cluster
+                .node(host)
+                .groups()
+                .with_key(GroupKey::named("account"))
+        };
+        let new = builder("a").with_state_machine(Account::<Deposit, 2>(PhantomData));
+        let new = new.join().await?;
+        new.when().online().await?;
+        let client = builder(OUTSIDER).with_state_machine(Account::<NotedDeposit, 1>(PhantomData));
+        let client = client.client().await?;
+        let old = builder("b").with_state_machine(Account::<Deposit, 1>(PhantomData));
+        let old = old.join().await?;
+        old.when().online().await?;
+        sleep(5 * SECOND).await;
+        let executed = client.execute(NotedDeposit { cents: 1, note: 2 }).await;
+        sleep(SECOND).await;
+        assert_eq!(old.status().stopped, None, "no member stops");
+        assert!(executed.is_err_and(|error| !error.may_have_applied()));
+        Ok(())
+    });
+}
+
+#[test]
+fn an_upgraded_gateway_refuses_a_command_that_would_stop_an_older_member() {
+    assert_older_members_are_protected(ConsensusConfig::default());
+}
