@@ -25,7 +25,7 @@ use super::element::{AnyKey, KeyType};
 pub(crate) type ReferenceKeys = [Option<AnyKey>; 2];
 
 /// Returns `None` if the comparison panics.
-fn compare(key: &AnyKey, other: &AnyKey) -> Option<Ordering> {
+pub(crate) fn compare(key: &AnyKey, other: &AnyKey) -> Option<Ordering> {
     catch_unwind(AssertUnwindSafe(|| key.cmp(other))).ok()
 }
 

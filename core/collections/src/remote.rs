@@ -1,6 +1,7 @@
 //! The reads of clients, and the checks of their commands.
 
 use std::any::Any;
+use std::cmp::Ordering;
 use std::ops::Bound;
 
 use bytes::Bytes;
@@ -11,6 +12,7 @@ use smalti_consensus::Version;
 use crate::codec::{Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder};
 use crate::contents::{self, ContentsKind};
 use crate::element::KeyType;
+use crate::keys::compare;
 use crate::leases::{ClaimId, LeaseTable};
 use crate::sessions::SessionId;
 use crate::value::{ValueType, encoding};
@@ -117,6 +119,10 @@ impl ElementTypes {
         let key = |bytes: &Bytes| {
             let key =
                 (self.key.decode)(bytes).and_then(|key| match key.element().is_encoded_as(bytes) {
+                    // The member's task compares the bounds of a watch with each written key.
+                    true if compare(&key, &key) != Some(Ordering::Equal) => {
+                        Err((self.key.error)(&"the key cannot be compared with itself"))
+                    }
                     true => Ok(key),
                     false => Err((self.key.error)(
                         &"the key has another encoding on the member",

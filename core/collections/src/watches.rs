@@ -5,10 +5,10 @@
 //! watches that it concerns, like a write to the synced watchers of etcd.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::{Bound, Range};
+use std::ops::Bound;
 use std::task::Waker;
 
-use interavl::IntervalTree;
+use rb_interval_map::{Interval, IntervalMap};
 use smalti_consensus::{Generation, Index, Version};
 
 use crate::{AnyChange, AnyKey, History, HistoryEntry, KeyRange};
@@ -41,13 +41,15 @@ enum Cut {
     Highest,
 }
 
-fn interval((start, end): &KeyRange) -> Range<Cut> {
+/// Returns `None` if the range is empty.
+fn interval((start, end): &KeyRange) -> Option<Interval<Cut>> {
     let cut = |bound: &Bound<AnyKey>, is_end: bool, unbounded| match bound {
         Bound::Included(key) => Cut::At(key.clone(), is_end),
         Bound::Excluded(key) => Cut::At(key.clone(), !is_end),
         Bound::Unbounded => unbounded,
     };
-    cut(start, false, Cut::Lowest)..cut(end, true, Cut::Highest)
+    let (start, end) = (cut(start, false, Cut::Lowest), cut(end, true, Cut::Highest));
+    (start < end).then(|| Interval::new(start, end))
 }
 
 /// The keys of a watch, and its position.
@@ -120,7 +122,7 @@ pub struct WatchTable {
     watchers: BTreeMap<WatcherId, Watcher>,
     last_id: u64,
     /// The idle watches by their keys. Those with an empty range are absent.
-    idle: IntervalTree<Cut, BTreeSet<WatchId>>,
+    idle: IntervalMap<Cut, BTreeSet<WatchId>>,
     /// The watchers that have ready watches, but have found the history unavailable.
     blocked: BTreeSet<WatcherId>,
     /// The watchers that report their progress, each with whether a report is due.
@@ -206,9 +208,11 @@ impl WatchTable {
             && cursor.seek(published) == Ok(None)
         {
             watcher.ready.remove(&number);
-            let keys = interval(&cursor.keys);
-            if !keys.is_empty() {
-                self.idle.entry(keys).or_default().insert(watch);
+            if let Some(keys) = interval(&cursor.keys) {
+                self.idle
+                    .entry(keys)
+                    .or_insert(BTreeSet::new())
+                    .insert(watch);
             }
         }
     }
@@ -267,8 +271,8 @@ impl WatchTable {
             let Some(key) = change.key() else {
                 return self.make_all_ready(number, woken);
             };
-            let point = Cut::At(key.clone(), false)..Cut::At(key.clone(), true);
-            let touched = self.idle.iter_overlaps(&point).flat_map(|(_, all)| all);
+            let point = Interval::new(Cut::At(key.clone(), false), Cut::At(key.clone(), true));
+            let touched = (self.idle.find_all_overlap(&point).into_iter()).flat_map(|(_, all)| all);
             for watch in Vec::from_iter(touched.copied()) {
                 self.make_ready(watch, number);
                 woken.insert(watch.0);
@@ -277,7 +281,7 @@ impl WatchTable {
     }
 
     fn make_all_ready(&mut self, next: u64, woken: &mut BTreeSet<WatcherId>) {
-        self.idle = IntervalTree::default();
+        self.idle = IntervalMap::new();
         let has_idle = |(_, it): &(_, &mut Watcher)| it.ready.len() < it.cursors.len();
         for (id, watcher) in self.watchers.iter_mut().filter(has_idle) {
             woken.insert(*id);
@@ -296,8 +300,7 @@ impl WatchTable {
             && watcher.ready.insert(number)
         {
             cursor.next = cursor.next.map(|_| next);
-            let keys = interval(&cursor.keys);
-            if !keys.is_empty()
+            if let Some(keys) = interval(&cursor.keys)
                 && let Some(watches) = self.idle.get_mut(&keys)
                 && watches.remove(&watch)
                 && watches.is_empty()

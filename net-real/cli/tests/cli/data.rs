@@ -104,6 +104,24 @@ async fn get_prints_every_kind_of_collection() {
     node.shutdown().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn get_and_remove_select_ranges() {
+    let node = node().build().await.unwrap();
+    let map = Map::<String, u8>::builder(&node, "stock").online_writer();
+    let map = map.await.unwrap();
+    let entries = ["a", "b/1", "b/2", "c"].map(|key| (key.to_owned(), 1));
+    map.extend(entries).await.unwrap();
+    let count = printed(&node, "get stock --from b --to c --count").await;
+    assert_eq!(count, json!({"count": 2}));
+    let first = printed(&node, "get stock --prefix b/ --limit 1 --keys-only").await;
+    assert_eq!(first, json!({"key": "b/1"}));
+    assert_eq!(
+        printed(&node, "remove stock --prefix b/").await["removed"],
+        2
+    );
+    assert!(map.keys().eq(["a", "c"]));
+}
+
 /// Runs a command that must succeed and print one line of JSON.
 async fn printed(node: &Network, arguments: &str) -> Value {
     serde_json::from_str(&output(node, arguments).await).unwrap()

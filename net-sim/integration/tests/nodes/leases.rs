@@ -125,10 +125,7 @@ fn lagging_changes_contain_the_current_holders() {
         // The version belongs to another generation.
         let next = shards.watch(other.version()).next().await;
         let lagged = next.ok_or("stopped")?.unwrap_err();
-        assert_eq!(
-            lagged.contents,
-            [Inserted(1, 10), Inserted(2, 20)]
-        );
+        assert_eq!(lagged.contents, [Inserted(1, 10), Inserted(2, 20)]);
         assert_eq!(Some(lagged.version), shards.version());
         Ok(())
     });

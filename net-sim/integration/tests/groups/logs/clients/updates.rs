@@ -10,7 +10,7 @@ use smalti_sim::{sleep, timeout};
 
 use super::super::cluster::{MEMBERS, OUTSIDER, run, run_with};
 use super::super::{SECOND, until};
-use super::{MAP, open_prices, prices_client};
+use super::{MAP, Prices, open_prices, prices_client};
 
 fn increment(count: Option<u64>) -> Option<u64> {
     count.unwrap_or(0).checked_add(1)
@@ -57,13 +57,13 @@ fn an_update_keeps_the_ttl_and_can_remove_the_key() {
 }
 
 pub(in super::super) fn assert_cancelled_update_is_not_reordered(config: ConsensusConfig) {
-    run_with(3, config, async |cluster| {
+    run_with(4, config, async |cluster| {
         let _members = open_prices(cluster).await;
-        let client = prices_client(cluster).await;
+        let client = Prices::builder(&cluster.node("d"), MAP).client().await?;
         client.insert("start".into(), 0).await?;
         cluster
             .control()
-            .path(OUTSIDER, MEMBERS, LinkFaults::constant(SECOND / 50));
+            .path("d", MEMBERS, LinkFaults::constant(SECOND / 50));
         for delay in (0..20).map(|step| SECOND / 100 * step) {
             timeout(delay, client.update("hits".into(), increment)).await;
             client.remove("hits".into()).await?;

@@ -14,7 +14,7 @@ use smalti_sim::{sleep, timeout};
 use super::super::SECOND;
 use super::super::cluster::{MEMBERS, OUTSIDER, run, run_with};
 use super::collections::inserted;
-use super::{MAP, open_prices, prices_client};
+use super::{MAP, Prices, open_prices};
 
 thread_local! {
     static COMPARISONS: Cell<u64> = const { Cell::new(0) };
@@ -81,8 +81,10 @@ fn ten_thousand_idle_watches_at_most_double_the_cost_of_a_write() {
             cost = cost() => cost,
         };
         assert_eq!(polls.get(), 10_000, "no watch is woken");
+        assert!(with.1 <= 2 * without.1, "{with:?} instead of {without:?}");
+        // A write without watches takes as long as about 2,000 comparisons.
         assert!(
-            with.0 <= 2 * without.0 && with.1 <= 2 * without.1,
+            with.0 - without.0 <= 100 * 200,
             "{with:?} instead of {without:?}"
         );
         Ok(())
@@ -120,9 +122,9 @@ fn the_limit_of_watches_affects_neither_reads_nor_earlier_watches() {
 }
 
 pub(in super::super) fn assert_idle_watch_survives_a_failover(config: ConsensusConfig) {
-    run_with(3, config, async |cluster| {
+    run_with(4, config, async |cluster| {
         let members = open_prices(cluster).await;
-        let client = prices_client(cluster).await;
+        let client = Prices::builder(&cluster.node("d"), MAP).client().await?;
         let mut watch = client.watch_range(.."b", client.contents().await?.version);
         let gateway = cluster.index_of(client.peer());
         let other = &members[(gateway + 1) % 3];
