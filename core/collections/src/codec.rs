@@ -113,6 +113,13 @@ impl Encoder {
         }
     }
 
+    /// Records whether the effect of the operation that is being encoded depends on a condition.
+    pub(super) const fn count_condition(&mut self, is_conditional: bool) {
+        if let Some(batch) = &mut self.batch {
+            batch.has_conditions |= is_conditional;
+        }
+    }
+
     /// Encodes an operation that removes a value in order to return it.
     pub(super) fn pop(&mut self, variant: u32) -> Result<(), ElementEncodeError> {
         if let Some(batch) = &mut self.batch {

@@ -29,6 +29,8 @@ pub(crate) struct BatchSummary {
     /// Whether the batch has an element that an older version may be unable to decode.
     pub(crate) requires_version: bool,
     pub(crate) has_pops: bool,
+    /// Whether only the result says if an operation has had an effect.
+    pub(crate) has_conditions: bool,
     /// The number of operations that add no data.
     pub(crate) removals: u32,
     pub(crate) expectations: Vec<Expectation>,
@@ -140,9 +142,9 @@ impl Operations {
         self.summary.has_pops
     }
 
-    /// Returns whether there is one operation, which compares no value.
+    /// Returns whether there is one operation, which cannot fail.
     pub const fn is_unconditional(&self) -> bool {
-        self.count == 1 && self.summary.expectations.is_empty()
+        self.count == 1 && !self.summary.has_conditions
     }
 
     /// Builds the command of a writer that has the given application version and

@@ -288,6 +288,7 @@ impl ExpectedValue {
         key: Option<&AnyKey>,
         to: &mut Encoder,
     ) -> Result<(), ElementEncodeError> {
+        to.count_condition(true);
         let expectation = match expected {
             Some(Self::Supplied(value)) => Expectation::new(key, value)?,
             Some(Self::Bytes(bytes)) => Expectation::exactly(bytes.clone()),

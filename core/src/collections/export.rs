@@ -11,6 +11,7 @@ use smalti_collections::remote::{CollectionQuery, CollectionReply, ElementTypes}
 use smalti_collections::{
     AnyChange, Collection, FrozenContents, KeyRange, Row, WatchId, WatchItem, WatcherId,
 };
+use smalti_consensus::clients::MESSAGE_LEN_MAX;
 use smalti_consensus::{Version, VersionLimit};
 
 use super::member::MemberShared;
@@ -221,18 +222,23 @@ impl GatewayWatches {
         // If changes were missed after the first item, the client's next request learns of that.
         while let Some(WatchItem::Changes(version, changes)) = next {
             let rows = Vec::from_iter(changes.iter().map(|change| Row::of(change, true)));
-            size += rows.iter().map(size_of_row).sum::<usize>();
+            let len = rows.iter().map(size_of_row).sum::<usize>();
+            // A version is never split, so one that fits in no part counts as missed.
+            if len + PART_BYTES > MESSAGE_LEN_MAX - ROW_OVERHEAD {
+                break;
+            }
             part.push((version, rows));
-            answer.version = Some(version);
+            (answer.version, size) = (Some(version), size + len);
+            if size - sent >= PART_BYTES {
+                (answer.parts).push(encode(&CollectionReply::Changes(std::mem::take(&mut part))));
+                sent = size;
+            }
             next = (self.shared.snapshot).with_watches(|table, published| {
                 table.next(watch, published.filter(|_| size < CHANGES_BYTES)?.changes)
             });
-            if size - sent >= PART_BYTES || !matches!(next, Some(WatchItem::Changes(..))) {
-                answer
-                    .parts
-                    .push(encode(&CollectionReply::Changes(std::mem::take(&mut part))));
-                sent = size;
-            }
+        }
+        if !part.is_empty() {
+            answer.parts.push(encode(&CollectionReply::Changes(part)));
         }
         self.remove(watch.1);
         WatchEvent::Answer(watch.1, answer)

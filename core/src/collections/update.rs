@@ -194,7 +194,7 @@ impl<K: Key, V: Value> KeyUpdater<K, V> {
                 Err(error) => Err(error),
             };
             let fail = |error: CommandError<()>| {
-                updates.drain(..).for_each(|it| it.end(Err(error.clone())))
+                updates.drain(..).for_each(|it| it.end(Err(error.clone())));
             };
             known = result.map_err(fail).ok();
         }

@@ -8,16 +8,18 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures_core::Stream;
+use futures_util::FutureExt;
 use smalti_base::time::Duration;
 use smalti_base::wire;
 use smalti_collections::remote::{CollectionReply, EncodedRange};
 use smalti_collections::{AnyChange, KeyRange, Row, WatchId, WatchItem};
 use smalti_consensus::Version;
+use tokio_util::sync::CancellationToken;
 
 use super::access::CollectionAccess;
 use super::member::MemberShared;
-use crate::groups::{GroupStatus, QueryError, ReadMode, WatchSlot, decode_parts};
-use crate::runtime::BoxFuture;
+use crate::groups::{GroupStatus, QueryError, ReadMode, Stopped, WatchSlot, decode_parts};
+use crate::runtime::{BoxFuture, oneshot};
 use crate::task::warn_limited;
 use crate::watch::{self, Waiter};
 
@@ -96,14 +98,13 @@ fn convert<T, U>(
 /// `watch_range`. It yields each change once and in order. A client's watch continues at another
 /// gateway after a failure, and waits without a time limit while it has none.
 ///
-/// A write costs nothing for the watches of other keys, and never makes them lag. A client has at
-/// most 32,768 watches, each of which counts once for every 128 bytes of its bounds. A member has no
-/// limit.
+/// A write does not wake the watches of other keys. The clients of one node have at most 32,768
+/// watches, each of which counts once for every 128 bytes of its bounds. A member has no limit.
 ///
 /// Each member retains its latest 16,384 changes, up to 16 MiB. The watch yields [`Lagged`] if the
-/// next change that it needs is no longer retained, if the member has caught up from a snapshot or
-/// has had an undecodable value, or after a restore or a
-/// [generation change](crate::groups::GenerationChange).
+/// next change that it needs is no longer retained, if writes to any keys that are applied together
+/// exceed these limits, if the member has caught up from a snapshot or has had an undecodable
+/// value, or after a restore or a [generation change](crate::groups::GenerationChange).
 ///
 /// # Examples
 /// ```no_run
@@ -170,7 +171,7 @@ impl<T> Watch<T> {
     ///
     /// - [`QueryError::Stopped`] if the collection has stopped on this node. If it was
     ///   [deleted](super::Stopped::Deleted), discard everything that the watch has yielded.
-    /// - [`QueryError::TooManyWatches`] if a client had reached its limit.
+    /// - [`QueryError::TooManyWatches`] if the node's clients had reached their limit.
     /// - [`QueryError::Undecodable`] if a client cannot decode a change.
     /// - [`QueryError::Invalid`] if a client has another key type than the members.
     ///
@@ -323,9 +324,19 @@ impl ClientWatch {
         Box::pin(async move {
             let answer = answer.await?;
             let Some(last) = answer.version else {
-                let _permit = reloads.acquire().await;
-                let keys = wire::decode(&keys).expect("the watch has encoded its keys");
-                return Box::pin(reload(&access, keys)).await;
+                // The application may stop polling this future, which must then retain no permit.
+                let (cancelled, (reply, reloaded)) = (CancellationToken::new(), oneshot::channel());
+                let (_guard, commands) = (
+                    cancelled.clone().drop_guard(),
+                    access.access.commands.clone(),
+                );
+                let task = cancelled.run_until_cancelled_owned(async move {
+                    let _permit = reloads.acquire().await;
+                    let keys = wire::decode(&keys).expect("the watch has encoded its keys");
+                    let _ = reply.send(reload(&access, keys).await);
+                });
+                commands.tasks.spawn("reload a watch", task.map(drop));
+                return (reloaded.await).unwrap_or(Err(QueryError::Stopped(Stopped::ShutDown)));
             };
             let versions = decode_parts(answer)?
                 .into_iter()

@@ -381,8 +381,8 @@ pub enum QueryError {
     /// Too many queries are pending.
     #[error("too many queries are pending; wait for some of them to complete")]
     Busy,
-    /// A client has the maximum number of watches.
-    #[error("the client has reached its limit of {WATCHES_MAX} watches; watch a range of keys")]
+    /// The clients of this node have the maximum number of watches.
+    #[error("the clients of a node have at most {WATCHES_MAX} watches; watch a range of keys")]
     TooManyWatches,
     /// The queried generation was discarded in favor of another one.
     #[error("the queried generation was discarded after a split brain; try again")]

@@ -245,10 +245,10 @@ impl<T> Sender<T> {
 
     /// Marks the value as final. Waits that it does not satisfy fail with `reason`.
     pub(crate) fn end(&self, reason: Stopped) {
-        for signal in [&self.0.signal, &self.0.end] {
-            signal.lock().stopped = Some(reason.clone());
-            signal.wake_all();
-        }
+        self.0.signal.lock().stopped = Some(reason.clone());
+        self.0.end.lock().stopped = Some(reason);
+        self.0.signal.wake_all();
+        self.0.end.wake_all();
     }
 
     /// Returns the reason why the value can no longer change, if there is one.

@@ -113,6 +113,7 @@ pub(super) struct Contract {
     /// The two sides of each partition in effect.
     partitions: Vec<[Vec<NodeIndex>; 2]>,
     links: LinkFaults,
+    has_bulk: bool,
     /// The latest time at which a server was paused, slow, partitioned or had crashed.
     disturbed_at: Option<Duration>,
     /// The latest time of any fault that affected any host, apart from a graceful restart.
@@ -157,6 +158,7 @@ impl Contract {
             servers: BTreeMap::new(),
             partitions: Vec::new(),
             links: LinkFaults::default(),
+            has_bulk: false,
             disturbed_at: None,
             degraded_at: None,
             unreadable_at: None,
@@ -534,6 +536,7 @@ impl Contract {
             || self.disk_slowdown > 100
             || links.latency.mean > SECOND / 10
             || links.reorder_delay > SECOND / 5
+            || (self.has_bulk && links.latency.mean > SECOND / 50)
     }
 
     fn outage_max(&self) -> Duration {
@@ -570,9 +573,15 @@ impl Contract {
         self.is_calm_since(since) && self.faulted_at < since
     }
 
-    /// Returns whether neither the network nor the disks are slow.
-    pub(super) fn can_carry_bulk(&self) -> bool {
-        self.degraded_at.is_none_or(|at| at + SECOND < self.now)
+    /// Records that large values are being replicated. They saturate a path with a long round trip,
+    /// which then counts as a slow network.
+    pub(super) const fn record_bulk_transfer(&mut self) {
+        self.has_bulk = true;
+    }
+
+    /// Returns whether the links have neither loss nor a limited bandwidth.
+    pub(super) const fn can_carry_bulk(&self) -> bool {
+        self.links.loss_ppm == 0 && self.links.bandwidth.is_none()
     }
 
     fn is_outsider_impaired(&self) -> bool {

@@ -249,6 +249,7 @@ pub enum MapOperation {
 
 impl Encode for MapOperation {
     fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
+        to.count_condition(matches!(self, Self::InsertIfAbsent(..)));
         to.count_removal(matches!(
             self,
             Self::CompareExchange { new: None, .. }

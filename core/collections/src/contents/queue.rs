@@ -330,6 +330,7 @@ pub enum QueueOperation {
 
 impl Encode for QueueOperation {
     fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
+        to.count_condition(matches!(self, Self::InsertIfAbsent(..)));
         to.count_removal(matches!(
             self,
             Self::Remove(_)

@@ -135,6 +135,10 @@ pub enum VecOperation {
 
 impl Encode for VecOperation {
     fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
+        to.count_condition(matches!(
+            self,
+            Self::Insert(..) | Self::Remove(_) | Self::Swap(..)
+        ));
         to.count_removal(matches!(
             self,
             Self::PopBack | Self::PopFront | Self::Remove(_) | Self::Truncate(_) | Self::Clear

@@ -20,6 +20,9 @@ const STALLED_INTERVALS_MAX: u32 = 30;
 const READ_OVERHEAD: usize = 2 << 10;
 const WATCH_OVERHEAD: usize = 384;
 
+/// The estimated memory of a queued message in bytes, in addition to its outputs or its part.
+const MESSAGE_OVERHEAD: usize = 256;
+
 /// The size in bytes of the unsent outputs at which the gateway accepts no further message.
 const OUTPUTS_BYTES_MAX: usize = 4 << 20;
 
@@ -70,8 +73,8 @@ fn outputs_len(message: &GatewayMessage) -> usize {
         GatewayMessage::Applied(Applied::Ended {
             outputs: Some(outputs),
             ..
-        }) => outputs.len_bytes(),
-        _ => 0,
+        }) => MESSAGE_OVERHEAD + outputs.len_bytes(),
+        _ => MESSAGE_OVERHEAD,
     }
 }
 
@@ -136,7 +139,7 @@ impl ClientStream {
                 self.end(*id);
             }
             ClientMessage::Received(bytes) => {
-                (self.in_flight, self.stalls) = (self.in_flight.saturating_sub(*bytes), 0);
+                self.in_flight = self.in_flight.saturating_sub(*bytes);
             }
             _ => {}
         }
@@ -215,17 +218,25 @@ impl ClientStream {
 
     /// Returns the next message, unless the transport has enough `unsent` bytes.
     pub fn poll_message(&mut self, unsent: usize) -> Option<GatewayMessage> {
+        // The client must not conclude that its messages are lost.
+        if !self.accepts_messages() {
+            self.incomplete = None;
+        }
         if unsent >= READ_WINDOW {
             return None;
         }
         if let Some(report) = self.reports.pop_front() {
             self.outputs_bytes -= outputs_len(&report);
+            if matches!(report, GatewayMessage::Applied(_)) {
+                self.stalls = 0;
+            }
             return Some(report);
         }
         if let GatewayMessage::Part(_, rest) = self.results.front_mut()? {
             if self.in_flight >= READ_WINDOW {
                 return None;
             }
+            self.stalls = 0;
             self.in_flight += rest.len().min(FRAGMENT_LEN);
             if rest.len() > FRAGMENT_LEN {
                 return Some(GatewayMessage::Fragment(rest.split_to(FRAGMENT_LEN)));
@@ -267,7 +278,7 @@ impl ClientStream {
             return Err(GatewayRefusal::Unavailable);
         }
         let has_received = self.incomplete.replace(incomplete) != Some(incomplete);
-        self.reports.push_back(GatewayMessage::Idle(has_received));
+        self.push_report(now, GatewayMessage::Idle(has_received));
         self.check_at = now + IDLE_INTERVAL;
         Ok(())
     }
@@ -277,8 +288,10 @@ impl ClientStream {
     /// Outputs count only while the client does not read them. Their commands have been applied, so
     /// ending the stream would lose them.
     #[must_use]
-    pub const fn cost(&self) -> usize {
+    pub fn cost(&self) -> usize {
         let is_unread = self.stalls > STALLED_INTERVALS_MAX / 6;
-        self.query_bytes + if is_unread { self.outputs_bytes } else { 0 }
+        self.query_bytes
+            + self.results.len() * MESSAGE_OVERHEAD
+            + if is_unread { self.outputs_bytes } else { 0 }
     }
 }

@@ -15,7 +15,7 @@ use smalti_base::time::{Duration, Instant};
 use smalti_consensus::creation::{GroupInput, Waiting};
 use smalti_consensus::{Generation, Input, Position, Zone, bonds};
 use smalti_discovery::{Catalog, PeerEntry, Selection};
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::builder::COMMAND_TIMEOUT;
@@ -72,6 +72,8 @@ pub(in crate::groups) struct GroupsShared {
     pub(in crate::groups) tasks: Tasks,
     /// The workers of clients, which close their sessions before the node shuts down.
     pub(in crate::groups) clients: Tasks,
+    /// The watches of all clients, because a gateway has one budget for each peer.
+    pub(in crate::groups) watch_slots: Arc<Semaphore>,
     pub(in crate::groups) local: PeerId,
     pub(in crate::groups) secret_key: SecretKey,
     /// The node's name, which identifies a process across restarts with a new key.
@@ -171,6 +173,7 @@ pub(crate) fn start(setup: GroupsSetup<'_>) -> Groups {
     let groups = Groups(Arc::new(GroupsShared {
         tasks: tasks.clone(),
         clients: tasks.child(),
+        watch_slots: Arc::new(Semaphore::new(smalti_consensus::clients::WATCHES_MAX)),
         local: setup.secret_key.peer_id(),
         secret_key: setup.secret_key,
         name: setup.name,

@@ -14,7 +14,7 @@ use smalti_base::id::{GroupId, PeerId, UniqueId};
 use smalti_base::time::Duration;
 use smalti_base::value;
 use smalti_consensus::VersionLimit;
-use smalti_consensus::clients::{Service, WATCHES_MAX};
+use smalti_consensus::clients::Service;
 use smalti_consensus::events::FollowEnd;
 use smalti_consensus::{COMMAND_LEN_MAX, Difference, Version};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -68,7 +68,6 @@ struct ClientShared {
     state: watch::Receiver<ClientState>,
     reads: mpsc::UnboundedSender<ReadRequest>,
     next_read: AtomicU64,
-    watch_slots: Arc<Semaphore>,
     reloads: Arc<Semaphore>,
     signature: UniqueId,
     allows_stale: bool,
@@ -159,7 +158,6 @@ impl ClientOptions {
                 state,
                 reads,
                 next_read: AtomicU64::new(0),
-                watch_slots: Arc::new(Semaphore::new(WATCHES_MAX)),
                 reloads: Arc::new(Semaphore::new(RELOADS_MAX)),
                 signature: status.signature,
                 allows_stale,
@@ -341,7 +339,13 @@ impl Gateway {
     /// Reserves the slots for a watch whose encoded keys have `len` bytes.
     pub(super) fn watch_slot(&self, len: usize) -> Result<WatchSlot, QueryError> {
         let count = len.div_ceil(WATCH_SLOT_LEN).try_into().unwrap_or(u32::MAX);
-        let permit = self.0.watch_slots.clone().try_acquire_many_owned(count);
+        let permit = self
+            .0
+            .groups
+            .0
+            .watch_slots
+            .clone()
+            .try_acquire_many_owned(count);
         Ok(WatchSlot {
             gateway: self.clone(),
             _permit: permit.map_err(|_| QueryError::TooManyWatches)?,

@@ -49,7 +49,7 @@ pub(in crate::groups) struct Mismatch {
 
 impl Mismatch {
     fn of<T: PartialEq + fmt::Debug>(setting: &'static str, current: T, wanted: T) -> Option<Self> {
-        (current != wanted).then(|| Self {
+        (current != wanted).then(move || Self {
             setting,
             current: format!("{current:?}"),
             wanted: format!("{wanted:?}"),

@@ -117,11 +117,14 @@ impl ClientWorkload {
                 sleep(SECOND / 4).await;
                 if self.run.elapsed() >= self.round_at.get() && self.run.contract().can_carry_bulk()
                 {
-                    self.round_at.set(self.run.elapsed() + SECOND / 2);
+                    // The next round follows this one, unless its server fails.
+                    self.round_at.set(self.run.elapsed() + 10 * SECOND);
+                    self.run.contract().record_bulk_transfer();
                     let value = CountedValue::from((self.run.unique(), vec![0; LARGE_LEN].into()));
                     let _ = map
                         .extend((0..LARGE_KEYS).map(|key| (key, value.clone())))
                         .await;
+                    self.round_at.set(self.run.elapsed() + SECOND / 4);
                 }
                 let rounds = ROUNDS.with_borrow(BTreeMap::len);
                 let is_bounded = rounds <= ROUNDS_MAX || !self.run.contract().is_stable();
@@ -188,7 +191,7 @@ impl ClientWorkload {
             );
             let update = client.update(key, |_| Some((0, Bytes::new())));
             timeout(self.run.duration(SECOND / 1_000, SECOND / 4), update).await;
-            let removed = timeout(5 * SECOND, client.remove(key)).await;
+            let removed = timeout(15 * SECOND, client.remove(key)).await;
             let is_removed = matches!(removed, Some(Ok(_)));
             let (now, latest) = (self.run.elapsed(), self.written_at.get());
             // The history may have moved on while the client had no gateway.

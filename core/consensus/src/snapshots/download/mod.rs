@@ -53,6 +53,7 @@ pub(crate) struct Gap {
 
 /// Data that a catch-up yields, in log order.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "few outputs exist at a time")]
 pub(crate) enum CatchUpOutput {
     /// Committed entries that directly follow the previous output.
     Entries(Vec<Entry>),

@@ -167,7 +167,7 @@ fn concurrent_writers_of_many_maps_leave_space_for_removals() {
             resize(cluster, &["a"], mebibytes);
             let node = cluster.node("a");
             let open = |number| {
-                let builder = Map::<u64, String>::builder(&node, &format!("map-{number}"));
+                let builder = Map::<u64, String>::builder(&node, format!("map-{number}"));
                 builder.with_config(durable()).online_writer()
             };
             let maps = try_join_all((0..count).map(open)).await?;

@@ -2,33 +2,50 @@
 
 use std::marker::PhantomData;
 
-use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use smalti_core::collections::Map;
 use smalti_core::groups::{ApplyContext, ConsensusConfig, GroupKey, Serialized, StateMachine};
 use smalti_core::leases::Leases;
-use smalti_core::primitives::{Bytes, UniqueId};
+use smalti_core::primitives::UniqueId;
 use smalti_sim::{sleep, timeout};
 
 use super::super::cluster::{MEMBERS, OUTSIDER, run, run_with};
 use super::super::{SECOND, until};
 use super::{MAP, open_prices, prices_client};
 
+#[cfg(feature = "long")]
 #[test]
-fn a_client_receives_more_results_than_its_budget_at_once() {
-    run(1, async |cluster| {
-        let (member, node) = (cluster.node("a"), cluster.node(OUTSIDER));
-        let map = Map::<u32, Bytes>::builder(&member, MAP)
-            .online_writer()
-            .await?;
-        for key in 0..40 {
+fn a_client_on_a_slow_path_receives_more_results_than_its_budget() {
+    use futures_util::future::{join, join_all};
+    use smalti_core::primitives::Bytes;
+    use smalti_sim::faults::LinkFaults;
+
+    run(3, async |cluster| {
+        let open = async |node| {
+            Map::<u32, Bytes>::builder(&node, MAP)
+                .online_writer()
+                .await
+                .unwrap()
+        };
+        let [map, ..] = &cluster.on_each(MEMBERS, open).await;
+        for key in 0..56 {
             map.insert(key, Bytes::from(vec![0; 1 << 20])).await?;
         }
+        let node = cluster.node(OUTSIDER);
         let client = Map::<u32, Bytes>::builder(&node, MAP).client().await?;
-        for removed in join_all((0..40).map(|key| client.remove(key))).await {
-            assert!(removed?.output.is_some());
-        }
+        client.remove(99).await?;
+        until(|| client.peer() == client.leader()).await;
+        let slow = LinkFaults::constant(SECOND / 200).with_bandwidth(2_800_000);
+        cluster.control().path(MEMBERS, OUTSIDER, slow);
+        let remove = async |key| {
+            // The later commands arrive while the gateway accepts none.
+            sleep(SECOND * (key / 44)).await;
+            client.remove(key).await
+        };
+        let (read, removed) = join(client.range(50.., 6), join_all((0..50).map(remove))).await;
+        assert_eq!(read?.len(), 6);
+        assert!(removed.into_iter().all(|it| it.unwrap().output.is_some()));
         Ok(())
     });
 }

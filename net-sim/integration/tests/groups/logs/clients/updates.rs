@@ -1,5 +1,7 @@
 //! `Map::update` on members and on clients.
 
+#![expect(clippy::disallowed_types, reason = "applications use hash collections")]
+
 use std::collections::{BTreeSet, HashMap};
 
 use futures_util::future::{join, join_all};

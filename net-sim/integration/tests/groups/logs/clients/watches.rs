@@ -1,13 +1,18 @@
 //! The cost, the limit and the position of idle watches.
 
+#![expect(
+    clippy::disallowed_types,
+    reason = "only the watches that were woken may be polled"
+)]
+
 use std::cell::Cell;
 use std::cmp::Ordering;
 use std::future::poll_fn;
 
-use futures_util::future::join_all;
+use futures_util::future::{FutureExt, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize};
-use smalti_core::collections::Map;
+use smalti_core::collections::{Map, Watch};
 use smalti_core::groups::{ConsensusConfig, QueryError};
 use smalti_sim::{sleep, timeout};
 
@@ -111,7 +116,13 @@ fn the_limit_of_watches_affects_neither_reads_nor_earlier_watches() {
         // All watches lag at once, and reload their contents.
         watches.truncate(6_000);
         client.extend((0..20_000).map(|key| (key, 2))).await?;
-        let lagged = join_all(watches.iter_mut().map(|watch| watch.next())).await;
+        sleep(SECOND).await;
+        // A watch that is no longer polled must not block the others.
+        watches
+            .iter_mut()
+            .for_each(|watch| drop(watch.next().now_or_never()));
+        assert!(matches!(watches.pop().unwrap().next().await, Some(Err(_))));
+        let lagged = join_all(watches.iter_mut().map(Watch::next)).await;
         assert!(
             lagged
                 .into_iter()
@@ -136,7 +147,8 @@ pub(in super::super) fn assert_idle_watch_survives_a_failover(config: ConsensusC
         }
         cluster.control().crash(MEMBERS[gateway]);
         other.insert("apple".into(), 1).await?;
-        let next = timeout(30 * SECOND, watch.next()).await.flatten().unwrap();
+        let next = timeout(30 * SECOND, watch.next()).await.flatten();
+        let next = next.expect("the watch yields the change");
         assert_eq!(
             next.expect("an idle watch does not lag").changes,
             [inserted("apple", 1)]
