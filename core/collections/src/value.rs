@@ -271,7 +271,7 @@ pub enum ExpectedValue {
     /// The value as the writer supplied it.
     Supplied(ErasedElement<dyn Element>),
     /// The exact bytes that the writer has read.
-    Bytes(Bytes),
+    Bytes(Box<Bytes>),
     /// The index among the conditions of the command that a member is applying.
     Condition(usize),
 }
@@ -291,7 +291,7 @@ impl ExpectedValue {
         to.count_condition(true);
         let expectation = match expected {
             Some(Self::Supplied(value)) => Expectation::new(key, value)?,
-            Some(Self::Bytes(bytes)) => Expectation::exactly(bytes.clone()),
+            Some(Self::Bytes(bytes)) => Expectation::exactly(Bytes::clone(bytes)),
             Some(Self::Condition(_)) | None => return Ok(()),
         };
         if let Some(batch) = &mut to.batch {

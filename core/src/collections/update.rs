@@ -253,9 +253,8 @@ impl<K: Key, V: Value> KeyUpdater<K, V> {
         let new = new.as_ref().map(encode).transpose()?;
         let operation = MapOperation::Update(
             AnyKey::new(key.clone()),
-            stored.clone().map(ExpectedValue::Bytes),
-            new.as_deref().map(AnyValue::written::<V>),
-            ttl,
+            stored.clone().map(Box::new).map(ExpectedValue::Bytes),
+            Box::new((new.as_deref().map(AnyValue::written::<V>), ttl)),
         );
         let mut batch = Batch::<Map<K, V>>::new();
         let index = batch.push::<Result<(), Option<Bytes>>>(&operation);

@@ -26,7 +26,7 @@ Exit codes:
   2  the command line is invalid, or the command could not join the network
      (node and dashboard exit with 1 if they fail to start)
 
-Every option can also be set with the environment variable shown next to it. SMALTI_LOG takes a
+An option can also be set with the environment variable shown next to it. SMALTI_LOG takes a
 filter such as 'smalti_core=debug,quinn=info' instead of -v and -q. Logs go to standard error.";
 
 /// Run nodes, inspect networks and manage Raft groups
@@ -802,6 +802,13 @@ mod tests {
                 let Some(long) = option.get_long().filter(|long| *long != "help") else {
                     continue;
                 };
+                // A variable that was set for another command must never select keys to remove.
+                if ["get", "watch", "remove"].contains(&command.get_name())
+                    && ["prefix", "from", "to", "limit", "count", "keys-only"].contains(&long)
+                {
+                    assert_eq!(option.get_env(), None, "{long}");
+                    continue;
+                }
                 let expected = format!("SMALTI_{}", long.to_uppercase().replace('-', "_"));
                 assert_eq!(option.get_env(), Some(expected.as_ref()), "{long}");
             }

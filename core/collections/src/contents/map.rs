@@ -221,8 +221,7 @@ pub enum MapOperation {
     Update(
         AnyKey,
         Option<ExpectedValue>,
-        Option<AnyValue>,
-        Option<Duration>,
+        Box<(Option<AnyValue>, Option<Duration>)>,
     ),
     /// Removes a key.
     Remove(AnyKey),
@@ -253,7 +252,6 @@ impl Encode for MapOperation {
         to.count_removal(matches!(
             self,
             Self::CompareExchange { new: None, .. }
-                | Self::Update(_, _, None, _)
                 | Self::Remove(_)
                 | Self::RemoveMany(_)
                 | Self::RemoveRange(_)
@@ -278,9 +276,10 @@ impl Encode for MapOperation {
             Self::InsertWithTtl(key, value, ttl) => (7_u32, key, value, ttl).encode(to),
             Self::InsertIfAbsent(key, value, ttl) => (8_u32, key, value, ttl).encode(to),
             Self::SetTtl(key, ttl) => (9_u32, key, ttl).encode(to),
-            Self::Update(key, expected, new, ttl) => {
+            Self::Update(key, expected, new) => {
+                to.count_removal(new.0.is_none());
                 ExpectedValue::register(expected.as_ref(), Some(key), to)?;
-                ((10_u32, key, expected.is_some(), new), ttl).encode(to)
+                (10_u32, key, expected.is_some(), &**new).encode(to)
             }
             Self::RemoveRange((start, end)) => (11_u32, start, end).encode(to),
         }
@@ -315,8 +314,7 @@ impl Decode for MapOperation {
             10 => Self::Update(
                 field(from, key)?,
                 field(from, ())?,
-                field(from, value)?,
-                field(from, ())?,
+                Box::new((field(from, value)?, field(from, ())?)),
             ),
             11 => Self::RemoveRange((field(from, key)?, field(from, key)?)),
             _ => return Err(unknown_variant()),
@@ -388,7 +386,8 @@ impl ContentsKind for Map {
                 let exchanged = self.compare_exchange(key, expected, (new, None), caller, changes);
                 encoded(&exchanged)
             }
-            MapOperation::Update(key, expected, new, ttl) => {
+            MapOperation::Update(key, expected, new) => {
+                let (new, ttl) = *new;
                 let created = ttl.filter(|_| expected.is_none()).map(deadline);
                 let new = (new, self.deadlines.get(&key).or(created));
                 let exchanged = self.compare_exchange(key, expected.as_ref(), new, caller, changes);

@@ -256,7 +256,7 @@ impl ClientStream {
         self.check_at
     }
 
-    /// Checks the member and the client, and queues a sign of life. `incomplete` is the number of
+    /// Checks the member and the client, and queues a heartbeat. `incomplete` is the number of
     /// received bytes of the next message.
     ///
     /// # Errors
