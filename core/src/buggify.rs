@@ -20,7 +20,7 @@ pub enum BuggifyPoint {
     UnknownDropped,
     /// A command or a strong read is rejected as if its queue were full.
     Busy,
-    /// The acknowledgement of a message is lost, and the delivery times out early.
+    /// The acknowledgement of a message is late, and the delivery ends early.
     Redelivery,
     /// A member of a group that is not the leader delays its inputs.
     LaggingReplica,

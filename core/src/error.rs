@@ -149,7 +149,7 @@ classify! {
         | Self::HasQuorum
         | Self::NoConflict
         | Self::NotInConflict
-        | Self::UnknownConsumerGroup | Self::NoDeadLetters
+        | Self::UnknownConsumerGroup | Self::NoDeadLetters | Self::UnknownKey
         | Self::NotMissing | Self::NotPoisoned
         | Self::Passive
         | Self::NotWaiting => FailedPrecondition,

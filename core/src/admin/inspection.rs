@@ -251,7 +251,8 @@ impl GroupReport {
             retention: groups.retention(metrics.group),
             log: crate::logs::ExportedLog::find(groups, metrics.group).map(|log| {
                 let mut log = log.stats();
-                for (name, _) in &mut log.consumer_groups {
+                let names = log.consumer_groups.iter_mut().map(|(name, _)| name);
+                for name in names.chain(log.blocking_key.as_mut().map(|(_, name)| name)) {
                     *name = truncate_name(name).into();
                 }
                 log

@@ -35,4 +35,4 @@ pub use protocol::VerifiedMember;
 pub(crate) use server::start;
 
 pub use crate::groups::admin::backup::{Backup, BackupInfo};
-pub use crate::groups::admin::operation::Operation;
+pub use crate::groups::admin::operation::{ConsumerGroupChange, Operation};

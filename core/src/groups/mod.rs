@@ -73,7 +73,7 @@ mod worker;
 pub use admin::authorization::GroupCredentials;
 pub(crate) use admin::authorization::Keyring;
 pub(crate) use admin::backup::{Backup, BackupError, BackupInfo};
-pub(crate) use admin::operation::{Operation, OperationRefused};
+pub(crate) use admin::operation::{ConsumerGroupChange, Operation, OperationRefused};
 pub(crate) use admin::skipped::SkippedEntries;
 pub use api::admin::GroupAdmin;
 pub(crate) use api::builder::COMMAND_TIMEOUT;

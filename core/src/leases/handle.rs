@@ -132,10 +132,10 @@ impl<'a, K: Key, V: Value> CollectionBuilder<'a, Leases<K, V>> {
     /// Sets the time for which this node's leases remain valid without a renewal.
     ///
     /// A node renews its leases three times per TTL, so the TTL should exceed the duration of a
-    /// leader election. Nodes may use different values. The default is 10 s, and the minimum is
-    /// 100 ms.
+    /// leader election. Nodes may use different values. The default is 10 s. The value is clamped
+    /// to between 100 ms and one year.
     pub fn with_time_to_live(mut self, time_to_live: Duration) -> Self {
-        self.options.0 = Some(time_to_live.max(TTL_MIN));
+        self.options.0 = Some(time_to_live.clamp(TTL_MIN, smalti_consensus::TIME_MAX));
         self
     }
 

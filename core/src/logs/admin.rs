@@ -1,5 +1,6 @@
 //! The statistics of a log, and the commands with which an operator manages it.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use smalti_base::id::{GroupId, UniqueId};
@@ -8,7 +9,7 @@ use smalti_consensus::{Commands, CommandsBuilder};
 
 use super::machine::{LogCommand, LogOperation, LogShared};
 use crate::groups::metrics::GroupMetrics;
-use crate::groups::{CommandCodec, Groups, Operation, OperationRefused};
+use crate::groups::{CommandCodec, ConsumerGroupChange, Groups, Operation, OperationRefused};
 use crate::store::events::reader::EventStore;
 
 /// This node's copy of a log, which metrics, operators and clients can access without a handle.
@@ -50,32 +51,37 @@ pub(crate) fn operator_command(
     group: GroupId,
     operation: Operation,
 ) -> Result<Option<Commands>, OperationRefused> {
-    let (id, control) = match operation {
+    let (id, change) = match operation {
         Operation::SetRetention(retention) => return Ok(Some(retention.command())),
-        Operation::RequeueDeadLetters {
-            consumer_group,
-            first,
-            end,
-        } => (consumer_group, LogControl::RequeueDeadLetters(first..end)),
-        Operation::DropDeadLetters {
-            consumer_group,
-            first,
-            end,
-        } => (consumer_group, LogControl::DropDeadLetters(first..end)),
+        Operation::ConsumerGroup { name, change } => (name, change),
         _ => return Ok(None),
     };
     let log = ExportedLog::find(groups, group).ok_or(OperationRefused::UnknownConsumerGroup)?;
     let mut known = log.stats().consumer_groups.into_iter();
     let found = known.find(|(name, _)| UniqueId::from(name) == id);
     let (name, _) = found.ok_or(OperationRefused::UnknownConsumerGroup)?;
-    let letters = log.shared.state().dead_letters(&name).unwrap_or_default();
-    if let LogControl::RequeueDeadLetters(offsets) | LogControl::DropDeadLetters(offsets) = &control
-        && !letters
-            .iter()
-            .any(|letter| offsets.contains(&letter.offset))
-    {
-        return Err(OperationRefused::NoDeadLetters);
-    }
+    let state = log.shared.state();
+    let existing = |offsets: Range<u64>| {
+        let letters = state.dead_letters(&name).unwrap_or_default();
+        let exists = letters.iter().any(|it| offsets.contains(&it.offset));
+        exists
+            .then_some(offsets)
+            .ok_or(OperationRefused::NoDeadLetters)
+    };
+    let control = match change {
+        ConsumerGroupChange::Requeue { first, end } => {
+            LogControl::RequeueDeadLetters(existing(first..end)?)
+        }
+        ConsumerGroupChange::Drop { first, end } => {
+            LogControl::DropDeadLetters(existing(first..end)?)
+        }
+        ConsumerGroupChange::DiscardWaiting { key } => {
+            let mut keys = state.pending_keys(&name);
+            let found = keys.find(|it| UniqueId::from(&it.to_string()) == key);
+            LogControl::DiscardWaiting(found.ok_or(OperationRefused::UnknownKey)?.clone())
+        }
+        ConsumerGroupChange::Delete => LogControl::Delete,
+    };
     let (command, mut commands) = (
         LogOperation::Control(name, control),
         CommandsBuilder::default(),

@@ -13,8 +13,8 @@ use serde::de::DeserializeOwned;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, WallTime};
 use smalti_collections::log::{
-    ConsumerSettings, ConsumerStatus, DeadLetter, Granted, LogControl, LogRefusal, Queue,
-    StoredMessage, WorkerFailure,
+    ConsumerSettings, ConsumerStatus, DeadLetter, Granted, LogControl, LogRefusal, MessageKey,
+    Queue, StoredMessage, WorkerFailure,
 };
 
 use super::delivery::{DeliveryState, LogDelivery};
@@ -27,6 +27,7 @@ use super::workers::ConsumerGuard;
 use crate::groups::{Generation, ReadMode};
 use crate::runtime::BoxFuture;
 use crate::streams::Start;
+use crate::task::warn_limited;
 
 /// The maximum number of messages that one command claims or acknowledges.
 const BATCH_MAX: usize = 4_096;
@@ -173,6 +174,31 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, A> Log<T, A> {
         let control = LogControl::DropDeadLetters(to_range(&offsets));
         self.member.control(name, control).await
     }
+
+    /// Completes the messages that wait for `key` in the consumer group `name`, without delivering
+    /// them. The pending message for which they wait is not affected, and neither are later
+    /// appends. The call has no effect if the key has no pending message.
+    ///
+    /// Returns the number of discarded messages before [`ConsumerStatus::next`]. The consumer group
+    /// skips the others when it reaches them.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`requeue_dead_letters`](Self::requeue_dead_letters).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
+    /// let count = log.discard_waiting("mailer", "customer 17").await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn discard_waiting(
+        &self,
+        name: &str,
+        key: impl AsRef<[u8]>,
+    ) -> Result<u64, LogError> {
+        let control = LogControl::DiscardWaiting(MessageKey::new(key.as_ref()));
+        self.member.control(name, control).await
+    }
 }
 
 /// A builder that joins a consumer group, returned by [`Log::consumer_group`].
@@ -200,6 +226,7 @@ pub struct ConsumerGroupBuilder<T> {
 
 impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
     /// Sets the time after which an unacknowledged message is delivered again. The default is 30 s.
+    /// A value other than zero is clamped to between 100 ms and one year.
     pub const fn with_ack_timeout(mut self, timeout: Duration) -> Self {
         self.settings.ack_timeout = Some(timeout);
         self
@@ -215,8 +242,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
     /// Sets the maximum number of pending messages of all members together. The default is 4,096.
     /// With a limit of 1, the messages are processed in order.
     ///
-    /// Messages that wait for a retry or for their [key](Log::with_key) count too. Each uses about
-    /// 300 bytes on every member, regardless of its size.
+    /// Messages that wait for a retry count too. Each uses about 300 bytes on every member, in
+    /// addition to its key. Messages that wait for their [key](Log::with_key) do not count.
     pub const fn with_max_pending(mut self, messages: u32) -> Self {
         self.settings.max_pending = Some(messages);
         self
@@ -229,7 +256,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
         self
     }
 
-    /// Joins the consumer group to receive its messages.
+    /// Joins the consumer group to receive its messages. The method waits through a lost quorum.
     ///
     /// # Errors
     /// - [`LogError::InvalidSetting`] if a setting is zero.
@@ -237,8 +264,12 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
     /// - [`LogError::InvalidOffset`] or [`LogError::NotRetained`] if a new consumer group would
     ///   start outside the retained messages.
     /// - [`LogRefusal::InvalidName`] or [`LogRefusal::TooManyConsumerGroups`].
-    /// - [`LogError::Command`] or [`LogError::Query`] if no quorum responds in time. Repeating the
-    ///   call is safe.
+    /// - [`LogError::Command`] or [`LogError::Query`] if the log is sealed by a conflict, or if
+    ///   this client is read-only.
+    /// - [`LogError::Stopped`] or [`LogError::Command`] if the log has stopped on this node.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the consumer group may still be created or changed.
     ///
     /// # Examples
     /// ```no_run
@@ -290,8 +321,9 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
         if let Some((setting, _)) = zeros.into_iter().find(|(_, is_zero)| *is_zero) {
             return Err(LogError::InvalidSetting(setting));
         }
-        let Range::<u64> { start: first, end } =
-            log.query(ReadMode::Strong, &LogQuery::Offsets).await?;
+        let Range::<u64> { start: first, end } = log
+            .persist(|| log.query(ReadMode::Strong, &LogQuery::Offsets))
+            .await?;
         let start = match start {
             Start::Oldest => None,
             Start::Now => Some(end),
@@ -299,14 +331,14 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
             Start::Offset(offset) => Some(offset),
             _ => return Err(LogError::UnsupportedStart),
         };
-        let status = log
-            .query::<Option<ConsumerStatus>>(ReadMode::Weak, &LogQuery::Status(name.to_string()));
+        let query = LogQuery::Status(name.to_string());
+        let status = log.persist(|| log.query::<Option<ConsumerStatus>>(ReadMode::Weak, &query));
         let (offset, exists) = (start.unwrap_or(first), status.await?.is_some());
         match exists {
             false if offset < first => return Err(LogError::NotRetained { offset, first }),
             false if offset > end => return Err(LogError::InvalidOffset { offset, end }),
             _ => {
-                log.control(&name, LogControl::Join(start, settings))
+                log.persist(|| log.control(&name, LogControl::Join(start, settings)))
                     .await?
             }
         };
@@ -332,7 +364,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
 /// The member requests messages only while the application waits for them, so an idle or slow
 /// member holds back none. Its unacknowledged messages are delivered to another member:
 /// - immediately if the node shuts down, which does not count as an attempt;
-/// - 250 ms after the member and all of its deliveries have been dropped;
+/// - after the [backoff](LogDelivery::retry) if the member and all of its deliveries are dropped;
 /// - 12.5 s after the node has crashed or lost contact with the quorum;
 /// - after the [timeout](ConsumerGroupBuilder::with_ack_timeout) in any other case.
 ///
@@ -399,13 +431,13 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
     ///
     /// Each call is one Raft command. Use [`recv_many`](Self::recv_many) for throughput.
     ///
+    /// The method waits through a lost quorum. If this node cannot decode or read a message, the
+    /// attempt fails as with [`retry`](LogDelivery::retry), and the method logs a warning and waits
+    /// for another message.
+    ///
     /// # Errors
-    /// The member can continue after all errors except the last two:
-    /// - [`LogError::Command`] if no quorum commits the request in time.
-    /// - [`LogError::Missed`] if messages are no longer retained.
-    /// - [`LogError::Damaged`] if no member can read a message, and [`LogError::Undecodable`] if
-    ///   this node cannot decode it. The message is delivered again after the timeout, unless you
-    ///   [discard](Self::discard) it.
+    /// - [`LogError::Missed`] if messages were lost. The member can continue.
+    /// - [`LogError::Command`] if the log is sealed by a conflict.
     /// - [`LogRefusal::UnknownConsumerGroup`] if the consumer group has been deleted.
     /// - [`LogError::Stopped`] if the log has stopped on this node, or the node is shutting down.
     ///
@@ -474,9 +506,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
             one.generation == next.generation && Arc::ptr_eq(&one.consumer, &next.consumer)
         });
         let commands = runs.flat_map(|run| run.chunks(BATCH_MAX)).map(|batch| {
-            batch
-                .iter()
-                .for_each(|delivery| delivery.state.decide(true));
+            batch.iter().for_each(|delivery| delivery.state.decide());
             let claimed = batch.iter().map(|it| it.state.claimed).collect();
             batch[0]
                 .state
@@ -490,30 +520,6 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
             }
             Ok(())
         }
-    }
-
-    /// Completes the message at `offset` without processing it, for example because it cannot be
-    /// decoded. An offset that is not pending is ignored.
-    ///
-    /// # Errors
-    /// - [`LogError::Command`] if no quorum commits the change in time. Repeating the call is safe.
-    /// - [`LogRefusal::UnknownConsumerGroup`] if the consumer group has been deleted.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::logs::{GroupConsumer, LogError};
-    /// # async fn example(mut worker: GroupConsumer<String>) -> Result<(), LogError> {
-    /// if let Err(LogError::Undecodable { offset, .. }) = worker.recv().await {
-    ///     worker.discard(offset).await?;
-    /// }
-    /// # Ok(()) }
-    /// ```
-    pub async fn discard(&mut self, offset: u64) -> Result<(), LogError> {
-        let ConsumerGuard { log, name, .. } = &*self.consumer;
-        self.consumer.record_outcome(offset, true);
-        log.control(name, LogControl::Discard(offset))
-            .await
-            .map(drop)
     }
 }
 
@@ -562,55 +568,43 @@ impl<T: DeserializeOwned> DeliveryReceiver<T> {
                 self.fetched.clear();
             }
             let granted = granted.map_err(to_error)?;
-            let Some(first) = granted.first() else {
+            if granted.is_empty() {
                 consumer.woken.notified().await;
                 continue;
-            };
-            let failure = match self.fetch(&granted).await {
-                // A client has no gateway. Its messages return without counting as an attempt.
-                Err(error @ LogError::Query(_)) => {
-                    workers.update(|state, now| state.client.stop(now, *id));
-                    return Err(error);
+            }
+            if let Err(error) = self.fetch(&granted).await {
+                // The messages return without counting as an attempt.
+                workers.update(|state, now| state.client.stop(now, *id));
+                // The gateway of a client may not have applied the messages yet.
+                if !error.is_temporary() && !matches!(error, LogError::InvalidOffset { .. }) {
+                    return Err(consumer.log.explain(error));
                 }
-                fetched => fetched.err(),
-            };
+                consumer.log.pause(&error).await;
+                continue;
+            }
             // The deliveries may have ended while their messages were read.
             let (count, generation) = workers.update(|state, now| {
                 let current = state.client.granted(now, *id).map_err(to_error)?;
-                let readable = granted.iter().take(self.fetched.len().max(1));
-                let count = readable
-                    .zip(&current)
-                    .take_while(|(old, new)| old == new)
-                    .count();
+                let pairs = self.fetched.iter().zip(&current);
+                let count = pairs.take_while(|(old, new)| old.0 == **new).count();
                 state.client.received(now, *id, count);
                 Ok::<_, LogError>((count, state.generation))
             })?;
-            match failure {
-                None if count == 0 => {}
-                // In a new generation, the offset denotes another message or none.
-                Some(_) if generation != self.generation => {}
-                // The delivery has timed out, and another member has completed the message.
-                Some(LogError::NotRetained { .. }) => {}
-                Some(error) => {
-                    consumer.record_outcome(first.claimed.offset, false);
-                    return Err(consumer.log.explain(error));
-                }
-                None => {
-                    let deliver = |(granted, message, timestamp): (Granted, T, _)| LogDelivery {
-                        message,
-                        offset: granted.claimed.offset,
-                        attempt: granted.attempt,
-                        timestamp,
-                        state: Arc::new(DeliveryState::new(consumer.clone(), granted, generation)),
-                    };
-                    return Ok(self.fetched.drain(..count).map(deliver).collect());
-                }
+            let deliver = |(granted, message, timestamp): (Granted, T, _)| LogDelivery {
+                message,
+                offset: granted.claimed.offset,
+                attempt: granted.attempt,
+                timestamp,
+                state: Arc::new(DeliveryState::new(consumer.clone(), granted, generation)),
+            };
+            if count > 0 {
+                return Ok(self.fetched.drain(..count).map(deliver).collect());
             }
         }
     }
 
-    /// Reads the longest readable prefix of `granted` into `fetched`. Fails if that prefix is
-    /// empty. Cancel safe.
+    /// Reads a prefix of `granted` into `fetched`, and fails the attempts of its unreadable
+    /// messages. Cancel safe.
     async fn fetch(&mut self, granted: &[Granted]) -> Result<(), LogError> {
         // Liveness: a message that took longer to read than its delivery lasted is claimed again.
         // If it were also read again, the application would never receive it.
@@ -618,7 +612,14 @@ impl<T: DeserializeOwned> DeliveryReceiver<T> {
         let known = known.take_while(|(old, new)| old.0.claimed.offset == new.claimed.offset);
         let known = known.map(|(old, new)| old.0 = *new).count();
         self.fetched.truncate(known);
-        let (log, missing) = (&self.consumer.log, &granted[self.fetched.len()..]);
+        let ConsumerGuard {
+            log,
+            workers,
+            name,
+            id,
+            ..
+        } = &*self.consumer;
+        let missing = &granted[known..];
         let mut received = Vec::new().into_iter();
         if log.local.is_none() && known == 0 {
             let request = &mut self.request;
@@ -637,19 +638,29 @@ impl<T: DeserializeOwned> DeliveryReceiver<T> {
         for next in missing {
             let offset = next.claimed.offset;
             let stored = match &log.local {
-                Some(local) => self.fetcher.fetch(&log.access.groups, local, offset).await,
-                None => received
-                    .next()
-                    .unwrap_or(Err(FetchError::Damaged { offset })),
+                Some(local) => Some(self.fetcher.fetch(&log.access.groups, local, offset).await),
+                None => received.next(),
             };
-            match stored
-                .map_err(LogError::from)
-                .and_then(|it| Ok((decode(offset, &it)?, it.timestamp)))
-            {
-                Ok((message, timestamp)) => self.fetched.push((*next, message, timestamp)),
-                Err(error) if self.fetched.is_empty() => return Err(error),
-                // The next call reports the error.
-                Err(_) => break,
+            let Some(stored) = stored else { break };
+            let decoded = stored.map_err(LogError::from);
+            let error = match decoded.and_then(|it| Ok((decode(offset, &it)?, it.timestamp))) {
+                Ok((message, timestamp)) => {
+                    self.fetched.push((*next, message, timestamp));
+                    continue;
+                }
+                Err(error @ (LogError::Stopped(_) | LogError::InvalidOffset { .. })) => {
+                    return Err(error);
+                }
+                Err(error) => error,
+            };
+            workers.update(|state, _| state.client.unreadable(*id, *next, &error.to_string()));
+            warn_limited!(
+                log.access.groups.tasks(), log = %log.access.commands.name, consumer_group = ?name,
+                attempt = next.attempt, %error, "failed to deliver a message"
+            );
+            // Each damaged message can take seconds.
+            if matches!(error, LogError::Damaged { .. }) {
+                break;
             }
         }
         Ok(())

@@ -5,22 +5,22 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant, WallTime};
-use smalti_collections::log::{Claimed, Granted, HeldDelivery, LogControl, LogRefusal};
+use smalti_collections::log::{Claimed, Granted, HeldDelivery, LogControl, LogRefusal, to_reason};
 
 use super::error::LogError;
 use super::workers::ConsumerGuard;
 use crate::buggify::BuggifyPoint;
-use crate::groups::{CommandError, Generation};
+use crate::groups::Generation;
 
-/// The time after which an acknowledgement that a simulation has dropped fails. Another member can
-/// claim the message in the meantime.
-const LOST_ACK_DELAY: Duration = Duration::from_millis(500);
+/// The time by which a simulation delays an acknowledgement. Another member can claim the message
+/// in the meantime.
+const LATE_ACK_DELAY: Duration = Duration::from_millis(500);
 
 /// A message that a consumer group has delivered.
 ///
 /// If the delivery is dropped without [`ack`](Self::ack), the message is delivered again after the
-/// [timeout](super::ConsumerGroupBuilder::with_ack_timeout), or as soon as its consumer and the
-/// consumer's other deliveries have been dropped too.
+/// [timeout](super::ConsumerGroupBuilder::with_ack_timeout), or fails as soon as its consumer and
+/// the consumer's other deliveries have been dropped too.
 ///
 /// # Examples
 /// ```no_run
@@ -57,14 +57,17 @@ pub(super) struct DeliveryState {
 impl<T> LogDelivery<T> {
     /// Acknowledges the message, so that it is not delivered again.
     ///
-    /// An acknowledgement after the timeout also counts, but another member may already have
-    /// received the message. If the consumer group was deleted and created again, the
-    /// acknowledgement applies to the new consumer group.
+    /// The method waits through a lost quorum. An acknowledgement after the timeout also counts,
+    /// but another member may already have received the message. If the consumer group was deleted
+    /// and created again, the acknowledgement applies to the new consumer group. It has no effect
+    /// if the log has changed its generation since the delivery, for example in a recovery.
     ///
     /// # Errors
-    /// - [`LogError::Command`] if no quorum commits the acknowledgement in time.
     /// - [`LogRefusal::UnknownConsumerGroup`] if the consumer group has been deleted.
-    /// - [`LogRefusal::DeliveryEnded`] if the log has changed its generation since the delivery.
+    /// - [`LogError::Command`] if the log has stopped on this node, or is sealed by a conflict.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the message may or may not be acknowledged.
     ///
     /// # Examples
     /// ```no_run
@@ -75,19 +78,21 @@ impl<T> LogDelivery<T> {
     /// # Ok(()) }
     /// ```
     pub fn ack(&self) -> impl Future<Output = Result<(), LogError>> + Send + use<T> {
-        self.state.decide(true);
+        self.state.decide();
         (self.state.clone()).send(LogControl::Acknowledge(vec![self.state.claimed]))
     }
 
     /// Ends this delivery, so that the message is delivered again after a backoff. After the last
     /// delivery, the message becomes a dead letter instead.
     ///
-    /// The backoff starts at 1 s, and doubles with each attempt up to 60 s. A worker that retries
-    /// different messages in a row receives fewer messages until it acknowledges one.
+    /// The backoff starts at 1 s, and doubles with each attempt up to 60 s. The message then precedes
+    /// new messages, and avoids this node while a node at which it has not failed is active.
+    ///
+    /// The method waits through a lost quorum. If the delivery has already ended, for example with
+    /// a timeout, the method succeeds without an effect.
     ///
     /// # Errors
-    /// [`LogRefusal::DeliveryEnded`] if the delivery has timed out, and otherwise the same errors
-    /// as [`ack`](Self::ack).
+    /// Fails under the same conditions as [`ack`](Self::ack).
     ///
     /// # Examples
     /// ```no_run
@@ -99,11 +104,12 @@ impl<T> LogDelivery<T> {
     /// # Ok(()) }
     /// ```
     pub fn retry(&self) -> impl Future<Output = Result<(), LogError>> + Send + use<T> {
-        self.state.decide(false);
+        self.state.decide();
         (self.state.clone()).send(LogControl::Retry(self.state.claimed, None))
     }
 
-    /// Ends this delivery like [`retry`](Self::retry), with `delay` instead of the backoff.
+    /// Ends this delivery like [`retry`](Self::retry), with `delay` instead of the backoff. The
+    /// delay is limited to one year.
     ///
     /// # Errors
     /// Fails under the same conditions as [`retry`](Self::retry).
@@ -120,15 +126,43 @@ impl<T> LogDelivery<T> {
         &self,
         delay: Duration,
     ) -> impl Future<Output = Result<(), LogError>> + Send + use<T> {
-        self.state.decide(false);
+        self.state.decide();
         (self.state.clone()).send(LogControl::Retry(self.state.claimed, Some(delay)))
+    }
+
+    /// Ends this delivery, and turns the message into a dead letter without further attempts.
+    /// Listings show the first 256 bytes of `reason`.
+    ///
+    /// Like [`retry`](Self::retry), the method waits through a lost quorum, and has no effect if
+    /// the delivery has already ended. For a dead-letter handler, it is the same as `retry`.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`ack`](Self::ack).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(delivery: smalti::logs::LogDelivery<String>)
+    /// #     -> Result<(), smalti::Error> {
+    /// if !delivery.message.contains('@') {
+    ///     delivery.reject("not an email address").await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    #[doc(alias("term", "dead_letter"))]
+    pub fn reject(
+        &self,
+        reason: &str,
+    ) -> impl Future<Output = Result<(), LogError>> + Send + use<T> {
+        self.state.decide();
+        (self.state.clone()).send(LogControl::Reject(self.state.claimed, to_reason(reason)))
     }
 
     /// Restarts the timeout of this delivery.
     ///
     /// # Errors
-    /// [`LogRefusal::DeliveryEnded`] if the delivery has timed out, and otherwise the same errors
-    /// as [`ack`](Self::ack).
+    /// - [`LogRefusal::DeliveryEnded`] if the delivery has timed out.
+    /// - [`LogError::Command`] if no quorum commits the extension in time.
+    /// - [`LogRefusal::UnknownConsumerGroup`] if the consumer group has been deleted.
     ///
     /// # Examples
     /// ```no_run
@@ -148,7 +182,7 @@ impl<T> LogDelivery<T> {
                 state.consumer.workers.runtime.now(),
                 LogControl::Extend(state.claimed),
             );
-            let timeout = Duration::from_micros(state.clone().execute(extend).await?);
+            let timeout = Duration::from_micros(state.execute(extend).await?);
             state.held().extended(sent, timeout);
             Ok(())
         }
@@ -222,10 +256,11 @@ impl DeliveryState {
         self.held.lock().ignore_poison()
     }
 
-    /// Records whether the application has processed the message.
-    pub(super) fn decide(&self, has_succeeded: bool) {
-        let client = &mut self.consumer.workers.lock().client;
-        client.decide(&mut self.held(), has_succeeded);
+    /// Records that the application has begun to end the delivery.
+    pub(super) fn decide(&self) {
+        let workers = &self.consumer.workers;
+        let now = workers.runtime.now();
+        workers.lock().client.decide(now, &mut self.held());
     }
 
     /// In another generation, the offset may belong to a different message.
@@ -241,33 +276,38 @@ impl DeliveryState {
         workers.lock().client.valid_until(now, &mut self.held())
     }
 
+    /// Executes a command that ends the delivery, unless the delivery is of an earlier generation.
     pub(super) async fn send(self: Arc<Self>, control: LogControl) -> Result<(), LogError> {
-        self.execute(control).await.map(drop)
+        let ConsumerGuard { log, workers, .. } = &*self.consumer;
+        if matches!(control, LogControl::Acknowledge(_)) && BuggifyPoint::Redelivery.fires() {
+            // If this fails, the acknowledgement is merely late.
+            let _ = (self.execute(LogControl::Retry(self.claimed, Some(Duration::ZERO)))).await;
+            let until = workers.runtime.now() + LATE_ACK_DELAY;
+            workers.runtime.sleep_until(until, "late ack").await;
+        }
+        match log.persist(|| self.execute(control.clone())).await {
+            Ok(_) | Err(LogError::Refused(LogRefusal::DeliveryEnded)) => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 
-    async fn execute(self: Arc<Self>, control: LogControl) -> Result<u64, LogError> {
-        let ConsumerGuard {
-            log, name, workers, ..
-        } = &*self.consumer;
-        if !self.is_of_current_generation() {
-            return Err(LogRefusal::DeliveryEnded.into());
+    async fn execute(&self, control: LogControl) -> Result<u64, LogError> {
+        match self.is_of_current_generation() {
+            true => {
+                self.consumer
+                    .log
+                    .control(&self.consumer.name, control)
+                    .await
+            }
+            false => Err(LogRefusal::DeliveryEnded.into()),
         }
-        if matches!(control, LogControl::Acknowledge(_)) && BuggifyPoint::Redelivery.fires() {
-            let retry = LogControl::Retry(self.claimed, Some(Duration::ZERO));
-            // If this fails, the delivery has already ended or will time out as usual.
-            let _ = log.control(name, retry).await;
-            let until = workers.runtime.now() + LOST_ACK_DELAY;
-            workers.runtime.sleep_until(until, "lost ack").await;
-            return Err(CommandError::<()>::Unknown.into());
-        }
-        log.control(name, control).await
     }
 }
 
 impl Drop for DeliveryState {
     fn drop(&mut self) {
         let workers = &self.consumer.workers;
-        if workers.lock().client.dropped(&mut self.held()) {
+        if workers.lock().client.dropped(&self.held()) {
             workers.wake();
         }
     }

@@ -1,6 +1,6 @@
 //! The error type of logs.
 
-use smalti_base::Error;
+use smalti_base::{Error, ErrorKind};
 use smalti_collections::log::LogRefusal;
 
 use crate::groups::{CommandError, QueryError, Stopped};
@@ -93,6 +93,13 @@ impl LogError {
     #[must_use]
     pub const fn may_have_applied(&self) -> bool {
         matches!(self, Self::Command(error) if error.may_have_applied())
+    }
+
+    /// Returns whether the error can end without an operator, like the loss of a quorum.
+    pub(super) fn is_temporary(&self) -> bool {
+        use ErrorKind::{Busy, ResultLost, TimedOut, Unavailable};
+        let kind = Error::from(self.clone()).kind();
+        matches!(kind, Busy | ResultLost | TimedOut | Unavailable)
     }
 }
 

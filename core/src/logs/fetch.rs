@@ -41,6 +41,8 @@ impl From<FetchError> for LogError {
 pub(super) struct MessageFetcher {
     /// The number of messages that the next read returns in addition to the first one.
     read_ahead: u64,
+    /// The offset after the last read.
+    read_end: u64,
     /// The generation to which the buffered messages belong.
     generation: Option<Generation>,
     /// The consecutive messages that the last read has returned.
@@ -93,8 +95,11 @@ impl MessageFetcher {
             }
             let end = status.lineage.end();
             // A single lookup reads one batch, and a reader that continues reads more each time.
+            // Such a reader may skip the messages of other workers.
+            if (offset.checked_sub(self.read_end)).is_none_or(|gap| gap > self.read_ahead) {
+                self.read_ahead = 0;
+            }
             let offsets = offset..offset.saturating_add(self.read_ahead).saturating_add(1);
-            self.read_ahead = self.read_ahead.saturating_mul(4).saturating_add(3);
             match log.store.read(offsets, READ_LEN).await {
                 EventRead::Events(batches) => self.buffer(batches),
                 EventRead::Trimmed(first) => return Err(FetchError::NotRetained { offset, first }),
@@ -117,5 +122,7 @@ impl MessageFetcher {
                 .map(|(offset, bytes)| (offset, bytes, batch.time.wall));
             self.buffered.extend(messages);
         }
+        self.read_end = self.buffered.back().map_or(0, |(last, ..)| last + 1);
+        self.read_ahead = self.buffered.len() as u64 * 4;
     }
 }

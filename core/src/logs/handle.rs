@@ -209,11 +209,11 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, A> Log<T, A> {
     /// Returns a handle that appends its messages with `key`.
     ///
     /// A consumer group delivers the messages of one key in order, and one at a time. A message
-    /// that waits for a retry delays only the later messages of its key, unless the consumer group
-    /// has reached its [limit](super::ConsumerGroupBuilder::with_max_pending). A dead letter delays
-    /// none.
+    /// that waits for a retry delays only the later messages of its key, and a dead letter delays
+    /// none. Up to a million messages of a log can wait for their keys.
     ///
-    /// The log stores a hash of 8 bytes, and not the key. Ordinary consumers ignore it.
+    /// The log stores the key with each message, and ordinary consumers ignore it. If the key
+    /// exceeds 256 bytes, appends fail with [`KeyTooLong`](super::LogRefusal::KeyTooLong).
     ///
     /// # Examples
     /// ```no_run
@@ -225,7 +225,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, A> Log<T, A> {
     #[must_use]
     pub fn with_key(&self, key: impl AsRef<[u8]>) -> Self {
         Self {
-            key: Some(MessageKey::of(key.as_ref())),
+            key: Some(MessageKey::new(key.as_ref())),
             ..self.clone()
         }
     }
@@ -256,7 +256,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, A> Log<T, A> {
     pub async fn append(&self, message: T) -> Result<u64, LogError> {
         offset(
             self.member
-                .append((None, self.key), Box::new(message))
+                .append((None, self.key.clone()), Box::new(message))
                 .await?,
         )
     }
@@ -286,7 +286,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, A> Log<T, A> {
     ) -> Vec<Result<u64, LogError>> {
         let erase = |message| Box::new(message) as Box<dyn Message>;
         let messages = messages.into_iter().map(erase).collect();
-        self.member.append_many(self.key, messages).await
+        self.member.append_many(self.key.clone(), messages).await
     }
 
     /// Appends `message` unless the log has already seen `sequence` from `producer`.
@@ -328,7 +328,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, A> Log<T, A> {
         let producer = producer.to_owned();
         let id = ProducerSequence { producer, sequence };
         self.member
-            .append((Some(id), self.key), Box::new(message))
+            .append((Some(id), self.key.clone()), Box::new(message))
             .await
     }
 
@@ -477,7 +477,7 @@ impl<T, A> Clone for Log<T, A> {
         Self {
             inner: self.inner.clone(),
             member: self.member.clone(),
-            key: self.key,
+            key: self.key.clone(),
             message: PhantomData,
         }
     }

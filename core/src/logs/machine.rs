@@ -15,7 +15,7 @@ use smalti_base::value::{self, DecodeError, EncodeError};
 use smalti_base::{mutant, wire};
 use smalti_collections::log::{
     Appended, LogControl, LogRefusal, LogState, MessageKey, ProducerSequence, WorkerCommand,
-    WorkerReply,
+    WorkerReply, key_prefix,
 };
 use smalti_consensus::{
     ApplyContext, ChunkReader, ChunkStream, FrozenState, OutputsBuilder, ReplicatedState,
@@ -73,7 +73,7 @@ impl From<LogOperation> for LogCommand {
 #[derive(Serialize, Deserialize)]
 pub(crate) enum LogReply {
     Appended(Appended),
-    /// The number of dead letters that the command has requeued or dropped.
+    /// The number of messages that the command has requeued or dropped.
     Controlled(u64),
     Worked(WorkerReply),
 }
@@ -96,7 +96,7 @@ impl CommandCodec for LogCommand {
     fn encode(command: &Self, out: &mut BytesMut) -> Result<(), EncodeError> {
         wire::encode_into(&command.operation, out)
             .expect("numbers and strings can always be encoded");
-        out.extend(command.key.into_iter().flat_map(MessageKey::prefix));
+        out.extend(command.key.as_deref().into_iter().flat_map(key_prefix));
         let message = command.message.as_deref();
         message.map_or(Ok(()), |message| message.encode(out))
     }

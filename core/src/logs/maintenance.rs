@@ -3,7 +3,7 @@
 //! The task runs even if the application has no handle, because the workers may all be clients.
 
 use smalti_base::time::Duration;
-use smalti_collections::log::{LogChore, LogControl, WorkerCommand, split_key};
+use smalti_collections::log::{LogChore, LogControl, MessageKey, WorkerCommand, split_key};
 use smalti_collections::sessions::SessionExpiry;
 
 use super::admin::ExportedLog;
@@ -23,12 +23,16 @@ const CHORE_BYTES: usize = 1 << 20;
 /// that they act only if the leader does not.
 pub(super) const CHORE_PAUSE: Duration = Duration::from_secs(1);
 
+/// The time between two warnings that the limit of waiting messages is reached.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
 /// Runs until the member has stopped.
 pub(super) async fn run(groups: Groups, log: ExportedLog, commands: CommandSender) {
     let (runtime, commands) = (groups.tasks().runtime(), &commands);
     let (mut timer, mut expiry) = (Timer::new(runtime.clone()), SessionExpiry::default());
     let (mut expiring, mut copying): (Option<BoxFuture<'_, ()>>, Option<BoxFuture<'_, ()>>) =
         (None, None);
+    let mut warn_at = runtime.now();
     let mut changed = log.shared.changed.subscribe();
     let role = |status: &GroupStatus| (status.is_online, status.is_leader());
     loop {
@@ -37,6 +41,15 @@ pub(super) async fn run(groups: Groups, log: ExportedLog, commands: CommandSende
             let state = log.shared.state();
             // Safety: the clock is read after the state, whose renewals it must not precede.
             let now = runtime.now();
+            if now >= warn_at
+                && let Some((key, consumer_group)) = state.blocking_key()
+            {
+                warn_at = now + WARNING_INTERVAL;
+                tracing::warn!(
+                    log = %commands.name, ?consumer_group, %key,
+                    "too many messages wait for their key; other keys are delayed"
+                );
+            }
             (
                 now,
                 state.observe(now, is_online, &mut expiry),
@@ -90,41 +103,40 @@ async fn copy_dead_letters(member: (&Groups, &ExportedLog, &CommandSender), is_l
     while let Some((consumer_group, chore)) = next() {
         let (tasks, name) = (groups.tasks(), &commands.name);
         warn_limited!(tasks, log = %name, ?consumer_group, "messages became dead letters");
-        if let Err(error) = run_chore(member, &consumer_group, chore)
-            .await
-            .unwrap_or_else(|it| Err(it.into()))
-        {
+        if let Err(error) = run_chore(member, &consumer_group, chore).await {
             warn_limited!(tasks, log = %name, %error, "failed to copy a dead letter; retrying");
             return groups.sleep(10 * CHORE_PAUSE, "chore of a log").await;
         }
     }
 }
 
-/// Reads the first messages of a chore, and submits them. The outer error means that none can be
-/// read, and the inner one that the command has failed.
+/// Reads the first messages of a chore, and submits them.
 pub(super) async fn run_chore(
     (groups, log, commands): (&Groups, &ExportedLog, &CommandSender),
     name: &str,
     chore: LogChore,
-) -> Result<Result<(), LogError>, FetchError> {
+) -> Result<(), LogError> {
     let (mut fetcher, mut len) = (MessageFetcher::default(), 0);
     let generation = commands.status.borrow().generation;
     let mut lost = None;
     let control = match chore {
-        LogChore::Admit(offsets) => {
+        LogChore::Admit(offsets, mut room) => {
             let mut keys = Vec::new();
             for offset in offsets.clone() {
-                match fetcher.fetch(groups, log, offset).await {
+                let key = match fetcher.fetch(groups, log, offset).await {
                     Ok(stored) => {
                         len += stored.event.len();
-                        keys.push(split_key(&stored.event).0);
+                        split_key(&stored.event).0.map(MessageKey::new)
                     }
                     // The claim that reaches this message reports it as missed.
-                    Err(FetchError::NotRetained { .. }) => keys.push(None),
-                    Err(error) if keys.is_empty() => return Err(error),
+                    Err(FetchError::NotRetained { .. }) => None,
+                    Err(error) if keys.is_empty() => return Err(error.into()),
                     Err(_) => break,
-                }
-                if len >= CHORE_BYTES {
+                };
+                let waits = |key| log.shared.state().would_wait(name, key, offset);
+                room -= u64::from(!key.as_ref().is_some_and(waits));
+                keys.push(key);
+                if room == 0 || len >= CHORE_BYTES {
                     break;
                 }
             }
@@ -145,7 +157,7 @@ pub(super) async fn run_chore(
             match failure.filter(|_| copies.is_empty()) {
                 // Even without copies, the command stops the wait for lost messages.
                 Some(error @ FetchError::NotRetained { .. }) => lost = Some(error),
-                Some(error) => return Err(error),
+                Some(error) => return Err(error.into()),
                 None => {}
             }
             LogControl::Store(copies)
@@ -153,8 +165,8 @@ pub(super) async fn run_chore(
     };
     // In another generation, the offsets may denote other messages.
     if commands.status.borrow().generation != generation {
-        return Ok(Ok(()));
+        return Ok(());
     }
     let executed = execute(commands, LogOperation::Control(name.to_owned(), control)).await;
-    lost.map_or(Ok(executed.map(drop)), Err)
+    lost.map_or(executed.map(drop), |error| Err(error.into()))
 }

@@ -6,7 +6,10 @@ use std::sync::atomic::Ordering;
 
 use serde::de::DeserializeOwned;
 use smalti_base::Error;
-use smalti_collections::log::{Appended, LogControl, MessageKey, ProducerSequence, StoredMessage};
+use smalti_base::time::Duration;
+use smalti_collections::log::{
+    Appended, KEY_LEN_MAX, LogControl, LogRefusal, MessageKey, ProducerSequence, StoredMessage,
+};
 
 use super::admin::ExportedLog;
 use super::error::LogError;
@@ -24,6 +27,9 @@ use crate::groups::{
 };
 use crate::runtime::BoxFuture;
 use crate::task::{SessionTasks, warn_limited};
+
+/// The pause before a worker repeats an operation.
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// A node's use of a log, either as a member or as a client. It counts as a handle.
 #[derive(Clone)]
@@ -162,6 +168,7 @@ impl LogAccess {
         (id, key): (Option<ProducerSequence>, Option<MessageKey>),
         message: Box<dyn Message>,
     ) -> Result<Appended, LogError> {
+        check_key(key.as_ref())?;
         let command = self.append_command((id, key), message);
         appended(self.access.commands.execute::<LogCommand>(command).await?)
     }
@@ -171,7 +178,10 @@ impl LogAccess {
         key: Option<MessageKey>,
         messages: Vec<Box<dyn Message>>,
     ) -> Vec<Result<u64, LogError>> {
-        let command = |message| self.append_command((None, key), message);
+        if let Err(error) = check_key(key.as_ref()) {
+            return vec![Err(error); messages.len()];
+        }
+        let command = |message| self.append_command((None, key.clone()), message);
         let commands: Vec<_> = messages.into_iter().map(command).collect();
         let results = self
             .access
@@ -184,14 +194,40 @@ impl LogAccess {
             .collect()
     }
 
-    /// Executes a command for the producer or consumer group `name`. Returns the number of dead
-    /// letters that the command has requeued or dropped.
+    /// Executes a command for the producer or consumer group `name`. Returns the number of
+    /// messages that the command has requeued or dropped.
     pub(super) async fn control(&self, name: &str, control: LogControl) -> Result<u64, LogError> {
         let operation = LogOperation::Control(name.to_owned(), control);
         match execute(&self.access.commands, operation).await?.output {
             LogReply::Controlled(count) => Ok(count),
             _ => Err(CommandError::<()>::OutputLost.into()),
         }
+    }
+
+    /// Repeats an idempotent operation while it fails [temporarily](LogError::is_temporary).
+    pub(super) async fn persist<T, F>(&self, operation: impl Fn() -> F) -> Result<T, LogError>
+    where
+        F: Future<Output = Result<T, LogError>>,
+    {
+        loop {
+            let error = match operation().await {
+                Err(error) if error.is_temporary() => error,
+                result => return result,
+            };
+            self.pause(&error).await;
+        }
+    }
+
+    /// Reports that a worker waits because of `error`.
+    pub(super) fn warn(&self, error: &LogError) {
+        let (tasks, log) = (self.access.groups.tasks(), &self.access.commands.name);
+        warn_limited!(tasks, %log, %error, "worker cannot use its log; retrying");
+    }
+
+    /// Delays the repetition of an operation that has failed with `error`.
+    pub(super) async fn pause(&self, error: &LogError) {
+        self.warn(error);
+        (self.access.groups.sleep(RETRY_PAUSE, "retry of a worker")).await;
     }
 
     /// Runs a query, and returns the parts of its result. Cancel safe.
@@ -237,6 +273,13 @@ impl LogAccess {
             LogError::Stopped(_) => self.access.commands.stop_reason().into(),
             error => error,
         }
+    }
+}
+
+fn check_key(key: Option<&MessageKey>) -> Result<(), LogError> {
+    match key.is_some_and(|key| key.len() > KEY_LEN_MAX) {
+        true => Err(LogRefusal::KeyTooLong.into()),
+        false => Ok(()),
     }
 }
 

@@ -55,7 +55,9 @@ pub use error::LogError;
 pub use handle::Log;
 pub(crate) use member::{join, replica};
 pub use outputs::OutputConsumerBuilder;
-pub use smalti_collections::log::{Appended, ConsumerStatus, DeadLetter, LogRefusal, LogStats};
+pub use smalti_collections::log::{
+    Appended, ConsumerStatus, DeadLetter, LogRefusal, LogStats, MessageKey,
+};
 
 pub use crate::groups::Retention;
 

@@ -1,13 +1,12 @@
 //! Answers the queries of a log's handles, which may belong to this member or to its clients.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use serde::{Deserialize, Serialize};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::wire;
-use smalti_collections::log::{LogChore, Queue};
-use smalti_collections::sessions::SessionId;
+use smalti_collections::log::{Claimant, LogChore, Queue, QueueName};
 use smalti_consensus::VersionLimit;
 
 use super::admin::ExportedLog;
@@ -18,6 +17,7 @@ use crate::groups::{
     ServiceResult,
 };
 use crate::runtime::BoxFuture;
+use crate::task::warn_limited;
 use crate::watch;
 
 /// The number of readers that a member retains, so that the next read of a backlog does not scan
@@ -29,13 +29,10 @@ const FETCHERS_MAX: usize = 4;
 const MESSAGES_BYTES: usize = 1 << 20;
 
 /// The maximum number of dead letters in one part of a result.
-const DEAD_LETTERS_MAX: usize = 4_096;
+const DEAD_LETTERS_MAX: usize = 1_024;
 
-/// The queues for which workers wait, each with whether they need new messages despite retries.
-pub(super) type WatchedQueues = BTreeMap<(Arc<str>, Queue), bool>;
-
-/// The number of messages that a worker could claim from a queue, or why that is unknown.
-pub(crate) type Availability = ((Arc<str>, Queue), Result<Option<u64>, FetchError>);
+/// The number of messages that a node should claim from a queue, if the queue exists.
+pub(crate) type Availability = (QueueName, Option<u64>);
 
 /// A read of a log. Each variant names the type of the parts of its result.
 #[derive(Serialize, Deserialize)]
@@ -54,8 +51,8 @@ pub(crate) enum LogQuery {
     DeadLetters(String),
     /// `Result<StoredMessage, FetchError>` for each offset, up to the first error or about 1 MiB.
     Messages(Vec<u64>),
-    /// `Vec<Availability>`, once a queue has messages for the session.
-    Available(Option<SessionId>, WatchedQueues),
+    /// `Vec<Availability>`, once a queue has messages for the node.
+    Available(Claimant, BTreeSet<QueueName>),
 }
 
 /// The service of a log's member.
@@ -65,7 +62,7 @@ pub(super) struct LogService {
     fetchers: Mutex<Vec<MessageFetcher>>,
     /// The consumer groups for which this member reads the keys of a backlog, or has just failed
     /// to.
-    admissions: watch::Sender<BTreeMap<Arc<str>, Option<FetchError>>>,
+    admissions: watch::Sender<BTreeSet<Arc<str>>>,
 }
 
 impl ClientService for LogService {
@@ -89,7 +86,7 @@ impl LogService {
             log,
             commands,
             fetchers: Mutex::default(),
-            admissions: watch::Sender::new(BTreeMap::new()),
+            admissions: watch::Sender::new(BTreeSet::new()),
         }
     }
 
@@ -126,8 +123,8 @@ impl LogService {
                 Ok(())
             }
             LogQuery::Messages(offsets) => self.send_messages(&offsets, read).await,
-            LogQuery::Available(session, queues) => {
-                let available = self.wait_for_messages((session, &queues), read).await?;
+            LogQuery::Available(claimant, queues) => {
+                let available = self.wait_for_messages((claimant, &queues), read).await?;
                 read.send(|| available).await
             }
         }
@@ -166,7 +163,7 @@ impl LogService {
 
     async fn wait_for_messages(
         &self,
-        (session, queues): (Option<SessionId>, &WatchedQueues),
+        (claimant, queues): (Claimant, &BTreeSet<QueueName>),
         read: &ReadContext<'_>,
     ) -> Result<Vec<Availability>, ServiceError> {
         let mut admissions = self.admissions.subscribe();
@@ -174,21 +171,18 @@ impl LogService {
             let (seen, end) = (read.queue.status.borrow().applied, self.log.end());
             let running = admissions.borrow_and_update().clone();
             let mut result = Vec::new();
-            for ((name, queue), needs_new) in queues {
+            for (name, queue) in queues {
                 let state = self.log.shared.state();
-                let available = state.available((name, *queue), session, end);
-                let is_starved = *queue == Queue::Messages && (available == Some(0) || *needs_new);
-                let chore = state
-                    .admission(name)
-                    .filter(|_| is_starved && read.may_write);
+                let available = state.available((name, *queue), claimant, end);
+                let may_admit =
+                    *queue == Queue::Messages && read.may_write && !running.contains(name);
+                let chore = state.admission(name).filter(|_| may_admit);
                 drop(state);
-                let mut outcome = Ok(available);
-                match (chore, running.get(name)) {
-                    (Some(chore), None) => self.admit(read.groups, name.clone(), chore),
-                    (Some(_), Some(Some(error))) if available == Some(0) => outcome = Err(*error),
-                    _ => {}
+                if available != Some(0) {
+                    result.push(((name.clone(), *queue), available));
+                } else if let Some(chore) = chore {
+                    self.admit(read.groups, name.clone(), chore);
                 }
-                result.extend((outcome != Ok(Some(0))).then(|| ((name.clone(), *queue), outcome)));
             }
             if !result.is_empty() {
                 return Ok(result);
@@ -206,14 +200,14 @@ impl LogService {
     fn admit(&self, groups: &Groups, name: Arc<str>, chore: LogChore) {
         let commands = self.commands.clone();
         let (node, log, admissions) = (groups.clone(), self.log.clone(), self.admissions.clone());
-        admissions.send_modify(|all| all.extend([(name.clone(), None)]));
+        admissions.send_modify(|all| all.extend([name.clone()]));
         groups.tasks().spawn("admit a backlog", async move {
-            let result = run_chore((&node, &log, &commands), &name, chore).await;
-            if !matches!(result, Ok(Ok(()))) {
-                admissions.send_modify(|all| all.extend([(name.clone(), result.err())]));
+            if let Err(error) = run_chore((&node, &log, &commands), &name, chore).await {
+                let log = &commands.name;
+                warn_limited!(node.tasks(), %log, %error, "failed to read the keys of messages; retrying");
                 node.sleep(CHORE_PAUSE, "chore of a log").await;
             }
-            admissions.send_modify(|all| all.retain(|other, _| *other != name));
+            admissions.send_modify(|all| all.retain(|other| *other != name));
         });
     }
 }

@@ -1,20 +1,20 @@
 //! The task that runs the [`WorkerClient`] of a log on this node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Instant;
 use smalti_collections::log::{
-    ConsumerId, Queue, WorkerClient, WorkerCommand, WorkerFailure, WorkerReply,
+    Claimant, ConsumerId, Queue, QueueName, WorkerClient, WorkerCommand, WorkerFailure, WorkerReply,
 };
-use smalti_collections::sessions::{Moment, SessionId};
+use smalti_collections::sessions::Moment;
 use tokio::sync::Notify;
 
 use super::error::LogError;
 use super::machine::{LogOperation, LogReply};
 use super::member::{LogAccess, execute};
-use super::service::{Availability, LogQuery, WatchedQueues};
+use super::service::{Availability, LogQuery};
 use crate::groups::{CommandError, Condition, Generation, GroupStatus, ReadMode, Stopped};
 use crate::runtime::{BoxFuture, Runtime};
 use crate::task::optional;
@@ -122,7 +122,7 @@ impl ConsumerGuard {
                 log: log.clone(),
                 workers: workers.clone(),
                 command: None,
-                watched: (None, WatchedQueues::new()),
+                watched: None,
                 available: None,
             };
             log.sessions.tasks.spawn("consumer groups", driver.run());
@@ -134,12 +134,6 @@ impl ConsumerGuard {
             id,
             woken,
         }
-    }
-
-    /// Records whether the application has processed the message at `offset`.
-    pub(super) fn record_outcome(&self, offset: u64, has_succeeded: bool) {
-        let client = &mut self.workers.lock().client;
-        client.record_outcome(self.id, offset, has_succeeded);
     }
 }
 
@@ -158,8 +152,8 @@ struct WorkersDriver {
     log: LogAccess,
     workers: Arc<NodeWorkers>,
     command: Option<BoxFuture<'static, WorkResult>>,
-    /// The session and the queues for which `available` waits.
-    watched: (Option<SessionId>, WatchedQueues),
+    /// The node and the queues for which `available` waits.
+    watched: Option<(Claimant, BTreeSet<QueueName>)>,
     available: Option<BoxFuture<'static, Result<Vec<Availability>, LogError>>>,
 }
 
@@ -222,10 +216,14 @@ impl WorkersDriver {
             self.command = Some(Box::pin(work(log.clone(), command)));
         }
         // Claiming is a write, so the workers first wait until a replica shows messages.
-        let watched = (workers.client.session(), workers.client.watched());
+        let watched = Some((workers.client.claimant(), workers.client.watched()));
+        let watched = watched.filter(|(_, queues)| !queues.is_empty());
         if watched != self.watched {
-            let query = LogQuery::Available(watched.0, watched.1.clone());
-            self.available = (!watched.1.is_empty()).then(|| log.query(ReadMode::Wait, &query));
+            self.available = watched.clone().map(|(claimant, queues)| {
+                let (log, query) = (log.clone(), LogQuery::Available(claimant, queues));
+                Box::pin(async move { log.persist(|| log.query(ReadMode::Wait, &query)).await })
+                    as _
+            });
             self.watched = watched;
         }
         workers.wake_consumers();
@@ -234,25 +232,15 @@ impl WorkersDriver {
 
     fn observe(&mut self, result: Result<Vec<Availability>, LogError>) {
         self.available = None;
-        let (client, watched) = (
-            &mut self.workers.lock().client,
-            std::mem::take(&mut self.watched.1),
-        );
-        let failed = |error: &LogError| {
-            Vec::from_iter(watched.into_keys().map(|it| (it, Err(error.clone()))))
-        };
-        let found = |all: Vec<Availability>| {
-            let explain = |error| self.log.explain(LogError::from(error));
-            Vec::from_iter(
-                all.into_iter()
-                    .map(|(queue, it)| (queue, it.map_err(explain))),
-            )
-        };
-        for (queue, available) in result.map_or_else(|error| failed(&error), found) {
-            match available {
-                Ok(available) => client.observe(queue, available),
-                Err(error) => client.fail(&queue.0, &WorkerFailure::Driver(error)),
-            }
+        let client = &mut self.workers.lock().client;
+        let watched = self
+            .watched
+            .take()
+            .into_iter()
+            .flat_map(|(_, queues)| queues);
+        match result.map_err(WorkerFailure::Driver) {
+            Ok(found) => (found.into_iter()).for_each(|(queue, it)| client.observe(queue, it)),
+            Err(failure) => watched.for_each(|(name, _)| client.fail(&name, &failure)),
         }
     }
 
@@ -263,7 +251,13 @@ impl WorkersDriver {
         if generation.is_some() {
             state.set_generation(generation);
         }
-        let reply = result.map(|(_, reply)| reply);
+        let reply = result.map(|(_, reply)| reply).map_err(|error| {
+            if !error.is_temporary() {
+                return Some(error);
+            }
+            self.log.warn(&error);
+            None
+        });
         state.client.completed(self.workers.runtime.now(), reply);
         self.workers.session.send_replace(());
     }

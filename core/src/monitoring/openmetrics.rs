@@ -253,7 +253,7 @@ fn encode_logs(metrics: &mut MetricsWriter<'_, '_>, groups: &[GroupMetrics]) -> 
             logs().map(|(log, it)| ([("group", log)], value(it))),
         )?;
     }
-    let gauges: [Gauge<ConsumerStatus>; 3] = [
+    let gauges: [Gauge<ConsumerStatus>; 4] = [
         (
             "consumer_group_lag",
             "Messages that are neither acknowledged nor dead letters.",
@@ -261,8 +261,13 @@ fn encode_logs(metrics: &mut MetricsWriter<'_, '_>, groups: &[GroupMetrics]) -> 
         ),
         (
             "consumer_group_pending",
-            "Messages that are in flight or wait for their turn.",
+            "Messages that are in flight or wait for a retry or a worker.",
             |it| it.pending,
+        ),
+        (
+            "consumer_group_waiting",
+            "Messages that wait for their key.",
+            |it| it.waiting,
         ),
         (
             "consumer_group_dead_letters",
@@ -270,14 +275,21 @@ fn encode_logs(metrics: &mut MetricsWriter<'_, '_>, groups: &[GroupMetrics]) -> 
             |it| it.dead_letters,
         ),
     ];
-    for (name, help, value) in gauges {
-        let values = logs().flat_map(|(log, stats)| {
+    let values = |value: fn(&ConsumerStatus) -> u64| {
+        logs().flat_map(move |(log, stats)| {
             let groups = stats.consumer_groups.iter();
             groups.map(move |(name, it)| ([("group", log), ("consumer_group", &**name)], value(it)))
-        });
-        metrics.gauge(name, help, values)?;
+        })
+    };
+    for (name, help, value) in gauges {
+        metrics.gauge(name, help, values(value))?;
     }
-    Ok(())
+    metrics.counter(
+        "consumer_group_unreadable",
+        "Deliveries whose message the worker could not decode or read.",
+        None,
+        values(|it| it.unreadable),
+    )
 }
 
 /// The name, the help text and the accessor of a per-group metric.

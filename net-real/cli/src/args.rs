@@ -259,7 +259,7 @@ pub(crate) enum Command {
         #[command(subcommand)]
         command: Box<GroupCommand>,
     },
-    /// Read logs, and manage their retention and dead letters
+    /// Read logs, and manage their retention and consumer groups
     ///
     /// Reading requires the same credentials as `smalti get`, and changing a log the same as
     /// `smalti group`.

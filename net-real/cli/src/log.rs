@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 
 use crate::args::{ObserverArguments, OperatorArguments};
 use crate::data::log::{LogArguments, MessageSelection};
-use crate::group::{Action, RetentionChange, parse_offsets};
+use crate::group::{Action, ConsumerGroupAction, RetentionChange, parse_offsets};
 use crate::{Failure, data, group};
 
 #[derive(Debug, Subcommand)]
@@ -56,15 +56,47 @@ pub(crate) enum LogCommand {
     ///
     /// Example: smalti log drop orders billing 17
     Drop(DeadLetterSelection),
+    /// Delete the messages that wait for a key
+    ///
+    /// The consumer group skips the messages that wait behind the current message of the key. The
+    /// log and other consumer groups are not affected.
+    ///
+    /// Example: smalti log discard orders billing 'customer 17'
+    Discard {
+        #[command(flatten)]
+        of: ConsumerGroupSelection,
+
+        /// The key, as `smalti inspect` and `smalti log dead-letters` print it
+        key: String,
+    },
+    /// Delete a consumer group with its dead letters
+    ///
+    /// Example: smalti log delete-consumer-group orders billing
+    DeleteConsumerGroup(ConsumerGroupSelection),
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct DeadLetterSelection {
+pub(crate) struct ConsumerGroupSelection {
     #[command(flatten)]
     arguments: OperatorArguments,
 
     /// The name of the consumer group
     consumer_group: String,
+}
+
+impl ConsumerGroupSelection {
+    fn with(self, action: ConsumerGroupAction) -> (OperatorArguments, Action) {
+        (
+            self.arguments,
+            Action::ConsumerGroup(self.consumer_group, action),
+        )
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct DeadLetterSelection {
+    #[command(flatten)]
+    of: ConsumerGroupSelection,
 
     /// `all`, an offset, or a range such as 17..20, which excludes its end
     #[arg(value_parser = parse_offsets)]
@@ -78,7 +110,8 @@ impl LogCommand {
                 &arguments.observer
             }
             Self::Retention { arguments, .. } => &arguments.observer,
-            Self::Requeue(it) | Self::Drop(it) => &it.arguments.observer,
+            Self::Requeue(it) | Self::Drop(it) => &it.of.arguments.observer,
+            Self::Discard { of, .. } | Self::DeleteConsumerGroup(of) => &of.arguments.observer,
         }
     }
 
@@ -96,8 +129,10 @@ impl LogCommand {
                 return data::log::dead_letters(arguments, consumer_group).await;
             }
             Self::Retention { arguments, change } => (arguments, Action::Retention(change)),
-            Self::Requeue(it) => (it.arguments, Action::Requeue(it.consumer_group, it.offsets)),
-            Self::Drop(it) => (it.arguments, Action::Drop(it.consumer_group, it.offsets)),
+            Self::Requeue(it) => it.of.with(ConsumerGroupAction::Requeue(it.offsets)),
+            Self::Drop(it) => it.of.with(ConsumerGroupAction::Drop(it.offsets)),
+            Self::Discard { of, key } => of.with(ConsumerGroupAction::Discard(key)),
+            Self::DeleteConsumerGroup(of) => of.with(ConsumerGroupAction::Delete),
         };
         group::run(change).await
     }

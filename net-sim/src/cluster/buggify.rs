@@ -133,16 +133,27 @@ mod tests {
 
     async fn consume(network: Network, seen: Seen) -> AppResult {
         let log = Log::<()>::builder(&network, "log").online_writer().await?;
-        let mut worker = retry(async || log.consumer_group("workers").join().await).await;
-        let mut received = BTreeSet::new();
-        loop {
-            retry(async || log.append(()).await).await;
-            let delivery = retry(async || worker.recv().await).await;
-            if !received.insert(delivery.offset) {
-                seen.borrow_mut().insert("redelivery");
+        let received = RefCell::new(BTreeSet::new());
+        let work = async || -> AppResult {
+            let mut worker = log.consumer_group("workers").join().await?;
+            loop {
+                let delivery = worker.recv().await?;
+                if !received.borrow_mut().insert(delivery.offset) {
+                    seen.borrow_mut().insert("redelivery");
+                }
+                delivery.ack().await?;
             }
-            let _ = delivery.ack().await;
-            sleep(PAUSE).await;
+        };
+        let produce = async {
+            loop {
+                retry(async || log.append(()).await).await;
+                sleep(PAUSE).await;
+            }
+        };
+        smalti_core::select! {
+            result = work() => result,
+            result = work() => result,
+            result = produce => result,
         }
     }
 

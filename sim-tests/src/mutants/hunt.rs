@@ -172,9 +172,10 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::DeliveryOutlivesSession
         | Mutant::SuspectsDeliveredTogether
         | Mutant::RetryWithoutBackoff
-        | Mutant::FailingWorkerNotSlowed
+        | Mutant::FailedNodeNotAvoided
+        | Mutant::FirstLossIsSuspect
         | Mutant::KeyOrderIgnored
-        | Mutant::RetriesStarveNewMessages
+        | Mutant::RetryFollowsBacklog
         | Mutant::LateAckReleasesKey
         | Mutant::DeadLetterHoldsLog
         | Mutant::DeadLetterNotHeld

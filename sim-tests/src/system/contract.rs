@@ -128,8 +128,6 @@ pub(super) struct Contract {
     clock_steps: Duration,
     /// The latest time at which the network or the disks were slow.
     degraded_at: Option<Duration>,
-    /// The last time at which the disks of all running servers were failing.
-    unreadable_at: Option<Duration>,
     /// The latest time at which a server had failed or was not healthy.
     unhealthy_at: Duration,
     /// The number of times that the faults have permitted a loss.
@@ -161,7 +159,6 @@ impl Contract {
             has_bulk: false,
             disturbed_at: None,
             degraded_at: None,
-            unreadable_at: None,
             faulted_at: Duration::ZERO,
             outsider_faulted_at: Duration::ZERO,
             slow_hosts: BTreeSet::new(),
@@ -209,12 +206,6 @@ impl Contract {
         if let Some(server) = self.servers.get_mut(&host) {
             server.has_failing_disk = is_failing;
         }
-    }
-
-    /// Returns whether the disks of all running servers were failing within the last few seconds.
-    pub(super) fn may_be_unreadable(&self) -> bool {
-        self.unreadable_at
-            .is_some_and(|at| self.now < at + 5 * SECOND)
     }
 
     /// Returns whether a copy is lost or damaged, or is about to be lost.
@@ -383,10 +374,6 @@ impl Contract {
         }
         if self.is_buggified || !self.partitions.is_empty() || !self.slow_hosts.is_empty() {
             self.faulted_at = now;
-        }
-        let running = || self.servers.values().filter(|server| server.is_running);
-        if running().count() > 0 && running().all(|server| server.has_failing_disk) {
-            self.unreadable_at = Some(now);
         }
         self.update_servers(current);
         self.retire_servers(current);

@@ -84,10 +84,17 @@ impl SystemSetup {
             features.retain(|it| matches!(it, Feature::Map | Feature::Leases));
             features.push(Feature::Clients);
         }
+        let has_backlog = !has_small_disks
+            && !has_client_load
+            && chance(&mut Streams::new(seed).stream("backlog"), 150_000);
+        if has_backlog {
+            features.retain(|it| *it == Feature::Log);
+            features.push(Feature::Workers);
+        }
         let (has_zones, lists_servers) = (chance(rng, 200_000), chance(rng, 400_000));
         let replicas = replicas.unwrap_or(match has_zones {
             // Full disks for minutes and large values are expensive to simulate.
-            _ if has_small_disks || has_client_load => pick(rng, &[3, 3, 4]),
+            _ if has_small_disks || has_client_load || has_backlog => pick(rng, &[3, 3, 4]),
             true => pick(rng, &[3, 4, 6, 7, 7]),
             false => pick(rng, &[3, 3, 3, 3, 4, 5]),
         });

@@ -1,19 +1,27 @@
 //! The commands of a log other than appends, and their replies.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, WallTime};
 
-use super::keys::MessageKey;
+use super::keys::{KEY_LEN_MAX, MessageKey};
 use crate::sessions::{Renewal, SessionId};
 
 /// The maximum length of the name of a producer or a consumer group, in bytes.
 pub const NAME_LEN_MAX: usize = 255;
 pub(super) const PRODUCERS_MAX: usize = 4_096;
 pub(super) const CONSUMER_GROUPS_MAX: usize = 256;
+
+/// Escapes and truncates the reason for a dead letter.
+#[must_use]
+pub fn to_reason(text: &str) -> String {
+    smalti_base::text::escape_within(text, 256)
+}
 
 /// Identifies a member of a consumer group among those of one node.
 pub type ConsumerId = u64;
@@ -25,7 +33,7 @@ pub struct ConsumerSettings {
     pub ack_timeout: Option<Duration>,
     /// The number of deliveries after which a message becomes a dead letter.
     pub max_deliveries: Option<u32>,
-    /// The maximum number of messages that were delivered but not acknowledged.
+    /// The maximum number of messages that are in flight, or wait for a retry or for a worker.
     pub max_pending: Option<u32>,
 }
 
@@ -36,6 +44,16 @@ pub enum Queue {
     Messages,
     /// The messages that were not acknowledged after their last delivery.
     DeadLetters,
+}
+
+/// The name of a consumer group, and one of its queues.
+pub type QueueName = (Arc<str>, Queue);
+
+/// A node that requests messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Claimant {
+    pub(super) node: PeerId,
+    pub(super) session: Option<SessionId>,
 }
 
 /// Identifies the deliveries of one update, which delivers each message at most once.
@@ -74,10 +92,12 @@ pub enum LogControl {
     Delete,
     /// Completes the messages of these deliveries.
     Acknowledge(Vec<Claimed>),
-    /// Completes the pending message or the dead letter at this offset.
-    Discard(u64),
+    /// Completes the messages that wait for this key.
+    DiscardWaiting(MessageKey),
     /// Ends a delivery without an acknowledgement. The delay replaces the backoff.
     Retry(Claimed, Option<Duration>),
+    /// Ends a delivery, and turns its message into a dead letter with this reason.
+    Reject(Claimed, String),
     /// Restarts the timeout of a delivery.
     Extend(Claimed),
     /// Provides the keys of the messages from this offset on.
@@ -95,6 +115,8 @@ pub enum LogControl {
 pub(super) enum Release {
     /// The application has not received these messages.
     Unreceived(Arc<str>, Vec<Claimed>),
+    /// The node cannot decode or read this message, for the given reason.
+    Unreadable(Arc<str>, Claimed, String),
     /// The node has not received the reply to the update with this sequence number.
     Unanswered(u64),
     /// The application has dropped this consumer, and has not completed its other deliveries.
@@ -108,14 +130,21 @@ pub(super) struct ClaimRequest {
     pub(super) group: Arc<str>,
     pub(super) queue: Queue,
     pub(super) limit: u32,
-    /// Whether messages that have never been delivered come first.
-    pub(super) prefers_new: bool,
+}
+
+/// Renews a session, returns deliveries, and then claims messages.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Update {
+    pub(super) renewal: Renewal,
+    pub(super) releases: Vec<Release>,
+    pub(super) requests: Vec<ClaimRequest>,
+    /// The queues in which the node waits for a message.
+    pub(super) waits_in: BTreeSet<QueueName>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum WorkerOperation {
-    /// Renews a session, returns deliveries, and then claims messages.
-    Update(Renewal, Vec<Release>, Vec<ClaimRequest>),
+    Update(Update),
     /// Ends the sessions whose last update still has the given sequence number.
     Expire(Vec<(SessionId, u64)>),
 }
@@ -194,9 +223,12 @@ pub enum LogRefusal {
     /// The delivery has timed out or was completed, so another member may have the message.
     #[error("the delivery has already ended")]
     DeliveryEnded,
-    /// The encoded message has more than 8 MiB minus 1 KiB.
+    /// The encoded message and its key have more than 8 MiB minus 1 KiB.
     #[error("the message exceeds the maximum of 8,191 KiB")]
     TooLarge,
+    /// The key is longer than 256 bytes.
+    #[error("the key exceeds the maximum of {KEY_LEN_MAX} bytes")]
+    KeyTooLong,
 }
 
 smalti_base::classify! {

@@ -1,27 +1,37 @@
 //! The progress of one consumer group.
 //!
 //! ```text
-//!  new --admit--> blocked --its key is free--> ready --claim--> in flight --ack--> done
+//!  new --admit--> waiting --its key is free--> ready --claim--> in flight --ack--> done
 //!                                                ^                  |
 //!                                                +---- delayed <----+ retry, timeout or crash
 //! ```
 //!
+//! Three rules govern the retries:
+//! 1. A failed message waits for its backoff, and then precedes new messages.
+//! 2. A message avoids the nodes at which it has failed, while another node is active.
+//! 3. A message whose deliveries were lost is suspect, and a node holds one such message at a time.
+//!
 //! After its last delivery, a message frees its key and runs the same cycle as a dead letter.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 use smalti_base::backoff::Backoff;
+use smalti_base::id::PeerId;
 use smalti_base::mutant;
-use smalti_base::time::Duration;
-use smalti_consensus::{ApplyContext, Config};
+use smalti_base::time::{Duration, WallTime};
+use smalti_consensus::{ApplyContext, Config, TIME_MAX};
 
 use super::commands::{
-    ClaimRequest, Claimed, ConsumerId, ConsumerSettings, Queue, StoredMessage, UpdateId,
+    ClaimRequest, Claimed, ConsumerId, ConsumerSettings, Queue, StoredMessage, UpdateId, to_reason,
 };
-use super::keys::MessageKey;
+use super::keys::{KeyQueues, MessageKey};
+use super::status::{ConsumerStatus, DeadLetter};
 use crate::sessions::SessionId;
+
+/// A shorter delivery could time out before its worker has received it.
+const ACK_TIMEOUT_MIN: Duration = Duration::from_millis(100);
 
 /// The number of dead letters at which a consumer group receives no new messages.
 const DEAD_LETTERS_MAX: usize = 65_536;
@@ -31,58 +41,17 @@ const DEAD_LETTERS_MAX: usize = 65_536;
 const RETRY_BACKOFF: Backoff =
     Backoff::exponential(Duration::from_secs(1), Duration::from_secs(60));
 
-/// The progress of a consumer group.
-///
-/// # Examples
-/// ```
-/// # mod smalti { pub use smalti_collections::log as logs; }
-/// fn is_drained(status: smalti::logs::ConsumerStatus) -> bool {
-///     status.lag == 0 && status.dead_letters == 0
-/// }
-/// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct ConsumerStatus {
-    /// The offset of the first message that is neither pending nor complete.
-    pub next: u64,
-    /// The number of messages that are in flight, or that wait for a retry, for their key or for a
-    /// worker. Dead letters do not count.
-    pub pending: u64,
-    /// The number of messages that are not complete: the pending ones, and those from `next` on.
-    pub lag: u64,
-    /// The number of dead letters that have not been acknowledged.
-    pub dead_letters: u64,
-}
-
-/// A message that no worker could process.
-///
-/// # Examples
-/// ```
-/// # mod smalti { pub use smalti_collections::log as logs; }
-/// fn describe(letter: smalti::logs::DeadLetter) -> String {
-///     format!("offset {} has failed {} times", letter.offset, letter.attempts)
-/// }
-/// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct DeadLetter {
-    /// The offset of the message.
-    pub offset: u64,
-    /// The number of deliveries, including those to dead-letter handlers.
-    pub attempts: u32,
-}
-
 /// The reason why a delivery ends without an acknowledgement.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum DeliveryEnd {
+pub(super) enum DeliveryEnd<'a> {
     /// The message is not at fault, so the delivery does not count.
     Returned,
-    /// The worker has requested a retry, possibly after a specific delay.
-    Retried(Option<Duration>),
-    /// The application has dropped the consumer.
-    Abandoned,
-    /// The delivery has timed out, or the session of its node has expired.
-    Lost,
+    /// The attempt has failed for this reason. The delay replaces the backoff.
+    Failed(&'a str, Option<Duration>),
+    /// The message must not have another attempt, for this reason.
+    Rejected(&'a str),
+    /// The outcome is unknown for this reason, so the message may have stopped its worker.
+    Lost(&'a str),
 }
 
 /// The holder of a message that is in flight.
@@ -92,15 +61,30 @@ pub(super) struct DeliveryOwner {
     pub(super) consumer: ConsumerId,
 }
 
-/// A message that the consumer group tracks.
+/// The properties of a message that determine which nodes may receive it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct Placement {
+    is_suspect: bool,
+    failed_at: BTreeSet<PeerId>,
+}
+
+/// The event that has turned a message into a dead letter.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct LastFailure {
+    attempts: u32,
+    time: WallTime,
+    reason: String,
+}
+
+/// A pending message or a dead letter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct PendingMessage {
     queue: Queue,
     key: Option<MessageKey>,
     attempts: u32,
-    /// Whether the last delivery has ended without a decision, so that the message may have caused
-    /// a crash.
-    is_suspect: bool,
+    /// The number of lost deliveries.
+    lost: u32,
+    placement: Placement,
     /// Whether an earlier delivery was acknowledged while the current one was in flight.
     is_complete: bool,
     owner: Option<DeliveryOwner>,
@@ -118,20 +102,25 @@ pub(super) struct ConsumerGroup {
     max_deliveries: u32,
     max_pending: u32,
     pub(super) next: u64,
+    pub(super) unreadable: u64,
     messages: BTreeMap<u64, PendingMessage>,
+    pub(super) keys: KeyQueues,
+    /// The nodes that held a delivery or waited for one, as of the last update of their session.
+    active: [BTreeMap<SessionId, PeerId>; 2],
+    dead_letters: BTreeMap<u64, LastFailure>,
     /// The copies of the messages that are or were dead letters.
     pub(super) copies: BTreeMap<u64, StoredMessage>,
-    // The remaining fields are indexes of `messages`.
-    dead_letters: BTreeSet<u64>,
-    /// The messages that retention must not remove, because they have no copy.
+    // The remaining fields are indexes.
+    /// The messages that retention must not remove. A waiting message needs no entry, because an
+    /// earlier message of its key has one.
     held: BTreeSet<u64>,
-    /// The deliverable messages, by queue and by whether they are suspect.
-    ready: [[BTreeSet<u64>; 2]; 2],
+    /// The dead letters that are held.
+    uncopied: BTreeSet<u64>,
+    /// The deliverable messages of each queue. No set is empty.
+    ready: [BTreeMap<Placement, BTreeSet<u64>>; 2],
     deadlines: BTreeSet<(Duration, u64)>,
-    /// The messages in flight, by session and by whether they are suspect.
-    in_flight: BTreeSet<(SessionId, bool, u64)>,
-    /// The pending messages of each key. All except the first are blocked.
-    keys: BTreeMap<MessageKey, VecDeque<u64>>,
+    /// The messages in flight in each queue, by session and by whether they are suspect.
+    in_flight: [BTreeSet<(SessionId, bool, u64)>; 2],
 }
 
 impl ConsumerGroup {
@@ -147,7 +136,8 @@ impl ConsumerGroup {
     }
 
     pub(super) fn configure(&mut self, settings: ConsumerSettings) {
-        self.ack_timeout = settings.ack_timeout.unwrap_or(self.ack_timeout);
+        let ack_timeout = settings.ack_timeout.unwrap_or(self.ack_timeout);
+        self.ack_timeout = ack_timeout.clamp(ACK_TIMEOUT_MIN, TIME_MAX);
         self.max_deliveries = settings.max_deliveries.unwrap_or(self.max_deliveries);
         self.max_pending = settings.max_pending.unwrap_or(self.max_pending);
     }
@@ -163,23 +153,31 @@ impl ConsumerGroup {
         ConsumerStatus {
             next: self.next,
             pending: self.pending(),
-            lag: end.saturating_sub(self.next) + self.pending(),
+            waiting: self.keys.waiting(),
+            lag: end.saturating_sub(self.next) + self.pending() + self.keys.waiting(),
             dead_letters: self.dead_letters.len() as u64,
+            unreadable: self.unreadable,
         }
     }
 
     pub(super) fn dead_letters(&self, offsets: Range<u64>) -> impl Iterator<Item = DeadLetter> {
         let found = self.dead_letters.range(offsets.start..);
-        let found = found.take_while(move |offset| **offset < offsets.end);
-        found.filter_map(|&offset| {
-            let attempts = self.messages.get(&offset)?.attempts;
-            Some(DeadLetter { offset, attempts })
+        let found = found.take_while(move |(offset, _)| **offset < offsets.end);
+        found.filter_map(|(&offset, failure)| {
+            let message = self.messages.get(&offset)?;
+            Some(DeadLetter {
+                offset,
+                attempts: message.attempts,
+                key: message.key.clone(),
+                time: failure.time,
+                reason: failure.reason.clone(),
+            })
         })
     }
 
     /// Returns the dead letters whose payload has not been copied yet.
     pub(super) fn uncopied(&self) -> impl Iterator<Item = u64> {
-        self.dead_letters.intersection(&self.held).copied()
+        self.uncopied.iter().copied()
     }
 
     /// Returns the first offset that retention must not remove.
@@ -187,7 +185,7 @@ impl ConsumerGroup {
         let mut held = self.held.iter();
         // Safety: the payload of a dead letter would be lost if it were removed before its copy.
         let first = match mutant!(config, DeadLetterNotHeld) {
-            true => held.find(|offset| !self.dead_letters.contains(offset)),
+            true => held.find(|offset| !self.uncopied.contains(offset)),
             false => held.next(),
         };
         first.map_or(self.next, |offset| self.next.min(*offset))
@@ -203,18 +201,54 @@ impl ConsumerGroup {
 
     /// Returns whether a suspect message is in flight in `session`.
     pub(super) fn has_suspect_in(&self, session: SessionId) -> bool {
-        let mut suspects = self
-            .in_flight
-            .range((session, true, 0)..=(session, true, u64::MAX));
-        suspects.next().is_some()
+        let suspects = (session, true, 0)..=(session, true, u64::MAX);
+        (self.in_flight.iter()).any(|it| it.range(suspects.clone()).next().is_some())
     }
 
-    /// Returns the number of messages that a node can claim from `queue`. `unkeyed` is the number
-    /// of new messages that need no admission.
-    pub(super) fn available(&self, queue: Queue, accepts_suspect: bool, unkeyed: u64) -> u64 {
-        let [ready, suspects] = &self.ready[queue as usize];
+    fn has_messages(&self, queue: Queue) -> bool {
+        match queue {
+            Queue::Messages => self.pending() > 0,
+            Queue::DeadLetters => !self.dead_letters.is_empty(),
+        }
+    }
+
+    pub(super) fn has_workers(&self) -> bool {
+        !self.active[Queue::Messages as usize].is_empty()
+    }
+
+    /// Returns the ready messages that `node` may receive.
+    fn claimable(
+        &self,
+        (queue, node, accepts_suspect): (Queue, PeerId, bool),
+    ) -> impl Iterator<Item = (&Placement, &BTreeSet<u64>)> {
+        let active = &self.active[queue as usize];
+        self.ready[queue as usize].iter().filter(move |(it, _)| {
+            // Liveness: a worker that fails fast is always idle, and would otherwise take most
+            // retries and use up their attempts.
+            let avoids = it.failed_at.contains(&node)
+                && active.values().any(|other| !it.failed_at.contains(other));
+            !avoids && (accepts_suspect || !it.is_suspect)
+        })
+    }
+
+    /// Returns the number of messages that a node should claim. `unkeyed` is the number of new
+    /// messages that need no admission.
+    pub(super) fn available(
+        &self,
+        claimant @ (queue, ..): (Queue, PeerId, bool),
+        session: Option<SessionId>,
+        unkeyed: u64,
+    ) -> u64 {
+        let len = |(it, offsets): (&Placement, &BTreeSet<u64>)| match it.is_suspect {
+            true => 1,
+            false => offsets.len() as u64,
+        };
         let new = unkeyed.min(self.room()) * u64::from(queue == Queue::Messages);
-        ready.len() as u64 + u64::from(accepts_suspect && !suspects.is_empty()) + new
+        // A waiting node becomes active by claiming. That matters only while a message can fail,
+        // so the workers of an empty queue cause no writes.
+        let is_active = session.is_some_and(|it| self.active[queue as usize].contains_key(&it));
+        let must_claim = !is_active && self.has_messages(queue);
+        (self.claimable(claimant).map(len).sum::<u64>() + new).max(must_claim.into())
     }
 
     /// Returns the owner of a delivery that is in flight.
@@ -222,87 +256,109 @@ impl ConsumerGroup {
         self.messages.get(&offset)?.owner
     }
 
-    /// Returns the messages that are in flight in `session`.
-    pub(super) fn owned_by(&self, session: SessionId) -> impl Iterator<Item = u64> {
-        let owned = self
-            .in_flight
-            .range((session, false, 0)..=(session, true, u64::MAX));
+    /// Returns the messages of `queue` that are in flight in `session`.
+    pub(super) fn owned_by(&self, session: SessionId, queue: Queue) -> impl Iterator<Item = u64> {
+        let owned = (session, false, 0)..=(session, true, u64::MAX);
+        let owned = self.in_flight[queue as usize].range(owned);
         owned.map(|(.., offset)| *offset)
+    }
+
+    /// Records whether the node of `session` waits in `queue`, and returns whether it is active.
+    pub(super) fn set_waiting(
+        &mut self,
+        (session, node): (SessionId, PeerId),
+        queue: Queue,
+        is_waiting: bool,
+    ) -> bool {
+        let is_active = (is_waiting && self.has_messages(queue))
+            || self.owned_by(session, queue).next().is_some();
+        match is_active {
+            true => self.active[queue as usize].insert(session, node),
+            false => self.active[queue as usize].remove(&session),
+        };
+        is_active
     }
 
     // ---- Moving messages ----
 
     /// Adds a message to the indexes that its fields determine.
     fn insert(&mut self, offset: u64, message: PendingMessage) {
-        let is_suspect = message.is_suspect;
-        self.deadlines
-            .extend(message.deadline.map(|at| (at, offset)));
-        self.in_flight.extend(
-            message
-                .owner
-                .map(|it| (it.update.session, is_suspect, offset)),
-        );
-        let first_of_key = message.key.filter(|_| message.queue == Queue::Messages);
-        let first_of_key = first_of_key.and_then(|key| self.keys.get(&key)?.front());
-        if message.deadline.is_none() && first_of_key.is_none_or(|first| *first == offset) {
-            self.ready[message.queue as usize][usize::from(is_suspect)].insert(offset);
+        let (queue, placement) = (message.queue as usize, &message.placement);
+        if let Some(owner) = message.owner {
+            self.in_flight[queue].insert((owner.update.session, placement.is_suspect, offset));
         }
+        match message.deadline {
+            Some(deadline) => self.deadlines.insert((deadline, offset)),
+            None => (self.ready[queue].entry(placement.clone()).or_default()).insert(offset),
+        };
         self.messages.insert(offset, message);
     }
 
     /// Undoes [`insert`](Self::insert), and ends the message's delivery or backoff.
     fn take(&mut self, offset: u64) -> Option<PendingMessage> {
         let mut message = self.messages.remove(&offset)?;
+        let (queue, placement) = (message.queue as usize, &message.placement);
+        if let Some(owner) = message.owner.take() {
+            self.in_flight[queue].remove(&(owner.update.session, placement.is_suspect, offset));
+        }
         if let Some(deadline) = message.deadline.take() {
             self.deadlines.remove(&(deadline, offset));
+        } else if let Some(ready) = self.ready[queue].get_mut(placement)
+            && ready.remove(&offset)
+            && ready.is_empty()
+        {
+            self.ready[queue].remove(placement);
         }
-        if let Some(owner) = message.owner.take() {
-            (self.in_flight).remove(&(owner.update.session, message.is_suspect, offset));
-        }
-        self.ready[message.queue as usize][usize::from(message.is_suspect)].remove(&offset);
         Some(message)
     }
 
-    /// Makes a message pending, behind the other messages of its key.
+    /// Makes a message pending, unless it must wait for its key.
     fn enqueue(&mut self, offset: u64, key: Option<MessageKey>) {
-        if let Some(key) = key {
-            self.keys.entry(key).or_default().push_back(offset);
+        if !key.as_ref().is_some_and(|key| self.keys.push(key, offset)) {
+            self.start(offset, key);
         }
+    }
+
+    fn start(&mut self, offset: u64, key: Option<MessageKey>) {
         let message = PendingMessage {
             queue: Queue::Messages,
             key,
             attempts: 0,
-            is_suspect: false,
+            lost: 0,
+            placement: Placement::default(),
             is_complete: false,
             owner: None,
             deadline: None,
         };
+        self.held.insert(offset);
         self.insert(offset, message);
     }
 
-    /// Lets the next message of `key` follow the one at `offset`.
-    fn free_key(&mut self, offset: u64, key: Option<MessageKey>) -> Option<()> {
-        let (key, offsets) = key.and_then(|key| Some((key, self.keys.get_mut(&key)?)))?;
-        let position = offsets.iter().position(|it| *it == offset)?;
-        offsets.remove(position);
-        match offsets.front().copied() {
-            None => drop(self.keys.remove(&key)),
-            Some(next) if position == 0 => {
-                let message = self.take(next)?;
-                self.insert(next, message);
-            }
-            Some(_) => {}
+    /// Makes the next message of `key` pending.
+    fn free_key(&mut self, key: Option<MessageKey>) {
+        if let Some(next) = key.as_ref().and_then(|key| self.keys.pop(key)) {
+            self.start(next, key);
         }
-        Some(())
     }
 
-    /// Makes the next message pending. The group must have [room](Self::room).
+    /// Adds the next message. The group must have [room](Self::room).
     pub(super) fn admit(&mut self, config: &Config, key: Option<MessageKey>) {
-        self.held.insert(self.next);
-        // Safety: only one message of a key may be in flight, or a redelivery could overwrite the
-        // effect of a later message.
-        self.enqueue(self.next, key.filter(|_| !mutant!(config, KeyOrderIgnored)));
+        if !(key.as_ref()).is_some_and(|key| self.keys.is_discarded(key, self.next)) {
+            // Safety: only one message of a key may be in flight, or a redelivery could overwrite
+            // the effect of a later message.
+            self.enqueue(self.next, key.filter(|_| !mutant!(config, KeyOrderIgnored)));
+        }
         self.next += 1;
+    }
+
+    /// Completes the messages before `end` that wait for `key`. Returns the number of those that
+    /// were already admitted.
+    pub(super) fn discard_waiting(&mut self, key: MessageKey, end: u64) -> u64 {
+        let offsets = self.keys.discard(key, end);
+        self.keys.advance(self.next);
+        // A requeued dead letter has a copy.
+        offsets.iter().for_each(|it| self.forget(*it, None));
+        offsets.len() as u64
     }
 
     /// Delivers up to `limit` messages in ascending order, and returns their offsets and attempts.
@@ -310,54 +366,51 @@ impl ConsumerGroup {
     pub(super) fn claim(
         &mut self,
         config: &Config,
-        (owner, request, accepts_suspect): (DeliveryOwner, &ClaimRequest, bool),
+        (owner, request): (DeliveryOwner, &ClaimRequest),
+        (node, accepts_suspect): (PeerId, bool),
         unkeyed: Range<u64>,
         context: ApplyContext,
     ) -> Vec<(u64, u32)> {
-        let (queue, deadline) = (
-            request.queue,
-            context.elapsed.saturating_add(self.ack_timeout),
-        );
-        let oldest = |group: &Self| {
-            let [ready, suspects] = &group.ready[queue as usize];
-            suspects
-                .first()
-                .filter(|_| accepts_suspect)
-                .or(ready.first())
-                .copied()
+        let (queue, limit) = (request.queue, request.limit as usize);
+        let mut candidates = Vec::new();
+        for (placement, offsets) in self.claimable((queue, node, accepts_suspect)) {
+            // Liveness: a retry would otherwise wait for a backlog of keys with earlier messages.
+            let is_new = placement.failed_at.is_empty() || mutant!(config, RetryFollowsBacklog);
+            let rank = |offset: &u64| (!placement.is_suspect, is_new, *offset);
+            candidates.extend(offsets.iter().take(limit).map(rank));
+        }
+        candidates.sort_unstable();
+        // A suspect message has a batch to itself.
+        let limit = match candidates.first() {
+            Some((false, ..)) => 1,
+            _ => limit,
         };
-        // Liveness: a failing worker claims few messages. If retries took all of them, a few bad
-        // messages would starve the others, and the worker could never show that it is healthy.
-        let preferred = |group: &Self| match request.prefers_new {
-            true => group.ready[queue as usize][0]
-                .iter()
-                .copied()
-                .find(|it| group.messages[it].attempts == 0),
-            false => oldest(group),
-        };
-        let mut claimed = Vec::new();
-        while claimed.len() < request.limit as usize {
-            let can_admit =
-                queue == Queue::Messages && unkeyed.contains(&self.next) && self.room() > 0;
-            if can_admit && preferred(self).is_none() {
-                self.admit(config, None);
+        let mut offsets = Vec::from_iter(candidates.into_iter().take(limit).map(|it| it.2));
+        while offsets.len() < limit
+            && queue == Queue::Messages
+            && unkeyed.contains(&self.next)
+            && self.room() > 0
+            && self.is_readable(self.next, context)
+        {
+            offsets.push(self.next);
+            self.admit(config, None);
+        }
+        offsets.retain(|offset| self.is_readable(*offset, context));
+        offsets.sort_unstable();
+        let deadline = context.elapsed.saturating_add(self.ack_timeout);
+        let deliver = |offset| {
+            let mut message = self.take(offset)?;
+            // The message has failed at all active nodes, so it visits each of them again.
+            if message.placement.failed_at.contains(&node) {
+                message.placement.failed_at.clear();
             }
-            let next = preferred(self).or_else(|| oldest(self));
-            let next = next.filter(|offset| self.is_readable(*offset, context));
-            let Some((offset, mut message)) = next.and_then(|it| Some((it, self.take(it)?))) else {
-                break;
-            };
             message.attempts = message.attempts.saturating_add(1);
             (message.owner, message.deadline) = (Some(owner), Some(deadline));
-            claimed.push((offset, message.attempts));
-            let is_suspect = message.is_suspect;
+            let attempt = message.attempts;
             self.insert(offset, message);
-            // A suspect message has a batch to itself.
-            if is_suspect {
-                break;
-            }
-        }
-        claimed
+            Some((offset, attempt))
+        };
+        offsets.into_iter().filter_map(deliver).collect()
     }
 
     fn is_readable(&self, offset: u64, context: ApplyContext) -> bool {
@@ -370,14 +423,14 @@ impl ConsumerGroup {
     pub(super) fn skip_missing(&mut self, context: ApplyContext) -> u64 {
         let next = context.first_retained(self.next).max(self.next);
         let mut skipped = next - std::mem::replace(&mut self.next, next);
-        for (queue, kind) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
-            while let Some(first) = self.ready[queue][kind].first().copied()
-                && !self.is_readable(first, context)
-            {
-                self.ready[queue][kind].remove(&first);
-                self.complete(first);
-                skipped += 1;
-            }
+        let first_missing = |group: &Self| {
+            let ready = group.ready.iter().flat_map(BTreeMap::values);
+            let mut firsts = ready.filter_map(|offsets| offsets.first().copied());
+            firsts.find(|first| !group.is_readable(*first, context))
+        };
+        while let Some(first) = first_missing(self) {
+            self.complete(first);
+            skipped += 1;
         }
         skipped
     }
@@ -391,8 +444,9 @@ impl ConsumerGroup {
     fn forget(&mut self, offset: u64, key: Option<MessageKey>) {
         self.held.remove(&offset);
         self.copies.remove(&offset);
-        if !self.dead_letters.remove(&offset) {
-            self.free_key(offset, key);
+        self.uncopied.remove(&offset);
+        if self.dead_letters.remove(&offset).is_none() {
+            self.free_key(key);
         }
     }
 
@@ -435,52 +489,67 @@ impl ConsumerGroup {
         &mut self,
         config: &Config,
         offset: u64,
-        end: DeliveryEnd,
-        now: Duration,
+        end: DeliveryEnd<'_>,
+        context: ApplyContext,
     ) {
+        let session = self.owner(offset).map(|owner| owner.update.session);
         let Some(mut message) = self.take(offset) else {
             return;
         };
         if message.is_complete {
             return self.forget(offset, message.key);
         }
-        let failures = match message.queue {
-            Queue::Messages => message.attempts,
-            Queue::DeadLetters => message.attempts.saturating_sub(self.max_deliveries),
-        };
-        // Liveness: without a delay, a brief outage of a dependency would use up all attempts.
-        let backoff = |skipped| {
-            failures
-                .checked_sub(skipped)
-                .map(|it| RETRY_BACKOFF.nth(it))
-        };
-        let (mut delay, is_suspect) = match end {
+        let earlier = self.dead_letters.get(&offset).map_or(0, |it| it.attempts);
+        let backoff = RETRY_BACKOFF.nth(message.attempts.saturating_sub(earlier).saturating_sub(1));
+        let (reason, mut delay) = match end {
             DeliveryEnd::Returned => {
                 message.attempts = message.attempts.saturating_sub(1);
                 return self.insert(offset, message);
             }
-            DeliveryEnd::Retried(delay) => (delay.or_else(|| backoff(1)), false),
-            DeliveryEnd::Abandoned => (backoff(2), true),
-            DeliveryEnd::Lost => (None, true),
+            DeliveryEnd::Failed(reason, delay) => (reason, delay.unwrap_or(backoff)),
+            DeliveryEnd::Rejected(reason) => (reason, backoff),
+            DeliveryEnd::Lost(reason) => {
+                message.lost = message.lost.saturating_add(1);
+                (reason, Duration::ZERO)
+            }
         };
-        // A node holds only one suspect message at a time. Otherwise, a message that crashes its
-        // node would use up the attempts of other messages.
-        message.is_suspect = is_suspect && !mutant!(config, SuspectsDeliveredTogether);
-        if message.queue == Queue::Messages && message.attempts >= self.max_deliveries {
-            (message.queue, delay) = (Queue::DeadLetters, None);
-            self.dead_letters.insert(offset);
-            self.free_key(offset, message.key);
+        let node = session.and_then(|it| self.active[message.queue as usize].get(&it));
+        let placement = &mut message.placement;
+        (placement.failed_at).extend(node.filter(|_| !mutant!(config, FailedNodeNotAvoided)));
+        // Liveness: a message that crashes its node would otherwise use up the attempts of other
+        // messages. Most crashes have other causes, and must not make the redelivery serial.
+        let has_one_left = message.attempts.saturating_add(1) >= self.max_deliveries;
+        let tolerated = u32::from(!has_one_left && !mutant!(config, FirstLossIsSuspect));
+        placement.is_suspect =
+            message.lost > tolerated && !mutant!(config, SuspectsDeliveredTogether);
+        let is_last =
+            message.attempts >= self.max_deliveries || matches!(end, DeliveryEnd::Rejected(_));
+        if message.queue == Queue::Messages && is_last {
+            (message.queue, delay) = (Queue::DeadLetters, Duration::ZERO);
+            placement.failed_at.clear();
+            let failure = LastFailure {
+                attempts: message.attempts,
+                time: context.timestamp,
+                reason: to_reason(reason),
+            };
+            self.dead_letters.insert(offset, failure);
+            match self.copies.contains_key(&offset) {
+                true => self.held.remove(&offset),
+                false => self.uncopied.insert(offset),
+            };
+            self.free_key(message.key.clone());
         }
-        // Without a backoff, a brief outage would use up all attempts.
-        let delay = delay.filter(|it| !it.is_zero() && !mutant!(config, RetryWithoutBackoff));
-        message.deadline = delay.map(|delay| now.saturating_add(delay));
+        // Liveness: without a delay, a brief outage of a dependency would use up all attempts.
+        if !delay.is_zero() && !mutant!(config, RetryWithoutBackoff) {
+            message.deadline = Some(context.elapsed.saturating_add(delay.min(TIME_MAX)));
+        }
         self.insert(offset, message);
     }
 
     /// Stores the payload of a dead letter, which then no longer limits the retention. Returns
     /// whether the copy was needed.
     pub(super) fn store(&mut self, config: &Config, offset: u64, copy: StoredMessage) -> bool {
-        let is_needed = self.dead_letters.contains(&offset) && !self.copies.contains_key(&offset);
+        let is_needed = self.uncopied.remove(&offset);
         if is_needed {
             self.copies.insert(offset, copy);
             if !mutant!(config, DeadLetterHoldsLog) {
@@ -496,14 +565,16 @@ impl ConsumerGroup {
         let uncopied = self.uncopied().take(limit);
         for offset in Vec::from_iter(uncopied.filter(|it| !self.is_readable(*it, context))) {
             self.held.remove(&offset);
+            self.uncopied.remove(&offset);
         }
     }
 
     /// Returns a dead letter to the workers, with all of its attempts.
     pub(super) fn requeue(&mut self, offset: u64) {
-        if self.dead_letters.remove(&offset)
+        if self.dead_letters.remove(&offset).is_some()
             && let Some(message) = self.take(offset)
         {
+            self.uncopied.remove(&offset);
             self.enqueue(offset, message.key);
         }
     }
@@ -511,14 +582,15 @@ impl ConsumerGroup {
     // ---- The timer ----
 
     /// Ends the deliveries and the backoffs whose deadline has passed.
-    pub(super) fn expire(&mut self, config: &Config, now: Duration) {
+    pub(super) fn expire(&mut self, config: &Config, context: ApplyContext) {
         self.armed = None;
         while let Some(&(deadline, offset)) = self.deadlines.first()
-            && deadline <= now
+            && deadline <= context.elapsed
         {
             self.deadlines.pop_first();
             if self.owner(offset).is_some() {
-                self.release(config, offset, DeliveryEnd::Lost, now);
+                let end = DeliveryEnd::Lost("the delivery timed out");
+                self.release(config, offset, end, context);
             } else if let Some(message) = self.take(offset) {
                 self.insert(offset, message);
             }

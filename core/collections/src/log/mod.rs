@@ -9,16 +9,17 @@ mod consumer_group;
 mod keys;
 mod producers;
 mod state;
+mod status;
 #[cfg(test)]
 mod tests;
 mod workers;
 
 pub use self::commands::{
-    Claimed, ConsumerId, ConsumerSettings, Grant, LogControl, LogRefusal, NAME_LEN_MAX, Queue,
-    StoredMessage, WorkerCommand, WorkerReply,
+    Claimant, Claimed, ConsumerId, ConsumerSettings, Grant, LogControl, LogRefusal, NAME_LEN_MAX,
+    Queue, QueueName, StoredMessage, WorkerCommand, WorkerReply, to_reason,
 };
-pub use self::consumer_group::{ConsumerStatus, DeadLetter};
-pub use self::keys::{MessageKey, split_key};
+pub use self::keys::{KEY_LEN_MAX, MessageKey, key_prefix, split_key};
 pub use self::producers::{Appended, ProducerSequence};
-pub use self::state::{LogChore, LogState, LogStats};
+pub use self::state::{LogChore, LogState};
+pub use self::status::{ConsumerStatus, DeadLetter, LogStats};
 pub use self::workers::{Granted, HeldDelivery, WorkerClient, WorkerFailure};

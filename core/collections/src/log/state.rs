@@ -4,20 +4,20 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
+use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 use smalti_consensus::{ApplyContext, Config};
 
 use super::commands::{
-    CONSUMER_GROUPS_MAX, ClaimRequest, Claimed, Grant, LogControl, LogRefusal, NAME_LEN_MAX,
-    PRODUCERS_MAX, Queue, Release, StoredMessage, UpdateId, WorkerCommand, WorkerOperation,
-    WorkerReply,
+    CONSUMER_GROUPS_MAX, ClaimRequest, Claimant, Claimed, Grant, LogControl, LogRefusal,
+    NAME_LEN_MAX, PRODUCERS_MAX, Queue, Release, StoredMessage, Update, UpdateId, WorkerCommand,
+    WorkerOperation, WorkerReply,
 };
-use super::consumer_group::{
-    ConsumerGroup, ConsumerStatus, DeadLetter, DeliveryEnd, DeliveryOwner,
-};
+use super::consumer_group::{ConsumerGroup, DeliveryEnd, DeliveryOwner};
 use super::keys::{MessageKey, split_key};
 use super::producers::{Appended, ProducerProgress, ProducerSequence};
+use super::status::{ConsumerStatus, DeadLetter, LogStats};
 use crate::sessions::{Renewal, Session, SessionExpiry, SessionId};
 
 /// The total size of the copied dead letters in bytes at which no further one is copied.
@@ -25,6 +25,11 @@ const COPIES_LEN_MAX: usize = 64 << 20;
 
 /// The maximum size of a message in bytes. Its copy must fit into a command too.
 const MESSAGE_LEN_MAX: usize = (8 << 20) - 1_024;
+
+/// The number of messages that may wait for their keys, in all consumer groups together.
+const WAITING_MAX: u64 = 1_000_000;
+
+const QUEUES: [Queue; 2] = [Queue::Messages, Queue::DeadLetters];
 
 /// The minimum time between two searches for expired producers.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
@@ -36,8 +41,9 @@ const CHORE_LEN_MAX: usize = 4_096;
 /// provide it in a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogChore {
-    /// The keys at these offsets, for [`LogControl::Admit`].
-    Admit(Range<u64>),
+    /// The keys at these offsets, for [`LogControl::Admit`]. The consumer group has room for this
+    /// many messages that do not [wait](LogState::would_wait).
+    Admit(Range<u64>, u64),
     /// The dead letters at these offsets, for [`LogControl::Store`].
     Store(Vec<u64>),
 }
@@ -55,28 +61,6 @@ pub struct LogState {
     next_timer: u64,
     /// The offset after the last message with a key.
     keyed_until: u64,
-}
-
-/// The state of one member's copy of a log.
-///
-/// # Examples
-/// ```
-/// # mod smalti { pub use smalti_collections::log as logs; }
-/// fn dead_letters(stats: &smalti::logs::LogStats) -> u64 {
-///     stats.consumer_groups.iter().map(|(_, status)| status.dead_letters).sum()
-/// }
-/// ```
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct LogStats {
-    /// The offsets of the retained messages.
-    pub offsets: Range<u64>,
-    /// The size in bytes of the files that hold the messages, on disk or in memory.
-    pub bytes: u64,
-    /// The number of named producers.
-    pub producers: u64,
-    /// The name and the progress of each consumer group, in the order of the names.
-    pub consumer_groups: Vec<(String, ConsumerStatus)>,
 }
 
 fn check_name(name: &str) -> Result<(), LogRefusal> {
@@ -159,10 +143,18 @@ impl LogState {
         let offset = context
             .emit_encoded(event)
             .map_err(|_| LogRefusal::TooLarge)?;
-        if let (key @ Some(_), _) = split_key(event) {
-            // A consumer group that keeps up learns the key here, without a further command.
-            for group in self.groups.values_mut() {
-                admit(config, group, self.keyed_until, (offset, &[key]));
+        if let (Some(key), _) = split_key(event) {
+            // A consumer group that keeps up learns the key here, without a further command. One
+            // without workers must not use up the log's limit of waiting messages.
+            let (keys, mut spare) = ([Some(MessageKey::new(key))], self.spare_waiting());
+            let groups = self.groups.values_mut();
+            for group in groups.filter(|it| it.has_workers() || it.keys.waiting() == 0) {
+                admit(
+                    config,
+                    group,
+                    (self.keyed_until, &mut spare),
+                    (offset, &keys),
+                );
             }
             self.keyed_until = offset + 1;
         }
@@ -171,8 +163,8 @@ impl LogState {
 
     // ---- Consumer groups ----
 
-    /// Applies a command for the producer or consumer group `name`. Returns the number of dead
-    /// letters that the command has requeued or dropped, or the microseconds of an extension.
+    /// Applies a command for the producer or consumer group `name`. Returns the number of messages
+    /// that the command has requeued or dropped, or the microseconds of an extension.
     ///
     /// # Errors
     /// Fails if the consumer group or the delivery does not exist, or if a limit is exceeded.
@@ -183,7 +175,7 @@ impl LogState {
         context: ApplyContext,
     ) -> Result<u64, LogRefusal> {
         check_name(&name)?;
-        let (now, mut count) = (context.elapsed, 0);
+        let (mut spare, mut count) = (self.spare_waiting(), 0);
         let is_full = self.groups.len() >= CONSUMER_GROUPS_MAX;
         let mut copies_len = matches!(control, LogControl::Store(_)).then(|| self.copies_len());
         match (control, self.groups.get_mut(&name)) {
@@ -208,14 +200,26 @@ impl LogState {
             (LogControl::Acknowledge(deliveries), Some(group)) => {
                 (deliveries.into_iter()).for_each(|it| group.acknowledge(config, it));
             }
-            (LogControl::Discard(offset), Some(group)) => group.complete(offset),
+            (LogControl::DiscardWaiting(key), Some(group)) => {
+                count = group.discard_waiting(key, self.keyed_until);
+            }
             (LogControl::Retry(claimed, delay), Some(group)) => {
-                check_owner(config, group, claimed)?;
-                group.release(config, claimed.offset, DeliveryEnd::Retried(delay), now);
+                let end = DeliveryEnd::Failed("the worker requested a retry", delay);
+                end_delivery(config, group, (claimed, end), context);
+            }
+            (LogControl::Reject(claimed, reason), Some(group)) => {
+                end_delivery(
+                    config,
+                    group,
+                    (claimed, DeliveryEnd::Rejected(&reason)),
+                    context,
+                );
             }
             (LogControl::Extend(claimed), Some(group)) => {
-                check_owner(config, group, claimed)?;
-                group.extend(claimed.offset, now);
+                if !is_in_flight(config, group, claimed) {
+                    return Err(LogRefusal::DeliveryEnded);
+                }
+                group.extend(claimed.offset, context.elapsed);
                 count = u64::try_from(group.ack_timeout.as_micros()).unwrap_or(u64::MAX);
             }
             (LogControl::Admit(first, mut keys), Some(group)) => {
@@ -224,7 +228,7 @@ impl LogState {
                 admit(
                     config,
                     group,
-                    self.keyed_until,
+                    (self.keyed_until, &mut spare),
                     (first.min(context.next_offset()), &keys),
                 );
             }
@@ -260,7 +264,7 @@ impl LogState {
     /// Ends the deliveries and backoffs that are due in the consumer group with the timer `id`.
     pub fn on_timer(&mut self, config: &Config, id: u64, context: ApplyContext) {
         if let Some(group) = self.groups.values_mut().find(|group| group.timer == id) {
-            group.expire(config, context.elapsed);
+            group.expire(config, context);
         }
         self.finish(config, context);
     }
@@ -275,9 +279,7 @@ impl LogState {
         context: ApplyContext,
     ) -> WorkerReply {
         let reply = match command.0 {
-            WorkerOperation::Update(renewal, releases, requests) => {
-                self.update(config, (renewal, releases, requests), context)
-            }
+            WorkerOperation::Update(update) => self.update(config, update, context),
             WorkerOperation::Expire(sessions) => {
                 for (id, sequence) in sessions {
                     let is_due = self
@@ -287,8 +289,9 @@ impl LogState {
                     // Liveness: the messages and their keys would otherwise wait for their
                     // timeouts.
                     if is_due && !mutant!(config, DeliveryOutlivesSession) {
-                        self.release_all(config, (id, DeliveryEnd::Lost), context, |_| true);
-                        self.sessions.remove(&id);
+                        let end = DeliveryEnd::Lost("the worker's node failed or was unreachable");
+                        self.release_all(config, (id, end), context, |_| true);
+                        self.set_waiting(id, |_, _| false);
                     }
                 }
                 None
@@ -301,21 +304,25 @@ impl LogState {
     fn update(
         &mut self,
         config: &Config,
-        (renewal, releases, requests): (Renewal, Vec<Release>, Vec<ClaimRequest>),
+        update: Update,
         context: ApplyContext,
     ) -> Option<WorkerReply> {
+        let Update {
+            renewal,
+            releases,
+            requests,
+            waits_in,
+        } = update;
         let Renewal {
             session, sequence, ..
         } = renewal;
         if let Some(opened) = Session::opened_by(renewal) {
             self.sessions.entry(session).or_insert(opened);
         }
-        self.sessions
-            .get_mut(&session)?
-            .renew(renewal)
-            .then_some(())?;
+        let known = self.sessions.get_mut(&session)?;
+        let node = known.renew(renewal).then_some(known.owner)?;
         let returned = |is_counted| match is_counted {
-            true => DeliveryEnd::Retried(Some(Duration::ZERO)),
+            true => DeliveryEnd::Failed("", Some(Duration::ZERO)),
             false => DeliveryEnd::Returned,
         };
         // If unreceived deliveries counted as attempts, rollouts would turn healthy messages into
@@ -324,12 +331,17 @@ impl LogState {
         for release in releases {
             match release {
                 Release::Unreceived(name, deliveries) => {
-                    for claimed in deliveries {
-                        if let Some(group) = self.groups.get_mut(&*name)
-                            && check_owner(config, group, claimed).is_ok()
-                        {
-                            group.release(config, claimed.offset, unreceived, context.elapsed);
+                    if let Some(group) = self.groups.get_mut(&*name) {
+                        for claimed in deliveries {
+                            end_delivery(config, group, (claimed, unreceived), context);
                         }
+                    }
+                }
+                Release::Unreadable(name, claimed, reason) => {
+                    if let Some(group) = self.groups.get_mut(&*name) {
+                        group.unreadable += u64::from(is_in_flight(config, group, claimed));
+                        let end = DeliveryEnd::Failed(&reason, None);
+                        end_delivery(config, group, (claimed, end), context);
                     }
                 }
                 Release::Unanswered(sequence) => {
@@ -338,29 +350,47 @@ impl LogState {
                 }
                 Release::Abandoned(consumer) => {
                     let is_own = |it: DeliveryOwner| it.consumer == consumer;
-                    self.release_all(config, (session, DeliveryEnd::Abandoned), context, is_own);
+                    let end = DeliveryEnd::Failed("the worker was dropped", None);
+                    self.release_all(config, (session, end), context, is_own);
                 }
             }
         }
         let update = UpdateId { session, sequence };
-        let grant = |request| self.grant(config, update, &request, context);
+        let grant = |request| self.grant(config, (update, node), &request, context);
         let grants = requests.into_iter().map(grant).collect();
         if renewal.closes {
             // A graceful shutdown is not a failure of the message, so it counts no attempt.
             let end = returned(mutant!(config, ShutdownCountsAttempt));
             self.release_all(config, (session, end), context, |_| true);
         }
-        let is_open = (self.groups.values()).any(|it| it.owned_by(session).next().is_some());
-        if !is_open {
+        let is_open = self.set_waiting(session, |name, queue| {
+            !renewal.closes && waits_in.iter().any(|it| (&*it.0, it.1) == (name, queue))
+        });
+        Some(WorkerReply { is_open, grants })
+    }
+
+    /// Records the queues in which a session's node waits, and removes the session unless the node
+    /// is active in a queue. Returns whether the session remains.
+    fn set_waiting(&mut self, session: SessionId, waits_in: impl Fn(&str, Queue) -> bool) -> bool {
+        let Some(node) = self.sessions.get(&session).map(|it| it.owner) else {
+            return false;
+        };
+        let mut is_active = false;
+        for (name, group) in &mut self.groups {
+            for queue in QUEUES {
+                is_active |= group.set_waiting((session, node), queue, waits_in(name, queue));
+            }
+        }
+        if !is_active {
             self.sessions.remove(&session);
         }
-        Some(WorkerReply { is_open, grants })
+        is_active
     }
 
     fn grant(
         &mut self,
         config: &Config,
-        update: UpdateId,
+        (update, node): (UpdateId, PeerId),
         request: &ClaimRequest,
         context: ApplyContext,
     ) -> Grant {
@@ -372,10 +402,10 @@ impl LogState {
             return Grant::Missed(missed);
         }
         let consumer = request.consumer;
-        let wanted = (DeliveryOwner { update, consumer }, request, accepts_suspect);
+        let wanted = (DeliveryOwner { update, consumer }, request);
         let unkeyed = self.keyed_until..context.next_offset();
         Grant::Messages(
-            group.claim(config, wanted, unkeyed, context),
+            group.claim(config, wanted, (node, accepts_suspect), unkeyed, context),
             group.ack_timeout,
         )
     }
@@ -390,15 +420,17 @@ impl LogState {
     fn release_all(
         &mut self,
         config: &Config,
-        (session, end): (SessionId, DeliveryEnd),
+        (session, end): (SessionId, DeliveryEnd<'_>),
         context: ApplyContext,
         is_affected: impl Fn(DeliveryOwner) -> bool,
     ) {
         for group in self.groups.values_mut() {
-            let owned = group.owned_by(session);
+            let owned = QUEUES
+                .into_iter()
+                .flat_map(|it| group.owned_by(session, it));
             let owned = owned.filter(|offset| group.owner(*offset).is_some_and(&is_affected));
             for offset in owned.collect::<Vec<_>>() {
-                group.release(config, offset, end, context.elapsed);
+                group.release(config, offset, end, context);
             }
         }
     }
@@ -431,10 +463,38 @@ impl LogState {
             consumer_groups: groups
                 .map(|(name, it)| (name.clone(), it.status(offsets.end)))
                 .collect(),
+            blocking_key: self.blocking_key(),
             producers: self.producers().len() as u64,
             offsets,
             bytes,
         }
+    }
+
+    /// Returns the number of further messages that may wait for their keys.
+    fn spare_waiting(&self) -> u64 {
+        WAITING_MAX.saturating_sub(self.groups.values().map(|it| it.keys.waiting()).sum())
+    }
+
+    /// See [`LogStats::blocking_key`].
+    #[must_use]
+    pub fn blocking_key(&self) -> Option<(MessageKey, String)> {
+        let groups = (self.spare_waiting() == 0).then_some(&self.groups)?.iter();
+        let keys = groups.flat_map(|(name, it)| it.keys.iter().map(move |key| (key, name)));
+        let ((key, _), name) = keys.max_by_key(|((_, waiting), _)| *waiting)?;
+        Some((key.clone(), name.clone()))
+    }
+
+    /// Returns the keys that have a pending message in the consumer group `name`.
+    pub fn pending_keys(&self, name: &str) -> impl Iterator<Item = &MessageKey> {
+        let group = self.groups.get(name).into_iter();
+        group.flat_map(|it| it.keys.iter().map(|(key, _)| key))
+    }
+
+    /// Returns whether the consumer group `name` would admit a message without making it pending.
+    #[must_use]
+    pub fn would_wait(&self, name: &str, key: &MessageKey, offset: u64) -> bool {
+        let keys = self.groups.get(name).map(|group| &group.keys);
+        keys.is_some_and(|keys| keys.is_blocked(key) || keys.is_discarded(key, offset))
     }
 
     /// Returns the progress of the consumer group `name`, if the log's next offset is `end`.
@@ -460,28 +520,34 @@ impl LogState {
         copies.map(|copy| copy.event.len()).sum()
     }
 
-    /// Returns the number of messages that `session` can claim, or `None` if the consumer group
+    /// Returns the number of messages that a node should claim, or `None` if the consumer group
     /// does not exist.
     #[must_use]
     pub fn available(
         &self,
         (name, queue): (&str, Queue),
-        session: Option<SessionId>,
+        Claimant { node, session }: Claimant,
         end: u64,
     ) -> Option<u64> {
         let group = self.groups.get(name)?;
         let is_unkeyed = group.next >= self.keyed_until;
         let unkeyed = end.saturating_sub(group.next) * u64::from(is_unkeyed);
-        Some(group.available(queue, self.accepts_suspect(session), unkeyed))
+        Some(group.available(
+            (queue, node, self.accepts_suspect(session)),
+            session,
+            unkeyed,
+        ))
     }
 
     /// Returns the messages that the consumer group `name` cannot deliver without their keys.
     #[must_use]
     pub fn admission(&self, name: &str) -> Option<LogChore> {
         let group = self.groups.get(name)?;
-        let len = group.room().min(CHORE_LEN_MAX as u64);
+        let spare = self.spare_waiting();
+        let room = room_for_keys(group, spare);
+        let len = (room + spare).min(CHORE_LEN_MAX as u64);
         let offsets = group.next..self.keyed_until.min(group.next.saturating_add(len));
-        (!offsets.is_empty()).then_some(LogChore::Admit(offsets))
+        (room > 0 && !offsets.is_empty()).then_some(LogChore::Admit(offsets, room))
     }
 
     /// Returns a consumer group whose dead letters still limit the retention.
@@ -494,24 +560,33 @@ impl LogState {
     }
 }
 
+/// Returns the room of a consumer group, if `spare` further messages may wait in the log.
+fn room_for_keys(group: &ConsumerGroup, spare: u64) -> u64 {
+    // Liveness: the waiting messages of other consumer groups must not stop this one.
+    group.room() * u64::from(spare > 0 || group.keys.waiting() == 0)
+}
+
 /// Admits the messages up to the end of `keys`, which start at the offset `first`, while the group
 /// has room. The messages from `keyed_until` up to `first` have no key.
 fn admit(
     config: &Config,
     group: &mut ConsumerGroup,
-    keyed_until: u64,
+    (keyed_until, spare): (u64, &mut u64),
     (first, keys): (u64, &[Option<MessageKey>]),
 ) {
-    while group.room() > 0 {
+    while room_for_keys(group, *spare) > 0 {
         let key = match group.next.checked_sub(first) {
             Some(index) => usize::try_from(index)
                 .ok()
-                .and_then(|it| keys.get(it).copied()),
+                .and_then(|it| keys.get(it).cloned()),
             None => (group.next >= keyed_until).then_some(None),
         };
         let Some(key) = key else { break };
+        let before = group.keys.waiting();
         group.admit(config, key);
+        *spare = spare.saturating_sub(group.keys.waiting() - before);
     }
+    group.keys.advance(group.next);
 }
 
 /// Calls `change` for the dead letters at `offsets`, and returns their number.
@@ -520,18 +595,26 @@ fn for_dead_letters(
     offsets: Range<u64>,
     change: fn(&mut ConsumerGroup, u64),
 ) -> u64 {
-    let letters: Vec<_> = group.dead_letters(offsets).collect();
-    letters.iter().for_each(|it| change(group, it.offset));
+    let letters = Vec::from_iter(group.dead_letters(offsets).map(|it| it.offset));
+    letters.iter().for_each(|offset| change(group, *offset));
     letters.len() as u64
 }
 
-/// Checks that a delivery is still in flight.
-fn check_owner(config: &Config, group: &ConsumerGroup, claimed: Claimed) -> Result<(), LogRefusal> {
+/// Ends a delivery, unless it has already ended.
+fn end_delivery(
+    config: &Config,
+    group: &mut ConsumerGroup,
+    (claimed, end): (Claimed, DeliveryEnd<'_>),
+    context: ApplyContext,
+) {
+    if is_in_flight(config, group, claimed) {
+        group.release(config, claimed.offset, end, context);
+    }
+}
+
+fn is_in_flight(config: &Config, group: &ConsumerGroup, claimed: Claimed) -> bool {
     // A slow member must not end the later delivery to another member, which would use up one of
     // the message's deliveries.
-    let is_current = |owner: &DeliveryOwner| {
-        owner.update == claimed.update || mutant!(config, StaleRetryAccepted)
-    };
-    let owner = group.owner(claimed.offset).filter(is_current);
-    owner.map(drop).ok_or(LogRefusal::DeliveryEnded)
+    let owner = group.owner(claimed.offset);
+    owner.is_some_and(|it| it.update == claimed.update || mutant!(config, StaleRetryAccepted))
 }

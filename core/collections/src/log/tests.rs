@@ -68,7 +68,8 @@ impl TestLog {
     /// Appends one message for each character, which is its key. A dot is a message without a key.
     fn append(&mut self, keys: &str) {
         for key in keys.bytes() {
-            let prefix = (key != b'.').then(|| MessageKey::of(&[key]).prefix());
+            let key = [key];
+            let prefix = (key != *b".").then(|| key_prefix(&key));
             let event = Vec::from_iter(prefix.into_iter().flatten().chain([0]));
             let context = context(&self.effects);
             self.state
@@ -96,12 +97,18 @@ impl TestLog {
     /// Applies the next command of `node`, and returns its reply.
     fn apply_next(&mut self, node: usize) -> Option<WorkerReply> {
         let (now, end) = (self.moment(), self.events.len() as u64);
-        let client = &mut self.nodes[node];
-        for (group, queue) in client.watched().into_keys() {
-            let available = self.state.available((&group, queue), client.session(), end);
-            client.observe((group, queue), available);
+        for (group, queue) in self.nodes[node].watched() {
+            let claimant = self.nodes[node].claimant();
+            let available = |log: &Self| log.state.available((&group, queue), claimant, end);
+            while available(self) == Some(0)
+                && let Some(chore) = self.state.admission(&group)
+            {
+                self.do_chore(chore);
+            }
+            let available = available(self);
+            self.nodes[node].observe((group, queue), available);
         }
-        let command = client.poll_command(now)?;
+        let command = self.nodes[node].poll_command(now)?;
         Some(
             self.state
                 .work(&self.config, command, context(&self.effects)),
@@ -178,9 +185,11 @@ impl TestLog {
     fn do_chore(&mut self, chore: LogChore) {
         let event = |offset: u64| self.events[offset as usize].clone();
         let control = match chore {
-            LogChore::Admit(offsets) => LogControl::Admit(
+            LogChore::Admit(offsets, _) => LogControl::Admit(
                 offsets.start,
-                offsets.map(|it| split_key(&event(it)).0).collect(),
+                offsets
+                    .map(|it| split_key(&event(it)).0.map(MessageKey::new))
+                    .collect(),
             ),
             LogChore::Store(offsets) => {
                 let timestamp = WallTime::default();
@@ -223,11 +232,9 @@ fn the_messages_of_an_unanswered_command_return_without_an_attempt() {
     log.append(".");
     log.nodes[0].request(unlucky.1, 1);
     log.apply_next(0).unwrap();
-    log.nodes[0].completed(log.now, Err(()));
-    assert_eq!(
-        log.nodes[0].granted(log.now, unlucky.1),
-        Err(WorkerFailure::Driver(()))
-    );
+    log.nodes[0].completed(log.now, Err(None));
+    assert_eq!(log.nodes[0].granted(log.now, unlucky.1), Ok(Vec::new()));
+    log.nodes[0].stop(log.now, unlucky.1);
     log.run(SECOND / 5);
     assert_eq!(log.offsets(other, 1), [(0, 1)]);
 }
@@ -259,6 +266,8 @@ fn a_dropped_consumer_returns_its_deliveries_and_counts_them() {
     log.recv(dropped, 1);
     log.nodes[0].remove(log.now, dropped.1);
     log.run(SECOND / 2);
+    assert_eq!(log.offsets(other, 1), []);
+    log.run(SECOND);
     assert_eq!(log.offsets(other, 1), [(0, 2)]);
     assert!(log.nodes[0].is_finished());
 }
@@ -285,10 +294,10 @@ fn only_the_message_that_crashes_workers_dies(mut log: TestLog) {
         log.crash(0);
         log.run(13 * SECOND);
     }
-    let (offset, attempts) = (2, 3);
+    let letters = log.state.dead_letters(GROUP).unwrap();
     assert_eq!(
-        log.state.dead_letters(GROUP).unwrap(),
-        [DeadLetter { offset, attempts }],
+        Vec::from_iter(letters.iter().map(|it| (it.offset, it.attempts))),
+        [(2, 3)],
         "only the poison message dies"
     );
 }
@@ -326,40 +335,132 @@ fn the_defaults_survive_an_outage_of_a_minute(mut log: TestLog) {
     );
 }
 
-fn a_failing_worker_receives_less_work(mut log: TestLog) {
+/// The healthy node is idle at first, and then needs a minute for each job.
+fn a_message_avoids_the_node_at_which_it_has_failed(mut log: TestLog) {
+    let ack_timeout = Some(100 * SECOND);
+    log.configure(ConsumerSettings {
+        ack_timeout,
+        ..ConsumerSettings::default()
+    });
     let (sick, healthy) = (log.join(0), log.join(1));
-    let mut failed = 0;
-    for _ in 0..100 {
-        log.append(".");
-        for delivery in log.recv(sick, 1) {
-            failed += 1;
-            log.nodes[0].record_outcome(sick.1, delivery.claimed.offset, false);
-            log.retry(delivery);
-        }
-        for _ in 0..10 {
-            log.recv(healthy, 1).into_iter().for_each(|it| log.ack(it));
-            log.run(STEP);
-        }
+    log.nodes[1].request(healthy.1, 1);
+    log.append("..");
+    for delivery in log.recv(sick, 2) {
+        log.retry(delivery);
     }
-    assert!(failed < 5, "a failing worker is slowed: {failed}");
+    for offset in 0..2 {
+        log.run(2 * SECOND);
+        let delivery = log.recv(healthy, 1)[0];
+        log.run(60 * SECOND);
+        assert_eq!(log.offsets(sick, 2), [], "the retry waits for another node");
+        assert_eq!((delivery.claimed.offset, delivery.attempt), (offset, 2));
+        log.ack(delivery);
+    }
 }
 
-/// The only worker polls with a timeout, and always fails on the first 20 messages.
-fn failing_messages_do_not_starve_others(mut log: TestLog) {
-    let worker = log.join(0);
-    log.append("abcdefghijklmnopqrstu");
-    while log.now < Instant::ZERO + 30 * SECOND {
-        for delivery in log.recv(worker, 1) {
-            if delivery.claimed.offset == 20 {
-                return;
-            }
-            log.nodes[0].record_outcome(worker.1, delivery.claimed.offset, false);
+#[test]
+fn a_message_returns_to_its_node_if_no_other_node_can_take_it() {
+    let stops: [fn(&mut TestLog, TestWorker); 3] = [
+        |log, other| log.nodes[1].cancel(log.now, other.1),
+        |log, _| log.crash(1),
+        |log, other| {
+            log.run(SECOND);
+            let delivery = log.recv(other, 1)[0];
             log.retry(delivery);
-        }
-        log.nodes[0].cancel(log.now, worker.1);
-        log.run(SECOND * 3 / 10);
+        },
+    ];
+    for stop in stops {
+        let mut log = TestLog::new(None);
+        let (worker, other) = (log.join(0), log.join(1));
+        log.append(".");
+        let delivery = log.recv(worker, 1)[0];
+        assert_eq!(log.offsets(other, 1), []);
+        log.retry(delivery);
+        stop(&mut log, other);
+        log.run(13 * SECOND);
+        assert_eq!(log.recv(worker, 1).len(), 1);
     }
-    panic!("the healthy message was not delivered");
+}
+
+fn a_retry_precedes_new_messages(mut log: TestLog) {
+    let worker = log.join(0);
+    log.append("aab.");
+    let first = log.recv(worker, 2);
+    log.ack(first[0]);
+    log.retry(first[1]);
+    log.run(SECOND);
+    assert_eq!(log.offsets(worker, 1), [(2, 2)], "the retry comes first");
+}
+
+fn only_a_second_loss_makes_the_redelivery_serial(mut log: TestLog) {
+    log.append("....");
+    for expected in [4, 4, 1] {
+        let worker = log.join(0);
+        let received = log.recv(worker, 4).len() + log.recv(worker, 4).len();
+        assert_eq!(received, expected, "a single crash is tolerated");
+        log.crash(0);
+        log.run(13 * SECOND);
+    }
+}
+
+#[test]
+fn waiting_messages_are_not_pending() {
+    let mut log = TestLog::new(None);
+    let (worker, max_pending) = (log.join(0), Some(2));
+    log.configure(ConsumerSettings {
+        max_pending,
+        ..ConsumerSettings::default()
+    });
+    log.append(&("a".repeat(5_000) + "b"));
+    assert_eq!(log.offsets(worker, 1), [(0, 1)]);
+    assert_eq!(log.offsets(worker, 1), [(5_000, 1)]);
+    let status = log.status();
+    assert_eq!(
+        (status.pending, status.waiting, status.lag),
+        (2, 4_999, 5_001)
+    );
+}
+
+#[test]
+fn discarding_a_key_includes_its_backlog_but_no_later_message() {
+    let mut log = TestLog::new(None);
+    let (worker, max_pending) = (log.join(0), Some(1));
+    log.configure(ConsumerSettings {
+        max_pending,
+        ..ConsumerSettings::default()
+    });
+    log.append("aabaa");
+    log.control(LogControl::DiscardWaiting(MessageKey::new(b"a")))
+        .unwrap();
+    log.append("a.");
+    for offset in [0, 2, 5, 6] {
+        let batch = log.recv(worker, 9);
+        assert_eq!(
+            Vec::from_iter(batch.iter().map(|it| it.claimed.offset)),
+            [offset]
+        );
+        log.ack(batch[0]);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_key_that_reaches_the_limit_of_waiting_messages_is_reported() {
+    let mut log = TestLog::new(None);
+    let worker = log.join(0);
+    log.append("bba");
+    log.recv(worker, 2);
+    log.append(&"a".repeat(999_998));
+    assert_eq!(log.state.blocking_key(), None);
+    log.append("aac");
+    let key = MessageKey::new(b"a");
+    assert_eq!(
+        log.state.blocking_key(),
+        Some((key.clone(), GROUP.to_owned()))
+    );
+    assert_eq!(log.offsets(worker, 1), []);
+    assert_eq!(log.control(LogControl::DiscardWaiting(key)), Ok(999_999));
+    assert_eq!(log.offsets(worker, 1), [(1_000_003, 1)]);
 }
 
 fn an_unreadable_message_returns_without_an_attempt(mut log: TestLog) {
@@ -383,7 +484,7 @@ fn a_lapsed_delivery_returns_once_it_is_dropped(mut log: TestLog) {
     assert_eq!(log.nodes[0].valid_until(log.moment(), &mut held), None);
     log.run(SECOND);
     assert_eq!(log.nodes[0].valid_until(log.moment(), &mut held), None);
-    log.nodes[0].dropped(&mut held);
+    log.nodes[0].dropped(&held);
     log.settle();
     assert_eq!(
         log.offsets(other, 1),
@@ -456,7 +557,7 @@ fn a_node_holds_one_suspect_message_of_all_consumer_groups() {
         .unwrap();
     log.join(1);
     log.append(".");
-    for expected in [2, 1] {
+    for expected in [2, 2, 1] {
         let workers = [
             log.join(0),
             (0, log.nodes[0].add("others".into(), Queue::Messages)),
@@ -504,11 +605,8 @@ fn the_keys_of_a_backlog_are_read_from_its_messages() {
             (!batch.is_empty()).then(|| Vec::from_iter(batch.iter().map(|it| it.claimed.offset))),
         );
         batch.into_iter().for_each(|it| log.ack(it));
-        if let Some(chore) = log.state.admission(GROUP) {
-            log.do_chore(chore);
-        }
     }
-    assert_eq!(batches, [&[0, 1][..], &[2], &[3, 4], &[5]]);
+    assert_eq!(batches, [[0, 1], [2, 4], [3, 5]]);
 }
 
 fn a_late_acknowledgement_does_not_free_the_key(mut log: TestLog) {
@@ -580,7 +678,7 @@ fn a_producer_expires_with_its_messages(mut log: TestLog) {
     assert_eq!(Vec::from_iter(log.state.producers()), [("retained", 1)]);
 }
 
-const RULES: [MutantTest<TestLog>; 17] = [
+const RULES: [MutantTest<TestLog>; 18] = [
     (
         Mutant::LapsedDeliveryKept,
         a_lapsed_delivery_returns_once_it_is_dropped,
@@ -602,9 +700,14 @@ const RULES: [MutantTest<TestLog>; 17] = [
         "the copy fits into a command",
     ),
     (
-        Mutant::RetriesStarveNewMessages,
-        failing_messages_do_not_starve_others,
-        "the healthy message was not delivered",
+        Mutant::RetryFollowsBacklog,
+        a_retry_precedes_new_messages,
+        "the retry comes first",
+    ),
+    (
+        Mutant::FirstLossIsSuspect,
+        only_a_second_loss_makes_the_redelivery_serial,
+        "a single crash is tolerated",
     ),
     (
         Mutant::CancelledDeliveryKept,
@@ -637,9 +740,9 @@ const RULES: [MutantTest<TestLog>; 17] = [
         "retries back off",
     ),
     (
-        Mutant::FailingWorkerNotSlowed,
-        a_failing_worker_receives_less_work,
-        "a failing worker is slowed",
+        Mutant::FailedNodeNotAvoided,
+        a_message_avoids_the_node_at_which_it_has_failed,
+        "the retry waits for another node",
     ),
     (
         Mutant::KeyOrderIgnored,

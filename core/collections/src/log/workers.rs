@@ -4,20 +4,19 @@
 //! [session](crate::sessions), returns deliveries and claims messages for all waiting consumers.
 //! Acknowledgements and retries do not pass through the client.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use smalti_base::backoff::Backoff;
 use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 use smalti_consensus::Config;
 
 use super::commands::{
-    ClaimRequest, Claimed, ConsumerId, Grant, Queue, Release, UpdateId, WorkerCommand,
-    WorkerOperation, WorkerReply,
+    ClaimRequest, Claimant, Claimed, ConsumerId, Grant, Queue, QueueName, Release, Update,
+    UpdateId, WorkerCommand, WorkerOperation, WorkerReply, to_reason,
 };
-use crate::sessions::{Moment, Renewal, SessionId, SessionKeeper};
+use crate::sessions::{Moment, Renewal, SessionKeeper};
 
 /// The TTL of a session. The members expire the session of a crashed node after 12.5 s.
 const SESSION_TTL: Duration = Duration::from_secs(10);
@@ -27,9 +26,6 @@ const SESSION_TTL: Duration = Duration::from_secs(10);
 /// A loop that cancels `recv` on each tick would otherwise never receive a message. An application
 /// that drops its consumer and then shuts down would otherwise be charged an attempt.
 const GRACE: Duration = Duration::from_millis(250);
-
-/// The time for which a consumer with consecutive failures leaves a message to the others.
-const HANDICAP: Backoff = Backoff::exponential(Duration::from_millis(20), Duration::from_secs(1));
 
 /// The maximum number of messages that one command claims, which bounds the size of its reply.
 const CLAIMS_MAX: u32 = 8_192;
@@ -104,16 +100,15 @@ struct LocalConsumer<E> {
     /// The messages that the application has not received yet.
     granted: VecDeque<Granted>,
     failure: Option<WorkerFailure<E>>,
-    /// The number of different messages that have failed in a row, and the offset of the last one.
-    failures: (u32, Option<u64>),
-    /// The end of the current handicap, which applies until the application receives a message.
-    eligible_at: Option<Instant>,
+    /// Until this time, the consumer counts as waiting, because it has just ended a delivery.
+    between_jobs_until: Instant,
 }
 
 /// The consumers of one log on one node. `E` is the type of the driver's errors.
 #[derive(Debug)]
 pub struct WorkerClient<E> {
     config: Config,
+    local: PeerId,
     session: SessionKeeper,
     /// The opening of the session, until an update has succeeded.
     opens: Option<(PeerId, u64)>,
@@ -123,9 +118,9 @@ pub struct WorkerClient<E> {
     releases: Vec<Release>,
     /// The [availability](super::LogState::available) that a replica has reported since the last
     /// command.
-    available: BTreeMap<(Arc<str>, Queue), Option<u64>>,
+    available: BTreeMap<QueueName, Option<u64>>,
     /// The update in flight, with the time at which it was sent.
-    in_flight: Option<(Moment, Renewal, Vec<Release>, Vec<ClaimRequest>)>,
+    in_flight: Option<(Moment, Update)>,
     /// The error for all further requests, once the node has begun to shut down.
     stopping: Option<E>,
     is_closed: bool,
@@ -138,6 +133,7 @@ impl<E: Clone> WorkerClient<E> {
     pub fn new(config: Config, local: PeerId, random: u64) -> Self {
         Self {
             config,
+            local,
             session: SessionKeeper::new(local, SESSION_TTL, random),
             opens: None,
             consumers: BTreeMap::new(),
@@ -164,8 +160,7 @@ impl<E: Clone> WorkerClient<E> {
             is_dropped: false,
             granted: VecDeque::new(),
             failure: None,
-            failures: (0, None),
-            eligible_at: None,
+            between_jobs_until: Instant::ZERO,
         };
         self.consumers.insert(self.counter, consumer);
         self.counter
@@ -228,43 +223,39 @@ impl<E: Clone> WorkerClient<E> {
     pub fn received(&mut self, now: Instant, id: ConsumerId, count: usize) {
         if let Some(consumer) = self.consumers.get_mut(&id) {
             consumer.granted.drain(..count.min(consumer.granted.len()));
-            (consumer.wanted, consumer.eligible_at) = (None, None);
+            consumer.wanted = None;
             consumer.returns_at = (!consumer.granted.is_empty()).then_some(now + GRACE);
         }
     }
 
-    /// Records whether the application has processed the message at `offset`.
-    pub fn record_outcome(&mut self, id: ConsumerId, offset: u64, has_succeeded: bool) {
-        if let Some(LocalConsumer { failures, .. }) = self.consumers.get_mut(&id) {
-            // The retries of a single message do not show that the worker is at fault.
-            let count = failures
-                .0
-                .saturating_add((failures.1 != Some(offset)).into());
-            *failures = if has_succeeded {
-                (0, None)
-            } else {
-                (count, Some(offset))
-            };
+    /// Fails the attempt of a granted message that this node cannot decode or read.
+    pub fn unreadable(&mut self, id: ConsumerId, granted: Granted, reason: &str) {
+        if let Some(consumer) = self.consumers.get_mut(&id)
+            && let Some(index) = consumer.granted.iter().position(|it| *it == granted)
+        {
+            consumer.granted.remove(index);
+            let group = consumer.group.clone();
+            (self.releases).push(Release::Unreadable(
+                group,
+                granted.claimed,
+                to_reason(reason),
+            ));
         }
     }
 
-    /// Records that the application has acknowledged `delivery` or requested a retry.
-    pub fn decide(&mut self, delivery: &mut HeldDelivery, has_succeeded: bool) {
+    /// Records that the application has begun to end `delivery`.
+    pub fn decide(&mut self, now: Instant, delivery: &mut HeldDelivery) {
         delivery.is_decided = true;
-        self.record_outcome(
-            delivery.consumer,
-            delivery.granted.claimed.offset,
-            has_succeeded,
-        );
+        if let Some(consumer) = self.consumers.get_mut(&delivery.consumer) {
+            consumer.between_jobs_until = now + GRACE;
+        }
     }
 
     /// Records that the application has dropped `delivery`. Returns whether a command may be due.
-    pub fn dropped(&mut self, delivery: &mut HeldDelivery) -> bool {
-        if delivery.is_decided {
-            return false;
-        }
+    pub fn dropped(&mut self, delivery: &HeldDelivery) -> bool {
         // Liveness: if the session has survived, the message would wait for its timeout.
         if delivery.has_lapsed
+            && !delivery.is_decided
             && let Some(consumer) = self.consumers.get(&delivery.consumer)
             && !mutant!(self.config, LapsedDeliveryKept)
         {
@@ -273,7 +264,6 @@ impl<E: Clone> WorkerClient<E> {
                 .push(Release::Unreceived(consumer.group.clone(), claimed));
             return true;
         }
-        self.decide(delivery, false);
         false
     }
 
@@ -345,31 +335,27 @@ impl<E: Clone> WorkerClient<E> {
         std::mem::take(&mut self.woken)
     }
 
-    /// Returns the node's session, if it has one.
+    /// Returns the node and its session, if it has one.
     #[must_use]
-    pub const fn session(&self) -> Option<SessionId> {
-        self.session.current
+    pub const fn claimant(&self) -> Claimant {
+        let (node, session) = (self.local, self.session.current);
+        Claimant { node, session }
     }
 
-    /// Returns the queues that the driver must watch until they have messages, each with whether a
-    /// consumer needs new messages even if there are retries.
+    /// Returns the queues that the driver must watch until they have messages.
     #[must_use]
-    pub fn watched(&self) -> BTreeMap<(Arc<str>, Queue), bool> {
-        let mut queues = BTreeMap::new();
-        for it in self
-            .consumers
-            .values()
-            .filter(|it| it.is_waiting() && self.in_flight.is_none())
-        {
-            *queues.entry((it.group.clone(), it.queue)).or_default() |= it.failures.0 > 0;
-        }
-        queues.retain(|queue, _| !self.available.contains_key(queue));
+    pub fn watched(&self) -> BTreeSet<QueueName> {
+        let consumers = self.consumers.values();
+        let waiting = consumers.filter(|it| it.is_waiting() && self.in_flight.is_none());
+        let queues = waiting.map(|it| (it.group.clone(), it.queue));
         queues
+            .filter(|it| !self.available.contains_key(it))
+            .collect()
     }
 
     /// Records the number of messages that a replica has [shown](super::LogState::available) for a
     /// watched queue.
-    pub fn observe(&mut self, queue: (Arc<str>, Queue), available: Option<u64>) {
+    pub fn observe(&mut self, queue: QueueName, available: Option<u64>) {
         if available != Some(0) {
             self.available.insert(queue, available);
         }
@@ -395,7 +381,7 @@ impl<E: Clone> WorkerClient<E> {
             return None;
         }
         let must_renew = self.session.must_renew(now) || self.is_closed;
-        let requests = self.next_requests(now.monotonic);
+        let requests = self.next_requests();
         if !must_renew && requests.is_empty() && self.releases.is_empty() {
             return None;
         }
@@ -404,12 +390,18 @@ impl<E: Clone> WorkerClient<E> {
         // the same session can return them without counting an attempt.
         self.opens = renewal.opens.or(self.opens);
         renewal.opens = self.opens;
-        let releases = std::mem::take(&mut self.releases);
+        let consumers = self.consumers.values();
+        let waiting =
+            consumers.filter(|it| it.wanted.is_some() || now.monotonic < it.between_jobs_until);
+        let update = Update {
+            renewal,
+            releases: std::mem::take(&mut self.releases),
+            requests,
+            waits_in: waiting.map(|it| (it.group.clone(), it.queue)).collect(),
+        };
         self.available.clear();
-        self.in_flight = Some((now, renewal, releases.clone(), requests.clone()));
-        Some(WorkerCommand(WorkerOperation::Update(
-            renewal, releases, requests,
-        )))
+        self.in_flight = Some((now, update.clone()));
+        Some(WorkerCommand(WorkerOperation::Update(update)))
     }
 
     /// Returns the next time at which the client must be polled.
@@ -418,16 +410,23 @@ impl<E: Clone> WorkerClient<E> {
         let times = self
             .consumers
             .values()
-            .flat_map(|it| [it.next_return(&self.config), it.eligible_at]);
+            .map(|it| it.next_return(&self.config));
         let times = times.chain([self.session.poll_timeout(now)]).flatten();
         times.filter(|at| *at > now).min()
     }
 
     /// Handles the result of the last command. After an error, the command may have been applied.
-    pub fn completed(&mut self, now: Instant, result: Result<WorkerReply, E>) {
-        let Some((sent, renewal, releases, requests)) = self.in_flight.take() else {
+    /// The error is `None` if it is temporary, so that the consumers continue to wait.
+    pub fn completed(&mut self, now: Instant, result: Result<WorkerReply, Option<E>>) {
+        let Some((sent, update)) = self.in_flight.take() else {
             return;
         };
+        let Update {
+            renewal,
+            releases,
+            requests,
+            ..
+        } = update;
         let reply = match result {
             Ok(reply) => reply,
             Err(error) => {
@@ -435,8 +434,10 @@ impl<E: Clone> WorkerClient<E> {
                 if !requests.is_empty() {
                     self.releases.push(Release::Unanswered(renewal.sequence));
                 }
-                for request in &requests {
-                    self.fail(&request.group, &WorkerFailure::Driver(error.clone()));
+                if let Some(failure) = error.map(WorkerFailure::Driver) {
+                    requests
+                        .iter()
+                        .for_each(|it| self.fail(&it.group, &failure));
                 }
                 if renewal.closes {
                     self.session.end();
@@ -474,8 +475,6 @@ impl<E: Clone> WorkerClient<E> {
         };
         match grant {
             Grant::Messages(messages, ack_timeout) => {
-                // The others have taken the messages, so the next one has a handicap again.
-                consumer.eligible_at.take_if(|_| messages.is_empty());
                 let ack_timeout = reliable(ack_timeout);
                 let granted = messages.into_iter().map(|(offset, attempt)| Granted {
                     claimed: Claimed { offset, update },
@@ -515,7 +514,7 @@ impl<E: Clone> WorkerClient<E> {
             .filter(|(_, it)| it.next_return(&self.config).is_some_and(|at| at <= now));
         for id in Vec::from_iter(due.map(|(id, _)| *id)) {
             self.return_unreceived(id);
-            let mut requests = self.in_flight.iter().flat_map(|(.., requests)| requests);
+            let mut requests = self.in_flight.iter().flat_map(|(_, it)| &it.requests);
             let is_claiming = requests.any(|request| request.consumer == id);
             let Some(consumer) = self.consumers.get_mut(&id) else {
                 continue;
@@ -534,12 +533,12 @@ impl<E: Clone> WorkerClient<E> {
 
     /// Returns the requests of the consumers that have waited longest. Claiming is a write, so
     /// together they request no more messages than a replica has shown.
-    fn next_requests(&mut self, now: Instant) -> Vec<ClaimRequest> {
-        let waiting = self.consumers.iter_mut().filter(|(_, it)| it.is_waiting());
+    fn next_requests(&self) -> Vec<ClaimRequest> {
+        let waiting = self.consumers.iter().filter(|(_, it)| it.is_waiting());
         let mut waiting: Vec<_> = waiting.collect();
         waiting.sort_by_key(|(_, consumer)| consumer.wanted.map(|(_, position)| position));
         let (mut requests, mut total) = (Vec::new(), 0);
-        let mut requested: BTreeMap<(Arc<str>, Queue), u64> = BTreeMap::new();
+        let mut requested: BTreeMap<QueueName, u64> = BTreeMap::new();
         for (id, consumer) in waiting {
             let (group, queue) = (consumer.group.clone(), consumer.queue);
             let requested = requested.entry((group.clone(), queue)).or_default();
@@ -548,36 +547,17 @@ impl<E: Clone> WorkerClient<E> {
                 continue;
             };
             if available.is_some_and(|available| available <= *requested) || total >= CLAIMS_MAX {
-                consumer.eligible_at = None;
                 continue;
             }
-            let mut limit = consumer.wanted.map_or(0, |(limit, _)| limit);
-            // Liveness: a worker that fails fast is always idle, and would otherwise take most
-            // messages and use up their attempts.
-            if let Some(failures) = consumer.failures.0.checked_sub(1)
-                && !mutant!(self.config, FailingWorkerNotSlowed)
-            {
-                if now
-                    < *consumer
-                        .eligible_at
-                        .get_or_insert(now + HANDICAP.nth(failures))
-                {
-                    continue;
-                }
-                limit = (limit >> failures.min(31)).max(1);
-            }
+            let limit = consumer.wanted.map_or(0, |(limit, _)| limit);
             *requested += u64::from(limit);
             total += limit;
-            // Liveness: a few bad messages would otherwise starve all others.
-            let prefers_new =
-                consumer.failures.0 > 0 && !mutant!(self.config, RetriesStarveNewMessages);
             let consumer = *id;
             requests.push(ClaimRequest {
                 consumer,
                 group,
                 queue,
                 limit,
-                prefers_new,
             });
         }
         requests

@@ -11,7 +11,7 @@ pub const VOTERS_MAX: usize = 7;
 
 /// The maximum configured duration, one year. The limit prevents overflow when durations are
 /// doubled and added.
-pub(crate) const TIME_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
+pub const TIME_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 /// The maximum number of entries per fetch request, which is far more than fit in a response.
 const FETCH_BATCH_MAX: u32 = 65_536;

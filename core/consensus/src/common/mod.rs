@@ -30,7 +30,7 @@ mod version_limit;
 pub(crate) use self::events::*;
 pub use apply_context::ApplyContext;
 pub use chunk::{Chunk, ChunkHandle, ChunkReader, InstallError};
-pub(crate) use config::TIME_MAX;
+pub use config::TIME_MAX;
 pub use config::{Config, InternalSettings, LeadershipPreference, Storage, VOTERS_MAX};
 pub(crate) use configuration::is_majority;
 pub use configuration::{Configuration, VoterChange};

@@ -46,26 +46,40 @@ pub enum Operation {
     /// Replaces the retention limits. See
     /// [`set_retention`](crate::groups::GroupAdmin::set_retention).
     SetRetention(Retention),
-    /// Returns dead letters of a log to its workers. See
-    /// [`requeue_dead_letters`](crate::logs::Log::requeue_dead_letters).
-    RequeueDeadLetters {
+    /// Changes a consumer group of a log.
+    ConsumerGroup {
         /// The id that is derived from the name of the consumer group.
-        consumer_group: UniqueId,
+        name: UniqueId,
+        /// The change.
+        change: ConsumerGroupChange,
+    },
+}
+
+/// The change of an [`Operation::ConsumerGroup`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum ConsumerGroupChange {
+    /// See [`requeue_dead_letters`](crate::logs::Log::requeue_dead_letters).
+    Requeue {
         /// The first offset.
         first: u64,
         /// The offset after the last one.
         end: u64,
     },
-    /// Deletes dead letters of a log. See
-    /// [`drop_dead_letters`](crate::logs::Log::drop_dead_letters).
-    DropDeadLetters {
-        /// The id that is derived from the name of the consumer group.
-        consumer_group: UniqueId,
+    /// See [`drop_dead_letters`](crate::logs::Log::drop_dead_letters).
+    Drop {
         /// The first offset.
         first: u64,
         /// The offset after the last one.
         end: u64,
     },
+    /// See [`discard_waiting`](crate::logs::Log::discard_waiting).
+    DiscardWaiting {
+        /// The id that is derived from the [displayed](crate::logs::MessageKey) key.
+        key: UniqueId,
+    },
+    /// See [`delete_consumer_group`](crate::logs::Log::delete_consumer_group).
+    Delete,
 }
 
 impl Operation {
@@ -73,10 +87,7 @@ impl Operation {
     pub(crate) const fn waits_for_quorum(self) -> bool {
         matches!(
             self,
-            Self::Delete
-                | Self::SetRetention(_)
-                | Self::RequeueDeadLetters { .. }
-                | Self::DropDeadLetters { .. }
+            Self::Delete | Self::SetRetention(_) | Self::ConsumerGroup { .. }
         )
     }
 }
@@ -156,6 +167,9 @@ pub enum OperationRefused {
     /// The consumer group has no dead letter at the given offsets.
     #[error("the consumer group has no dead letter at these offsets")]
     NoDeadLetters,
+    /// The consumer group has no pending message with the given key.
+    #[error("the consumer group has no pending message with this key")]
+    UnknownKey,
     /// No quorum of the voters has committed the command in time.
     #[error("no quorum has committed the command in time; it may still take effect")]
     NotCommitted,

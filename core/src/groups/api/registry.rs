@@ -476,9 +476,7 @@ impl Groups {
             }
             Operation::Delete if joined.has_failed => return Err(OperationRefused::NotAMember),
             Operation::Delete => return Ok(None),
-            Operation::SetRetention(_)
-            | Operation::RequeueDeadLetters { .. }
-            | Operation::DropDeadLetters { .. } => {
+            Operation::SetRetention(_) | Operation::ConsumerGroup { .. } => {
                 return (!joined.is_passive)
                     .then_some(None)
                     .ok_or(OperationRefused::Passive);

@@ -1,6 +1,7 @@
 //! `smalti log read` and `smalti log dead-letters`.
 
 use clap::Args;
+use humantime_serde::re::humantime::format_rfc3339_seconds;
 use serde_json::Value;
 use smalti::Consistency;
 use smalti::groups::Gateway;
@@ -96,7 +97,15 @@ pub(crate) async fn dead_letters(
                 Line::default()
                     .with("consumer_group", Some(Value::from(&*group)))
                     .with("offset", Some(letter.offset))
+                    .with("key", letter.key.map(|it| Value::from(it.to_string())))
+                    .with(
+                        "time",
+                        Some(Value::from(
+                            format_rfc3339_seconds(letter.time.into()).to_string(),
+                        )),
+                    )
                     .with("attempts", Some(letter.attempts))
+                    .with("reason", Some(Value::from(letter.reason)))
                     .with("value", value)
                     .print()?;
             }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use smalti::PeerId;
-use smalti::admin::Operation;
+use smalti::admin::{ConsumerGroupChange, Operation};
 use smalti::logs::{ConsumerStatus, LogStats, Retention};
 use smalti_base::text;
 
@@ -133,49 +133,62 @@ pub(super) fn plan_retention(
     ))
 }
 
-/// Returns the member to contact, the operation and its effect for `requeue` or `drop`.
-pub(super) fn plan_dead_letters(
+/// A change of a consumer group.
+#[derive(Clone, Debug)]
+pub(crate) enum ConsumerGroupAction {
+    Requeue(Range<u64>),
+    Drop(Range<u64>),
+    Discard(String),
+    Delete,
+}
+
+/// Returns the member to contact, the operation and its effect for a change of a consumer group.
+pub(super) fn plan_consumer_group(
     group: &Group,
     wanted: &str,
-    offsets: &Range<u64>,
-    is_drop: bool,
+    action: &ConsumerGroupAction,
 ) -> Result<(Vec<PeerId>, Operation, String), String> {
     let (name, peer) = (&group.name, active_member(group)?);
     let log = (group.log.as_ref()).ok_or_else(|| format!("group {name} is not a log"))?;
     let (shown, status) = consumer_group(name, log, wanted)?;
-    let (consumer_group, first, end) = (wanted.into(), offsets.start, offsets.end);
-    let (operation, outcome) = match is_drop {
-        true => (
-            Operation::DropDeadLetters {
-                consumer_group,
-                first,
-                end,
-            },
-            "DELETED",
-        ),
-        false => (
-            Operation::RequeueDeadLetters {
-                consumer_group,
-                first,
-                end,
-            },
-            "delivered again",
-        ),
-    };
-    let which = match end {
-        u64::MAX if first == 0 => "all of them".to_owned(),
-        _ => format!("those at the offsets {offsets:?}"),
-    };
-    let effect = format!(
-        "consumer group {shown} of log {name} has dead letters ({}), and {which} will be {outcome}",
-        status.dead_letters
-    );
-    match status.dead_letters {
-        0 => Err(format!(
-            "consumer group {shown} of log {name} has no dead letters"
+    let subject = format!("consumer group {shown} of log {name}");
+    let (letters, lag, waiting) = (status.dead_letters, status.lag, status.waiting);
+    let select = |offsets: Range<u64>| match (letters, offsets.start, offsets.end) {
+        (0, ..) => Err(format!("{subject} has no dead letters")),
+        (_, 0, u64::MAX) => Ok(format!("has dead letters ({letters}), and all of them")),
+        _ => Ok(format!(
+            "has dead letters ({letters}), and those at the offsets {offsets:?}"
         )),
-        _ => Ok((vec![peer], operation, effect)),
-    }
+    };
+    let (change, effect) = match *action {
+        ConsumerGroupAction::Requeue(Range { start: first, end }) => (
+            ConsumerGroupChange::Requeue { first, end },
+            select(first..end)? + " will be delivered again",
+        ),
+        ConsumerGroupAction::Drop(Range { start: first, end }) => (
+            ConsumerGroupChange::Drop { first, end },
+            select(first..end)? + " will be DELETED",
+        ),
+        ConsumerGroupAction::Discard(ref key) => (
+            ConsumerGroupChange::DiscardWaiting { key: key.into() },
+            format!(
+                "has waiting messages ({waiting}), and will NEVER deliver those of the key '{key}'"
+            ),
+        ),
+        ConsumerGroupAction::Delete => (
+            ConsumerGroupChange::Delete,
+            format!(
+                "will be DELETED with its progress, its unfinished messages ({lag}) and its dead \
+                 letters ({letters}). A worker that joins afterwards creates it again."
+            ),
+        ),
+    };
+    let name = wanted.into();
+    Ok((
+        vec![peer],
+        Operation::ConsumerGroup { name, change },
+        format!("{subject} {effect}"),
+    ))
 }
 
 /// Returns the printable name and the status of the consumer group `wanted` of the log `name`.

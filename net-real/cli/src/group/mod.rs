@@ -23,7 +23,7 @@ use tokio::sync::oneshot;
 pub(crate) use self::credentials::{
     CredentialArguments, Credentials, TicketOptions, Tickets, WriteKeyArguments, explain,
 };
-pub(crate) use self::log::{RetentionChange, consumer_group, parse_offsets};
+pub(crate) use self::log::{ConsumerGroupAction, RetentionChange, consumer_group, parse_offsets};
 pub(crate) use self::plan::Action;
 use self::plan::Plan;
 use self::target::Target;
@@ -93,7 +93,7 @@ pub(crate) async fn run((arguments, action): (OperatorArguments, Action)) -> Res
                 let outcome = "done: the group is deleted; a node that opens it or is waiting for it creates an empty group";
                 commit(observer, &target, &plan, outcome).await
             }
-            Operation::SetRetention(_) | Operation::RequeueDeadLetters { .. } | Operation::DropDeadLetters { .. } => {
+            Operation::SetRetention(_) | Operation::ConsumerGroup { .. } => {
                 commit(observer, &target, &plan, "done").await
             }
             _ => execute(observer, &target, &plan).await,

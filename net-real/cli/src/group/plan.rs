@@ -31,9 +31,7 @@ pub(crate) enum Action {
     Backup(Option<PathBuf>, Vec<String>),
     Restore(Option<PathBuf>),
     Retention(RetentionChange),
-    /// The name of a consumer group, and the offsets of its dead letters.
-    Requeue(String, Range<u64>),
-    Drop(String, Range<u64>),
+    ConsumerGroup(String, log::ConsumerGroupAction),
 }
 
 #[derive(Debug)]
@@ -207,8 +205,7 @@ impl Plan {
                 (recipients, Operation::Skip(*entry), effect)
             }
             Action::Retention(change) => log::plan_retention(group, change)?,
-            Action::Requeue(name, offsets) => log::plan_dead_letters(group, name, offsets, false)?,
-            Action::Drop(name, offsets) => log::plan_dead_letters(group, name, offsets, true)?,
+            Action::ConsumerGroup(name, action) => log::plan_consumer_group(group, name, action)?,
             Action::Backup(..) | Action::Restore(_) => {
                 return Err("backup and restore do not use a plan".to_owned());
             }
@@ -218,7 +215,10 @@ impl Plan {
             peers,
             operation,
             effect,
-            is_dangerous: !matches!(action, Action::Transfer | Action::Requeue(..)),
+            is_dangerous: !matches!(
+                action,
+                Action::Transfer | Action::ConsumerGroup(_, log::ConsumerGroupAction::Requeue(_))
+            ),
         })
     }
 

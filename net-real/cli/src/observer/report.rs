@@ -384,10 +384,17 @@ impl Group {
                 it.dead_letters
             )
         });
+        let blocking_key = self.log.iter().flat_map(|log| &log.blocking_key).map(|(key, of)| {
+            format!(
+                "log {name}: too many messages wait for the key '{key}' in consumer group {of}, \
+                 which delays other keys; process them, or run `smalti log discard`"
+            )
+        });
         of_group
             .chain(redundancy)
             .chain(of_members)
             .chain(dead_letters)
+            .chain(blocking_key)
             .collect()
     }
 }

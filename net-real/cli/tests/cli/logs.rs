@@ -109,11 +109,11 @@ async fn dead_letters_are_shown_requeued_and_dropped() {
     top.type_in("q");
     top.ends();
     let listed = output(&node, "log dead-letters orders billing").await;
-    let first = r#"{"consumer_group":"billing","offset":0,"attempts":1,"value":"a"}"#;
-    assert_eq!(
-        (listed.lines().next(), listed.lines().count()),
-        (Some(first), 3)
-    );
+    let first = listed.lines().next().unwrap();
+    let start = r#"{"consumer_group":"billing","offset":0,"key":"a","time":"20"#;
+    let end = r#"Z","attempts":1,"reason":"the worker requested a retry","value":"a"}"#;
+    assert!(first.starts_with(start) && first.ends_with(end), "{first}");
+    assert_eq!(listed.lines().count(), 3);
 
     fails(
         &node,
@@ -132,5 +132,20 @@ async fn dead_letters_are_shown_requeued_and_dropped() {
     assert_eq!(messages, ["c", "d"]);
     let error = operate(&node, "drop orders mail all").await.unwrap_err();
     assert!(error.contains("has no consumer group 'mail'"), "{error}");
+
+    log.with_key("d").append("e".to_owned()).await.unwrap();
+    let error = operate(&node, "discard orders billing x")
+        .await
+        .unwrap_err();
+    assert!(
+        error.contains("no pending message with this key"),
+        "{error}"
+    );
+    operate(&node, "discard orders billing d").await.unwrap();
+    assert_eq!(log.consumer_group_status("billing").await.unwrap().lag, 2);
+    operate(&node, "delete-consumer-group orders billing")
+        .await
+        .unwrap();
+    assert_eq!(log.stats().consumer_groups, []);
     node.shutdown().await;
 }

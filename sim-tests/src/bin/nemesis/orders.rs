@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use smalti::Network;
 use smalti::collections::CollectionConfig;
 use smalti::groups::Storage;
-use smalti::logs::{Log, LogError};
+use smalti::logs::Log;
 
 use crate::checker::CheckReport;
 use crate::cluster::ProcessCluster;
@@ -186,30 +186,21 @@ pub(crate) async fn client(network: &Network, first: u64, mut requests: Requests
     let mut dead_letters = log.consumer_group(CONSUMER_GROUP).dead_letters().await?;
     smalti::select! {
         result = try_join3(produce, answer, workers) => result.map(drop),
-        letter = async { loop {
-            match dead_letters.recv().await {
-                Err(LogError::Command(_)) => {}
-                letter => break letter,
-            }
-        } } => Err(format!("{:?} is a dead letter", letter?).into()),
+        letter = dead_letters.recv() => Err(format!("{:?} is a dead letter", letter?).into()),
     }
 }
 
 async fn work(log: &Log<u64>, has_outage: &Cell<bool>) -> Result<()> {
     let mut worker = log.consumer_group(CONSUMER_GROUP).join().await?;
     loop {
-        let delivery = match worker.recv().await {
-            Err(LogError::Command(_)) => continue,
-            result => result?,
-        };
+        let delivery = worker.recv().await?;
         tokio::time::sleep(JOB_TIME).await;
-        // If a decision fails, the message is delivered again.
-        let _ = if has_outage.get() {
-            delivery.retry().await
+        if has_outage.get() {
+            delivery.retry().await?;
         } else {
             report_processed(delivery.offset, delivery.message)?;
-            delivery.ack().await
-        };
+            delivery.ack().await?;
+        }
     }
 }
 

@@ -11,7 +11,7 @@ use smalti_core::logs::{ConsumerGroupBuilder, Log, LogDelivery, LogError};
 use smalti_sim::{NodeIndex, Phase, Replica, phase, reached, sleep};
 use tokio::task::coop::unconstrained;
 
-use super::log::{LogMessage, MessageId, retrying};
+use super::log::{LogMessage, MessageId};
 use crate::system::SECOND;
 use crate::system::run::{PerEpoch, SystemRun, server_index};
 
@@ -99,22 +99,21 @@ impl Jobs {
         role: WorkerRole,
         observe: impl Fn(u64, &LogMessage),
     ) -> Result<Infallible, LogError> {
-        let join = async || match role {
-            WorkerRole::DeadLetters => self.builder(log).dead_letters().await,
-            _ => self.builder(log).join().await,
+        let mut member = match role {
+            WorkerRole::DeadLetters => self.builder(log).dead_letters().await?,
+            _ => self.builder(log).join().await?,
         };
-        let mut member = retrying(join).await?;
         loop {
-            let delivery = retrying(async || member.recv().await).await?;
+            let delivery = member.recv().await?;
             observe(delivery.offset, &delivery.message);
             tracing::debug!(delivery.offset, delivery.attempt, "message delivered");
             self.check_attempt(&delivery, role);
             match role {
                 WorkerRole::DeadLetters if self.handler_fails(delivery.attempt) => {
-                    drop(delivery.retry().await);
+                    delivery.retry().await?;
                 }
-                WorkerRole::DeadLetters => self.acknowledge(&delivery).await,
-                _ => self.process(replica, &delivery, role).await,
+                WorkerRole::DeadLetters => self.acknowledge(&delivery).await?,
+                _ => self.process(replica, &delivery, role).await?,
             }
         }
     }
@@ -154,7 +153,7 @@ impl Jobs {
             .interrupted
             .current(run)
             .and_then(|mut it| it.remove(&delivery.offset));
-        // Workers that keep failing wait before they take further messages.
+        // A message that has failed can wait for another node's job.
         let are_healthy = self.sick.is_none() && self.outage.is_empty();
         if let Some(at) = stopped_at.filter(|_| are_healthy && !is_dead)
             && run.contract().is_calm_since(at.saturating_sub(15 * SECOND))
@@ -173,7 +172,7 @@ impl Jobs {
         replica: &Replica,
         delivery: &LogDelivery<LogMessage>,
         role: WorkerRole,
-    ) {
+    ) -> Result<(), LogError> {
         let (run, epoch, offset) = (&self.run, self.run.epoch(), delivery.offset);
         let is_shipped = run.setup.has_shipped_settings;
         let exclusive = delivery
@@ -194,8 +193,7 @@ impl Jobs {
             && self.sick == server_index(replica.name());
         if is_sick || self.outage.contains(&since_first) {
             reached("a worker failed because of its dependency");
-            // This call fails if the delivery has already timed out.
-            return drop(delivery.retry().await);
+            return delivery.retry().await;
         }
 
         let guard = JobGuard(self, replica, delivery);
@@ -228,21 +226,20 @@ impl Jobs {
 
         if delivery.message.is_poison() {
             // The default backoff would take four minutes.
-            drop(
-                delivery
-                    .retry_after(run.duration(Duration::ZERO, SECOND / 4))
-                    .await,
-            );
+            delivery
+                .retry_after(run.duration(Duration::ZERO, SECOND / 4))
+                .await?;
         } else if is_shipped || run.roll(25) > 0 {
-            self.acknowledge(delivery).await;
+            self.acknowledge(delivery).await?;
         }
+        Ok(())
     }
 
-    async fn acknowledge(&self, delivery: &LogDelivery<LogMessage>) {
+    async fn acknowledge(&self, delivery: &LogDelivery<LogMessage>) -> Result<(), LogError> {
         // The host may crash after the acknowledgement has committed.
         self.processed.borrow_mut().insert(delivery.message.id);
-        // After a failure, the message is delivered again.
         let result = delivery.ack().await;
         tracing::debug!(delivery.offset, ?result, "message acknowledged");
+        result
     }
 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use smalti_core::groups::{CommandError, QueryError};
 use smalti_core::logs::{
     Appended, ConsumerStatus, Log, LogError, LogRefusal, LogStats, OutputConsumerBuilder, Retention,
 };
@@ -206,7 +207,7 @@ impl LogWorkload {
         let log = opening(replica, async {
             let log = builder.online_writer().await?;
             // All producers start after this point, so the workers must receive all messages.
-            retrying(async || self.jobs.builder(&log).join().await).await?;
+            self.jobs.builder(&log).join().await?;
             Ok::<_, LogError>(log)
         });
         let log = log.await?;
@@ -229,7 +230,7 @@ impl LogWorkload {
                 .await
         };
         let log = self.run.client(connect).await?;
-        retrying(async || self.jobs.builder(&log).join().await).await?;
+        self.jobs.builder(&log).join().await?;
         let produce = async {
             self.produce(replica, &log).await?;
             std::future::pending().await
@@ -362,17 +363,14 @@ impl LogWorkload {
         loop {
             let epoch = self.run.epoch();
             let Err(error) = self.jobs.work(replica, log, role, observe).await;
-            // A lost message counts as damaged until an operator declares it lost.
             let is_loss = matches!(
                 error,
                 LogError::Refused(LogRefusal::UnknownConsumerGroup)
                     | LogError::Missed { .. }
-                    | LogError::Damaged { .. }
+                    | LogError::Command(CommandError::Conflict { .. })
+                    | LogError::Query(QueryError::Conflict(_))
             );
-            // A worker receives this error while no member can read the message from its disk.
-            let is_unreadable = matches!(error, LogError::Damaged { .. })
-                && self.run.contract().may_be_unreadable();
-            if !is_unreadable && (!is_loss || self.run.is_protected(epoch)) {
+            if !is_loss || self.run.is_protected(epoch) {
                 return Err(error.into());
             }
             sleep(POLL_INTERVAL).await;

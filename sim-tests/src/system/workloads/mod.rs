@@ -14,6 +14,7 @@ pub(super) mod ownership;
 mod queues;
 pub(super) mod space;
 mod streams;
+mod workers;
 
 use smalti_core::collections::{PriorityQueue, Set, Vec};
 use smalti_sim::Simulation;
@@ -43,6 +44,8 @@ pub(super) enum Feature {
     Space,
     /// Saturates the links, and is therefore not in [`Self::ALL`].
     Clients,
+    /// Runs for minutes, and is therefore not in [`Self::ALL`].
+    Workers,
 }
 
 impl Feature {
@@ -82,6 +85,7 @@ impl Feature {
             Self::Ownership => simulation.workload(ownership::OwnershipWorkload::new(run)),
             Self::Intrusion => simulation.workload(intrusion::IntrusionWorkload::new(run)),
             Self::Clients => simulation.workload(clients::ClientWorkload::new(run)),
+            Self::Workers => simulation.workload(workers::WorkerWorkload::new(run)),
             Self::Space => simulation.workload(space::SpaceWorkload::new(run)),
         }
     }

@@ -5,7 +5,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::{FutureExt, StreamExt};
 use smalti_core::admin::Backup;
+use smalti_core::collections::Map;
 use smalti_core::groups::ConsensusConfig;
+use smalti_core::leases::Leases;
 use smalti_core::logs::{GroupConsumer, Log, LogDelivery, LogError, LogRefusal, Retention};
 use smalti_core::streams::Start;
 use smalti_sim::{sleep, timeout};
@@ -208,20 +210,21 @@ fn extending_a_delivery_restarts_its_timeout() {
     });
 }
 
-pub(super) fn assert_stale_delivery_is_refused(config: ConsensusConfig) {
+pub(super) fn assert_stale_retry_has_no_effect(config: ConsensusConfig) {
     run_with(1, config, async |cluster| {
         let [log] = cluster.open(["a"], &in_memory()).await;
         append(&log, 0..1).await;
         let mut worker = join(&log).await;
         let stale = next(&mut worker, 0, 1).await;
         drop(next(&mut worker, 0, 2).await);
-        assert_eq!(
-            stale.retry().await,
-            Err(LogRefusal::DeliveryEnded.into()),
-            "a stale retry is refused"
+        stale.retry_after(Duration::ZERO).await?;
+        stale.reject("late").await?;
+        let is_idle = is_idle_for(&mut worker, ACK_TIMEOUT - SECOND).await;
+        assert!(
+            is_idle && progress(&log).await == (1, 1, 0),
+            "a stale retry has no effect"
         );
         assert_eq!(stale.extend().await, Err(LogRefusal::DeliveryEnded.into()));
-        assert!(is_idle_for(&mut worker, ACK_TIMEOUT - SECOND).await);
         // The slow worker has processed the message, so its acknowledgement still counts.
         stale.ack().await?;
         assert_eq!(progress(&log).await, (1, 0, 0));
@@ -231,7 +234,7 @@ pub(super) fn assert_stale_delivery_is_refused(config: ConsensusConfig) {
 
 #[test]
 fn a_slow_worker_cannot_end_a_later_delivery() {
-    assert_stale_delivery_is_refused(ConsensusConfig::default());
+    assert_stale_retry_has_no_effect(ConsensusConfig::default());
 }
 
 #[test]
@@ -497,6 +500,92 @@ fn a_new_consumer_group_begins_at_its_start() {
         let stream = cluster.node("a").streams().consumer::<u64>();
         let built = stream.start(Start::Offset(0)).build();
         assert!(built.unwrap_err().to_string().contains("no offsets"));
+        Ok(())
+    });
+}
+
+#[cfg(feature = "long")]
+#[test]
+fn a_worker_waits_through_a_lost_quorum() {
+    run(3, async |cluster| {
+        let [a, _b, _c] = cluster.open(MEMBERS, &durable()).await;
+        append(&a, 0..3).await;
+        let mut worker = join(&a).await;
+        let [first, second] = [next(&mut worker, 0, 1).await, next(&mut worker, 1, 1).await];
+        cluster.control().partition("a", ["b", "c"]);
+        let repair = async {
+            sleep(100 * SECOND).await;
+            cluster.control().repair_all();
+            Ok(())
+        };
+        let joined = a.consumer_group("other").join();
+        let all = futures_util::future::try_join5(
+            first.ack(),
+            second.retry(),
+            worker.recv(),
+            joined,
+            repair,
+        );
+        drop(all.await?);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_rejected_message_is_listed_and_the_messages_of_a_key_are_discarded() {
+    run(1, async |cluster| {
+        let [log] = cluster.open(["a"], &in_memory()).await;
+        let key = "k".repeat(256);
+        append(&log.with_key(&key), 0..4).await;
+        let refused = log.with_key(key.clone() + "k").append(4).await;
+        assert_eq!(refused, Err(LogRefusal::KeyTooLong.into()));
+        let mut worker = join(&log).await;
+        let delivery = next(&mut worker, 0, 1).await;
+        delivery.reject("no such customer").await?;
+        let [letter] = &log.list_dead_letters(WORKERS).await?[..] else {
+            panic!("expected one dead letter");
+        };
+        assert_eq!(
+            (letter.key.as_deref(), &*letter.reason),
+            (Some(key.as_bytes()), "no such customer")
+        );
+        assert!(letter.time > delivery.timestamp);
+
+        assert_eq!(log.discard_waiting(WORKERS, &key).await?, 2);
+        append(&log.with_key(&key), 4..5).await;
+        next(&mut worker, 1, 1).await.ack().await?;
+        next(&mut worker, 4, 1).await.ack().await?;
+        Ok(())
+    });
+}
+
+#[test]
+fn extreme_durations_are_usable() {
+    run(1, async |cluster| {
+        let (node, max) = (cluster.node("a"), Duration::MAX);
+        let config = in_memory().with_command_timeout(max);
+        let retention = Retention::default()
+            .max_age(max)
+            .expire_producers_after(max);
+        let [log] = cluster.open_with(["a"], &config, retention).await;
+        append(&log, 0..2).await;
+        for (offset, ack_timeout) in [(0, max), (1, Duration::from_nanos(1))] {
+            let builder = log.consumer_group(WORKERS).with_ack_timeout(ack_timeout);
+            let mut worker = builder.join().await?;
+            let delivery = next(&mut worker, offset, 1).await;
+            delivery.extend().await?;
+            delivery.retry_after(max).await?;
+        }
+        let map = Map::<u8, u8>::builder(&node, "map").with_config(config.clone());
+        let map = map.online_writer().await?;
+        map.insert_with_ttl(1, 1, max).await?;
+        let leases = Leases::<u8>::builder(&node, "locks").with_config(config);
+        let leases = leases.with_time_to_live(max).online_writer().await?;
+        let lease = soon(leases.lock(1)).await?;
+
+        assert!(is_idle_for(&mut join(&log).await, 30 * SECOND).await);
+        assert_eq!((log.offsets().await?, map.strong().await?.len()), (0..2, 1));
+        assert!(lease.release().await);
         Ok(())
     });
 }

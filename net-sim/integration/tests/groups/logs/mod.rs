@@ -31,6 +31,8 @@ mod retention;
 mod reused_offsets;
 #[cfg(feature = "long")]
 mod storage;
+#[cfg(feature = "long")]
+mod worker_loop;
 
 use std::ops::Range;
 use std::panic::Location;

@@ -90,8 +90,8 @@ fn producer_sequence_ignored() {
 fn stale_retry_accepted() {
     assert_detected(
         Mutant::StaleRetryAccepted,
-        consumer_groups::assert_stale_delivery_is_refused,
-        "a stale retry is refused",
+        consumer_groups::assert_stale_retry_has_no_effect,
+        "a stale retry has no effect",
     );
 }
 

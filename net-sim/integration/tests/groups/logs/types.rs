@@ -144,24 +144,43 @@ fn a_consumer_of_outputs_stops_before_an_undecodable_event() {
 }
 
 #[test]
-fn an_undecodable_message_is_redelivered_unless_the_worker_discards_it() {
+fn an_undecodable_message_fails_its_attempt_without_an_error() {
     run(2, async |cluster| {
         let new = open(cluster.node("a"), in_memory()).await?;
-        let old = open::<Old>(cluster.node("b"), in_memory().without_vote()).await?;
-        let mut worker = old.consumer_group("mailer").join().await?;
-        new.append_many([New::Refunded(0), New::Refunded(1), New::Paid(2)])
-            .await;
-        for expected in 0..2 {
-            let error = soon(worker.recv()).await.unwrap_err();
-            assert!(matches!(error, LogError::Undecodable { offset, .. } if offset == expected));
-        }
-        worker.discard(0).await?;
-        let delivery = soon(worker.recv()).await?;
-        assert_eq!(delivery.message, Old::Paid(2));
-        delivery.ack().await?;
+        let old = Log::<Old>::builder(&cluster.node("b"), LOG)
+            .client()
+            .await?;
+        let mut worker = old
+            .consumer_group("mailer")
+            .with_max_deliveries(2)
+            .join()
+            .await?;
+        new.append_many([
+            New::Refunded(0),
+            New::Paid(1),
+            New::Refunded(2),
+            New::Paid(3),
+        ])
+        .await;
+        let batch = soon(worker.recv_many(4)).await?;
+        assert_eq!(Vec::from_iter(batch.iter().map(|it| it.offset)), [1, 3]);
+        worker.ack_all(&batch).await?;
 
         let mut upgraded = new.consumer_group("mailer").join().await?;
-        assert_eq!(soon(upgraded.recv()).await?.message, New::Refunded(1));
+        let delivery = soon(upgraded.recv()).await?;
+        assert_eq!(
+            (&delivery.message, delivery.attempt),
+            (&New::Refunded(0), 2)
+        );
+        delivery.ack().await?;
+        assert!(
+            smalti_sim::timeout(10 * super::SECOND, worker.recv())
+                .await
+                .is_none()
+        );
+        let letters = new.list_dead_letters("mailer").await?;
+        assert!(letters[0].reason.contains("Refunded"), "{letters:?}");
+        assert_eq!(new.consumer_group_status("mailer").await?.unreadable, 3);
         Ok(())
     });
 }
