@@ -200,10 +200,12 @@ impl CollectionConfig {
         self
     }
 
-    /// Sets the timeout for committing a write, including retries. The default is 30 s.
+    /// Sets the timeout for committing a write, including retries. The default is 30 s. The value
+    /// is clamped to between 100 ms and one year.
     #[must_use]
     pub fn with_command_timeout(mut self, timeout: Duration) -> Self {
-        self.command_timeout = timeout;
+        self.command_timeout =
+            timeout.clamp(Duration::from_millis(100), smalti_consensus::TIME_MAX);
         self
     }
 

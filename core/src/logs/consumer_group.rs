@@ -177,13 +177,16 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, A> Log<T, A> {
 
     /// Completes the messages that wait for `key` in the consumer group `name`, without delivering
     /// them. The pending message for which they wait is not affected, and neither are later
-    /// appends. The call has no effect if the key has no pending message.
+    /// appends.
     ///
     /// Returns the number of discarded messages before [`ConsumerStatus::next`]. The consumer group
     /// skips the others when it reaches them.
     ///
     /// # Errors
-    /// Fails under the same conditions as [`requeue_dead_letters`](Self::requeue_dead_letters).
+    /// - [`LogRefusal::KeyNotPending`] if no message of the key is pending, because all are
+    ///   complete or the consumer group has not reached the first one.
+    /// - [`LogRefusal::UnknownConsumerGroup`] if the consumer group does not exist.
+    /// - [`LogError::Command`] if no quorum commits the change in time.
     ///
     /// # Examples
     /// ```no_run
@@ -484,7 +487,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
         self.receiver.lock().await.recv_many(limit).await
     }
 
-    /// Acknowledges `deliveries`, with one command for every 4,096 messages.
+    /// Acknowledges `deliveries`, with one command for every 4,096 messages. Deliveries that were
+    /// retried or rejected are skipped.
     ///
     /// # Errors
     /// Fails under the same conditions as [`LogDelivery::ack`]. Repeating the call is safe.
@@ -506,8 +510,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
             one.generation == next.generation && Arc::ptr_eq(&one.consumer, &next.consumer)
         });
         let commands = runs.flat_map(|run| run.chunks(BATCH_MAX)).map(|batch| {
-            batch.iter().for_each(|delivery| delivery.state.decide());
-            let claimed = batch.iter().map(|it| it.state.claimed).collect();
+            let claimed = batch.iter().filter_map(|it| it.state.succeed()).collect();
             batch[0]
                 .state
                 .clone()

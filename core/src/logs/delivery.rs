@@ -1,6 +1,7 @@
 //! A message that a worker has received, and the commands that end its delivery.
 
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use smalti_base::sync::IgnorePoison;
@@ -49,9 +50,11 @@ pub struct LogDelivery<T> {
 /// The part of a delivery that does not depend on the message type.
 pub(super) struct DeliveryState {
     pub(super) consumer: Arc<ConsumerGuard>,
-    pub(super) claimed: Claimed,
+    claimed: Claimed,
     pub(super) generation: Option<Generation>,
     held: Mutex<HeldDelivery>,
+    /// Whether the application has retried or rejected the message.
+    has_failed: AtomicBool,
 }
 
 impl<T> LogDelivery<T> {
@@ -60,7 +63,8 @@ impl<T> LogDelivery<T> {
     /// The method waits through a lost quorum. An acknowledgement after the timeout also counts,
     /// but another member may already have received the message. If the consumer group was deleted
     /// and created again, the acknowledgement applies to the new consumer group. It has no effect
-    /// if the log has changed its generation since the delivery, for example in a recovery.
+    /// if this delivery was [retried](Self::retry) or [rejected](Self::reject), or if the log has
+    /// changed its generation since the delivery, for example in a recovery.
     ///
     /// # Errors
     /// - [`LogRefusal::UnknownConsumerGroup`] if the consumer group has been deleted.
@@ -78,8 +82,8 @@ impl<T> LogDelivery<T> {
     /// # Ok(()) }
     /// ```
     pub fn ack(&self) -> impl Future<Output = Result<(), LogError>> + Send + use<T> {
-        self.state.decide();
-        (self.state.clone()).send(LogControl::Acknowledge(vec![self.state.claimed]))
+        let claimed = Vec::from_iter(self.state.succeed());
+        (self.state.clone()).send(LogControl::Acknowledge(claimed))
     }
 
     /// Ends this delivery, so that the message is delivered again after a backoff. After the last
@@ -104,7 +108,7 @@ impl<T> LogDelivery<T> {
     /// # Ok(()) }
     /// ```
     pub fn retry(&self) -> impl Future<Output = Result<(), LogError>> + Send + use<T> {
-        self.state.decide();
+        self.state.fail();
         (self.state.clone()).send(LogControl::Retry(self.state.claimed, None))
     }
 
@@ -126,7 +130,7 @@ impl<T> LogDelivery<T> {
         &self,
         delay: Duration,
     ) -> impl Future<Output = Result<(), LogError>> + Send + use<T> {
-        self.state.decide();
+        self.state.fail();
         (self.state.clone()).send(LogControl::Retry(self.state.claimed, Some(delay)))
     }
 
@@ -153,7 +157,7 @@ impl<T> LogDelivery<T> {
         &self,
         reason: &str,
     ) -> impl Future<Output = Result<(), LogError>> + Send + use<T> {
-        self.state.decide();
+        self.state.fail();
         (self.state.clone()).send(LogControl::Reject(self.state.claimed, to_reason(reason)))
     }
 
@@ -246,6 +250,7 @@ impl DeliveryState {
     ) -> Self {
         Self {
             held: Mutex::new(HeldDelivery::new(consumer.id, granted)),
+            has_failed: AtomicBool::new(false),
             consumer,
             claimed: granted.claimed,
             generation,
@@ -257,10 +262,22 @@ impl DeliveryState {
     }
 
     /// Records that the application has begun to end the delivery.
-    pub(super) fn decide(&self) {
+    fn decide(&self) {
         let workers = &self.consumer.workers;
         let now = workers.runtime.now();
         workers.lock().client.decide(now, &mut self.held());
+    }
+
+    fn fail(&self) {
+        self.has_failed.store(true, Ordering::Relaxed);
+        self.decide();
+    }
+
+    /// Returns the delivery to acknowledge. An acknowledgement of a whole batch must not complete
+    /// the messages that the application has retried or rejected.
+    pub(super) fn succeed(&self) -> Option<Claimed> {
+        self.decide();
+        (!self.has_failed.load(Ordering::Relaxed)).then_some(self.claimed)
     }
 
     /// In another generation, the offset may belong to a different message.

@@ -134,9 +134,9 @@ pub(super) async fn run_chore(
                     Err(_) => break,
                 };
                 let waits = |key| log.shared.state().would_wait(name, key, offset);
-                room -= u64::from(!key.as_ref().is_some_and(waits));
+                room[usize::from(key.as_ref().is_some_and(waits))] -= 1;
                 keys.push(key);
-                if room == 0 || len >= CHORE_BYTES {
+                if room.contains(&0) || len >= CHORE_BYTES {
                     break;
                 }
             }

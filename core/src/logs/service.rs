@@ -51,8 +51,9 @@ pub(crate) enum LogQuery {
     DeadLetters(String),
     /// `Result<StoredMessage, FetchError>` for each offset, up to the first error or about 1 MiB.
     Messages(Vec<u64>),
-    /// `Vec<Availability>`, once a queue has messages for the node.
-    Available(Claimant, BTreeSet<QueueName>),
+    /// `Vec<Availability>`, once a queue has messages for the node. The map has the largest
+    /// batch that a worker requests from each queue.
+    Available(Claimant, BTreeMap<QueueName, u32>),
 }
 
 /// The service of a log's member.
@@ -163,7 +164,7 @@ impl LogService {
 
     async fn wait_for_messages(
         &self,
-        (claimant, queues): (Claimant, &BTreeSet<QueueName>),
+        (claimant, queues): (Claimant, &BTreeMap<QueueName, u32>),
         read: &ReadContext<'_>,
     ) -> Result<Vec<Availability>, ServiceError> {
         let mut admissions = self.admissions.subscribe();
@@ -171,17 +172,20 @@ impl LogService {
             let (seen, end) = (read.queue.status.borrow().applied, self.log.end());
             let running = admissions.borrow_and_update().clone();
             let mut result = Vec::new();
-            for (name, queue) in queues {
+            for ((name, queue), batch) in queues {
                 let state = self.log.shared.state();
                 let available = state.available((name, *queue), claimant, end);
-                let may_admit =
-                    *queue == Queue::Messages && read.may_write && !running.contains(name);
+                // Liveness: the next message of a busy key must not hide the other keys from a
+                // worker that has room for more.
+                let is_starved = *queue == Queue::Messages && available < Some(u64::from(*batch));
+                let may_admit = is_starved && read.may_write && !running.contains(name);
                 let chore = state.admission(name).filter(|_| may_admit);
                 drop(state);
+                if let Some(chore) = chore {
+                    self.admit(read.groups, name.clone(), chore);
+                }
                 if available != Some(0) {
                     result.push(((name.clone(), *queue), available));
-                } else if let Some(chore) = chore {
-                    self.admit(read.groups, name.clone(), chore);
                 }
             }
             if !result.is_empty() {

@@ -1,6 +1,6 @@
 //! The task that runs the [`WorkerClient`] of a log on this node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use smalti_base::sync::IgnorePoison;
@@ -153,7 +153,7 @@ struct WorkersDriver {
     workers: Arc<NodeWorkers>,
     command: Option<BoxFuture<'static, WorkResult>>,
     /// The node and the queues for which `available` waits.
-    watched: Option<(Claimant, BTreeSet<QueueName>)>,
+    watched: Option<(Claimant, BTreeMap<QueueName, u32>)>,
     available: Option<BoxFuture<'static, Result<Vec<Availability>, LogError>>>,
 }
 
@@ -237,7 +237,7 @@ impl WorkersDriver {
             .watched
             .take()
             .into_iter()
-            .flat_map(|(_, queues)| queues);
+            .flat_map(|(_, queues)| queues.into_keys());
         match result.map_err(WorkerFailure::Driver) {
             Ok(found) => (found.into_iter()).for_each(|(queue, it)| client.observe(queue, it)),
             Err(failure) => watched.for_each(|(name, _)| client.fail(&name, &failure)),

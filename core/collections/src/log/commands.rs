@@ -229,12 +229,15 @@ pub enum LogRefusal {
     /// The key is longer than 256 bytes.
     #[error("the key exceeds the maximum of {KEY_LEN_MAX} bytes")]
     KeyTooLong,
+    /// No message of the key is in flight, or waits for a retry or for a worker.
+    #[error("the consumer group has no pending message with this key")]
+    KeyNotPending,
 }
 
 smalti_base::classify! {
     type LogRefusal {
         Self::TooManyProducers | Self::TooManyConsumerGroups => LimitExceeded,
-        Self::ProducerExpired => FailedPrecondition,
+        Self::ProducerExpired | Self::KeyNotPending => FailedPrecondition,
         _ => InvalidInput,
     }
 }

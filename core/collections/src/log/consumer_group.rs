@@ -61,10 +61,11 @@ pub(super) struct DeliveryOwner {
     pub(super) consumer: ConsumerId,
 }
 
-/// The properties of a message that determine which nodes may receive it.
+/// The properties of a message that determine when and where it is delivered.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Placement {
     is_suspect: bool,
+    is_retry: bool,
     failed_at: BTreeSet<PeerId>,
 }
 
@@ -375,7 +376,7 @@ impl ConsumerGroup {
         let mut candidates = Vec::new();
         for (placement, offsets) in self.claimable((queue, node, accepts_suspect)) {
             // Liveness: a retry would otherwise wait for a backlog of keys with earlier messages.
-            let is_new = placement.failed_at.is_empty() || mutant!(config, RetryFollowsBacklog);
+            let is_new = !placement.is_retry || mutant!(config, RetryFollowsBacklog);
             let rank = |offset: &u64| (!placement.is_suspect, is_new, *offset);
             candidates.extend(offsets.iter().take(limit).map(rank));
         }
@@ -515,13 +516,17 @@ impl ConsumerGroup {
         };
         let node = session.and_then(|it| self.active[message.queue as usize].get(&it));
         let placement = &mut message.placement;
-        (placement.failed_at).extend(node.filter(|_| !mutant!(config, FailedNodeNotAvoided)));
+        placement.is_retry = true;
         // Liveness: a message that crashes its node would otherwise use up the attempts of other
         // messages. Most crashes have other causes, and must not make the redelivery serial.
         let has_one_left = message.attempts.saturating_add(1) >= self.max_deliveries;
         let tolerated = u32::from(!has_one_left && !mutant!(config, FirstLossIsSuspect));
         placement.is_suspect =
             message.lost > tolerated && !mutant!(config, SuspectsDeliveredTogether);
+        // A node that has crashed once and returns must be able to continue with its messages.
+        let has_failed = !matches!(end, DeliveryEnd::Lost(_)) || placement.is_suspect;
+        let is_avoided = has_failed && !mutant!(config, FailedNodeNotAvoided);
+        placement.failed_at.extend(node.filter(|_| is_avoided));
         let is_last =
             message.attempts >= self.max_deliveries || matches!(end, DeliveryEnd::Rejected(_));
         if message.queue == Queue::Messages && is_last {

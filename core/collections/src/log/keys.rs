@@ -127,12 +127,14 @@ impl KeyQueues {
         next
     }
 
-    /// Removes and returns the messages that wait for `key`. If the key is blocked, its messages
-    /// before `end` that have not been added yet count as [discarded](Self::is_discarded) too.
+    /// Removes and returns the messages that wait for `key`. Its messages before `end`
+    /// that have not been added yet count as [discarded](Self::is_discarded) too.
     pub(super) fn discard(&mut self, key: MessageKey, end: u64) -> VecDeque<u64> {
-        let Some(offsets) = self.queues.get_mut(&key).map(std::mem::take) else {
-            return VecDeque::new();
-        };
+        let offsets = self
+            .queues
+            .get_mut(&key)
+            .map(std::mem::take)
+            .unwrap_or_default();
         self.waiting -= offsets.len() as u64;
         self.discarded.insert(key, end);
         offsets

@@ -41,9 +41,9 @@ const CHORE_LEN_MAX: usize = 4_096;
 /// provide it in a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogChore {
-    /// The keys at these offsets, for [`LogControl::Admit`]. The consumer group has room for this
-    /// many messages that do not [wait](LogState::would_wait).
-    Admit(Range<u64>, u64),
+    /// The keys at these offsets, for [`LogControl::Admit`]. The consumer group has room for the
+    /// given numbers of pending messages and of messages that [wait](LogState::would_wait).
+    Admit(Range<u64>, [u64; 2]),
     /// The dead letters at these offsets, for [`LogControl::Store`].
     Store(Vec<u64>),
 }
@@ -201,6 +201,9 @@ impl LogState {
                 (deliveries.into_iter()).for_each(|it| group.acknowledge(config, it));
             }
             (LogControl::DiscardWaiting(key), Some(group)) => {
+                if !group.keys.is_blocked(&key) {
+                    return Err(LogRefusal::KeyNotPending);
+                }
                 count = group.discard_waiting(key, self.keyed_until);
             }
             (LogControl::Retry(claimed, delay), Some(group)) => {
@@ -545,9 +548,9 @@ impl LogState {
         let group = self.groups.get(name)?;
         let spare = self.spare_waiting();
         let room = room_for_keys(group, spare);
-        let len = (room + spare).min(CHORE_LEN_MAX as u64);
+        let len = CHORE_LEN_MAX as u64;
         let offsets = group.next..self.keyed_until.min(group.next.saturating_add(len));
-        (room > 0 && !offsets.is_empty()).then_some(LogChore::Admit(offsets, room))
+        (room > 0 && !offsets.is_empty()).then_some(LogChore::Admit(offsets, [room, spare.max(1)]))
     }
 
     /// Returns a consumer group whose dead letters still limit the retention.

@@ -97,7 +97,7 @@ impl TestLog {
     /// Applies the next command of `node`, and returns its reply.
     fn apply_next(&mut self, node: usize) -> Option<WorkerReply> {
         let (now, end) = (self.moment(), self.events.len() as u64);
-        for (group, queue) in self.nodes[node].watched() {
+        for (group, queue) in self.nodes[node].watched().into_keys() {
             let claimant = self.nodes[node].claimant();
             let available = |log: &Self| log.state.available((&group, queue), claimant, end);
             while available(self) == Some(0)
@@ -401,6 +401,19 @@ fn only_a_second_loss_makes_the_redelivery_serial(mut log: TestLog) {
         log.crash(0);
         log.run(13 * SECOND);
     }
+}
+
+#[test]
+fn a_restarted_node_receives_the_messages_of_its_crash() {
+    let mut log = TestLog::new(None);
+    let (worker, busy) = (log.join(0), log.join(1));
+    log.append("....");
+    log.recv(busy, 1);
+    log.recv(worker, 3);
+    log.nodes[0] = WorkerClient::new(log.config.clone(), PeerId::from_bytes([0; 32]), 7 << 40);
+    log.run(13 * SECOND);
+    let worker = log.join(0);
+    assert_eq!(log.recv(worker, 9).len(), 3);
 }
 
 #[test]

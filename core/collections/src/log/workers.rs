@@ -4,7 +4,7 @@
 //! [session](crate::sessions), returns deliveries and claims messages for all waiting consumers.
 //! Acknowledgements and retries do not pass through the client.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use smalti_base::id::PeerId;
@@ -342,15 +342,17 @@ impl<E: Clone> WorkerClient<E> {
         Claimant { node, session }
     }
 
-    /// Returns the queues that the driver must watch until they have messages.
+    /// Returns the queues that the driver must watch until they have messages, each with the
+    /// largest number of messages for which a consumer waits.
     #[must_use]
-    pub fn watched(&self) -> BTreeSet<QueueName> {
-        let consumers = self.consumers.values();
-        let waiting = consumers.filter(|it| it.is_waiting() && self.in_flight.is_none());
-        let queues = waiting.map(|it| (it.group.clone(), it.queue));
+    pub fn watched(&self) -> BTreeMap<QueueName, u32> {
+        let (consumers, mut queues) = (self.consumers.values(), BTreeMap::new());
+        for it in consumers.filter(|it| it.is_waiting() && self.in_flight.is_none()) {
+            let largest: &mut u32 = queues.entry((it.group.clone(), it.queue)).or_default();
+            *largest = it.wanted.map_or(0, |(limit, _)| limit).max(*largest);
+        }
+        queues.retain(|queue, _| !self.available.contains_key(queue));
         queues
-            .filter(|it| !self.available.contains_key(it))
-            .collect()
     }
 
     /// Records the number of messages that a replica has [shown](super::LogState::available) for a

@@ -215,8 +215,9 @@ pub(super) fn assert_stale_retry_has_no_effect(config: ConsensusConfig) {
         let [log] = cluster.open(["a"], &in_memory()).await;
         append(&log, 0..1).await;
         let mut worker = join(&log).await;
-        let stale = next(&mut worker, 0, 1).await;
-        drop(next(&mut worker, 0, 2).await);
+        let slow = next(&mut worker, 0, 1).await;
+        let stale = next(&mut worker, 0, 2).await;
+        drop(next(&mut worker, 0, 3).await);
         stale.retry_after(Duration::ZERO).await?;
         stale.reject("late").await?;
         let is_idle = is_idle_for(&mut worker, ACK_TIMEOUT - SECOND).await;
@@ -226,7 +227,7 @@ pub(super) fn assert_stale_retry_has_no_effect(config: ConsensusConfig) {
         );
         assert_eq!(stale.extend().await, Err(LogRefusal::DeliveryEnded.into()));
         // The slow worker has processed the message, so its acknowledgement still counts.
-        stale.ack().await?;
+        slow.ack().await?;
         assert_eq!(progress(&log).await, (1, 0, 0));
         Ok(())
     });
@@ -542,6 +543,7 @@ fn a_rejected_message_is_listed_and_the_messages_of_a_key_are_discarded() {
         let mut worker = join(&log).await;
         let delivery = next(&mut worker, 0, 1).await;
         delivery.reject("no such customer").await?;
+        worker.ack_all(std::slice::from_ref(&delivery)).await?;
         let [letter] = &log.list_dead_letters(WORKERS).await?[..] else {
             panic!("expected one dead letter");
         };
@@ -563,7 +565,7 @@ fn a_rejected_message_is_listed_and_the_messages_of_a_key_are_discarded() {
 fn extreme_durations_are_usable() {
     run(1, async |cluster| {
         let (node, max) = (cluster.node("a"), Duration::MAX);
-        let config = in_memory().with_command_timeout(max);
+        let config = in_memory().with_command_timeout(Duration::ZERO);
         let retention = Retention::default()
             .max_age(max)
             .expire_producers_after(max);
@@ -576,7 +578,8 @@ fn extreme_durations_are_usable() {
             delivery.extend().await?;
             delivery.retry_after(max).await?;
         }
-        let map = Map::<u8, u8>::builder(&node, "map").with_config(config.clone());
+        let map = Map::<u8, u8>::builder(&node, "map")
+            .with_config(config.clone().with_command_timeout(max));
         let map = map.online_writer().await?;
         map.insert_with_ttl(1, 1, max).await?;
         let leases = Leases::<u8>::builder(&node, "locks").with_config(config);
@@ -587,5 +590,24 @@ fn extreme_durations_are_usable() {
         assert_eq!((log.offsets().await?, map.strong().await?.len()), (0..2, 1));
         assert!(lease.release().await);
         Ok(())
+    });
+}
+
+#[test]
+fn the_only_worker_fills_its_batch_from_behind_a_busy_key() {
+    run(1, async |cluster| {
+        let [log] = cluster.open(["a"], &in_memory()).await;
+        log.with_key("busy").append_many(0..5_000).await;
+        append(&log.with_key("other"), 5_000..5_001).await;
+        let mut worker = join(&log).await;
+        for _ in 0..10 {
+            let batch = soon(worker.recv_many(8)).await?;
+            if batch.iter().any(|it| it.offset == 5_000) {
+                return Ok(());
+            }
+            sleep(SECOND / 10).await;
+            worker.ack_all(&batch).await?;
+        }
+        Err("the other key is starved".into())
     });
 }
