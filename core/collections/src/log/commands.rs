@@ -134,7 +134,7 @@ pub(super) struct ClaimRequest {
 
 /// Renews a session, returns deliveries, and then claims messages.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Update {
+pub(super) struct WorkerUpdate {
     pub(super) renewal: Renewal,
     pub(super) releases: Vec<Release>,
     pub(super) requests: Vec<ClaimRequest>,
@@ -144,7 +144,7 @@ pub(super) struct Update {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum WorkerOperation {
-    Update(Update),
+    Update(WorkerUpdate),
     /// Ends the sessions whose last update still has the given sequence number.
     Expire(Vec<(SessionId, u64)>),
 }

@@ -11,8 +11,8 @@ use smalti_consensus::{ApplyContext, Config};
 
 use super::commands::{
     CONSUMER_GROUPS_MAX, ClaimRequest, Claimant, Claimed, Grant, LogControl, LogRefusal,
-    NAME_LEN_MAX, PRODUCERS_MAX, Queue, Release, StoredMessage, Update, UpdateId, WorkerCommand,
-    WorkerOperation, WorkerReply,
+    NAME_LEN_MAX, PRODUCERS_MAX, Queue, Release, StoredMessage, UpdateId, WorkerCommand,
+    WorkerOperation, WorkerReply, WorkerUpdate,
 };
 use super::consumer_group::{ConsumerGroup, DeliveryEnd, DeliveryOwner};
 use super::keys::{MessageKey, split_key};
@@ -307,10 +307,10 @@ impl LogState {
     fn update(
         &mut self,
         config: &Config,
-        update: Update,
+        update: WorkerUpdate,
         context: ApplyContext,
     ) -> Option<WorkerReply> {
-        let Update {
+        let WorkerUpdate {
             renewal,
             releases,
             requests,

@@ -97,10 +97,10 @@ impl TestLog {
     /// Applies the next command of `node`, and returns its reply.
     fn apply_next(&mut self, node: usize) -> Option<WorkerReply> {
         let (now, end) = (self.moment(), self.events.len() as u64);
-        for (group, queue) in self.nodes[node].watched().into_keys() {
+        for ((group, queue), batch) in self.nodes[node].watched() {
             let claimant = self.nodes[node].claimant();
             let available = |log: &Self| log.state.available((&group, queue), claimant, end);
-            while available(self) == Some(0)
+            while available(self) < Some(batch.into())
                 && let Some(chore) = self.state.admission(&group)
             {
                 self.do_chore(chore);
@@ -457,7 +457,7 @@ fn discarding_a_key_includes_its_backlog_but_no_later_message() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow; runs in the long tier"]
 fn the_key_that_reaches_the_limit_of_waiting_messages_is_reported() {
     let mut log = TestLog::new(None);
     let worker = log.join(0);

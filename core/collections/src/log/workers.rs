@@ -13,8 +13,8 @@ use smalti_base::time::{Duration, Instant};
 use smalti_consensus::Config;
 
 use super::commands::{
-    ClaimRequest, Claimant, Claimed, ConsumerId, Grant, Queue, QueueName, Release, Update,
-    UpdateId, WorkerCommand, WorkerOperation, WorkerReply, to_reason,
+    ClaimRequest, Claimant, Claimed, ConsumerId, Grant, Queue, QueueName, Release, UpdateId,
+    WorkerCommand, WorkerOperation, WorkerReply, WorkerUpdate, to_reason,
 };
 use crate::sessions::{Moment, Renewal, SessionKeeper};
 
@@ -120,7 +120,7 @@ pub struct WorkerClient<E> {
     /// command.
     available: BTreeMap<QueueName, Option<u64>>,
     /// The update in flight, with the time at which it was sent.
-    in_flight: Option<(Moment, Update)>,
+    in_flight: Option<(Moment, WorkerUpdate)>,
     /// The error for all further requests, once the node has begun to shut down.
     stopping: Option<E>,
     is_closed: bool,
@@ -395,7 +395,7 @@ impl<E: Clone> WorkerClient<E> {
         let consumers = self.consumers.values();
         let waiting =
             consumers.filter(|it| it.wanted.is_some() || now.monotonic < it.between_jobs_until);
-        let update = Update {
+        let update = WorkerUpdate {
             renewal,
             releases: std::mem::take(&mut self.releases),
             requests,
@@ -423,7 +423,7 @@ impl<E: Clone> WorkerClient<E> {
         let Some((sent, update)) = self.in_flight.take() else {
             return;
         };
-        let Update {
+        let WorkerUpdate {
             renewal,
             releases,
             requests,

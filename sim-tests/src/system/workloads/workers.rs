@@ -25,7 +25,7 @@ const IDLE_MAX: Duration = Duration::from_secs(5);
 
 /// The model of a message, whose value is its index.
 #[derive(Debug, Default)]
-struct Job {
+struct ModelJob {
     key: Option<u8>,
     is_poison: bool,
     /// Whether the first attempt fails.
@@ -39,7 +39,7 @@ struct Job {
 
 /// The model of a node.
 #[derive(Debug, Default)]
-struct Node {
+struct ModelNode {
     /// The number of its workers that wait for a message.
     waiting: usize,
     /// The time since which it could have received a message.
@@ -53,10 +53,10 @@ pub(super) struct WorkerWorkload {
     acks_first: bool,
     max_pending: u32,
     has_sick_node: bool,
-    jobs: RefCell<Vec<Job>>,
+    jobs: RefCell<Vec<ModelJob>>,
     /// The hosts in the order in which they have joined. The first one appends the messages.
     hosts: RefCell<Vec<String>>,
-    nodes: RefCell<BTreeMap<String, Node>>,
+    nodes: RefCell<BTreeMap<String, ModelNode>>,
     /// The number of messages that are in the log.
     appended: RefCell<usize>,
     dead_letters: RefCell<Option<Vec<u64>>>,
@@ -67,7 +67,7 @@ impl WorkerWorkload {
         let pick = |choices: &[u64]| choices[run.roll(choices.len() as u64) as usize];
         let (millis, batch) = (pick(&[10, 100, 1_000, 10_000, 90_000]), pick(&[1, 4, 64]));
         let (count, skew) = ((60_000 / millis).clamp(5, 80), run.roll(3));
-        let job = |index: u64| Job {
+        let job = |index: u64| ModelJob {
             key: match skew {
                 0 => None,
                 1 if index < count / 2 => Some(0),
@@ -75,7 +75,7 @@ impl WorkerWorkload {
             },
             is_poison: run.roll(20) == 0,
             is_flaky: run.roll(8) == 0 && millis < 60_000,
-            ..Job::default()
+            ..ModelJob::default()
         };
         Self {
             length: Duration::from_millis(millis),
@@ -131,7 +131,7 @@ impl WorkerWorkload {
         }
     }
 
-    fn with_node(&self, host: &str, change: impl FnOnce(&mut Node)) {
+    fn with_node(&self, host: &str, change: impl FnOnce(&mut ModelNode)) {
         change(self.nodes.borrow_mut().entry(host.to_owned()).or_default());
     }
 
@@ -214,13 +214,13 @@ impl WorkerWorkload {
         let mut keys = BTreeSet::new();
         let first_of_key = unfinished().filter(|it| it.key.is_none_or(|key| keys.insert(key)));
         let is_ready =
-            |it: &&Job| it.holder.is_none() && it.due <= now && (it.attempts > 0 || has_room);
+            |it: &&ModelJob| it.holder.is_none() && it.due <= now && (it.attempts > 0 || has_room);
         let ready = Vec::from_iter(first_of_key.filter(is_ready));
         let is_degraded = self.run.contract().is_degraded();
         let limit = IDLE_MAX * if is_degraded { 6 } else { 1 };
         for (host, node) in &mut *nodes {
             let accepts =
-                |it: &&&Job| !it.failed_at.contains(host) || active.is_subset(&it.failed_at);
+                |it: &&&ModelJob| !it.failed_at.contains(host) || active.is_subset(&it.failed_at);
             match ready.iter().find(accepts).filter(|_| node.waiting > 0) {
                 Some(job) if now > *node.idle_since.get_or_insert(now) + limit => {
                     return Err(format!("a worker of {host} is idle despite {job:?}"));

@@ -107,8 +107,8 @@ fn a_message_becomes_a_dead_letter_after_its_last_delivery() {
             .await
             .retry_after(Duration::ZERO)
             .await?;
-        next(&mut worker, 1, 1).await.ack().await?;
         drop(next(&mut worker, 0, 2).await);
+        next(&mut worker, 1, 1).await.ack().await?;
         assert_eq!(progress(&log).await, (2, 1, 0));
         assert!(is_idle_for(&mut worker, 2 * ACK_TIMEOUT).await);
         assert_eq!(progress(&log).await, (2, 0, 1));
