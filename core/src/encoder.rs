@@ -11,7 +11,7 @@ use crate::runtime::Runtime;
 /// The number of messages that an encoder checks in a release build.
 const CHECKED_MESSAGES: u32 = 8;
 
-/// The encoder of one producer, caller, dispatcher or handler.
+/// The encoder of one producer, caller or handler.
 ///
 /// A type that cannot decode its own encoding would otherwise fail only on other nodes. Decoding
 /// costs more than encoding, so by default only the first messages are checked.

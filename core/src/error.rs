@@ -99,7 +99,7 @@ classify! {
         Self::Rejected(_) => FailedPrecondition,
         Self::TimedOut => TimedOut,
         Self::Encode(_) | Self::TooLarge(_) => InvalidInput,
-        Self::ShuttingDown | Self::Cancelled => Stopped,
+        Self::ShuttingDown => Stopped,
     } applied if |error| error.may_have_applied();
 
     type Stopped { _ => Stopped, }

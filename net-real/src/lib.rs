@@ -63,7 +63,7 @@
 //! | Configure a node from environment variables | [`env`](mod@env) |
 //! | List the other nodes and their tags | [`Network::discovery`], [`discovery`] |
 //! | Publish and subscribe | [`Network::streams`], [`streams`], [`stream!`] |
-//! | Call other nodes (RPC) or dispatch jobs | [`function!`], [`functions`] |
+//! | Call other nodes (RPC) | [`function!`], [`functions`] |
 //! | Replicate a map, set, list, queue or value | [`collections`], [`collection!`] |
 //! | Replicate a message log, or consume a group's events | [`logs`] |
 //! | Take locks or elect a leader | [`leases`] |

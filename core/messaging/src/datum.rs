@@ -17,7 +17,7 @@ use crate::streams::criteria::Fields;
 /// as MessagePack with the names of its fields and variants. [`Raw`] sends bytes unchanged.
 /// Implement this trait to use another encoding.
 ///
-/// Each producer, caller, dispatcher and handler decodes its first eight messages before it sends
+/// Each producer, caller and handler decodes its first eight messages before it sends
 /// them, and returns an [`EncodeError`] if that fails. In debug builds and simulations, it checks
 /// all messages.
 ///

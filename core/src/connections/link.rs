@@ -8,7 +8,7 @@ use std::task::{Context, Poll, ready};
 use bytes::{Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use smalti_base::id::{Incarnation, PeerId};
+use smalti_base::id::PeerId;
 use smalti_base::time::Duration;
 use smalti_base::wire::{Alpn, CloseCode, append_frame, append_header, decode, encode_frame};
 use tokio_util::sync::CancellationToken;
@@ -177,11 +177,6 @@ impl<P: Protocol> LinkSender<P> {
     #[must_use]
     pub(crate) fn connection(&self) -> &Arc<dyn Connection> {
         self.guard.connection()
-    }
-
-    /// Returns the incarnation of the remote peer.
-    pub(crate) fn incarnation(&self) -> Incarnation {
-        self.guard.incarnation()
     }
 
     /// Queues `message` for the next [`flush`](Self::flush).

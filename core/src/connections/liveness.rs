@@ -1,4 +1,4 @@
-//! Runs the node's failure [detector](Detector), which groups, calls, jobs and streams share.
+//! Runs the node's failure [detector](Detector), which groups, calls and streams share.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};

@@ -1,7 +1,6 @@
 //! The caller's side of the link to a handler during one attempt of a call.
 
 use bytes::Bytes;
-use smalti_base::id::Incarnation;
 use smalti_base::wire::CloseCode;
 use smalti_messaging::functions::{Call, CallRefusal, Message, PAYLOAD_LEN_MAX};
 
@@ -72,11 +71,6 @@ impl SentCall {
         })
     }
 
-    /// Returns the incarnation of the handler's node.
-    pub(super) fn incarnation(&self) -> Incarnation {
-        self.sender.incarnation()
-    }
-
     /// Cancels the call at the handler.
     pub(super) fn cancel(&mut self, code: CloseCode) {
         self.receiver.stop(code);
@@ -102,7 +96,7 @@ impl SentCall {
             Message::End => HandlerResponse::End,
             Message::NoReply => HandlerResponse::NoReply,
             Message::Unencodable(reason) => HandlerResponse::Unencodable(reason),
-            Message::Call(_) | Message::Reserve { .. } | Message::Reserved { .. } => {
+            Message::Call(_) => {
                 let error =
                     LinkError::Violation("unexpected message in the reply to a call".to_owned());
                 return Err(self.receiver.violation(error));

@@ -7,20 +7,17 @@ use smalti_base::id::{Digest, PeerId};
 use smalti_base::text;
 use smalti_base::time::Duration;
 use smalti_base::wire::Alpn;
-use smalti_discovery::EntryVersion;
 use smalti_messaging::datum::Datum;
 use smalti_messaging::functions::{
     CALL_LEN_MAX, Call, CallRefusal, FUNCTIONS_ALPN, Message, PAYLOAD_LEN_MAX,
 };
-use tokio::sync::OwnedSemaphorePermit;
 
 use super::error::payload;
-use crate::connections::link::{Access, Link, LinkReceiver, LinkSender, Protocol};
+use crate::connections::link::{Access, LinkReceiver, LinkSender, Protocol};
 use crate::connections::{LinkError, Permit};
 use crate::encoder::MessageEncoder;
 use crate::runtime::BoxFuture;
 use crate::task::Tasks;
-use crate::watch;
 
 /// The time within which a caller must acknowledge the last message of a call.
 pub(super) const FINAL_ACK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -50,8 +47,6 @@ pub(super) struct IncomingCall {
     pub(super) receiver: LinkReceiver<FunctionProtocol>,
     /// Charges the call to its peer's request budget until the handler's own limits apply.
     pub(super) permit: Option<Permit>,
-    /// The slot that was reserved for the call.
-    pub(super) slot: Option<OwnedSemaphorePermit>,
 }
 
 pub(super) async fn refuse(
@@ -81,14 +76,6 @@ pub(super) async fn end(sender: &mut LinkSender<FunctionProtocol>, tasks: &Tasks
 pub(super) trait Serve: Send + Sync {
     /// Serves one call to completion.
     fn serve(self: Arc<Self>, incoming: IncomingCall) -> BoxFuture<'static, ()>;
-
-    /// Waits for a free slot, offers it to a dispatcher, and serves the call that follows.
-    fn reserve(
-        self: Arc<Self>,
-        link: Link<FunctionProtocol>,
-        tickets: Option<EntryVersion>,
-        permit: Permit,
-    ) -> BoxFuture<'static, ()>;
 
     /// Refuses all calls that have not started.
     fn close(&self);
@@ -139,6 +126,3 @@ impl OutgoingMessage {
         }
     }
 }
-
-/// The outcome of a call with a key, or `None` while the call is running.
-pub(super) type PendingOutcome = watch::Receiver<Option<OutgoingMessage>>;

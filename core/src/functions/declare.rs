@@ -59,7 +59,7 @@ pub trait FunctionDef {
 ///
 /// Options follow the id, separated by commas. `V` is a
 /// [validator](crate::tickets::TicketValidator). If several ticket options apply to a node, it
-/// needs a valid ticket for each. A dispatcher counts as a caller.
+/// needs a valid ticket for each.
 ///
 /// | Option | Effect |
 /// | --- | --- |

@@ -132,8 +132,6 @@ pub enum CallError<E> {
     Decode(#[source] DecodeError),
     /// The node is shutting down. The call was not sent.
     ShuttingDown,
-    /// The dispatcher was dropped before the job started.
-    Cancelled,
 }
 
 impl<E> From<Failure> for CallError<E> {
@@ -147,7 +145,6 @@ impl<E> From<Failure> for CallError<E> {
             Failure::CallerTicketExpired => Self::CallerTicketExpired,
             Failure::HandlerTicketExpired => Self::HandlerTicketExpired,
             Failure::ShuttingDown => Self::ShuttingDown,
-            Failure::Cancelled => Self::Cancelled,
         }
     }
 }
@@ -183,7 +180,6 @@ impl<E: fmt::Debug> fmt::Display for CallError<E> {
             ),
             Self::Decode(error) => write!(f, "the reply cannot be decoded: {error}"),
             Self::ShuttingDown => f.write_str("the node is shutting down"),
-            Self::Cancelled => f.write_str("the dispatcher was dropped before the job started"),
         }
     }
 }
@@ -219,8 +215,7 @@ impl<E> CallError<E> {
             | Self::Busy
             | Self::Encode(_)
             | Self::TooLarge(_)
-            | Self::ShuttingDown
-            | Self::Cancelled => false,
+            | Self::ShuttingDown => false,
         }
     }
 }

@@ -7,16 +7,14 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::error::{Error, ErrorKind, shutting_down};
-use smalti_base::id::{FunctionId, Incarnation};
+use smalti_base::id::FunctionId;
 use smalti_base::sync::IgnorePoison;
-use smalti_base::time::Instant;
 use smalti_discovery::LocalChange;
-use smalti_messaging::functions::outcomes::{OUTCOME_TTL, Outcomes};
 use smalti_messaging::functions::pool::Pool;
 use smalti_messaging::functions::{CallRefusal, FUNCTIONS_MAX, Message, ServedFunctions};
 use tokio_util::sync::CancellationToken;
 
-use super::call::{FunctionProtocol, IncomingCall, PendingOutcome, Serve, refuse};
+use super::call::{FunctionProtocol, IncomingCall, Serve, refuse};
 use crate::connections::link::Link;
 use crate::connections::{Connections, Listener, Permit};
 use crate::discovery::Discovery;
@@ -51,18 +49,13 @@ pub(super) struct FunctionsShared {
     registry: Mutex<FunctionRegistry>,
     /// Cancelled when the node starts to shut down. Running handlers may still make calls.
     pub(super) draining: CancellationToken,
-    /// Cancelled when the running calls and jobs have ended, or when their grace period is over.
+    /// Cancelled when the running calls have ended, or when their grace period is over.
     pub(super) shutdown: CancellationToken,
 }
 
 #[derive(Default)]
 struct FunctionRegistry {
     served: BTreeMap<FunctionId, RegisteredFunction>,
-    /// The outcomes of calls with an idempotency key. If a function is served again, the new
-    /// handler inherits the outcomes of the previous handler.
-    outcomes: BTreeMap<FunctionId, Arc<Mutex<Outcomes<PendingOutcome>>>>,
-    /// The time of the latest call whose outcome has been released from memory.
-    released_at: Option<Instant>,
     generations: u64,
     /// The state that all callers of a function share. It is retained after the callers are
     /// dropped, because an application may build a new caller for each call.
@@ -70,41 +63,6 @@ struct FunctionRegistry {
 }
 
 impl FunctionRegistry {
-    /// Releases the expired outcomes of functions that are no longer served.
-    fn release_outcomes(&mut self, now: Instant) {
-        self.outcomes.retain(|_, outcomes| {
-            let Some(outcomes) = Arc::get_mut(outcomes) else {
-                return true;
-            };
-            let used_at = outcomes.get_mut().ignore_poison().used_at();
-            let is_needed = used_at.is_some_and(|at| now.since(at) < OUTCOME_TTL);
-            if !is_needed {
-                self.released_at = self.released_at.max(used_at);
-            }
-            is_needed
-        });
-    }
-
-    /// Returns the outcomes of `function`, which the node serves in the incarnation `run`.
-    fn outcomes(
-        &mut self,
-        now: Instant,
-        function: FunctionId,
-        run: Incarnation,
-    ) -> Arc<Mutex<Outcomes<PendingOutcome>>> {
-        self.release_outcomes(now);
-        // Safety: a retried call must not run again. An earlier table of this function may have
-        // been released, together with the call's outcome. The new table therefore receives the
-        // time of the newest released outcome, so that it does not mistake such a retry for a new
-        // call.
-        let new = || {
-            Arc::new(Mutex::new(
-                Outcomes::new(run).after_discarded(self.released_at),
-            ))
-        };
-        self.outcomes.entry(function).or_insert_with(new).clone()
-    }
-
     /// Returns the served functions.
     fn offered(&self) -> impl Iterator<Item = FunctionId> {
         self.served.keys().copied()
@@ -202,15 +160,6 @@ impl Functions {
         Ok(generation)
     }
 
-    /// Returns the stored outcomes of the calls to `function` that have a key.
-    pub(super) fn outcomes(&self, function: FunctionId) -> Arc<Mutex<Outcomes<PendingOutcome>>> {
-        let (now, run) = (
-            self.0.tasks.runtime().now(),
-            self.0.connections.incarnation(),
-        );
-        self.registry().outcomes(now, function, run)
-    }
-
     /// Returns the state that all callers of `function` share.
     pub(super) fn pool(&self, function: FunctionId) -> Arc<Mutex<Pool>> {
         let (runtime, pools) = (self.0.tasks.runtime(), &mut self.registry().pools);
@@ -246,7 +195,7 @@ impl Functions {
         self.0.registry.lock().ignore_poison()
     }
 
-    /// Refuses all work that has not started, and waits for the running calls and jobs.
+    /// Refuses all work that has not started, and waits for the running calls.
     pub(crate) async fn drain(&self) {
         self.0.draining.cancel();
         let served = std::mem::take(&mut self.registry().served);
@@ -257,7 +206,7 @@ impl Functions {
         self.0.tasks.ended().await;
     }
 
-    /// Fails new calls, and the jobs that are still running.
+    /// Fails new calls.
     pub(crate) fn close(&self) {
         self.0.shutdown.cancel();
     }
@@ -269,25 +218,17 @@ impl Functions {
     }
 
     async fn serve(self, link: Link<FunctionProtocol>, request: Message, permit: Permit) {
-        let server = |function| {
-            self.registry()
-                .served
-                .get(&function)
-                .map(|it| it.server.clone())
-        };
-        let server = match &request {
-            Message::Call(call) => server(call.function),
-            Message::Reserve { function, .. } => server(*function),
-            _ => return,
-        };
-        match (server, request) {
-            (Some(server), Message::Reserve { tickets, .. }) => {
-                server.reserve(link, tickets, permit).await;
-            }
-            (Some(server), Message::Call(call)) => {
+        let Message::Call(call) = request else { return };
+        let server = self
+            .registry()
+            .served
+            .get(&call.function)
+            .map(|it| it.server.clone());
+        match server {
+            Some(server) => {
                 let caller = link.peer();
                 let (sender, receiver) = link.split();
-                let (permit, slot) = (Some(permit), None);
+                let permit = Some(permit);
                 server
                     .serve(IncomingCall {
                         caller,
@@ -295,11 +236,10 @@ impl Functions {
                         sender,
                         receiver,
                         permit,
-                        slot,
                     })
                     .await;
             }
-            _ => {
+            None => {
                 let (sender, receiver) = link.split();
                 // Stops the caller from sending the rest of its request.
                 drop(receiver);
@@ -314,54 +254,5 @@ impl fmt::Debug for Functions {
         f.debug_struct("Functions")
             .field("served", &self.served())
             .finish_non_exhaustive()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use smalti_base::id::{Digest, PeerId};
-    use smalti_base::time::Duration;
-    use smalti_messaging::functions::PriorAttempt;
-    use smalti_messaging::functions::outcomes::CallLookup;
-
-    use super::*;
-
-    #[test]
-    fn released_outcomes_do_not_let_a_retry_run_again() {
-        let run = Incarnation::from_bytes([1; 16]);
-        let call = (PeerId::from_bytes([1; 32]), [1; 16]);
-        let [closed, open, other] = ["closed", "open", "other"].map(FunctionId::from);
-        let start = Instant::ZERO + Duration::from_secs(60);
-        let mut registry = FunctionRegistry::default();
-        let take = |registry: &mut FunctionRegistry, ago, repeats| {
-            let (now, awaited) = (start + ago, crate::watch::channel(None).1);
-            let outcomes = registry.outcomes(now, closed, run);
-            outcomes.lock().unwrap().take(
-                now,
-                now,
-                call,
-                repeats,
-                (Digest::from_bytes([1; 32]), awaited),
-            )
-        };
-        let retry = |registry: &mut FunctionRegistry, ago| {
-            take(registry, ago, Some(PriorAttempt { run, ago }))
-        };
-        let _served = registry.outcomes(start, open, run);
-        assert!(matches!(
-            take(&mut registry, Duration::ZERO, None),
-            CallLookup::New
-        ));
-        assert!(matches!(
-            retry(&mut registry, OUTCOME_TTL / 2),
-            CallLookup::Started(_)
-        ));
-        registry.outcomes(start + OUTCOME_TTL, other, run);
-        assert!(!registry.outcomes.contains_key(&closed));
-        assert!(registry.outcomes.contains_key(&open));
-        assert!(matches!(
-            retry(&mut registry, OUTCOME_TTL),
-            CallLookup::Forgotten
-        ));
     }
 }

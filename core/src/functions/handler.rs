@@ -157,8 +157,7 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
 
     /// Sets the maximum number of queued calls. The default is 1,024.
     ///
-    /// A call queues only if every handler is full, or if a key routes it to this handler. The jobs
-    /// of a dispatcher never queue.
+    /// A call queues only if every handler is full, or if a key routes it to this handler.
     pub const fn with_max_waiting(mut self, calls: usize) -> Self {
         self.settings.max_waiting = calls;
         self
@@ -166,8 +165,7 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
 
     /// Lets calls run to completion even if the caller has cancelled them or is unreachable.
     ///
-    /// By default, the function's future is then dropped at its next await point. Calls with an
-    /// idempotency key always run to completion, so that a retry finds their outcome.
+    /// By default, the function's future is then dropped at its next await point.
     ///
     /// # Examples
     /// ```no_run

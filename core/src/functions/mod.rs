@@ -1,7 +1,7 @@
-//! Typed RPC with load balancing and retries, and job queues.
+//! Typed RPC with load balancing and retries.
 //!
 //! A [`Handler`] serves a function and announces it in the catalog. A [`Caller`] on any node,
-//! including the same one, calls the function, and a [`Dispatcher`] distributes calls as jobs.
+//! including the same one, calls the function.
 //!
 //! # Examples
 //! ```no_run
@@ -28,7 +28,6 @@ mod attempt;
 mod call;
 mod caller;
 pub(crate) mod declare;
-mod dispatcher;
 mod error;
 mod handle;
 mod handler;
@@ -39,7 +38,6 @@ mod stats;
 
 pub(crate) use call::FunctionProtocol;
 pub use caller::{Caller, CallerBuilder, CallerConditions, Replies};
-pub use dispatcher::{Dispatcher, DispatcherBuilder};
 pub use error::{CallError, Never};
 pub use handle::Functions;
 pub(crate) use handle::{FunctionDependencies, start};

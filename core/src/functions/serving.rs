@@ -4,35 +4,30 @@ use std::any::Any;
 use std::marker::PhantomData;
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::pin::{Pin, pin};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use futures_core::Stream;
 use futures_util::{StreamExt, stream};
 use smalti_base::id::{Digest, FunctionId, PeerId};
-use smalti_base::sync::IgnorePoison;
 use smalti_base::text;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::CloseCode;
 use smalti_discovery::EntryVersion;
 use smalti_messaging::datum::Datum;
-use smalti_messaging::functions::outcomes::{CallLookup, Outcomes};
-use smalti_messaging::functions::{Call, CallRefusal, Key, Message, PAYLOAD_LEN_MAX, PriorAttempt};
+use smalti_messaging::functions::{Call, CallRefusal, Message, PAYLOAD_LEN_MAX};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError};
 
 use super::call;
-use super::call::{
-    FunctionProtocol, IncomingCall, OutgoingMessage, PendingOutcome, Serve, end, refuse,
-};
+use super::call::{FunctionProtocol, IncomingCall, OutgoingMessage, Serve, end, refuse};
 use super::handle::Functions;
 use super::stats::HandlerCounters;
 use crate::connections::Permit;
-use crate::connections::link::{Link, LinkReceiver, LinkSender};
+use crate::connections::link::{LinkReceiver, LinkSender};
 use crate::encoder::MessageEncoder;
 use crate::meters::{FunctionMeter, FunctionRole};
 use crate::runtime::BoxFuture;
 use crate::task::Tasks;
 use crate::tickets::{Gate, while_admitted};
-use crate::watch;
 
 /// The maximum total size of the requests that a handler holds, in KiB.
 const REQUESTS_KIB: usize = 64 << 10;
@@ -40,8 +35,6 @@ const REQUESTS_KIB: usize = 64 << 10;
 const CALL_TIME_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// The timeout for validating a caller's tickets, after which the call is refused as busy.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
-/// The time for which a slot is held for a dispatcher, in addition to four round trips.
-const RESERVATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time before its deadline at which a call leaves the queue, in addition to two round trips.
 const REFUSAL_MARGIN: Duration = Duration::from_millis(50);
 /// The base timeout for transferring a request or reply, which is extended according to
@@ -78,8 +71,6 @@ pub struct CallContext {
     /// The number of earlier attempts that were lost after a handler may have started them. Refused
     /// attempts do not count.
     pub attempt: u32,
-    /// The idempotency key, if the caller has set one.
-    pub key: Option<Key>,
     /// The version of the caller's tickets when it sent the call.
     tickets: Option<EntryVersion>,
 }
@@ -123,8 +114,6 @@ pub(super) struct FunctionServer<Q, F> {
     admitted: Arc<Semaphore>,
     running: Arc<Semaphore>,
     requests: Arc<Semaphore>,
-    /// The outcomes of calls with a key, shared by all handlers of the function on this node.
-    outcomes: Arc<Mutex<Outcomes<PendingOutcome>>>,
     meter: Arc<FunctionMeter>,
     pub(super) counters: Arc<HandlerCounters>,
     request: PhantomData<fn(Q)>,
@@ -133,9 +122,9 @@ pub(super) struct FunctionServer<Q, F> {
 /// The permits that a call holds until it ends.
 struct CallPermits {
     /// The permits for an admitted call and for the size of its request.
-    admission: (OwnedSemaphorePermit, OwnedSemaphorePermit),
+    _admission: (OwnedSemaphorePermit, OwnedSemaphorePermit),
     /// The permit for a running call.
-    running: OwnedSemaphorePermit,
+    _running: OwnedSemaphorePermit,
 }
 
 impl<Q, F, S, R, E> FunctionServer<Q, F>
@@ -168,7 +157,6 @@ where
             admitted: Arc::new(Semaphore::new(max_running + max_waiting)),
             running: Arc::new(Semaphore::new(max_running)),
             requests: Arc::new(Semaphore::new(REQUESTS_KIB)),
-            outcomes: functions.outcomes(function),
             meter: functions
                 .0
                 .meters
@@ -197,7 +185,6 @@ where
             mut sender,
             mut receiver,
             mut permit,
-            slot,
         } = incoming;
         let arrived = self.now();
         let deadline = arrived + call.left.min(CALL_TIME_MAX);
@@ -208,14 +195,13 @@ where
             &call,
             &mut receiver,
             &mut permit,
-            slot,
         );
         let admitted_call = crate::select! {
             // The caller has cancelled the call.
             _ = sender.stopped() => return,
             admitted_call = self.until_deadline(deadline, admission) => admitted_call,
         };
-        let ((request, digest), permits) = match admitted_call {
+        let (request, permits) = match admitted_call {
             Some(Ok(Some(admitted_call))) => admitted_call,
             Some(Err(refusal)) => {
                 self.meter.record_rejection();
@@ -230,93 +216,26 @@ where
             caller,
             deadline,
             attempt: call.attempt,
-            key: call.key,
             tickets: call.tickets,
         };
-        match call.key.zip(digest) {
-            Some(key) => {
-                let repeats = (arrived, call.repeats);
-                self.run_once(request, context, key, repeats, permits, sender)
-                    .await;
-            }
-            None => self.run_call(request, context, permits, sender).await,
-        }
-    }
-
-    /// See [`Serve::reserve`].
-    async fn offer_slot(
-        self: Arc<Self>,
-        link: Link<FunctionProtocol>,
-        tickets: Option<EntryVersion>,
-        permit: Permit,
-    ) {
-        let caller = link.peer();
-        let (mut sender, mut receiver) = link.split();
-        // Continue to charge the request to the peer's budget. This bounds the number of
-        // reservations that one peer can have.
-        let charge = permit.without_deadline();
-        let waiting = async {
-            self.authorize(&caller, tickets).await?;
-            let slot = self.running.clone().acquire_owned().await;
-            slot.map_err(|_| CallRefusal::UnknownFunction)
-        };
-        let slot = crate::select! {
-            _ = sender.stopped() => return,
-            slot = waiting => slot,
-        };
-        let slot = match slot {
-            Ok(slot) => slot,
-            Err(refusal) => return refuse(sender, refusal, &self.tasks).await,
-        };
-        let spare = u32::try_from(self.running.available_permits()).unwrap_or(u32::MAX);
-        let limit = RESERVATION_TIMEOUT + 4 * sender.connection().rtt();
-        let offer = async {
-            sender.send(&Message::Reserved { spare }).await?;
-            receiver.recv().await
-        };
-        match self.tasks.timeout(limit, "reservation", offer).await {
-            Some(Ok(Some(Message::Call(call)))) => {
-                drop(charge);
-                let (permit, slot) = (None, Some(slot));
-                self.handle_call(IncomingCall {
-                    caller,
-                    call: *call,
-                    sender,
-                    receiver,
-                    permit,
-                    slot,
-                })
-                .await;
-            }
-            // The reservation has timed out. The dispatcher may already be sending a job, so notify
-            // it that the job has not started.
-            None => {
-                drop((slot, receiver));
-                refuse(sender, CallRefusal::Busy, &self.tasks).await;
-            }
-            Some(_) => {}
-        }
+        self.run_call(request, context, permits, sender).await;
     }
 
     /// Reads the request and waits for a slot. Returns `None` if the caller does not send the
-    /// request. The digest of the request is computed only for a call with an idempotency key.
+    /// request.
     async fn admit(
         &self,
         (caller, queue_until): (PeerId, Instant),
         call: &Call,
         receiver: &mut LinkReceiver<FunctionProtocol>,
         permit: &mut Option<Permit>,
-        slot: Option<OwnedSemaphorePermit>,
-    ) -> Result<Option<((Q, Option<Digest>), CallPermits)>, CallRefusal> {
+    ) -> Result<Option<(Q, CallPermits)>, CallRefusal> {
         self.authorize(&caller, call.tickets).await?;
-        if call.key.is_some() && self.settings.is_streaming {
-            return Err(CallRefusal::KeyRefused);
-        }
         // Bytes of another encoding could be misinterpreted without an error.
         if call.schema != self.schema {
             return Err(CallRefusal::IncompatibleSchema);
         }
-        if !call.may_wait && slot.is_none() && self.running.available_permits() == 0 {
+        if !call.may_wait && self.running.available_permits() == 0 {
             return Err(CallRefusal::Busy);
         }
         let admission = self.admitted.clone().try_acquire_owned();
@@ -336,13 +255,10 @@ where
         let Some(Ok(Some(bytes))) = read_in.await else {
             return Ok(None);
         };
-        let digest = call
-            .key
-            .map(|_| Digest::of("request of a call", &[self.schema.as_bytes(), &bytes]));
         let request = Q::decode(bytes)
             .map_err(|error| CallRefusal::Undecodable(text::escape(&error.to_string())))?;
         // The semaphore is closed when the handler stops. The caller then tries another handler.
-        let running = match slot.map_or_else(|| self.running.clone().try_acquire_owned(), Ok) {
+        let running = match self.running.clone().try_acquire_owned() {
             Ok(running) if !self.running.is_closed() => running,
             Err(TryAcquireError::NoPermits) if !call.may_wait => return Err(CallRefusal::Busy),
             _ => {
@@ -355,10 +271,10 @@ where
         // The caller's ticket may have expired while the call was queued.
         self.authorize(&caller, call.tickets).await?;
         let permits = CallPermits {
-            admission: (admission, held),
-            running,
+            _admission: (admission, held),
+            _running: running,
         };
-        Ok(Some(((request, digest), permits)))
+        Ok(Some((request, permits)))
     }
 
     async fn authorize(
@@ -516,106 +432,6 @@ where
         }
         Ok(false)
     }
-
-    /// Runs the function for a call with a key unless it has already started, and sends the
-    /// outcome.
-    async fn run_once(
-        self: &Arc<Self>,
-        request: Q,
-        context: CallContext,
-        (key, digest): (Key, Digest),
-        (arrived, repeats): (Instant, Option<PriorAttempt>),
-        permits: CallPermits,
-        mut sender: LinkSender<FunctionProtocol>,
-    ) {
-        let now = self.now();
-        let (outcome_sender, awaited) = watch::channel(None);
-        let call = (context.caller, key);
-        let known =
-            self.outcomes(|it| it.take(now, arrived, call, repeats, (digest, awaited.clone())));
-        let CallPermits { admission, running } = permits;
-        let mut awaited = match known {
-            CallLookup::Forgotten => {
-                drop((request, admission, running));
-                return refuse(sender, CallRefusal::Forgotten, &self.tasks).await;
-            }
-            CallLookup::Conflict => {
-                drop((request, admission, running));
-                return refuse(sender, CallRefusal::KeyReused, &self.tasks).await;
-            }
-            CallLookup::Started(awaited) => {
-                drop((request, running));
-                awaited
-            }
-            CallLookup::New => {
-                let server = self.clone();
-                // The function continues if the caller is lost, so that a retry finds the outcome.
-                self.tasks.spawn("call with a key", async move {
-                    let panic = server
-                        .run_and_store(request, context, call, &outcome_sender)
-                        .await;
-                    drop(running);
-                    if let Some(panic) = panic {
-                        resume_unwind(panic);
-                    }
-                });
-                awaited
-            }
-        };
-        let delivery = async {
-            // This fails only if the node shuts down.
-            let outcome = awaited.wait_for(Option::is_some).await.ok()?.clone()?;
-            let limit = transfer_timeout(outcome.len());
-            let sending = outcome.send_to(&mut sender);
-            self.tasks.timeout(limit, "reply", sending).await?.ok()?;
-            drop(admission);
-            end(&mut sender, &self.tasks).await;
-            Some(())
-        };
-        let delivery = self.until_deadline(context.deadline, delivery);
-        let delivery = self.while_authorized(&context, pin!(delivery)).await;
-        reset_if_expired(delivery, &mut sender);
-    }
-
-    /// Runs the function to completion and stores the outcome.
-    async fn run_and_store(
-        &self,
-        request: Q,
-        context: CallContext,
-        call: (PeerId, Key),
-        outcome_sender: &watch::Sender<Option<OutgoingMessage>>,
-    ) -> Option<Panic> {
-        let started = self.now();
-        let inflight = self.counters.start(self.function);
-        let mut replies = pin!(self.replies(request, context));
-        let reply = self
-            .until_deadline(started + CALL_TIME_MAX, replies.next())
-            .await;
-        let now = self.now();
-        self.meter.record(now.since(started));
-        let (outcome, panic) = match reply.flatten() {
-            Some(Ok(Ok(reply))) => (
-                OutgoingMessage::new(Message::Last, &self.reply_encoder, &reply),
-                None,
-            ),
-            Some(Ok(Err(error))) => (
-                OutgoingMessage::new(Message::Failed, &self.error_encoder, &error),
-                None,
-            ),
-            Some(Err(panic)) => (OutgoingMessage::NO_REPLY, Some(panic)),
-            None => (OutgoingMessage::NO_REPLY, None),
-        };
-        inflight.finish(&outcome.message);
-        let len = outcome.len();
-        outcome_sender.send_replace(Some(outcome));
-        self.outcomes(|it| it.done(now, call, len));
-        panic
-    }
-
-    fn outcomes<T>(&self, change: impl FnOnce(&mut Outcomes<PendingOutcome>) -> T) -> T {
-        let outcomes = self.outcomes.lock();
-        change(&mut outcomes.ignore_poison())
-    }
 }
 
 impl<Q, F, S, R, E> Serve for FunctionServer<Q, F>
@@ -628,15 +444,6 @@ where
 {
     fn serve(self: Arc<Self>, incoming: IncomingCall) -> BoxFuture<'static, ()> {
         Box::pin(self.handle_call(incoming))
-    }
-
-    fn reserve(
-        self: Arc<Self>,
-        link: Link<FunctionProtocol>,
-        tickets: Option<EntryVersion>,
-        permit: Permit,
-    ) -> BoxFuture<'static, ()> {
-        Box::pin(self.offer_slot(link, tickets, permit))
     }
 
     fn close(&self) {

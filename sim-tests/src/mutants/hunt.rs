@@ -114,18 +114,11 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::LeafLeads
         | Mutant::LeafMissesReplicas
         | Mutant::LostCallRetried
-        | Mutant::CallRerunAfterRestart
         | Mutant::ProbesDespiteHeartbeats
         | Mutant::QueuedDespiteIdleHandler
         | Mutant::OutlierNotEjected
         | Mutant::SharedFailureEjects
-        | Mutant::KeyNotPinned
-        | Mutant::KeyNotBoundToRequest
         | Mutant::SuspicionRepeatsCall
-        | Mutant::JobSentToFullWorker
-        | Mutant::JobRetriedWithoutLimit
-        | Mutant::LostJobRetried
-        | Mutant::CancelledJobStarted
         | Mutant::WaiterOvertakes
         | Mutant::ValueEncodedAgain
         | Mutant::MismatchNotReported
@@ -182,7 +175,6 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::RetainedProducerExpires
         | Mutant::EjectedHandlerUnused
         | Mutant::FirstAttemptAbandoned
-        | Mutant::DuplicateJobKept
         | Mutant::LapsedDeliveryKept
         | Mutant::UnreadableMessageKept
         | Mutant::PausedWorkerReceives

@@ -3,23 +3,23 @@
 use std::collections::BTreeSet;
 
 use smalti_base::backoff::Backoff;
-use smalti_base::id::{Digest, Incarnation, PeerId};
+use smalti_base::id::{Digest, PeerId};
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
+use super::CallRefusal;
 use super::pool::{Candidates, Pool, rendezvous};
-use super::{CallRefusal, Key, PriorAttempt};
 
-/// The pause before handlers that have refused a call or a job are tried again.
-pub(super) const RETRY_BACKOFF: Backoff =
+/// The pause before handlers that have refused a call are tried again.
+const RETRY_BACKOFF: Backoff =
     Backoff::exponential(Duration::from_millis(10), Duration::from_secs(1));
 
-/// The maximum number of running calls of one caller or dispatcher. A connection has a limited
-/// number of streams. Without this limit, the calls of one slow function could use them all and
-/// block the calls of other functions.
+/// The maximum number of running calls of one caller. A connection has a limited number of streams.
+/// Without this limit, the calls of one slow function could use them all and block the calls of
+/// other functions.
 pub const RUNNING_MAX: usize = 1_024;
 
-/// The reason why a call or a job has ended without an answer.
+/// The reason why a call has ended without an answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
     /// No handler was reachable.
@@ -38,8 +38,6 @@ pub enum Failure {
     HandlerTicketExpired,
     /// The local node is shutting down.
     ShuttingDown,
-    /// The dispatcher was dropped.
-    Cancelled,
 }
 
 /// The parameters of one attempt.
@@ -51,9 +49,6 @@ pub struct Attempt {
     pub number: u32,
     /// Whether the call may queue at the handler.
     pub may_wait: bool,
-    /// If this attempt repeats a call with an idempotency key, the incarnation of the handler's
-    /// node that the first attempt was sent to, and the time of sending.
-    pub first: Option<(Incarnation, Instant)>,
     /// Whether the handler was selected by a routing key. An error may then be specific to that
     /// key.
     pub is_routed: bool,
@@ -66,16 +61,6 @@ pub struct Attempt {
 }
 
 impl Attempt {
-    /// Returns the description of the call's first attempt if this attempt is a retry. The retry
-    /// sends that description to the handler.
-    #[must_use]
-    pub fn repeats(&self, now: Instant) -> Option<PriorAttempt> {
-        self.first.map(|(run, at)| PriorAttempt {
-            run,
-            ago: now.since(at),
-        })
-    }
-
     /// Returns whether another handler should be tried. This requires that the attempt's own
     /// handler is suspected of having failed and that another handler is not.
     #[must_use]
@@ -90,8 +75,6 @@ impl Attempt {
 /// The phases in which an attempt may move away from a suspected handler.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Redirect {
-    /// The call must stay with its handler.
-    Never,
     /// The attempt may move until the request has been sent.
     BeforeSending,
     /// Another attempt may also start while the function is running. Both attempts then continue,
@@ -130,9 +113,8 @@ pub enum AttemptError {
     Unauthorized,
     /// The handler has not started the function.
     Refused(CallRefusal),
-    /// The stream failed after the request was sent. The tuple holds the incarnation of the
-    /// handler's node and the time of sending.
-    Lost((Incarnation, Instant), Failure),
+    /// The stream failed after the request was sent.
+    Lost(Failure),
     /// The deadline has passed while the handler had the request.
     TimedOut,
 }
@@ -157,8 +139,6 @@ pub struct CallOptions {
     pub deadline: Instant,
     /// Whether the function may run more than once.
     pub is_idempotent: bool,
-    /// The idempotency key.
-    pub key: Option<Key>,
     /// The digest of the routing key.
     pub route: Option<Digest>,
 }
@@ -167,12 +147,6 @@ pub struct CallOptions {
 #[derive(Debug)]
 pub struct Router {
     options: CallOptions,
-    /// For a call with an idempotency key, the first attempt that may have started the function.
-    /// All later attempts go to the same handler.
-    first: Option<(PeerId, (Incarnation, Instant))>,
-    /// Whether this call selected the handler for its idempotency key. If so, no earlier call has
-    /// used the key.
-    has_pinned: bool,
     attempts: u32,
     /// The handlers of the attempts that have not ended.
     running: BTreeSet<PeerId>,
@@ -183,7 +157,6 @@ pub struct Router {
     overflowing: BTreeSet<PeerId>,
     /// Whether an error since the last pause may be transient.
     may_succeed: bool,
-    must_pause: bool,
     pauses: u32,
     /// The error if no handler accepts the call in time.
     reason: Failure,
@@ -198,15 +171,12 @@ impl Router {
         pool.earn_retry();
         Self {
             options,
-            first: None,
-            has_pinned: false,
             attempts: 0,
             running: BTreeSet::new(),
             excluded: BTreeSet::new(),
             full: BTreeSet::new(),
             overflowing: BTreeSet::new(),
             may_succeed: false,
-            must_pause: false,
             pauses: 0,
             reason: Failure::Unavailable,
             loss: None,
@@ -230,30 +200,21 @@ impl Router {
         let CallOptions {
             deadline,
             is_idempotent,
-            key,
             ..
         } = self.options;
         if self.is_over || now >= deadline {
             return self.fail(pool);
         }
-        let redirect = match key {
-            None => Redirect::of(is_idempotent, pool),
-            Some(_) => Redirect::Never,
-        };
+        let redirect = Redirect::of(is_idempotent, pool);
         let is_suspected = |peer| candidates.suspects.contains(peer);
         let may_add = redirect == Redirect::Always && self.running.iter().all(is_suspected);
         if !self.running.is_empty() && (!may_add || candidates.handlers.iter().all(is_suspected)) {
             return RouterAction::Await;
         }
         self.excluded.extend(&self.running);
-        let target = match (std::mem::take(&mut self.must_pause), self.first) {
-            (true, _) => None,
-            (false, Some((peer, _))) => Some((peer, true)),
-            (false, None) => self.select(now, pool, candidates),
-        };
-        let Some((peer, may_wait)) = target else {
+        let Some((peer, may_wait)) = self.select(now, pool, candidates) else {
             let may_succeed = std::mem::take(&mut self.may_succeed) || candidates.is_validating;
-            if matches!(self.reason, Failure::Rejected(_)) && !may_succeed && self.first.is_none() {
+            if matches!(self.reason, Failure::Rejected(_)) && !may_succeed {
                 return self.fail(pool);
             }
             self.excluded.clear();
@@ -267,27 +228,16 @@ impl Router {
         if self.reason == Failure::Busy && deadline.since(now) < 2 * rtt {
             return self.fail(pool);
         }
-        let is_new_key = key.is_some() && self.first.is_none() && self.has_pinned;
-        let redirect = if is_new_key {
-            Redirect::BeforeSending
-        } else {
-            redirect
-        };
         let number = self.attempts + self.running.len() as u32;
         self.running.insert(peer);
         // If other handlers remain, limit the time for connecting, so that an unreachable handler
         // does not use up the whole timeout.
-        let has_others =
-            redirect != Redirect::Never && candidates.handlers.len() > self.excluded.len() + 1;
+        let has_others = candidates.handlers.len() > self.excluded.len() + 1;
         pool.begin(now, peer, candidates);
         RouterAction::Send(Attempt {
             peer,
             number,
             may_wait,
-            first: self
-                .first
-                .map(|(_, first)| first)
-                .or_else(|| pool.pinned(&key?)?.1),
             is_routed: self.options.route.is_some(),
             connect_by: if has_others {
                 now + deadline.since(now) / 2
@@ -315,25 +265,8 @@ impl Router {
         candidates: &Candidates<'_>,
     ) -> Option<(PeerId, bool)> {
         let mut peers = pool.healthiest(now, candidates, &self.excluded);
-        let CallOptions { key, route, .. } = self.options;
-        let route = route
-            .as_ref()
-            .map(|it| &it.as_bytes()[..])
-            .or(key.as_ref().map(|it| &it[..]));
-        if let Some(route) = route {
-            // Safety: prefer the handler that received an earlier call with this key, because only
-            // that handler knows the outcome. Hashing alone would move the key to another handler
-            // if a handler joins, is ejected or is suspected.
-            let pinned = key.and_then(|key| pool.pinned(&key)).filter(|(peer, _)| {
-                candidates.handlers.contains(peer)
-                    && !self.excluded.contains(peer)
-                    && !mutant!(pool, KeyNotPinned)
-            });
-            let (peer, first) = pinned.or_else(|| Some((rendezvous(route, &peers)?, None)))?;
-            if let Some(key) = key {
-                self.has_pinned |= pinned.is_none();
-                pool.pin(key, peer, first);
-            }
+        if let Some(route) = self.options.route {
+            let peer = rendezvous(route.as_bytes(), &peers)?;
             return (!self.overflowing.contains(&peer)).then_some((peer, true));
         }
         // Liveness: if there are several handlers, try those with a free slot first. A call that
@@ -365,26 +298,12 @@ impl Router {
         attempt: &Attempt,
         attempt_error: AttemptError,
     ) {
-        let (peer, is_repeated) = (attempt.peer, self.first.is_some());
+        let peer = attempt.peer;
         self.running.remove(&peer);
-        if let (Some(key), None, AttemptError::Refused(_)) =
-            (self.options.key, attempt.first, &attempt_error)
-        {
-            pool.pin(key, peer, None);
-        }
         match attempt_error {
-            AttemptError::TimedOut => self.end_with(Failure::TimedOut),
-            AttemptError::Unauthorized if is_repeated => {
-                self.end_with(Failure::HandlerTicketExpired);
-            }
+            AttemptError::TimedOut => (self.loss, self.is_over) = (Some(Failure::TimedOut), true),
             // The handler is no longer a candidate.
             AttemptError::Unauthorized => {}
-            AttemptError::Unreachable | AttemptError::Refused(CallRefusal::Busy) if is_repeated => {
-                self.must_pause = true;
-            }
-            // The handler has refused a retry, so the outcome of the first attempt remains unknown.
-            AttemptError::Refused(_) if is_repeated => self.is_over = true,
-            AttemptError::Refused(CallRefusal::Forgotten) => self.end_with(Failure::Unknown),
             AttemptError::Unreachable => self.exclude(peer),
             AttemptError::Refused(CallRefusal::QueueTimeout)
                 if !mutant!(pool, QueueTimeoutRetried) =>
@@ -397,9 +316,6 @@ impl Router {
                 self.overflowing.extend(attempt.may_wait.then_some(peer));
                 (self.reason, self.may_succeed) = (Failure::Busy, true);
             }
-            AttemptError::Refused(CallRefusal::KeyReused) => {
-                self.abort(Failure::Rejected(CallRefusal::KeyReused));
-            }
             AttemptError::Refused(refusal) => {
                 // Another handler may have other types, or accept other tickets.
                 self.excluded.insert(peer);
@@ -407,16 +323,11 @@ impl Router {
                     self.reason = Failure::Rejected(refusal);
                 }
             }
-            AttemptError::Lost(first, failure) => {
+            AttemptError::Lost(failure) => {
                 (self.attempts, self.loss) = (self.attempts + 1, Some(failure));
-                // Safety: a function that is not idempotent must not run twice. A call with an
-                // idempotency key is therefore retried only at the same handler, which recognizes
-                // the key. A call without a key is retried only if the function is idempotent.
+                // Safety: a function that is not idempotent must not run twice.
                 let may_run_again = self.options.is_idempotent || mutant!(pool, LostCallRetried);
-                if self.options.key.is_some() {
-                    self.first.get_or_insert((peer, first));
-                    self.must_pause = true;
-                } else if may_run_again && pool.spend_retry() {
+                if may_run_again && pool.spend_retry() {
                     self.exclude(peer);
                 } else {
                     self.is_over = true;
@@ -428,9 +339,5 @@ impl Router {
     fn exclude(&mut self, peer: PeerId) {
         self.excluded.insert(peer);
         self.may_succeed = true;
-    }
-
-    fn end_with(&mut self, loss: Failure) {
-        (self.loss, self.is_over) = (Some(loss), true);
     }
 }

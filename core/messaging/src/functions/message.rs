@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use smalti_base::id::{Digest, FunctionId, Incarnation};
+use smalti_base::id::{Digest, FunctionId};
 use smalti_base::time::Duration;
 use smalti_base::wire::Alpn;
 use smalti_base::{text, wire};
@@ -17,9 +17,6 @@ pub const FUNCTIONS_ALPN: Alpn = Alpn::new("/smalti/functions/1");
 pub const PAYLOAD_LEN_MAX: usize = 16 << 20;
 /// The maximum size in bytes of a control message.
 pub const CALL_LEN_MAX: usize = 4 << 10;
-
-/// An idempotency key, which lets a handler recognize a retry of a call.
-pub type Key = [u8; 16];
 
 /// A control message. Payloads follow their control message without further encoding.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,18 +38,6 @@ pub enum Message {
     /// The function has run, but its reply or error cannot be sent for this reason. Nothing
     /// follows.
     Unencodable(#[serde(deserialize_with = "text::deserialize")] String),
-    /// Requests the next free slot of a handler, without committing a job to that handler.
-    Reserve {
-        /// The function.
-        function: FunctionId,
-        /// See [`Call::tickets`].
-        tickets: Option<EntryVersion>,
-    },
-    /// The handler holds a slot for the call that follows on this stream.
-    Reserved {
-        /// The number of further slots that are free.
-        spare: u32,
-    },
 }
 
 /// The header of a call, which precedes the request.
@@ -69,25 +54,12 @@ pub struct Call {
     /// The number of earlier attempts that were lost after a handler may have started them. Refused
     /// attempts do not count.
     pub attempt: u32,
-    /// The idempotency key, if the call has one.
-    pub key: Option<Key>,
-    /// The first attempt, if this call is a retry and the outcome of that attempt is unknown.
-    pub repeats: Option<PriorAttempt>,
     /// The version of the caller's catalog entry that announced its current tickets, or `None` if
     /// it has no tickets. The handler may reject the call only after it has validated the tickets
     /// of this version or a later one.
     pub tickets: Option<EntryVersion>,
     /// Whether the call may queue if the handler is full. Otherwise the handler refuses it.
     pub may_wait: bool,
-}
-
-/// An earlier attempt of a call.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PriorAttempt {
-    /// The incarnation of the handler's node that the attempt was sent to.
-    pub run: Incarnation,
-    /// The time since the attempt was sent.
-    pub ago: Duration,
 }
 
 /// The reason why a handler refused a call without starting the function.
@@ -116,21 +88,10 @@ pub enum CallRefusal {
     /// The handler cannot decode the request as its own request type, for this reason.
     #[error("the handler cannot read the request: {0}")]
     Undecodable(#[serde(deserialize_with = "text::deserialize")] String),
-    /// The handler cannot determine whether an earlier attempt has run. Its node has restarted
-    /// since the first attempt, or it no longer retains outcomes from that time.
-    #[error("the handler does not know the outcome of an earlier attempt")]
-    Forgotten,
     /// The handler's request, reply or error type has another
     /// [schema digest](crate::datum::Datum::schema), so at least one side has a custom encoding.
     #[error("the handler's types have another encoding; check `Datum::schema`")]
     IncompatibleSchema,
-    /// The function streams its replies and does not store them, so it does not support idempotency
-    /// keys.
-    #[error("a function with streaming replies does not support idempotency keys")]
-    KeyRefused,
-    /// The idempotency key has already been used for a different request.
-    #[error("the idempotency key has already been used for a different request")]
-    KeyReused,
     /// The call was still in the handler's queue shortly before its deadline.
     #[error("the handler had no free slot before the deadline")]
     QueueTimeout,

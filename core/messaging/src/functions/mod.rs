@@ -1,4 +1,4 @@
-//! The protocol of RPCs, and the sans-IO state machines that route calls and schedule jobs.
+//! The protocol of RPCs, and the sans-IO state machines that route calls.
 //!
 //! A call is one bidirectional stream, which the caller opens on the [`FUNCTIONS_ALPN`] connection:
 //!
@@ -13,29 +13,23 @@
 //!                Item, reply, ..  NoReply        the function panicked
 //! ```
 //!
-//! A caller cancels a call by stopping the stream. A dispatcher that waits for a free slot starts
-//! the stream with `Reserve`, and sends `Call` after the handler has answered `Reserved`.
+//! A caller cancels a call by stopping the stream.
 //!
 //! | Module | Decides |
 //! | --- | --- |
 //! | [`pool`] | handler selection, for all callers of a function on one node |
 //! | [`call`] | the routing, retries and failure of a call |
-//! | [`scheduler`] | the assignment of jobs to workers, and their failure |
-//! | [`outcomes`] | whether a call with an idempotency key has already run |
 //!
-//! A function that is not idempotent never runs twice for one call. A call of such a function is
-//! sent again in only two cases. Either no handler can have started the call, or the call has an
-//! idempotency key and is sent to the same handler.
+//! A call of a function that is not idempotent is sent again only if no handler can have started
+//! it.
 
 pub mod call;
 mod message;
-pub mod outcomes;
 pub mod pool;
-pub mod scheduler;
 #[cfg(test)]
 mod tests;
 
 pub use message::{
-    CALL_LEN_MAX, Call, CallRefusal, FUNCTIONS_ALPN, FUNCTIONS_MAX, Key, Message, PAYLOAD_LEN_MAX,
-    PriorAttempt, ServedFunctions,
+    CALL_LEN_MAX, Call, CallRefusal, FUNCTIONS_ALPN, FUNCTIONS_MAX, Message, PAYLOAD_LEN_MAX,
+    ServedFunctions,
 };

@@ -11,11 +11,9 @@ use rand_chacha::ChaCha8Rng;
 #[cfg(feature = "testing")]
 use smalti_base::Mutant;
 use smalti_base::backoff::Backoff;
-use smalti_base::id::{Digest, Incarnation, PeerId};
+use smalti_base::id::{Digest, PeerId};
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
-
-use super::Key;
 
 /// The half-life of a latency estimate. Estimates decay so that a slow handler is eventually tried
 /// again.
@@ -37,8 +35,6 @@ const FULL_FOR: Duration = Duration::from_millis(10);
 const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The time after which an unused handler or pool is forgotten.
 const RETENTION: Duration = Duration::from_secs(300);
-/// The maximum number of idempotency keys whose handler is remembered.
-const PINS_MAX: usize = 16_384;
 /// The cost of one retry in the retry budget, to which each call adds one. The budget allows a
 /// burst of 10 retries, and then one retry per 5 calls (gRFC A6).
 const RETRY_COST: u32 = 5;
@@ -125,17 +121,10 @@ impl Handler {
     }
 }
 
-/// The handler of an idempotency key, with its node's incarnation and the time of the first
-/// attempt.
-type Pin = (PeerId, Option<(Incarnation, Instant)>);
-
-/// The state that all callers and dispatchers of one function on a node share.
+/// The state that all callers of one function on a node share.
 #[derive(Debug)]
 pub struct Pool {
     handlers: BTreeMap<PeerId, Handler>,
-    /// The handler of each recent idempotency key. The first map holds the newer keys, and the
-    /// second map the older ones.
-    pins: [BTreeMap<Key, Pin>; 2],
     retry_budget: u32,
     pruned_at: Instant,
     rng: ChaCha8Rng,
@@ -149,7 +138,6 @@ impl Pool {
     pub fn new(rng: ChaCha8Rng) -> Self {
         Self {
             handlers: BTreeMap::new(),
-            pins: Default::default(),
             retry_budget: RETRY_BUDGET,
             pruned_at: Instant::ZERO,
             rng,
@@ -268,15 +256,6 @@ impl Pool {
             .collect()
     }
 
-    /// Returns the next time at which an ejection ends or a recheck is due.
-    pub(super) fn next_return(&self, now: Instant) -> Option<Instant> {
-        self.handlers
-            .values()
-            .flat_map(|it| [it.ejected_until, it.recheck_at])
-            .filter(|at| *at > now)
-            .min()
-    }
-
     /// Returns the cheaper of two random `peers`.
     pub(super) fn choose(
         &mut self,
@@ -320,22 +299,6 @@ impl Pool {
         self.handlers
             .get(peer)
             .is_some_and(|it| it.full_until > now)
-    }
-
-    pub(super) fn pinned(&self, key: &Key) -> Option<Pin> {
-        self.pins.iter().find_map(|pins| pins.get(key)).copied()
-    }
-
-    /// Records the handler of an idempotency key, and the first attempt that it may have started.
-    ///
-    /// Safety: a later call with the same key tells the handler about that first attempt. If the
-    /// handler has restarted or has evicted the outcome since then, it refuses the call instead of
-    /// running it again.
-    pub fn pin(&mut self, key: Key, peer: PeerId, first: Option<(Incarnation, Instant)>) {
-        if self.pins[0].len() >= PINS_MAX / 2 {
-            self.pins[1] = std::mem::take(&mut self.pins[0]);
-        }
-        self.pins[0].insert(key, (peer, first));
     }
 
     /// Credits one call to the retry budget.

@@ -1,24 +1,22 @@
-//! Tests of the pool, the router and the scheduler, with a deliberate bug for each rule.
+//! Tests of the pool and the router, with a deliberate bug for each rule.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
 
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
-use smalti_base::id::{Digest, Incarnation, PeerId};
+use smalti_base::id::{Digest, PeerId};
 use smalti_base::time::{Duration, Instant};
 use smalti_base::{Mutant, MutantTest, assert_noticed};
 
 use super::CallRefusal;
 use super::call::{Attempt, AttemptError, CallOptions, Failure, Router, RouterAction};
 use super::pool::{Candidates, Health, Pool};
-use super::scheduler::{Action, Scheduler, SchedulerSettings};
 
 const MS: u64 = 1_000_000;
 const NOW: Instant = Instant::ZERO;
 const BUSY: AttemptError = AttemptError::Refused(CallRefusal::Busy);
-const LOST: AttemptError =
-    AttemptError::Lost((Incarnation::from_bytes([1; 16]), NOW), Failure::Unknown);
+const LOST: AttemptError = AttemptError::Lost(Failure::Unknown);
 const PEERS: [PeerId; 3] = [
     PeerId::from_bytes([1; 32]),
     PeerId::from_bytes([2; 32]),
@@ -27,7 +25,6 @@ const PEERS: [PeerId; 3] = [
 const PLAIN: CallOptions = CallOptions {
     deadline: Instant::FAR_FUTURE,
     is_idempotent: false,
-    key: None,
     route: None,
 };
 static NO_SUSPECTS: BTreeSet<PeerId> = BTreeSet::new();
@@ -113,28 +110,12 @@ fn a_handler_that_fails_half_of_its_calls_is_ejected() {
 
 fn tolerates_errors_of_all_handlers(mut pool: Pool) {
     shares(&mut pool, |_, _| true);
+    let end = Instant::from_nanos(59_950 * MS);
     assert_eq!(
-        pool.next_return(Instant::from_nanos(10_000 * MS)),
-        None,
+        pool.ejected(end, &healthy(&PEERS)),
+        [],
         "a shared failure ejects no handler"
     );
-}
-
-fn a_key_stays_with_its_handler(mut pool: Pool) {
-    for key in 0..20 {
-        let options = CallOptions {
-            key: Some([key; 16]),
-            ..PLAIN
-        };
-        first_attempt(&mut pool, options, &PEERS[..1]);
-        let (mut router, attempt) = first_attempt(&mut pool, options, &PEERS);
-        assert_eq!(attempt.peer, PEERS[0], "a key stays with its handler");
-        router.report(NOW, &mut pool, &attempt, AttemptError::Unreachable);
-        assert_ne!(
-            send(router.next(NOW, &mut pool, &healthy(&PEERS))).peer,
-            PEERS[0]
-        );
-    }
 }
 
 fn a_suspicion_moves_only_safe_work(mut pool: Pool) {
@@ -169,13 +150,6 @@ fn a_lost_call_is_retried_only_if_safe(mut pool: Pool) {
         }
     };
     assert_eq!(after_loss(PLAIN), None, "a lost call is not retried");
-    assert_eq!(
-        after_loss(CallOptions {
-            key: Some([0; 16]),
-            ..PLAIN
-        }),
-        Some(true)
-    );
     let idempotent = CallOptions {
         is_idempotent: true,
         ..PLAIN
@@ -186,106 +160,6 @@ fn a_lost_call_is_retried_only_if_safe(mut pool: Pool) {
         10 + 199,
         "the budget allows a fifth of the calls"
     );
-}
-
-fn scheduler(is_idempotent: bool) -> Scheduler {
-    Scheduler::new(SchedulerSettings {
-        is_idempotent,
-        timeout: Duration::from_secs(60),
-        max_attempts: 3,
-    })
-}
-
-/// Grants all requested reservations, and returns the actions that start or fail jobs.
-fn run(jobs: &mut Scheduler, pool: &mut Pool, workers: &[PeerId], spare: u32) -> Vec<Action> {
-    let mut actions = jobs.schedule(NOW, pool, &healthy(workers));
-    for action in actions.clone() {
-        if let Action::Reserve(worker) = action {
-            jobs.reserved(NOW, worker, Ok(spare));
-            actions.extend(jobs.schedule(NOW, pool, &healthy(workers)));
-        }
-    }
-    actions.retain(|it| matches!(it, Action::Start(..) | Action::Fail(..)));
-    actions
-}
-
-fn jobs_wait_at_the_dispatcher(mut pool: Pool) {
-    let (mut jobs, workers) = (scheduler(false), healthy(&PEERS[..2]));
-    jobs.submit(NOW);
-    assert_eq!(
-        jobs.schedule(NOW, &mut pool, &workers),
-        [PEERS[0], PEERS[1]].map(Action::Reserve)
-    );
-    jobs.reserved(NOW, PEERS[1], Ok(0));
-    let actions = jobs.schedule(NOW, &mut pool, &workers);
-    assert!(
-        matches!(actions[0], Action::Start(_, it) if it.peer == PEERS[1] && !it.may_wait),
-        "the job starts in the reserved slot"
-    );
-    jobs.reserved(NOW, PEERS[0], Ok(0));
-    assert_eq!(
-        jobs.schedule(NOW, &mut pool, &workers),
-        [Action::Release(PEERS[0])]
-    );
-}
-
-#[test]
-fn the_first_burst_is_spread_over_the_workers() {
-    let mut jobs = scheduler(false);
-    for _ in 0..30 {
-        jobs.submit(NOW);
-    }
-    let actions = run(&mut jobs, &mut pool(None), &PEERS, 255);
-    let load = |peer| {
-        actions
-            .iter()
-            .filter(|it| matches!(it, Action::Start(_, it) if it.peer == peer))
-            .count()
-    };
-    assert_eq!(PEERS.map(load), [10; 3]);
-}
-
-/// Returns how often a job starts if each attempt loses its worker.
-fn starts_of_a_poison_job(mut pool: Pool, is_idempotent: bool) -> usize {
-    let (mut jobs, peers) = (
-        scheduler(is_idempotent),
-        [1, 2, 3, 4, 5].map(|it| PeerId::from_bytes([it; 32])),
-    );
-    let job = jobs.submit(NOW);
-    let has_started = |_: &u32| {
-        let actions = run(&mut jobs, &mut pool, &peers, 0);
-        if let Some(Action::Start(_, attempt)) = actions.first() {
-            jobs.report(NOW, &pool, (job, attempt.peer), LOST);
-        }
-        actions != [Action::Fail(job, Failure::Unknown)]
-    };
-    (0..10).take_while(has_started).count()
-}
-
-fn cancelling_fails_waiting_jobs(mut pool: Pool) {
-    let mut jobs = scheduler(true);
-    let running = jobs.submit(NOW);
-    let worker = start(&mut jobs, &mut pool);
-    let waiting = jobs.submit(NOW);
-    jobs.cancel(Failure::Cancelled);
-    assert_eq!(
-        jobs.schedule(NOW, &mut pool, &healthy(&PEERS)),
-        [Action::Fail(waiting, Failure::Cancelled)],
-        "a cancelled job does not start"
-    );
-    jobs.report(NOW, &pool, (running, worker), LOST);
-    assert_eq!(
-        jobs.schedule(NOW, &mut pool, &healthy(&PEERS)),
-        [Action::Fail(running, Failure::Unknown)]
-    );
-}
-
-/// Starts the only waiting job, and returns its worker.
-fn start(jobs: &mut Scheduler, pool: &mut Pool) -> PeerId {
-    match run(jobs, pool, &PEERS, 0)[..] {
-        [Action::Start(_, attempt)] => attempt.peer,
-        ref other => panic!("{other:?}"),
-    }
 }
 
 fn suspecting(suspects: &BTreeSet<PeerId>) -> Candidates<'_> {
@@ -321,32 +195,6 @@ fn a_suspected_call_continues(mut pool: Pool) {
     );
 }
 
-fn a_suspected_job_continues(mut pool: Pool) {
-    let mut jobs = scheduler(true);
-    let job = jobs.submit(NOW);
-    let first = start(&mut jobs, &mut pool);
-    let suspects = BTreeSet::from([first]);
-    let actions = jobs.schedule(NOW, &mut pool, &suspecting(&suspects));
-    let Action::Start(_, second) = actions[0] else {
-        panic!("{actions:?}");
-    };
-    assert!(second.peer != first && second.number == 1);
-    let actions = jobs.schedule(NOW, &mut pool, &healthy(&PEERS));
-    assert_eq!(
-        actions,
-        [Action::Cancel(job, second.peer)],
-        "the duplicate is cancelled"
-    );
-    jobs.report(NOW, &pool, (job, second.peer), LOST);
-    assert_eq!(
-        run(&mut jobs, &mut pool, &PEERS, 0),
-        [],
-        "the first attempt of the job continues"
-    );
-    jobs.finished(job, first);
-    assert!(jobs.is_idle());
-}
-
 fn an_ejected_handler_takes_the_overflow(mut pool: Pool) {
     pool.begin(NOW, PEERS[0], &healthy(&PEERS));
     pool.end(NOW, PEERS[0], Duration::ZERO, Health::Unreachable);
@@ -376,21 +224,11 @@ fn a_call_that_never_started_is_busy(mut pool: Pool) {
     );
 }
 
-const RULES: [MutantTest<Pool>; 15] = [
+const RULES: [MutantTest<Pool>; 8] = [
     (
         Mutant::FirstAttemptAbandoned,
         a_suspected_call_continues,
         "the first attempt of the call continues",
-    ),
-    (
-        Mutant::FirstAttemptAbandoned,
-        a_suspected_job_continues,
-        "the first attempt of the job continues",
-    ),
-    (
-        Mutant::DuplicateJobKept,
-        a_suspected_job_continues,
-        "the duplicate is cancelled",
     ),
     (
         Mutant::EjectedHandlerUnused,
@@ -418,11 +256,6 @@ const RULES: [MutantTest<Pool>; 15] = [
         "a shared failure ejects no handler",
     ),
     (
-        Mutant::KeyNotPinned,
-        a_key_stays_with_its_handler,
-        "a key stays with its handler",
-    ),
-    (
         Mutant::SuspicionRepeatsCall,
         a_suspicion_moves_only_safe_work,
         "only an idempotent call is repeated",
@@ -431,34 +264,6 @@ const RULES: [MutantTest<Pool>; 15] = [
         Mutant::LostCallRetried,
         a_lost_call_is_retried_only_if_safe,
         "a lost call is not retried",
-    ),
-    (
-        Mutant::JobSentToFullWorker,
-        jobs_wait_at_the_dispatcher,
-        "the job starts in the reserved slot",
-    ),
-    (
-        Mutant::JobRetriedWithoutLimit,
-        |pool| {
-            assert_eq!(starts_of_a_poison_job(pool, true), 3, "retries are limited");
-        },
-        "retries are limited",
-    ),
-    (
-        Mutant::LostJobRetried,
-        |pool| {
-            assert_eq!(
-                starts_of_a_poison_job(pool, false),
-                1,
-                "a lost job is not retried"
-            );
-        },
-        "a lost job is not retried",
-    ),
-    (
-        Mutant::CancelledJobStarted,
-        cancelling_fails_waiting_jobs,
-        "a cancelled job does not start",
     ),
 ];
 
@@ -472,18 +277,6 @@ fn all_rules_hold() {
 #[test]
 fn deliberate_bugs_are_detected() {
     assert_noticed(&RULES, |mutant| pool(Some(mutant)));
-}
-
-#[test]
-fn a_waiting_job_times_out() {
-    let (mut jobs, mut pool) = (scheduler(true), pool(None));
-    let job = jobs.submit(NOW);
-    assert_eq!(jobs.schedule(NOW, &mut pool, &healthy(&[])), []);
-    let deadline = jobs.poll_timeout(NOW, &pool).unwrap();
-    assert_eq!(
-        jobs.schedule(deadline, &mut pool, &healthy(&[])),
-        [Action::Fail(job, Failure::Unavailable)]
-    );
 }
 
 #[test]

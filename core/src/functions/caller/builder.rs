@@ -36,7 +36,7 @@ pub struct CallerBuilder<Q, R, E> {
     function: FunctionId,
     is_idempotent: bool,
     excludes_local: bool,
-    pub(in crate::functions) timeout: Option<Duration>,
+    timeout: Duration,
     predicates: Vec<PeerPredicate>,
     validators: Validators,
     online_when: PeerCondition,
@@ -76,7 +76,7 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
             function,
             is_idempotent: false,
             excludes_local: false,
-            timeout: None,
+            timeout: TIMEOUT,
             predicates: Vec::new(),
             validators: Validators::default(),
             online_when: PeerCondition::default(),
@@ -100,10 +100,9 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
         self
     }
 
-    /// Sets the timeout of a call, including its retries. The default is 30 s, or 24 hours for the
-    /// jobs of a [dispatcher](Self::dispatcher).
+    /// Sets the timeout of a call, including its retries. The default is 30 s.
     pub const fn with_timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = Some(timeout);
+        self.timeout = timeout;
         self
     }
 
@@ -181,16 +180,15 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
     #[must_use]
     pub fn build(self) -> Caller<Q, R, E> {
         Caller {
-            timeout: self.timeout.unwrap_or(TIMEOUT),
+            timeout: self.timeout,
             core: self.into_core(),
             not_after: Instant::FAR_FUTURE,
-            key: None,
             route: None,
             types: PhantomData,
         }
     }
 
-    pub(in crate::functions) fn into_core(self) -> Arc<CallerCore> {
+    fn into_core(self) -> Arc<CallerCore> {
         let Self {
             functions,
             function,

@@ -16,13 +16,12 @@ pub use replies::Replies;
 use smalti_base::id::Digest;
 use smalti_base::time::{Duration, Instant};
 use smalti_messaging::datum::Datum;
-use smalti_messaging::functions::Key;
 use smalti_messaging::functions::call::{CallOptions, Failure, Router, RouterAction};
 pub use when::CallerConditions;
 
-pub(super) use self::replies::ReplyReader;
-pub(super) use self::shared::CallerCore;
-pub(super) use self::transfer::RunningAttempt;
+use self::replies::ReplyReader;
+use self::shared::CallerCore;
+use self::transfer::RunningAttempt;
 use super::error::{CallError, payload};
 use super::serving::CallContext;
 use crate::observer::{Activity, Span};
@@ -37,7 +36,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// A call goes to a lightly loaded handler with a free slot, and queues only if all handlers are
 /// full. All callers on a node avoid a handler that is unreachable or fails far more often than the
 /// others. A call is retried if its handler cannot have started it. Otherwise it is retried only if
-/// the function is [idempotent](CallerBuilder::idempotent) or the call has a [key](Self::with_key).
+/// the function is [idempotent](CallerBuilder::idempotent).
 ///
 /// # Examples
 /// ```no_run
@@ -53,7 +52,6 @@ pub struct Caller<Q, R, E> {
     core: Arc<CallerCore>,
     timeout: Duration,
     not_after: Instant,
-    key: Option<Key>,
     route: Option<Digest>,
     types: PhantomData<fn(Q) -> (R, E)>,
 }
@@ -101,37 +99,6 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
     pub fn within(&self, call: &CallContext) -> Self {
         Self {
             not_after: self.not_after.min(call.deadline),
-            ..self.clone()
-        }
-    }
-
-    /// Returns a caller whose calls have the idempotency key `key`. Use a new random key for each
-    /// logical request, and the same key to retry that request.
-    ///
-    /// A handler runs the function only once for each key that this node sends, and answers retries
-    /// with the stored outcome. It stores the outcomes of up to 4,096 calls for up to 120 s. It
-    /// refuses a different request with the same key
-    /// ([`KeyReused`](super::CallRefusal::KeyReused)).
-    ///
-    /// A single call with a key never runs the function twice. If the handler restarts or stays
-    /// unreachable, the call fails with [`CallError::Unknown`]. If the application then makes a new
-    /// call with the same key, that call goes to the same handler if the handler is reachable.
-    /// Otherwise it goes to another handler, which runs the function again.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::functions::{Caller, Never};
-    /// # async fn example(caller: Caller<String, u64, Never>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// # let request_id = [7; 16];
-    /// let keyed = caller.with_key(request_id);
-    /// let receipt = keyed.call("charge order 1001".to_owned()).await?;
-    /// # Ok(()) }
-    /// ```
-    #[must_use]
-    pub fn with_key(&self, key: Key) -> Self {
-        Self {
-            key: Some(key),
             ..self.clone()
         }
     }
@@ -207,7 +174,7 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
     ///
     /// # Cancel safety
     /// Dropping the future cancels the call at the handler. The function may have run, and
-    /// continues if the call has a key or the handler runs calls to completion.
+    /// continues if the handler runs calls to completion.
     ///
     /// # Examples
     /// ```no_run
@@ -262,7 +229,6 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
         let options = CallOptions {
             deadline: (core.now() + self.timeout).min(self.not_after),
             is_idempotent: core.is_idempotent,
-            key: self.key,
             route: self.route,
         };
         let mut span = Span::start(Activity::Call(core.function));
@@ -292,12 +258,13 @@ async fn route(
         }
         let pause = match core.decide(|now, pool, candidates| router.next(now, pool, candidates)) {
             RouterAction::Send(attempt) => {
-                let (mut running, request) =
-                    (RunningAttempt::new(core, attempt, begun), request.clone());
-                running.stalled = Some(stalled.clone());
-                attempts.push(Box::pin(async move {
-                    (attempt, running.send(None, options.key, &request).await)
-                }));
+                let (running, request) = (
+                    RunningAttempt::new(core, attempt, begun, stalled.clone()),
+                    request.clone(),
+                );
+                attempts.push(Box::pin(
+                    async move { (attempt, running.send(&request).await) },
+                ));
                 None
             }
             RouterAction::Await => None,

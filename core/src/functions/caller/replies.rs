@@ -88,14 +88,14 @@ impl<R, E> fmt::Debug for Replies<R, E> {
 }
 
 /// Decodes the replies to one call.
-pub(in crate::functions) struct ReplyReader<R, E> {
+pub(super) struct ReplyReader<R, E> {
     call: AnsweredAttempt,
     is_finished: bool,
     types: PhantomData<fn() -> (R, E)>,
 }
 
 impl<R: Datum, E: Datum> ReplyReader<R, E> {
-    pub(in crate::functions) const fn new(call: AnsweredAttempt) -> Self {
+    pub(super) const fn new(call: AnsweredAttempt) -> Self {
         Self {
             call,
             is_finished: false,
@@ -104,7 +104,7 @@ impl<R: Datum, E: Datum> ReplyReader<R, E> {
     }
 
     /// Returns the next reply, or `None` after the last. Cancel safe.
-    pub(in crate::functions) async fn recv(&mut self) -> Option<Result<R, CallError<E>>> {
+    pub(super) async fn recv(&mut self) -> Option<Result<R, CallError<E>>> {
         if self.is_finished {
             return None;
         }

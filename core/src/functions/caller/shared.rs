@@ -24,10 +24,10 @@ use crate::task::stopped::Stopped;
 use crate::tickets::Gate;
 
 /// The part of a caller that does not depend on the function's types.
-pub(in crate::functions) struct CallerCore {
-    pub(in crate::functions) functions: Functions,
-    pub(in crate::functions) function: FunctionId,
-    pub(in crate::functions) is_idempotent: bool,
+pub(super) struct CallerCore {
+    pub(super) functions: Functions,
+    pub(super) function: FunctionId,
+    pub(super) is_idempotent: bool,
     pub(super) excludes_local: bool,
     pub(super) schema: Digest,
     pub(super) encoder: MessageEncoder,
@@ -58,11 +58,11 @@ impl KnownHandlers {
 }
 
 impl CallerCore {
-    pub(in crate::functions) fn now(&self) -> Instant {
+    pub(super) fn now(&self) -> Instant {
         self.functions.0.tasks.runtime().now()
     }
 
-    pub(in crate::functions) fn pool(&self) -> MutexGuard<'_, Pool> {
+    pub(super) fn pool(&self) -> MutexGuard<'_, Pool> {
         self.pool.lock().ignore_poison()
     }
 
@@ -70,9 +70,8 @@ impl CallerCore {
         self.state.lock().ignore_poison()
     }
 
-    /// Runs a step of the router or the scheduler, and passes it the handlers that may currently be
-    /// called.
-    pub(in crate::functions) fn decide<T>(
+    /// Runs a step of the router, and passes it the handlers that may currently be called.
+    pub(super) fn decide<T>(
         &self,
         step: impl FnOnce(Instant, &mut Pool, &Candidates<'_>) -> T,
     ) -> T {
@@ -122,9 +121,7 @@ impl CallerCore {
 
     /// Returns a future that resolves when the catalog, a ticket decision or a suspicion changes
     /// after this call, and fails when the node has shut down.
-    pub(in crate::functions) fn next_change(
-        &self,
-    ) -> impl Future<Output = Result<(), Stopped>> + use<> {
+    pub(super) fn next_change(&self) -> impl Future<Output = Result<(), Stopped>> + use<> {
         let shared = &self.functions.0;
         let shutdown = shared.shutdown.clone();
         let mut catalog = shared.discovery.catalog_watch_for(&self.predicates);
@@ -151,7 +148,7 @@ impl CallerCore {
     }
 
     /// Records that a call has ended without an answer, and returns the error for the caller.
-    pub(in crate::functions) fn fail<E>(&self, failure: Failure, mut span: Span) -> CallError<E> {
+    pub(super) fn fail<E>(&self, failure: Failure, mut span: Span) -> CallError<E> {
         self.meter.record_rejection();
         if span.is_open() {
             // The application's error type may not be printable.

@@ -1,4 +1,4 @@
-//! One attempt of a call or a job: connects, sends the request and waits for the first answer.
+//! One attempt of a call: connects, sends the request and waits for the first answer.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -10,21 +10,20 @@ use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::CloseCode;
 use smalti_messaging::functions::call::{Attempt, AttemptError, Failure};
 use smalti_messaging::functions::pool::Health;
-use smalti_messaging::functions::{Call, CallRefusal, Key, Message};
+use smalti_messaging::functions::{Call, CallRefusal};
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 
 use super::CallerCore;
 use crate::connections::LinkError;
-use crate::connections::link::Link;
 use crate::functions::attempt::{HandlerResponse, SentCall};
 use crate::functions::call::FunctionProtocol;
 use crate::observer::Outcome;
 use crate::runtime::StreamError;
 use crate::tickets::while_admitted;
 
-/// An attempt that the router or the scheduler has started. Dropping it records the handler's
+/// An attempt that the router has started. Dropping it records the handler's
 /// latency and health in the function's pool.
-pub(in crate::functions) struct RunningAttempt {
+pub(super) struct RunningAttempt {
     pub(super) core: Arc<CallerCore>,
     pub(super) attempt: Attempt,
     /// The start time of the call, including earlier attempts.
@@ -34,11 +33,11 @@ pub(in crate::functions) struct RunningAttempt {
     latency: Option<Duration>,
     pub(super) health: Health,
     /// Notified whenever another attempt should start alongside this one.
-    pub(super) stalled: Option<Arc<Notify>>,
+    stalled: Arc<Notify>,
 }
 
 /// An attempt whose handler has started the function and has answered.
-pub(in crate::functions) struct AnsweredAttempt {
+pub(super) struct AnsweredAttempt {
     /// The answer that the application has not received yet.
     pub(super) next: Option<HandlerResponse>,
     pub(super) sent: SentCall,
@@ -53,7 +52,7 @@ impl AnsweredAttempt {
         self
     }
 
-    pub(in crate::functions) const fn outcome(&self) -> Outcome<'static> {
+    pub(super) const fn outcome(&self) -> Outcome<'static> {
         match self.next {
             Some(HandlerResponse::Reply(..) | HandlerResponse::End) => Outcome::Ok,
             Some(HandlerResponse::Failed(_)) => Outcome::Failed(&"the function returned an error"),
@@ -63,10 +62,11 @@ impl AnsweredAttempt {
 }
 
 impl RunningAttempt {
-    pub(in crate::functions) fn new(
+    pub(super) fn new(
         core: &Arc<CallerCore>,
         attempt: Attempt,
         call_started_at: Instant,
+        stalled: Arc<Notify>,
     ) -> Self {
         Self {
             core: core.clone(),
@@ -75,18 +75,13 @@ impl RunningAttempt {
             started_at: core.now(),
             latency: None,
             health: Health::Unknown,
-            stalled: None,
+            stalled,
         }
     }
 
-    /// Sends the request, on the link of a `reserved` slot if there is one.
-    pub(in crate::functions) async fn send(
-        mut self,
-        reserved: Option<Link<FunctionProtocol>>,
-        key: Option<Key>,
-        request: &Bytes,
-    ) -> Result<AnsweredAttempt, AttemptError> {
-        let result = self.exchange(reserved, key, request).await;
+    /// Sends the request, and waits for the first answer.
+    pub(super) async fn send(mut self, request: &Bytes) -> Result<AnsweredAttempt, AttemptError> {
+        let result = self.exchange(request).await;
         self.health = match &result {
             Ok((HandlerResponse::Reply(..) | HandlerResponse::End, _)) => Health::Succeeded,
             Ok(_)
@@ -111,59 +106,38 @@ impl RunningAttempt {
         })
     }
 
-    async fn exchange(
-        &self,
-        reserved: Option<Link<FunctionProtocol>>,
-        key: Option<Key>,
-        request: &Bytes,
-    ) -> Result<(HandlerResponse, SentCall), AttemptError> {
+    async fn exchange(&self, request: &Bytes) -> Result<(HandlerResponse, SentCall), AttemptError> {
         let (core, attempt) = (&*self.core, &self.attempt);
         let sending = async {
-            let link = match reserved {
-                Some(link) => link,
-                None => {
-                    let opening = core
-                        .functions
-                        .0
-                        .connections
-                        .open::<FunctionProtocol>(attempt.peer);
-                    let link = self
-                        .supervise(attempt.connect_by, false, pin!(opening))
-                        .await?;
-                    link.map_err(unreachable)?
-                }
-            };
-            let sending = SentCall::send(link, self.header(key, request), request.clone());
+            let opening = core
+                .functions
+                .0
+                .connections
+                .open::<FunctionProtocol>(attempt.peer);
+            let link = self
+                .supervise(attempt.connect_by, false, pin!(opening))
+                .await?;
+            let link = link.map_err(unreachable)?;
+            let sending = SentCall::send(link, self.header(request), request.clone());
             let sent = self
                 .supervise(attempt.deadline, false, pin!(sending))
                 .await?;
             sent.map_err(unreachable)
         };
         // Safety: send the request only while the handler has a valid ticket, because the request
-        // may be confidential. The ticket can expire while this node connects, or before a call
-        // with a key is repeated.
+        // may be confidential. The ticket can expire while this node connects.
         let sending = while_admitted(core.gate.as_ref(), &attempt.peer, sending);
         let mut sent = sending.await.ok_or(AttemptError::Unauthorized)??;
-        if let (Some(key), None) = (key, attempt.first) {
-            core.pool().pin(
-                key,
-                attempt.peer,
-                Some((sent.incarnation(), self.started_at)),
-            );
-        }
         let answer = core.answer(attempt.peer, &mut sent);
         let answer = self.supervise(attempt.deadline, true, pin!(answer)).await?;
         match answer {
             Ok(HandlerResponse::Refused(refusal)) => Err(AttemptError::Refused(refusal)),
             Ok(answer) => Ok((answer, sent)),
-            Err(failure) => Err(AttemptError::Lost(
-                (sent.incarnation(), self.started_at),
-                failure,
-            )),
+            Err(failure) => Err(AttemptError::Lost(failure)),
         }
     }
 
-    fn header(&self, key: Option<Key>, request: &Bytes) -> Call {
+    fn header(&self, request: &Bytes) -> Call {
         let (core, attempt, now) = (&self.core, &self.attempt, self.core.now());
         Call {
             function: core.function,
@@ -171,8 +145,6 @@ impl RunningAttempt {
             len: u32::try_from(request.len()).unwrap_or(u32::MAX),
             left: attempt.deadline.since(now),
             attempt: attempt.number,
-            key,
-            repeats: attempt.repeats(now),
             tickets: core.functions.0.discovery.ticket_version(),
             may_wait: attempt.may_wait,
         }
@@ -215,9 +187,9 @@ impl RunningAttempt {
                     candidates.handlers.len() > 1,
                 )
             });
-            match &self.stalled {
-                _ if should_move && !is_sent => return,
-                Some(stalled) if should_move => stalled.notify_one(),
+            match (should_move, is_sent) {
+                (true, false) => return,
+                (true, true) => self.stalled.notify_one(),
                 _ => {}
             }
             // Watch the handler even if this call cannot move, so that later calls avoid the
@@ -256,30 +228,6 @@ fn unreachable(error: LinkError) -> AttemptError {
 }
 
 impl CallerCore {
-    /// Waits for the next free slot of `worker`. Returns the link for the call, and the number of
-    /// further free slots.
-    pub(in crate::functions) async fn reserve(
-        &self,
-        worker: PeerId,
-    ) -> Result<(Link<FunctionProtocol>, u32), AttemptError> {
-        let shared = &self.functions.0;
-        let mut link = shared
-            .connections
-            .open::<FunctionProtocol>(worker)
-            .await
-            .map_err(unreachable)?;
-        let request = Message::Reserve {
-            function: self.function,
-            tickets: shared.discovery.ticket_version(),
-        };
-        link.send(&request).await.map_err(unreachable)?;
-        match link.recv().await.map_err(unreachable)? {
-            Some(Message::Reserved { spare }) => Ok((link, spare)),
-            Some(Message::Refused(refusal)) => Err(AttemptError::Refused(refusal)),
-            _ => Err(AttemptError::Unreachable),
-        }
-    }
-
     /// Waits for the next answer of `handler`, while both sides have valid tickets. Cancel safe.
     pub(super) async fn answer(
         &self,

@@ -91,7 +91,7 @@ fn a_stream_predicate_applies_to_the_side_that_it_names() {
 }
 
 #[test]
-fn function_options_apply_to_callers_and_dispatchers() {
+fn function_options_apply_to_callers() {
     check(1, |seed| {
         Simulation::new(seed)
             .service("handler", |network| async move {
@@ -106,14 +106,6 @@ fn function_options_apply_to_callers_and_dispatchers() {
                 assert_eq!(caller.call(1).await, Ok(1));
                 assert!(caller.call(10).await.is_err());
                 assert!(Picky::caller(&network).build().call(1).await.is_err());
-
-                let (failed, mut failures) = tokio::sync::mpsc::unbounded_channel();
-                let dispatcher = Work::caller(&network).dispatcher();
-                let mut jobs = dispatcher
-                    .on_failed(move |job, _| _ = failed.send(job))
-                    .build();
-                jobs.send(10).await?;
-                assert_eq!(timeout(20 * SECOND, failures.recv()).await, Some(Some(10)));
                 Ok(())
             })
     });

@@ -62,12 +62,10 @@ fn an_invalid_message_is_rejected_without_effect() {
 fn an_invalid_request_is_not_sent() {
     let simulation = Simulation::new(1).host("node", |network| async move {
         let builder = || network.functions().caller::<Note, (), Never>("store");
-        let mut dispatcher = builder().dispatcher().build();
         for (note, reason) in INVALID {
             let error = builder().build().call(note).await.unwrap_err();
             assert_explains(&error, reason);
             assert!(!error.may_have_applied());
-            assert_explains(&dispatcher.send(note).await.unwrap_err(), reason);
         }
         Ok(())
     });

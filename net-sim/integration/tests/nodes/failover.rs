@@ -116,24 +116,6 @@ fn call_fails_over() {
 }
 
 #[test]
-fn job_fails_over() {
-    measure("job", LIMIT, |network, host, active| match host {
-        3 => Box::pin(async move {
-            sleep(3 * SECOND).await;
-            let mut jobs = network
-                .functions()
-                .caller::<(), (), Never>("work")
-                .idempotent()
-                .dispatcher()
-                .build();
-            jobs.send(()).await?;
-            Ok(jobs.close().await?)
-        }),
-        _ => Box::pin(serve(network, host, active)),
-    });
-}
-
-#[test]
 fn standby_producer_takes_over() {
     measure("standby producer", LIMIT, |network, host, active| {
         Box::pin(async move {

@@ -6,7 +6,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::SinkExt;
 use futures_util::future::{Either, select};
 use serde::{Deserialize, Serialize};
 use smalti_core::declare::FunctionDef;
@@ -25,7 +24,6 @@ function!(Count = fn(u64) -> u64, "count");
 function!(Slow = fn(u64) -> u64, "slow");
 function!(Size = fn(Bytes) -> Bytes, "size");
 function!(Pay = fn(u64) -> u64, "pay");
-function!(Draw = fn(u64) -> u64, "draw", idempotent);
 
 #[derive(Serialize, Deserialize)]
 struct Old {
@@ -42,10 +40,6 @@ struct New {
 // Two versions of one function, as in different builds.
 function!(LookOld = fn(Old) -> Result<Old, String>, "look");
 function!(LookNew = fn(New) -> Result<New, String>, "look");
-
-// Two declarations with the same name and incompatible types.
-function!(AskNumber = fn(u64) -> u64, "ask");
-function!(AskWords = fn(Vec<String>) -> u64, "ask");
 
 const MS: fn(u64) -> Duration = Duration::from_millis;
 
@@ -118,8 +112,6 @@ fn call_returns_reply_or_specific_error() {
             let unserved = Pay::caller(&network).build().with_timeout(MS(500));
             assert!(!unserved.is_available());
             assert_eq!(unserved.call(1).await, Err(CallError::Unavailable));
-            let keyed = count.with_key([1; 16]).call(3).await;
-            assert_eq!(keyed, Err(CallError::Rejected(CallRefusal::KeyRefused)));
             Ok(())
         };
         Simulation::new(seed)
@@ -203,10 +195,8 @@ async fn work(network: Network, runs: ExecutionCounts) -> AppResult {
             Ok(number)
         }
     };
-    let again = run.clone();
     let pay = Pay::handler(&network).serve(move |number, _| run(number));
-    let draw = Draw::handler(&network).serve(move |number, _| again(number));
-    serve(vec![pay, draw]).await
+    serve(vec![pay]).await
 }
 
 /// Creates workers that crash and are partitioned. A caller that is added later is partitioned but
@@ -254,10 +244,6 @@ fn non_idempotent_call_runs_at_most_once() {
                     .build()
                     .with_timeout(Duration::from_secs(3));
                 for number in 0..300_u64 {
-                    let pay = match number % 3 {
-                        0 => pay.with_key(u128::from(number).to_le_bytes()),
-                        _ => pay.clone(),
-                    };
                     // Allow some slack, because executors run in steps and clocks drift. If this
                     // host was paused, the call ends as soon as the host resumes.
                     let call = pin!(pay.call(number));
@@ -279,93 +265,5 @@ fn non_idempotent_call_runs_at_most_once() {
                 Ok(())
             }
         })
-    });
-}
-
-#[cfg(feature = "long")]
-#[test]
-fn no_job_is_lost_while_a_worker_is_alive() {
-    const JOBS: u64 = 500;
-    check(6, |seed| {
-        let runs = ExecutionCounts::default();
-        let seen = runs.clone();
-        simulation(seed, &runs).host("boss", move |network| {
-            let runs = seen.clone();
-            async move {
-                runs.lock().unwrap().clear();
-                let done = ExecutionCounts::default();
-                let note = done.clone();
-                let jobs = Draw::caller(&network).dispatcher().with_in_flight(16);
-                let jobs =
-                    jobs.on_done(move |job| *note.lock().unwrap().entry(job).or_default() += 1);
-                let mut jobs = jobs
-                    .on_failed(|job, error| panic!("job {job}: {error}"))
-                    .build();
-                for job in 0..JOBS {
-                    jobs.send(job).await?;
-                }
-                jobs.close().await?;
-                let done = done.lock().unwrap();
-                assert!(done.keys().copied().eq(0..JOBS) && done.values().all(|times| *times == 1));
-                assert_eq!(runs.lock().unwrap().len() as u64, JOBS);
-                Ok(())
-            }
-        })
-    });
-}
-
-#[cfg(feature = "long")]
-#[test]
-fn keyed_call_is_retried_after_refusal_by_another_handler() {
-    check(3, |seed| {
-        let runs = ExecutionCounts::default();
-        let (counted, seen, cut) = (runs.clone(), runs.clone(), runs);
-        let refuses = |network: Network| async move {
-            let ask = AskWords::handler(&network);
-            serve(vec![ask.serve(|_, _| std::future::ready(Ok(0)))]).await
-        };
-        let answers = move |network: Network| {
-            let runs = counted.clone();
-            async move {
-                let clock = network.clock();
-                let ask = AskNumber::handler(&network).serve(move |number, _| {
-                    let (clock, runs) = (clock.clone(), runs.clone());
-                    async move {
-                        *runs.lock().unwrap().entry(number).or_default() += 1;
-                        clock.sleep(MS(1_000)).await;
-                        Ok(number)
-                    }
-                });
-                serve(vec![ask]).await
-            }
-        };
-        let calls = move |network: Network| {
-            let runs = seen.clone();
-            async move {
-                network.clock().sleep(MS(2_000)).await;
-                let ask = AskNumber::caller(&network).build();
-                let ask = ask.with_timeout(Duration::from_secs(60)).with_key([7; 16]);
-                assert_eq!(ask.call(5).await, Ok(5));
-                assert_eq!(runs.lock().unwrap().get(&5), Some(&1));
-                Ok(())
-            }
-        };
-        Simulation::new(seed)
-            .service("refuses", refuses)
-            .service("answers", answers)
-            .host("caller", calls)
-            .script(move |control| {
-                let runs = cut.clone();
-                runs.lock().unwrap().clear();
-                async move {
-                    control
-                        .wait_until(|| !runs.lock().unwrap().is_empty())
-                        .await;
-                    // The partition lasts longer than the idle timeout of a connection.
-                    control.partition("caller", "answers");
-                    control.sleep(MS(15_000)).await;
-                    control.repair("caller", "answers");
-                }
-            })
     });
 }

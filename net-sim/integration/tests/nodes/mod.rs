@@ -1,7 +1,6 @@
 //! Tests discovery, streams, functions, tickets and leases on whole nodes under simulated faults.
 
 mod functions;
-mod jobs;
 mod leases;
 mod local_delivery;
 mod local_discovery;

@@ -125,7 +125,6 @@ fn a_ticket_predicate_admits_callers_and_the_handler_counts_their_calls() {
         assert_eq!(echo.call(1).await, rejected);
         discovery.add_ticket(Ticket::new(CLASS, "right"))?;
         assert_eq!(echo.call(1).await?, 1);
-        assert_eq!(echo.with_key([1; 16]).call(1).await?, 1);
         assert_eq!(echo.call(0).await, Err(CallError::Application(())));
         assert_eq!(echo.call(2).await, Err(CallError::TimedOut));
         let catalog = discovery.catalog();

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use smalti_core::Network;
-use smalti_core::functions::{CallError, CallRefusal, CallerBuilder};
+use smalti_core::functions::CallerBuilder;
 use smalti_sim::{AppResult, Simulation, sleep};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -116,34 +116,6 @@ fn a_dead_handler_delays_calls_only_once() {
 }
 
 #[test]
-fn an_idempotency_key_is_bound_to_its_request_and_its_handler() {
-    let (simulation, runs) = handlers(0, &["a", "b", "c"], 256);
-    let simulation = simulation.host("client", async |network| {
-        caller(&network)
-            .build()
-            .when()
-            .available()
-            .minimum_of(3)
-            .await?;
-        for order in 0..20 {
-            let keyed = || caller(&network).build().with_key([order; 16]);
-            assert_eq!(
-                keyed().with_timeout(SECOND).call(1_500).await,
-                Err(CallError::TimedOut)
-            );
-            keyed().call(1_500).await?;
-            assert_eq!(
-                keyed().call(1).await,
-                Err(CallError::Rejected(CallRefusal::KeyReused))
-            );
-        }
-        Ok(())
-    });
-    simulation.run().unwrap();
-    assert_eq!(runs.lock().unwrap().len(), 20);
-}
-
-#[test]
 fn all_nodes_route_a_key_to_the_same_handler() {
     let (mut simulation, runs) = handlers(0, &["a", "b", "c"], 256);
     for (name, at) in [("one", 3), ("two", 8)] {
@@ -190,4 +162,33 @@ fn unread_replies_do_not_stall_other_calls() {
         Ok(())
     });
     simulation.without_tokio_timers().run().unwrap();
+}
+
+#[test]
+fn a_stopping_handler_finishes_its_running_calls_and_loses_none() {
+    let (simulation, runs) = handlers(0, &["a"], 1);
+    let stopping_runs = runs.clone();
+    let simulation = simulation.service("stopping", move |network| {
+        let runs = stopping_runs.clone();
+        async move {
+            let stop = async {
+                sleep(6 * SECOND).await;
+                network.shutdown().await;
+                Ok(())
+            };
+            smalti_core::select! {
+                result = serve(network.clone(), "stopping", 1, runs) => result,
+                result = stop => result,
+            }
+        }
+    });
+    let simulation = simulation.host("client", async |network| {
+        let caller = caller(&network).build();
+        sleep(5 * SECOND).await;
+        let replies = futures_util::future::try_join_all([3_000; 6].map(|it| caller.call(it)));
+        assert!(replies.await?.contains(&"stopping".to_owned()));
+        Ok(())
+    });
+    simulation.run().unwrap();
+    assert_eq!(runs.lock().unwrap().len(), 6);
 }

@@ -126,7 +126,7 @@ fn a_function_declaration_applies_to_both_sides_unless_it_is_narrowed() {
 }
 
 #[test]
-fn a_handler_without_a_ticket_receives_no_calls_and_no_jobs() {
+fn a_handler_without_a_ticket_receives_no_calls() {
     check(5, |seed| {
         Simulation::new(seed)
             .service("impostor", |network| async move {
@@ -150,16 +150,10 @@ fn a_handler_without_a_ticket_receives_no_calls_and_no_jobs() {
                 );
                 assert!(!caller.is_available());
                 caller.available().await?;
-                let mut jobs = Guarded::caller(&network)
-                    .dispatcher()
-                    .on_done(|reply| assert_eq!(reply, FOREVER))
-                    .on_failed(|_, error| panic!("a job has failed: {error}"))
-                    .build();
                 for _ in 0..20 {
                     assert_eq!(caller.call(0).await, Ok(FOREVER));
-                    jobs.send(0).await?;
                 }
-                Ok(jobs.close().await?)
+                Ok(())
             })
     });
 }
@@ -308,8 +302,7 @@ fn expiry_fails_a_single_call_even_if_the_function_runs_to_the_end() {
                 .host("caller", move |network| async move {
                     add_ticket(&network, expiries.1)?;
                     let caller = Guarded::caller(&network).with_timeout(secs(600)).build();
-                    let keyed = caller.with_key([1; 16]);
-                    let results = futures_util::future::join(caller.call(0), keyed.call(0)).await;
+                    let results = futures_util::future::join(caller.call(0), caller.call(0)).await;
                     let expected = Err(expiries.2.clone());
                     assert_eq!(results, (expected.clone(), expected));
                     Ok(())

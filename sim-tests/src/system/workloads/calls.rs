@@ -1,12 +1,12 @@
-//! Every host makes calls and dispatches jobs, and every server handles both.
+//! Every host makes single calls and bursts of calls, and every server handles both.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use futures_util::{SinkExt, StreamExt, stream};
+use futures_util::{StreamExt, stream};
 use smalti_base::sync::IgnorePoison;
-use smalti_core::functions::{CallError, CallerBuilder, Handler};
+use smalti_core::functions::{CallError, Caller, CallerBuilder, Handler};
 use smalti_core::{Network, select};
 use smalti_sim::{
     AppResult, Control, Phase, Replica, Workload, phase, reached, sleep, wait_for_phase,
@@ -17,11 +17,9 @@ use crate::system::{SECOND, SERVERS};
 use crate::values::Payload;
 
 const CALL: &str = "call";
-const JOB: &str = "job";
+const BURST: &str = "burst";
 const PROBE: &str = "probe";
-const ATTEMPTS_MAX: u32 = 3;
 
-/// A call or a job.
 #[derive(Debug)]
 struct Request {
     client: String,
@@ -38,7 +36,7 @@ struct RequestLedger {
     open: BTreeMap<String, BTreeSet<u64>>,
     /// The hosts that have received a reply to a call.
     answered: BTreeSet<String>,
-    /// The pairs of a dispatcher and a worker that has started one of its jobs.
+    /// The pairs of a host and a server that has started a call of its bursts.
     assignments: BTreeSet<(String, String)>,
 }
 
@@ -133,8 +131,8 @@ impl CallWorkload {
         let mut builder = network
             .functions()
             .handler::<Payload, Payload, String>(function);
-        // A job queue is useful only if the workers have few slots.
-        if function == JOB || !self.run.setup.has_shipped_settings {
+        // A burst exceeds the slots of one handler, so the caller must use the others.
+        if function == BURST || !self.run.setup.has_shipped_settings {
             builder = builder.with_max_concurrent(2);
         }
         if let Some(validator) = self.run.setup.access.validator() {
@@ -142,7 +140,7 @@ impl CallWorkload {
         }
         builder.serve(move |Payload(id), _| {
             let client = requests.start(id);
-            if function == JOB {
+            if function == BURST {
                 requests.lock().assignments.insert((client, worker.clone()));
             }
             let clock = clock.clone();
@@ -168,25 +166,14 @@ impl CallWorkload {
         let run = &self.run;
         let caller = self.caller(network, CALL).build();
         while phase() < Phase::Check {
-            let (id, kind) = (run.unique(), run.roll(4));
-            let may_repeat = self.is_idempotent && kind != 0;
-            self.requests
-                .open(id, host, if may_repeat { u32::MAX } else { 1 });
-            let result = match kind {
+            let id = run.unique();
+            match run.roll(3) {
                 0 => {
-                    caller
-                        .with_key(u128::from(id).to_le_bytes())
-                        .call(Payload(id))
+                    self.call_once(&caller.routed_by(id.to_le_bytes()), host, id)
                         .await
                 }
-                1 => caller.routed_by(id.to_le_bytes()).call(Payload(id)).await,
-                _ => caller.call(Payload(id)).await,
-            };
-            if let Ok(reply) = result {
-                assert_eq!(reply, Payload(id), "a call has the reply of another");
-                self.requests.lock().answered.insert(host.to_owned());
+                _ => self.call_once(&caller, host, id).await,
             }
-            self.requests.end(id, result.err().as_ref());
             run.pause().await;
         }
         std::future::pending().await
@@ -212,24 +199,22 @@ impl CallWorkload {
         unreachable!("the stream is endless")
     }
 
-    async fn dispatch(&self, network: &Network, host: &str) -> Failure {
-        let run = &self.run;
-        let (done, failed) = (self.requests.clone(), self.requests.clone());
-        let mut jobs = self
-            .caller(network, JOB)
-            .dispatcher()
-            .with_max_attempts(ATTEMPTS_MAX)
-            .on_done(move |Payload(id)| done.end(id, None))
-            .on_failed(move |Payload(id), error| failed.end(id, Some(&error)))
-            .build();
-        let runs_max = if self.is_idempotent { ATTEMPTS_MAX } else { 1 };
+    async fn call_once(&self, caller: &Caller<Payload, Payload, String>, host: &str, id: u64) {
+        self.requests
+            .open(id, host, if self.is_idempotent { u32::MAX } else { 1 });
+        let result = caller.call(Payload(id)).await;
+        if let Ok(reply) = result {
+            assert_eq!(reply, Payload(id), "a call has the reply of another");
+            self.requests.lock().answered.insert(host.to_owned());
+        }
+        self.requests.end(id, result.err().as_ref());
+    }
+
+    async fn call_in_bursts(&self, network: &Network, host: &str) -> Failure {
+        let (run, caller) = (&self.run, self.caller(network, BURST).build());
         while phase() < Phase::Check {
-            // A burst exceeds the slots of one worker, so the dispatcher must use the others.
-            for _ in 0..=run.roll(10) {
-                let id = run.unique();
-                self.requests.open(id, host, runs_max);
-                jobs.send(Payload(id)).await?;
-            }
+            let calls = (0..=run.roll(10)).map(|_| self.call_once(&caller, host, run.unique()));
+            futures_util::future::join_all(calls).await;
             sleep(run.duration(SECOND, 6 * SECOND)).await;
         }
         std::future::pending().await
@@ -246,12 +231,12 @@ impl Workload for CallWorkload {
             let mut handlers = Vec::new();
             if is_server(&replica) {
                 handlers.push(self.handle(&network, &replica, CALL)?);
-                handlers.push(self.handle(&network, &replica, JOB)?);
+                handlers.push(self.handle(&network, &replica, BURST)?);
             }
             wait_for_phase(Phase::Faults).await;
             select! {
                 failure = self.call(&network, host) => failure,
-                failure = self.dispatch(&network, host) => failure,
+                failure = self.call_in_bursts(&network, host) => failure,
                 failure = self.probe(&network, &replica) => failure,
             }
         })

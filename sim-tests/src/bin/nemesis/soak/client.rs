@@ -303,14 +303,9 @@ async fn work(worker: &mut GroupConsumer<Message>, may_fail: bool) -> Result<()>
     Ok(delivery.ack().await?)
 }
 
-/// Makes a call with an idempotency key, and dispatches a job.
 async fn call(network: &Network, value: u64) -> Result<()> {
     let caller = Echo::caller(network).build();
-    let caller = caller.with_key(u128::from(value).to_le_bytes());
     let reply = caller.call(value).await?;
-    let mut jobs = Echo::caller(network).dispatcher().build();
-    jobs.send(value).await?;
-    jobs.close().await?;
     verify(reply == value, "a call returns its own reply")
 }
 
