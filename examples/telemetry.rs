@@ -1,5 +1,5 @@
 //! Exports `OpenTelemetry` spans for commands, strong reads and new connections, as children of the
-//! application's spans.
+//! application's spans, and propagates a trace from a caller to its handler.
 //!
 //! ```console
 //! $ cargo run -p smalti-examples --example telemetry
@@ -10,11 +10,15 @@
 
 use std::error::Error;
 
+use opentelemetry::propagation::TextMapPropagator as _;
 use opentelemetry::trace::TracerProvider as _;
+use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::SdkTracerProvider;
 use smalti::collections::Map;
+use smalti::functions::Never;
 use smalti::{Network, StoreId, unique_id};
 use tracing::Instrument;
+use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
@@ -50,7 +54,38 @@ async fn main() -> Result<(), Box<dyn Error>> {
     delivery
         .instrument(tracing::info_span!("delivery", supplier = "Anna"))
         .await?;
+    trace_a_call(&network)
+        .instrument(tracing::info_span!("checkout"))
+        .await?;
     network.shutdown().await;
     provider.shutdown()?;
+    Ok(())
+}
+
+/// Passes the current span to a handler in the W3C headers `traceparent` and `tracestate`.
+#[expect(
+    clippy::disallowed_types,
+    reason = "the propagator requires a `HashMap`"
+)]
+async fn trace_a_call(network: &Network) -> Result<(), Box<dyn Error>> {
+    let handler = network.functions().handler::<String, u32, Never>("price");
+    let _handler = handler.serve(|item, call| {
+        let headers: std::collections::HashMap<_, _> = call.metadata.into_iter().collect();
+        let span = tracing::info_span!(parent: None, "price", item);
+        // This fails only if the span is disabled.
+        let _ = span.set_parent(TraceContextPropagator::new().extract(&headers));
+        async { Ok(310) }.instrument(span)
+    })?;
+
+    let mut headers = std::collections::HashMap::<String, String>::new();
+    TraceContextPropagator::new().inject_context(&tracing::Span::current().context(), &mut headers);
+    let mut caller = network
+        .functions()
+        .caller::<String, u32, Never>("price")
+        .build();
+    for (key, value) in headers {
+        caller = caller.with_metadata(key, value);
+    }
+    caller.call("apples".to_owned()).await?;
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Runs the `telemetry` example as a process.
 
 #[test]
-fn command_spans_are_children_of_application_spans() {
+fn the_spans_of_commands_and_handlers_are_children_of_application_spans() {
     // `cargo test` builds the examples in a sibling of the test binary's directory.
     let test = std::env::current_exe().expect("the test binary should have a path");
     let output = std::process::Command::new(test.with_file_name("../examples/telemetry")).output();
@@ -26,4 +26,10 @@ fn command_spans_are_children_of_application_spans() {
     commands.retain(|span| field(span, "ParentSpanId") == delivery);
     assert_eq!(commands.len(), 2, "{printed}");
     assert!(commands[0].contains("stock"), "{printed}");
+    let (caller, handler) = (of("checkout")[0], of("price")[0]);
+    assert_eq!(
+        field(handler, "ParentSpanId"),
+        field(caller, "SpanId"),
+        "{printed}"
+    );
 }

@@ -12,7 +12,7 @@ use smalti_core::admin::StreamReport;
 use smalti_core::internal::BackupError;
 use smalti_core::testing::{ADMIN, CLIENT, GATEWAY, INSPECTION, RELAY, Transcoder, transcode};
 use smalti_discovery::paths::{HEADER_LEN, PacketAction, PathTable, RelayedPath, is_synthetic};
-use smalti_messaging::functions::Message;
+use smalti_messaging::functions::{Message, Response};
 
 use crate::script::Script;
 use crate::{Body, Seed, small_stack};
@@ -82,9 +82,13 @@ fn inspection(message: &[u8]) {
 }
 
 fn call(message: &[u8]) {
-    match decode(message).expect("the message was decoded before") {
-        Message::Unencodable(reason) => assert_printable(&reason),
-        Message::Refused(refusal) => assert_one_line(&refusal),
+    let message = decode(message).expect("the message was decoded before");
+    let (Message::Response(response) | Message::Answer { response, .. }) = message else {
+        return;
+    };
+    match response {
+        Response::Unencodable(reason) => assert_printable(&reason),
+        Response::Refused(refusal) => assert_one_line(&refusal),
         _ => {}
     }
 }

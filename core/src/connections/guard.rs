@@ -10,6 +10,7 @@ use smalti_base::wire::CloseCode;
 
 use super::LinkError;
 use super::handshake::PeerHello;
+use super::link::{Link, Protocol};
 use crate::runtime::Connection;
 use crate::task::{Tasks, warn_limited};
 use crate::watch;
@@ -114,6 +115,12 @@ impl ConnectionGuard {
         &self.0.connection
     }
 
+    /// Opens a link on this connection.
+    pub(crate) async fn open<P: Protocol>(&self) -> Result<Link<P>, LinkError> {
+        let stream = self.connection().open().await?;
+        Ok(Link::new(self.clone(), stream))
+    }
+
     /// Returns the peer's incarnation from its hello.
     pub(crate) fn incarnation(&self) -> Incarnation {
         self.0.peer_hello.incarnation
@@ -131,6 +138,12 @@ impl ConnectionGuard {
             "protocol violation; closing the connection"
         );
         connection.close(error.close_code(), &error.to_string());
+    }
+}
+
+impl Clone for ConnectionGuard {
+    fn clone(&self) -> Self {
+        self.0.guard()
     }
 }
 

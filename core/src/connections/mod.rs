@@ -210,9 +210,7 @@ impl Connections {
     ///
     /// Cancel safe. A dial in progress continues for other callers.
     pub(crate) async fn open<P: Protocol>(&self, peer: PeerId) -> Result<Link<P>, LinkError> {
-        let guard = self.guard(peer, P::ALPN).await?;
-        let stream = guard.connection().open().await?;
-        Ok(Link::new(guard, stream))
+        self.guard(peer, P::ALPN).await?.open().await
     }
 
     /// Dials the addresses of `at`, and returns the id and address of the node that responds. That

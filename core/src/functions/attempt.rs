@@ -1,12 +1,15 @@
-//! The caller's side of the link to a handler during one attempt of a call.
+//! The caller's side of one attempt of a call, after it was passed to a stream.
 
 use bytes::Bytes;
 use smalti_base::wire::CloseCode;
-use smalti_messaging::functions::{Call, CallRefusal, Message, PAYLOAD_LEN_MAX};
+use smalti_messaging::functions::call::Failure;
+use smalti_messaging::functions::{Call, CallRefusal, Message, PAYLOAD_LEN_MAX, Response};
 
 use super::call::FunctionProtocol;
+use super::outbound::{SharedCall, SharedOutcome};
 use crate::connections::LinkError;
 use crate::connections::link::{Link, LinkReceiver, LinkSender};
+use crate::runtime::StreamError;
 
 /// A handler's response to a call.
 pub(super) enum HandlerResponse {
@@ -24,8 +27,73 @@ pub(super) enum HandlerResponse {
     Unencodable(String),
 }
 
-/// A call whose request has been sent to a handler.
-pub(super) struct SentCall {
+impl HandlerResponse {
+    fn new(response: Response, payload: Bytes) -> Result<Self, Failure> {
+        Ok(match response {
+            Response::Refused(refusal) => Self::Refused(refusal),
+            Response::Item => Self::Reply(payload, true),
+            Response::Last => Self::Reply(payload, false),
+            Response::Failed => Self::Failed(payload),
+            Response::End => Self::End,
+            Response::NoReply => Self::NoReply,
+            Response::Unencodable(reason) => Self::Unencodable(reason),
+            Response::TicketExpired => return Err(Failure::CallerTicketExpired),
+            Response::Aborted => return Err(Failure::Unknown),
+        })
+    }
+}
+
+/// A call that has been passed to a stream. Dropping it cancels the call.
+pub(super) enum SentCall {
+    Shared(SharedCall),
+    Own(Box<CallStream>),
+}
+
+impl SentCall {
+    /// Waits for the handler's next response. Cancel safe.
+    pub(super) async fn answer(&mut self) -> Result<HandlerResponse, Failure> {
+        loop {
+            match self {
+                Self::Shared(call) => match call.outcome().await {
+                    Some(SharedOutcome::Answered(response, payload)) => {
+                        return HandlerResponse::new(response, payload);
+                    }
+                    Some(SharedOutcome::Moved(link)) => *self = Self::Own(CallStream::new(link)),
+                    Some(SharedOutcome::Unread) | None => return Err(Failure::Unknown),
+                },
+                Self::Own(stream) => {
+                    let (response, payload) =
+                        stream.answer().await.map_err(|error| lost(&error))?;
+                    return HandlerResponse::new(response, payload);
+                }
+            }
+        }
+    }
+
+    /// Cancels the call, and returns whether the handler cannot have started it.
+    pub(super) fn withdraw(&mut self) -> bool {
+        match self {
+            Self::Shared(call) => call.withdraw(),
+            Self::Own(stream) => {
+                stream.receiver.stop(CloseCode::CANCELLED);
+                false
+            }
+        }
+    }
+}
+
+fn lost(error: &LinkError) -> Failure {
+    tracing::debug!(%error, "lost the handler of a call");
+    match error {
+        LinkError::Stream(StreamError::Reset(CloseCode::CALL_TICKET_EXPIRED)) => {
+            Failure::CallerTicketExpired
+        }
+        _ => Failure::Unknown,
+    }
+}
+
+/// The stream of a single call.
+pub(super) struct CallStream {
     /// Dropping the receiver cancels the call at the handler.
     receiver: LinkReceiver<FunctionProtocol>,
     sender: LinkSender<FunctionProtocol>,
@@ -33,15 +101,27 @@ pub(super) struct SentCall {
     pending_message: Option<Message>,
 }
 
-impl SentCall {
+impl CallStream {
+    fn new(link: Link<FunctionProtocol>) -> Box<Self> {
+        let (sender, receiver) = link.split();
+        Box::new(Self {
+            receiver,
+            sender,
+            pending_message: None,
+        })
+    }
+
     /// Sends a call to a handler. If this fails, the function cannot have run, because the handler
     /// has not received the complete request.
     pub(super) async fn send(
         link: Link<FunctionProtocol>,
         call: Call,
         request: Bytes,
-    ) -> Result<Self, LinkError> {
-        let (mut sender, mut receiver) = link.split();
+    ) -> Result<SentCall, LinkError> {
+        let mut stream = Self::new(link);
+        let Self {
+            sender, receiver, ..
+        } = &mut *stream;
         sender.queue(&Message::Call(Box::new(call)))?;
         let pending_message = crate::select! {
             sent = sender.send_payload(request, PAYLOAD_LEN_MAX) => {
@@ -59,25 +139,17 @@ impl SentCall {
         };
         if pending_message
             .as_ref()
-            .is_some_and(|it| !matches!(it, Message::Refused(_)))
+            .is_some_and(|it| !matches!(it, Message::Response(Response::Refused(_))))
         {
             let error = "the handler replied before it received the request".to_owned();
             return Err(receiver.violation(LinkError::Violation(error)));
         }
-        Ok(Self {
-            receiver,
-            sender,
-            pending_message,
-        })
+        stream.pending_message = pending_message;
+        Ok(SentCall::Own(stream))
     }
 
-    /// Cancels the call at the handler.
-    pub(super) fn cancel(&mut self, code: CloseCode) {
-        self.receiver.stop(code);
-    }
-
-    /// Waits for the handler's next response. Cancel safe.
-    pub(super) async fn answer(&mut self) -> Result<HandlerResponse, LinkError> {
+    /// Waits for the handler's next response and its payload. Cancel safe.
+    async fn answer(&mut self) -> Result<(Response, Bytes), LinkError> {
         let peer = self.receiver.peer();
         let message = match self.pending_message.clone() {
             Some(pending_message) => pending_message,
@@ -88,27 +160,18 @@ impl SentCall {
                 .ok_or(LinkError::NoResponse { peer })?,
         };
         self.pending_message = Some(message.clone());
-        let answer = match message {
-            Message::Refused(refusal) => HandlerResponse::Refused(refusal),
-            Message::Item => HandlerResponse::Reply(self.payload().await?, true),
-            Message::Last => HandlerResponse::Reply(self.payload().await?, false),
-            Message::Failed => HandlerResponse::Failed(self.payload().await?),
-            Message::End => HandlerResponse::End,
-            Message::NoReply => HandlerResponse::NoReply,
-            Message::Unencodable(reason) => HandlerResponse::Unencodable(reason),
-            Message::Call(_) => {
-                let error =
-                    LinkError::Violation("unexpected message in the reply to a call".to_owned());
-                return Err(self.receiver.violation(error));
+        let Message::Response(response) = message else {
+            let error = "unexpected message in the reply to a call".to_owned();
+            return Err(self.receiver.violation(LinkError::Violation(error)));
+        };
+        let payload = match response {
+            Response::Item | Response::Last | Response::Failed => {
+                let payload = self.receiver.recv_payload(PAYLOAD_LEN_MAX).await?;
+                payload.ok_or(LinkError::NoResponse { peer })?
             }
+            _ => Bytes::new(),
         };
         self.pending_message = None;
-        Ok(answer)
-    }
-
-    async fn payload(&mut self) -> Result<Bytes, LinkError> {
-        let payload = self.receiver.recv_payload(PAYLOAD_LEN_MAX).await?;
-        let peer = self.receiver.peer();
-        payload.ok_or(LinkError::NoResponse { peer })
+        Ok((response, payload))
     }
 }

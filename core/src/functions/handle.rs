@@ -11,10 +11,16 @@ use smalti_base::id::FunctionId;
 use smalti_base::sync::IgnorePoison;
 use smalti_discovery::LocalChange;
 use smalti_messaging::functions::pool::Pool;
-use smalti_messaging::functions::{CallRefusal, FUNCTIONS_MAX, Message, ServedFunctions};
+use smalti_messaging::functions::{
+    Call, CallRefusal, FUNCTIONS_MAX, Message, Response, ServedFunctions,
+};
 use tokio_util::sync::CancellationToken;
 
-use super::call::{FunctionProtocol, IncomingCall, Serve, refuse};
+use super::call::FunctionProtocol;
+use super::inbound;
+use super::outbound::Outbound;
+use super::responder::Responder;
+use super::serving::{Admitted, FunctionServer, IncomingCall, Request};
 use crate::connections::link::Link;
 use crate::connections::{Connections, Listener, Permit};
 use crate::discovery::Discovery;
@@ -41,7 +47,12 @@ use crate::tickets::Gates;
 pub struct Functions(pub(super) Arc<FunctionsShared>);
 
 pub(super) struct FunctionsShared {
+    /// The tasks of the calls, for which a shutdown waits.
     pub(super) tasks: Tasks,
+    /// The tasks of the shared streams that this node serves, which end after the calls.
+    inbound_tasks: Tasks,
+    pub(super) node_tasks: Tasks,
+    pub(super) outbound: Arc<Outbound>,
     pub(super) connections: Connections,
     pub(super) discovery: Discovery,
     pub(super) gates: Gates,
@@ -49,6 +60,8 @@ pub(super) struct FunctionsShared {
     registry: Mutex<FunctionRegistry>,
     /// Cancelled when the node starts to shut down. Running handlers may still make calls.
     pub(super) draining: CancellationToken,
+    /// Cancelled when the calls that this node serves have ended.
+    pub(super) drained: CancellationToken,
     /// Cancelled when the running calls have ended, or when their grace period is over.
     pub(super) shutdown: CancellationToken,
 }
@@ -78,7 +91,7 @@ fn offer(functions: impl Iterator<Item = FunctionId>) -> LocalChange {
 }
 
 struct RegisteredFunction {
-    server: Arc<dyn Serve>,
+    server: Arc<FunctionServer>,
     generation: u64,
 }
 
@@ -95,6 +108,10 @@ pub(crate) struct FunctionDependencies<'a> {
 pub(crate) fn start(dependencies: FunctionDependencies<'_>) -> Functions {
     let functions = Functions(Arc::new(FunctionsShared {
         tasks: dependencies.tasks.child(),
+        inbound_tasks: dependencies.tasks.child(),
+        node_tasks: dependencies.tasks.clone(),
+        outbound: Outbound::new(dependencies.tasks.clone(), dependencies.connections.clone()),
+        drained: CancellationToken::new(),
         connections: dependencies.connections.clone(),
         discovery: dependencies.discovery.clone(),
         gates: dependencies.gates.clone(),
@@ -127,7 +144,7 @@ impl Functions {
     pub(super) fn register(
         &self,
         function: FunctionId,
-        server: Arc<dyn Serve>,
+        server: Arc<FunctionServer>,
     ) -> Result<u64, Error> {
         if self.0.draining.is_cancelled() {
             return Err(shutting_down());
@@ -186,7 +203,7 @@ impl Functions {
             drop(registry);
             // Drop the server outside the lock, because that also drops the application's closure.
             if let Some(removed) = removed {
-                removed.server.close();
+                removed.server.slots.close();
             }
         }
     }
@@ -202,8 +219,10 @@ impl Functions {
         if !served.is_empty() {
             self.0.discovery.withdraw(offer(std::iter::empty()));
         }
-        served.into_values().for_each(|it| it.server.close());
+        served.into_values().for_each(|it| it.server.slots.close());
         self.0.tasks.ended().await;
+        self.0.drained.cancel();
+        self.0.inbound_tasks.ended().await;
     }
 
     /// Fails new calls.
@@ -217,34 +236,55 @@ impl Functions {
         listener.serve(tasks, "serve a call", serve).await;
     }
 
-    async fn serve(self, link: Link<FunctionProtocol>, request: Message, permit: Permit) {
-        let Message::Call(call) = request else { return };
+    /// Returns the server of the function that `call` names.
+    pub(super) fn server(&self, call: &Call) -> Result<Arc<FunctionServer>, CallRefusal> {
         let server = self
             .registry()
             .served
             .get(&call.function)
             .map(|it| it.server.clone());
-        match server {
-            Some(server) => {
-                let caller = link.peer();
-                let (sender, receiver) = link.split();
-                let permit = Some(permit);
-                server
-                    .serve(IncomingCall {
-                        caller,
-                        call: *call,
-                        sender,
-                        receiver,
-                        permit,
-                    })
-                    .await;
+        server.ok_or(CallRefusal::UnknownFunction)
+    }
+
+    async fn serve(self, link: Link<FunctionProtocol>, first: Message, permit: Permit) {
+        match first {
+            Message::Share => {
+                if let Some(charge) = permit.without_deadline() {
+                    let serve = inbound::serve(self.clone(), link, charge);
+                    self.0.inbound_tasks.spawn("serve a shared stream", serve);
+                }
             }
-            None => {
-                let (sender, receiver) = link.split();
-                // Stops the caller from sending the rest of its request.
-                drop(receiver);
-                refuse(sender, CallRefusal::UnknownFunction, &self.0.tasks).await;
+            Message::Moved(id) => self.0.outbound.moved(id, link),
+            Message::Call(call) => {
+                let (caller, (sender, receiver)) = (link.peer(), link.split());
+                let responder = Responder::Own(sender);
+                match self.server(&call) {
+                    Ok(server) => {
+                        let admitted =
+                            Admitted::NotYet(self.0.tasks.runtime().now(), Box::new(permit));
+                        let (call, request) = (*call, Request::Unread(receiver));
+                        server
+                            .serve(
+                                IncomingCall {
+                                    caller,
+                                    call,
+                                    request,
+                                    admitted,
+                                },
+                                responder,
+                            )
+                            .await;
+                    }
+                    Err(refusal) => {
+                        // Stops the caller from sending the rest of its request.
+                        drop(receiver);
+                        responder
+                            .finish(Some(Response::Refused(refusal)), &self.0.tasks)
+                            .await;
+                    }
+                }
             }
+            _ => {}
         }
     }
 }

@@ -2,17 +2,17 @@
 
 use std::future::Future;
 use std::marker::PhantomData;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
 use smalti_base::Error;
 use smalti_base::id::FunctionId;
 use smalti_messaging::datum::Datum;
+use smalti_messaging::functions::Response;
+use smalti_messaging::functions::admission::HandlerLimits;
 
 use super::handle::Functions;
-use super::serving::{CallContext, FunctionServer, HandlerSettings};
+use super::serving::{CallContext, ErasedFunction, FunctionServer};
 use super::stats::{HandlerCounters, HandlerStats};
 use crate::tickets::{TicketValidator, Validators};
 
@@ -104,7 +104,7 @@ impl Functions {
 pub struct HandlerBuilder<Q, R, E> {
     functions: Functions,
     function: FunctionId,
-    settings: HandlerSettings,
+    limits: HandlerLimits,
     validators: Validators,
     types: PhantomData<fn(Q) -> (R, E)>,
 }
@@ -120,7 +120,7 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
         Self {
             functions,
             function,
-            settings: HandlerSettings::default(),
+            limits: HandlerLimits::default(),
             validators: Validators::default(),
             types: PhantomData,
         }
@@ -151,7 +151,7 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
 
     /// Sets the maximum number of calls that run concurrently. The default is 256.
     pub const fn with_max_concurrent(mut self, calls: usize) -> Self {
-        self.settings.max_concurrent = calls;
+        self.limits.max_concurrent = calls;
         self
     }
 
@@ -159,7 +159,7 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
     ///
     /// A call queues only if every handler is full, or if a key routes it to this handler.
     pub const fn with_max_waiting(mut self, calls: usize) -> Self {
-        self.settings.max_waiting = calls;
+        self.limits.max_waiting = calls;
         self
     }
 
@@ -181,7 +181,7 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
     /// # Ok(()) }
     /// ```
     pub const fn run_to_completion(mut self) -> Self {
-        self.settings.runs_to_completion = true;
+        self.limits.runs_to_completion = true;
         self
     }
 
@@ -209,8 +209,8 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
         F: Fn(Q, CallContext) -> T + Send + Sync + 'static,
         T: Future<Output = Result<R, E>> + Send + 'static,
     {
-        self.register(false, move |request, call| SingleReply {
-            run: Some(Box::pin(run(request, call))),
+        self.register(&Response::Last, move |request, call| {
+            futures_util::stream::once(run(request, call))
         })
     }
 
@@ -235,10 +235,10 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
         F: Fn(Q, CallContext) -> S + Send + Sync + 'static,
         S: Stream<Item = Result<R, E>> + Send + 'static,
     {
-        self.register(true, run)
+        self.register(&Response::Item, run)
     }
 
-    fn register<F, S>(self, is_streaming: bool, run: F) -> Result<Handler, Error>
+    fn register<F, S>(self, kind: &'static Response, run: F) -> Result<Handler, Error>
     where
         F: Fn(Q, CallContext) -> S + Send + Sync + 'static,
         S: Stream<Item = Result<R, E>> + Send + 'static,
@@ -246,16 +246,13 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
         let Self {
             functions,
             function,
-            settings,
+            limits,
             validators,
             ..
         } = self;
         let gate = functions.0.gates.open(function.label(), validators);
-        let settings = HandlerSettings {
-            is_streaming,
-            ..settings
-        };
-        let server = FunctionServer::new(&functions, function, settings, gate, run);
+        let erased = ErasedFunction::new(&functions.0.tasks, kind, run);
+        let server = FunctionServer::new(&functions, (function, erased), limits, gate);
         let counters = server.counters.clone();
         let generation = functions.register(function, server)?;
         Ok(Handler {
@@ -264,23 +261,5 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
             generation,
             counters,
         })
-    }
-}
-
-/// Adapts a future to a stream with a single reply.
-struct SingleReply<T> {
-    run: Option<Pin<Box<T>>>,
-}
-
-impl<T: Future> Stream for SingleReply<T> {
-    type Item = T::Output;
-
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<T::Output>> {
-        let Some(run) = &mut self.run else {
-            return Poll::Ready(None);
-        };
-        let output = ready!(run.as_mut().poll(cx));
-        self.run = None;
-        Poll::Ready(Some(output))
     }
 }

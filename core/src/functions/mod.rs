@@ -31,9 +31,13 @@ pub(crate) mod declare;
 mod error;
 mod handle;
 mod handler;
+mod inbound;
+mod outbound;
+mod responder;
 #[cfg(feature = "tower")]
 mod service;
 mod serving;
+mod slots;
 mod stats;
 
 pub(crate) use call::FunctionProtocol;

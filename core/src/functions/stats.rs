@@ -4,7 +4,7 @@ use std::sync::Mutex;
 
 use smalti_base::id::FunctionId;
 use smalti_base::sync::IgnorePoison;
-use smalti_messaging::functions::Message;
+use smalti_messaging::functions::Response;
 
 use crate::observer::{Activity, Outcome, Span};
 
@@ -87,11 +87,11 @@ pub(super) struct Inflight<'a> {
 
 impl Inflight<'_> {
     /// Ends the call, whose last message to the caller is `last`.
-    pub(super) fn finish(mut self, last: &Message) {
-        self.is_served = !matches!(last, Message::NoReply | Message::Unencodable(_));
+    pub(super) fn finish(mut self, last: &Response) {
+        self.is_served = !matches!(last, Response::NoReply | Response::Unencodable(_));
         self.span.end(match last {
-            Message::Failed => Outcome::Failed(&"the function returned an error"),
-            Message::NoReply | Message::Unencodable(_) => Outcome::Failed(&"no reply"),
+            Response::Failed => Outcome::Failed(&"the function returned an error"),
+            Response::NoReply | Response::Unencodable(_) => Outcome::Failed(&"no reply"),
             _ => Outcome::Ok,
         });
     }

@@ -67,7 +67,11 @@ impl TaskCounter {
     }
 
     fn change(&self, change: fn(&mut usize)) {
-        self.count.send_modify(change);
+        // Waiters need to learn only that the last task has ended.
+        self.count.send_if_modified(|count| {
+            change(count);
+            *count == 0
+        });
         if let Some(parent) = &self.parent {
             parent.change(change);
         }

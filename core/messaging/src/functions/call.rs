@@ -15,8 +15,8 @@ const RETRY_BACKOFF: Backoff =
     Backoff::exponential(Duration::from_millis(10), Duration::from_secs(1));
 
 /// The maximum number of running calls of one caller. A connection has a limited number of streams.
-/// Without this limit, the calls of one slow function could use them all and block the calls of
-/// other functions.
+/// Without this limit, the large or streaming calls of one slow function could use them all and
+/// block the calls of other functions.
 pub const RUNNING_MAX: usize = 1_024;
 
 /// The reason why a call has ended without an answer.

@@ -1,6 +1,6 @@
 //! The wire messages of the RPC protocol, and the catalog extension that lists a node's functions.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -15,14 +15,66 @@ use smalti_discovery::{EntryVersion, PeerEntry};
 pub const FUNCTIONS_ALPN: Alpn = Alpn::new("/smalti/functions/1");
 /// The maximum size in bytes of an encoded request, reply or error.
 pub const PAYLOAD_LEN_MAX: usize = 16 << 20;
-/// The maximum size in bytes of a control message.
-pub const CALL_LEN_MAX: usize = 4 << 10;
+/// The maximum size in bytes of a request or reply on a shared stream.
+pub const SHARED_LEN_MAX: usize = 16 << 10;
+/// The maximum [size](metadata_len) of a call's metadata.
+pub const METADATA_LEN_MAX: usize = 8 << 10;
+/// The maximum size in bytes of a message, without a payload that follows it.
+pub const CALL_LEN_MAX: usize = SHARED_LEN_MAX + METADATA_LEN_MAX + 1_024;
 
-/// A control message. Payloads follow their control message without further encoding.
+/// Returns the size of metadata in bytes. As in HTTP/2, each entry counts 32 further bytes.
+#[must_use]
+pub fn metadata_len(metadata: &BTreeMap<String, String>) -> usize {
+    metadata
+        .iter()
+        .map(|(key, value)| key.len() + value.len() + 32)
+        .sum()
+}
+
+/// Identifies a call on a shared stream. The ids increase.
+pub type CallId = u64;
+
+/// A message of the [protocol](super).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message {
-    /// The caller's first message. The request follows.
+    /// Starts the stream of one call. The request follows without further encoding.
     Call(Box<Call>),
+    /// Starts a stream on which a handler responds to this call of a shared stream.
+    Moved(CallId),
+    /// A response on the stream of one call. Its payload, if any, follows without further encoding.
+    Response(Response),
+    /// Starts a shared stream.
+    Share,
+    /// A call on a shared stream.
+    Start {
+        /// The id of the call.
+        id: CallId,
+        /// The header.
+        call: Box<Call>,
+        /// The encoded request.
+        request: Bytes,
+    },
+    /// The caller no longer waits for this call of a shared stream.
+    Cancel(CallId),
+    /// The only response to a call of a shared stream.
+    Answer {
+        /// The id of the call.
+        id: CallId,
+        /// The response.
+        response: Response,
+        /// The encoded reply or error, if the response has one.
+        payload: Bytes,
+    },
+    /// The handler's node has drained, and ends a shared stream.
+    Closed {
+        /// The calls from this id on have not started.
+        unread: CallId,
+    },
+}
+
+/// A handler's response to a call.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Response {
     /// The handler has not started the function and will not start it.
     Refused(CallRefusal),
     /// A reply follows, and it is not the last one.
@@ -38,6 +90,10 @@ pub enum Message {
     /// The function has run, but its reply or error cannot be sent for this reason. Nothing
     /// follows.
     Unencodable(#[serde(deserialize_with = "text::deserialize")] String),
+    /// The handler has cancelled the call, because the caller's ticket has expired.
+    TicketExpired,
+    /// The call has ended without a result, for example at its deadline.
+    Aborted,
 }
 
 /// The header of a call, which precedes the request.
@@ -60,6 +116,8 @@ pub struct Call {
     pub tickets: Option<EntryVersion>,
     /// Whether the call may queue if the handler is full. Otherwise the handler refuses it.
     pub may_wait: bool,
+    /// The application's metadata.
+    pub metadata: BTreeMap<String, String>,
 }
 
 /// The reason why a handler refused a call without starting the function.
@@ -95,6 +153,9 @@ pub enum CallRefusal {
     /// The call was still in the handler's queue shortly before its deadline.
     #[error("the handler had no free slot before the deadline")]
     QueueTimeout,
+    /// The metadata exceeds 8 KiB. The caller detects this without sending the call.
+    #[error("the metadata exceeds the maximum of {METADATA_LEN_MAX} bytes")]
+    MetadataTooLarge,
 }
 
 /// The functions that a node serves according to its catalog entry.

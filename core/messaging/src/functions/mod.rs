@@ -1,28 +1,35 @@
-//! The protocol of RPCs, and the sans-IO state machines that route calls.
+//! The protocol of RPCs, and the sans-IO state machines that route and admit calls.
 //!
-//! A call is one bidirectional stream, which the caller opens on the [`FUNCTIONS_ALPN`] connection:
+//! The small calls from one node to another share a stream of the [`FUNCTIONS_ALPN`] connection:
 //!
 //! ```text
-//!   caller     Call, request, end of stream
-//!   handler    one of these:
-//!                Refused                         the function has not started
-//!                Last, reply                     the only reply
-//!                Item, reply, ..  End            any number of replies
-//!                Item, reply, ..  Failed, error  the application's error, after any replies
-//!                Item, reply, ..  Unencodable    the function ran, but its reply cannot be sent
-//!                Item, reply, ..  NoReply        the function panicked
+//!   caller     Share, and then Start or Cancel for each call
+//!   handler    an Answer for each call, and Closed if the node has drained
 //! ```
 //!
-//! A caller cancels a call by stopping the stream.
+//! A request above [`SHARED_LEN_MAX`] has a stream of its own, which starts with `Call`. For a
+//! larger reply or for streamed replies, the handler opens a stream that starts with `Moved`. The
+//! caller cancels such a call by stopping its stream. The responses are one of these sequences:
+//!
+//! ```text
+//!   Refused                         the function has not started
+//!   Last, reply                     the only reply
+//!   Item, reply, ..  End            any number of replies
+//!   Item, reply, ..  Failed, error  the application's error, after any replies
+//!   Item, reply, ..  Unencodable    the function ran, but its reply cannot be sent
+//!   Item, reply, ..  NoReply        the function panicked
+//! ```
 //!
 //! | Module | Decides |
 //! | --- | --- |
 //! | [`pool`] | handler selection, for all callers of a function on one node |
 //! | [`call`] | the routing, retries and failure of a call |
+//! | [`admission`] | the limits, the queue and the deadlines of a handler |
 //!
 //! A call of a function that is not idempotent is sent again only if no handler can have started
 //! it.
 
+pub mod admission;
 pub mod call;
 mod message;
 pub mod pool;
@@ -30,6 +37,6 @@ pub mod pool;
 mod tests;
 
 pub use message::{
-    CALL_LEN_MAX, Call, CallRefusal, FUNCTIONS_ALPN, FUNCTIONS_MAX, Message, PAYLOAD_LEN_MAX,
-    ServedFunctions,
+    CALL_LEN_MAX, Call, CallId, CallRefusal, FUNCTIONS_ALPN, FUNCTIONS_MAX, METADATA_LEN_MAX,
+    Message, PAYLOAD_LEN_MAX, Response, SHARED_LEN_MAX, ServedFunctions, metadata_len,
 };

@@ -184,6 +184,7 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
             core: self.into_core(),
             not_after: Instant::FAR_FUTURE,
             route: None,
+            metadata: std::collections::BTreeMap::new(),
             types: PhantomData,
         }
     }

@@ -7,6 +7,7 @@ mod shared;
 mod transfer;
 mod when;
 
+use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
@@ -17,6 +18,7 @@ use smalti_base::id::Digest;
 use smalti_base::time::{Duration, Instant};
 use smalti_messaging::datum::Datum;
 use smalti_messaging::functions::call::{CallOptions, Failure, Router, RouterAction};
+use smalti_messaging::functions::{CallRefusal, METADATA_LEN_MAX, metadata_len};
 pub use when::CallerConditions;
 
 use self::replies::ReplyReader;
@@ -53,6 +55,7 @@ pub struct Caller<Q, R, E> {
     timeout: Duration,
     not_after: Instant,
     route: Option<Digest>,
+    metadata: BTreeMap<String, String>,
     types: PhantomData<fn(Q) -> (R, E)>,
 }
 
@@ -66,6 +69,7 @@ impl<Q, R, E> Clone for Caller<Q, R, E> {
     fn clone(&self) -> Self {
         Self {
             core: self.core.clone(),
+            metadata: self.metadata.clone(),
             types: PhantomData,
             ..*self
         }
@@ -101,6 +105,28 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
             not_after: self.not_after.min(call.deadline),
             ..self.clone()
         }
+    }
+
+    /// Returns a caller whose calls also have this entry in their
+    /// [`metadata`](CallContext::metadata), for example to propagate a trace.
+    ///
+    /// The entry replaces an earlier one with the same key. The metadata is limited to 8 KiB, where
+    /// each entry counts 32 bytes in addition to its key and its value. A call with more fails with
+    /// [`CallRefusal::MetadataTooLarge`].
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::functions::{Caller, Never};
+    /// # async fn example(caller: Caller<String, u64, Never>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// let price = caller.with_metadata("tenant", "bakery").call("bread".to_owned()).await?;
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn with_metadata(&self, key: impl Into<String>, value: impl Into<String>) -> Self {
+        let mut caller = self.clone();
+        caller.metadata.insert(key.into(), value.into());
+        caller
     }
 
     /// Returns a caller that sends all calls with the same routing `key` to the same handler.
@@ -225,6 +251,9 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
     }
 
     async fn send(&self, request: Bytes) -> Result<ReplyReader<R, E>, CallError<E>> {
+        if metadata_len(&self.metadata) > METADATA_LEN_MAX {
+            return Err(CallError::Rejected(CallRefusal::MetadataTooLarge));
+        }
         let core = &self.core;
         let options = CallOptions {
             deadline: (core.now() + self.timeout).min(self.not_after),
@@ -232,7 +261,7 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
             route: self.route,
         };
         let mut span = Span::start(Activity::Call(core.function));
-        match route(core, options, &request).await {
+        match route(core, options, (&request, &self.metadata)).await {
             Ok(answered) => {
                 span.end(answered.outcome());
                 Ok(ReplyReader::new(answered))
@@ -246,7 +275,7 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
 async fn route(
     core: &Arc<CallerCore>,
     options: CallOptions,
-    request: &Bytes,
+    request: transfer::Request<'_>,
 ) -> Result<transfer::AnsweredAttempt, Failure> {
     let begun = core.now();
     let permit = core.permit(options.deadline).await.ok_or(Failure::Busy)?;
@@ -258,13 +287,11 @@ async fn route(
         }
         let pause = match core.decide(|now, pool, candidates| router.next(now, pool, candidates)) {
             RouterAction::Send(attempt) => {
-                let (running, request) = (
-                    RunningAttempt::new(core, attempt, begun, stalled.clone()),
-                    request.clone(),
-                );
-                attempts.push(Box::pin(
-                    async move { (attempt, running.send(&request).await) },
-                ));
+                let running = RunningAttempt::new(core, attempt, begun, stalled.clone());
+                let (payload, metadata) = (request.0.clone(), request.1.clone());
+                attempts.push(Box::pin(async move {
+                    (attempt, running.send((&payload, &metadata)).await)
+                }));
                 None
             }
             RouterAction::Await => None,

@@ -1,5 +1,6 @@
 //! One attempt of a call: connects, sends the request and waits for the first answer.
 
+use std::collections::BTreeMap;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 
@@ -7,19 +8,20 @@ use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::liveness::Traffic;
 use smalti_base::time::{Duration, Instant};
-use smalti_base::wire::CloseCode;
 use smalti_messaging::functions::call::{Attempt, AttemptError, Failure};
 use smalti_messaging::functions::pool::Health;
-use smalti_messaging::functions::{Call, CallRefusal};
+use smalti_messaging::functions::{Call, CallRefusal, SHARED_LEN_MAX};
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 
 use super::CallerCore;
 use crate::connections::LinkError;
-use crate::functions::attempt::{HandlerResponse, SentCall};
+use crate::functions::attempt::{CallStream, HandlerResponse, SentCall};
 use crate::functions::call::FunctionProtocol;
 use crate::observer::Outcome;
-use crate::runtime::StreamError;
 use crate::tickets::while_admitted;
+
+/// The encoded request and the metadata of a call.
+pub(super) type Request<'a> = (&'a Bytes, &'a BTreeMap<String, String>);
 
 /// An attempt that the router has started. Dropping it records the handler's
 /// latency and health in the function's pool.
@@ -80,7 +82,10 @@ impl RunningAttempt {
     }
 
     /// Sends the request, and waits for the first answer.
-    pub(super) async fn send(mut self, request: &Bytes) -> Result<AnsweredAttempt, AttemptError> {
+    pub(super) async fn send(
+        mut self,
+        request: Request<'_>,
+    ) -> Result<AnsweredAttempt, AttemptError> {
         let result = self.exchange(request).await;
         self.health = match &result {
             Ok((HandlerResponse::Reply(..) | HandlerResponse::End, _)) => Health::Succeeded,
@@ -106,38 +111,85 @@ impl RunningAttempt {
         })
     }
 
-    async fn exchange(&self, request: &Bytes) -> Result<(HandlerResponse, SentCall), AttemptError> {
-        let (core, attempt) = (&*self.core, &self.attempt);
-        let sending = async {
-            let opening = core
-                .functions
-                .0
-                .connections
-                .open::<FunctionProtocol>(attempt.peer);
+    async fn exchange(
+        &self,
+        request: Request<'_>,
+    ) -> Result<(HandlerResponse, SentCall), AttemptError> {
+        let (core, attempt, mut sent) = (&*self.core, &self.attempt, None);
+        // Safety: send the request only while the handler has a valid ticket, because the request
+        // may be confidential. The ticket can expire while this node connects.
+        let sending = while_admitted(
+            core.gate.as_ref(),
+            &attempt.peer,
+            self.write(request, &mut sent),
+        );
+        let result = sending.await.unwrap_or(Err(AttemptError::Unauthorized));
+        // Safety: a call that was written at the last moment must not be sent again.
+        let mut sent = match (result, sent) {
+            (Ok(()), Some(sent)) => sent,
+            (Err(error), Some(SentCall::Shared(call))) => match call.take_back() {
+                true => return Err(error),
+                false => SentCall::Shared(call),
+            },
+            (result, _) => return Err(result.err().unwrap_or(AttemptError::Unreachable)),
+        };
+        let answer = core.answer(attempt.peer, &mut sent);
+        let error = match self.supervise(attempt.deadline, true, pin!(answer)).await {
+            Ok(Ok(HandlerResponse::Refused(refusal))) => {
+                return Err(AttemptError::Refused(refusal));
+            }
+            Ok(Ok(answer)) => return Ok((answer, sent)),
+            Ok(Err(failure)) => AttemptError::Lost(failure),
+            Err(error) => error,
+        };
+        Err(if sent.withdraw() {
+            AttemptError::Unreachable
+        } else {
+            error
+        })
+    }
+
+    /// Passes the call to a stream, and waits until it is written or is about to be.
+    async fn write(
+        &self,
+        request: Request<'_>,
+        sent: &mut Option<SentCall>,
+    ) -> Result<(), AttemptError> {
+        let (shared, attempt, payload) = (&self.core.functions.0, &self.attempt, request.0.clone());
+        if payload.len() <= SHARED_LEN_MAX {
+            let mut call = (shared.outbound).start(
+                attempt.peer,
+                self.header(request),
+                attempt.deadline,
+                payload,
+            );
+            let written = call.written.take();
+            *sent = Some(SentCall::Shared(call));
+            return match written {
+                Some(written) => self
+                    .supervise(attempt.connect_by, false, pin!(written))
+                    .await
+                    .map(drop),
+                None => Ok(()),
+            };
+        }
+        let own_stream = async {
+            let opening = shared.connections.open::<FunctionProtocol>(attempt.peer);
             let link = self
                 .supervise(attempt.connect_by, false, pin!(opening))
                 .await?;
-            let link = link.map_err(unreachable)?;
-            let sending = SentCall::send(link, self.header(request), request.clone());
-            let sent = self
+            let sending =
+                CallStream::send(link.map_err(unreachable)?, self.header(request), payload);
+            let result = self
                 .supervise(attempt.deadline, false, pin!(sending))
                 .await?;
-            sent.map_err(unreachable)
+            result.map_err(unreachable)
         };
-        // Safety: send the request only while the handler has a valid ticket, because the request
-        // may be confidential. The ticket can expire while this node connects.
-        let sending = while_admitted(core.gate.as_ref(), &attempt.peer, sending);
-        let mut sent = sending.await.ok_or(AttemptError::Unauthorized)??;
-        let answer = core.answer(attempt.peer, &mut sent);
-        let answer = self.supervise(attempt.deadline, true, pin!(answer)).await?;
-        match answer {
-            Ok(HandlerResponse::Refused(refusal)) => Err(AttemptError::Refused(refusal)),
-            Ok(answer) => Ok((answer, sent)),
-            Err(failure) => Err(AttemptError::Lost(failure)),
-        }
+        *sent = Some(Box::pin(own_stream).await?);
+        Ok(())
     }
 
-    fn header(&self, request: &Bytes) -> Call {
+    fn header(&self, (request, metadata): Request<'_>) -> Call {
         let (core, attempt, now) = (&self.core, &self.attempt, self.core.now());
         Call {
             function: core.function,
@@ -147,6 +199,7 @@ impl RunningAttempt {
             attempt: attempt.number,
             tickets: core.functions.0.discovery.ticket_version(),
             may_wait: attempt.may_wait,
+            metadata: metadata.clone(),
         }
     }
 
@@ -234,21 +287,10 @@ impl CallerCore {
         handler: PeerId,
         sent: &mut SentCall,
     ) -> Result<HandlerResponse, Failure> {
-        let expired = CloseCode::CALL_TICKET_EXPIRED;
         let answer = while_admitted(self.gate.as_ref(), &handler, sent.answer()).await;
-        match answer {
-            Some(Ok(answer)) => Ok(answer),
-            Some(Err(LinkError::Stream(StreamError::Reset(code)))) if code == expired => {
-                Err(Failure::CallerTicketExpired)
-            }
-            Some(Err(error)) => {
-                tracing::debug!(peer = %handler.short(), %error, "lost the handler of a call");
-                Err(Failure::Unknown)
-            }
-            None => {
-                sent.cancel(expired);
-                Err(Failure::HandlerTicketExpired)
-            }
-        }
+        answer.unwrap_or_else(|| {
+            sent.withdraw();
+            Err(Failure::HandlerTicketExpired)
+        })
     }
 }

@@ -38,6 +38,7 @@ mod peer_selection;
 mod restarts;
 #[cfg(feature = "long")]
 mod routing;
+mod shared_calls;
 #[cfg(feature = "long")]
 mod sockets;
 #[cfg(feature = "long")]

@@ -1,0 +1,112 @@
+//! Tests the calls that share a stream, and those that leave it.
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::{join, join_all};
+use smalti_core::Network;
+use smalti_core::functions::{CallError, CallRefusal, Caller, Never};
+use smalti_core::streams::Raw;
+use smalti_sim::{AppResult, Simulation, sleep, timeout};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Serves `echo`, and `wait`, which has one slot and sleeps for the number of seconds in its
+/// request.
+async fn serve(network: Network) -> AppResult {
+    let echo = network.functions().handler::<Raw, Raw, Never>("echo");
+    let _echo = echo.serve(|request, call| {
+        let repeats = call
+            .metadata
+            .get("repeat")
+            .map_or(1, |it| it.parse().unwrap());
+        std::future::ready(Ok(Raw::from(request.repeat(repeats))))
+    })?;
+    let wait = network.functions().handler::<u32, (), Never>("wait");
+    let _wait = wait
+        .with_max_concurrent(1)
+        .serve(|seconds, _| sleep(seconds * SECOND).map(Ok))?;
+    std::future::pending().await
+}
+
+fn run(
+    test: impl AsyncFn(Caller<Raw, Raw, Never>, Caller<u32, (), Never>) -> AppResult + Copy + 'static,
+) {
+    let simulation = Simulation::new(1)
+        .without_tokio_timers()
+        .service("server", serve);
+    let simulation = simulation.host("client", move |network| async move {
+        let functions = network.functions();
+        test(
+            functions.caller("echo").build(),
+            functions.caller("wait").build(),
+        )
+        .await
+    });
+    simulation.run().unwrap();
+}
+
+#[test]
+fn requests_and_replies_of_all_sizes_reach_their_calls() {
+    run(async |echo, _| {
+        let sizes = [0, 1, 16 << 10, (16 << 10) + 1, 100_000];
+        let calls = sizes
+            .into_iter()
+            .flat_map(|len| [0, 1, 2].map(|repeats| (len, repeats)));
+        join_all((0..).zip(calls).map(async |(byte, (len, repeats))| {
+            let echo = echo.with_metadata("repeat", repeats.to_string());
+            let reply = echo.call(Raw::from(vec![byte; len])).await;
+            assert!(
+                reply == Ok(Raw::from(vec![byte; len * repeats])),
+                "{len} bytes, {repeats} times"
+            );
+        }))
+        .await;
+        let refused = echo.with_metadata("large", "x".repeat(8 << 10));
+        let refusal = CallError::Rejected(CallRefusal::MetadataTooLarge);
+        assert_eq!(refused.call(Raw::from(Vec::new())).await, Err(refusal));
+        Ok(())
+    });
+}
+
+#[test]
+fn queued_calls_and_unpolled_replies_delay_no_other_call() {
+    run(async |echo, wait| {
+        let full = || Raw::from(vec![0; 16 << 10]);
+        echo.call(full()).await?;
+        let mut unpolled = Vec::from_iter((0..100).map(|_| Box::pin(echo.call(full()))));
+        unpolled
+            .iter_mut()
+            .for_each(|it| assert!(it.now_or_never().is_none()));
+        let queued = timeout(10 * SECOND, join_all([20; 500].map(|it| wait.call(it))));
+        let other = async {
+            sleep(5 * SECOND).await;
+            echo.with_timeout(SECOND).call(full()).await
+        };
+        join(queued, other).await.1?;
+        // Dropping the calls has freed the slot and the queue.
+        Ok(wait.with_timeout(SECOND).call(0).await?)
+    });
+}
+
+#[test]
+fn a_call_that_was_never_written_is_retried() {
+    let simulation = Simulation::new(1)
+        .without_tokio_timers()
+        .service("server", serve);
+    let simulation = simulation.host("client", async |network| {
+        let wait = network.functions().caller::<u32, (), Never>("wait");
+        let wait = wait.with_timeout(60 * SECOND).build();
+        wait.available().await?;
+        sleep(5 * SECOND).await;
+        Ok(wait.call(0).await?)
+    });
+    let simulation = simulation.script(async |control| {
+        control.sleep(4 * SECOND).await;
+        control.partition("client", "server");
+        control.sleep(20 * SECOND).await;
+        control.repair_all();
+    });
+    simulation.run().unwrap();
+}
