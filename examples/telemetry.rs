@@ -8,6 +8,7 @@
 //! This example prints the spans. To send them to a collector, use the exporter from the
 //! `opentelemetry-otlp` crate, and replace `with_simple_exporter` with `with_batch_exporter`.
 
+use std::collections::HashMap;
 use std::error::Error;
 
 use opentelemetry::propagation::TextMapPropagator as _;
@@ -63,21 +64,17 @@ async fn main() -> Result<(), Box<dyn Error>> {
 }
 
 /// Passes the current span to a handler in the W3C headers `traceparent` and `tracestate`.
-#[expect(
-    clippy::disallowed_types,
-    reason = "the propagator requires a `HashMap`"
-)]
 async fn trace_a_call(network: &Network) -> Result<(), Box<dyn Error>> {
     let handler = network.functions().handler::<String, u32, Never>("price");
     let _handler = handler.serve(|item, call| {
-        let headers: std::collections::HashMap<_, _> = call.metadata.into_iter().collect();
+        let headers: HashMap<_, _> = call.metadata.into_iter().collect();
         let span = tracing::info_span!(parent: None, "price", item);
         // This fails only if the span is disabled.
         let _ = span.set_parent(TraceContextPropagator::new().extract(&headers));
         async { Ok(310) }.instrument(span)
     })?;
 
-    let mut headers = std::collections::HashMap::<String, String>::new();
+    let mut headers = HashMap::<String, String>::new();
     TraceContextPropagator::new().inject_context(&tracing::Span::current().context(), &mut headers);
     let mut caller = network
         .functions()

@@ -9,7 +9,7 @@ use smalti_base::wire::CloseCode;
 use smalti_messaging::functions::{
     CALL_LEN_MAX, Call, CallId, CallRefusal, Message, Response, SHARED_LEN_MAX,
 };
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 use super::call::FunctionProtocol;
 use super::handle::Functions;
@@ -17,7 +17,7 @@ use super::responder::{Outbox, Outgoing, Responder, SharedResponder};
 use super::serving::{Admitted, IncomingCall, Request};
 use crate::connections::LinkError;
 use crate::connections::link::{Link, LinkReceiver, LinkSender, linger_expired};
-use crate::runtime::Reservation;
+use crate::runtime::{Reservation, oneshot};
 use crate::task::optional;
 use smalti_base::id::PeerId;
 

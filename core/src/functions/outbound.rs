@@ -8,11 +8,12 @@ use smalti_base::id::PeerId;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_messaging::functions::{Call, CallId, Message, Response};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
 
 use super::call::FunctionProtocol;
 use crate::connections::link::Link;
 use crate::connections::{Connections, LinkError};
+use crate::runtime::oneshot;
 use crate::task::timer::Timer;
 use crate::task::{Tasks, optional};
 
@@ -200,8 +201,8 @@ pub(super) struct SharedCall {
     key: StreamKey,
     id: CallId,
     /// Ends when the call leaves the queue, if the stream is being opened or has a backlog.
-    pub(super) written: Option<oneshot::Receiver<()>>,
-    outcome: oneshot::Receiver<SharedOutcome>,
+    pub(super) written: Option<oneshot::ReplyReceiver<()>>,
+    outcome: oneshot::ReplyReceiver<SharedOutcome>,
     /// Whether the handler cannot have started the call, once the call has left the stream.
     is_unread: Option<bool>,
 }
@@ -236,7 +237,7 @@ impl SharedCall {
                 }
                 is_unwritten
             });
-            is_unwritten || matches!(self.outcome.try_recv(), Ok(SharedOutcome::Unread))
+            is_unwritten || matches!(self.outcome.inner().try_recv(), Ok(SharedOutcome::Unread))
         })
     }
 }

@@ -8,13 +8,14 @@ use smalti_base::time::Duration;
 use smalti_base::wire::CloseCode;
 use smalti_messaging::datum::Datum;
 use smalti_messaging::functions::{CallId, Message, PAYLOAD_LEN_MAX, Response, SHARED_LEN_MAX};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 use super::call::FunctionProtocol;
 use super::error::payload;
 use crate::connections::link::LinkSender;
 use crate::connections::{ConnectionGuard, LinkError};
 use crate::encoder::MessageEncoder;
+use crate::runtime::oneshot;
 use crate::task::Tasks;
 
 /// The time within which a caller must acknowledge the last message of a call.
@@ -68,7 +69,7 @@ pub(super) struct SharedResponder {
     pub(super) outbox: Arc<Outbox>,
     pub(super) id: CallId,
     /// Ends if the caller cancels the call, or if the stream is lost.
-    pub(super) cancelled: oneshot::Receiver<()>,
+    pub(super) cancelled: oneshot::ReplyReceiver<()>,
     pub(super) is_answered: bool,
 }
 

@@ -134,7 +134,8 @@ impl RunningAttempt {
             (result, _) => return Err(result.err().unwrap_or(AttemptError::Unreachable)),
         };
         let answer = core.answer(attempt.peer, &mut sent);
-        let error = match self.supervise(attempt.deadline, true, pin!(answer)).await {
+        let answer = self.supervise(attempt.deadline, true, pin!(answer)).await;
+        let error = match answer {
             Ok(Ok(HandlerResponse::Refused(refusal))) => {
                 return Err(AttemptError::Refused(refusal));
             }

@@ -68,7 +68,7 @@ async fn a_bad_call_ends_only_itself() {
         start(1, SEVEN, |it| it.function = "other".into()),
         start(2, SEVEN, |it| {
             it.metadata
-                .extend((0..300).map(|key| (key.to_string(), String::new())))
+                .extend((0..300).map(|key| (key.to_string(), String::new())));
         }),
         Message::Cancel(99),
         start(3, SEVEN, |_| ()),

@@ -3,7 +3,6 @@
 use std::future::pending;
 use std::time::Duration;
 
-use futures_util::SinkExt;
 use smalti_core::ErrorKind;
 use smalti_core::collections::{self, Cell, Once, PriorityQueue};
 use smalti_core::declare::{

@@ -2,7 +2,6 @@
 
 use std::fmt::Display;
 
-use futures_util::SinkExt;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
 use smalti_core::functions::{CallError, CallRefusal, Never};

@@ -5,7 +5,6 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::SinkExt;
 use smalti_core::Network;
 use smalti_core::collections::Map;
 use smalti_core::functions::Never;

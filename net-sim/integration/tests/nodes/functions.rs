@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::future::{Either, select};
 use serde::{Deserialize, Serialize};
 use smalti_core::declare::FunctionDef;
-use smalti_core::functions::{CallError, CallRefusal, Handler};
+use smalti_core::functions::{CallError, Handler};
 use smalti_core::{Network, function};
 use smalti_sim::faults::FaultPlan;
 use smalti_sim::{AppResult, Simulation, check};

@@ -4,7 +4,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{SinkExt, stream};
+use futures_util::stream;
 use smalti_core::declare::{FunctionDef, StreamConsumer, StreamProducer};
 use smalti_core::functions::{CallError, CallRefusal, Never};
 use smalti_core::streams::ConsumerEvent;

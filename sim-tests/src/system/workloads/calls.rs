@@ -170,7 +170,7 @@ impl CallWorkload {
             match run.roll(3) {
                 0 => {
                     self.call_once(&caller.routed_by(id.to_le_bytes()), host, id)
-                        .await
+                        .await;
                 }
                 _ => self.call_once(&caller, host, id).await,
             }

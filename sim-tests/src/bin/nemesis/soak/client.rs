@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::ValueEnum;
+use futures_util::FutureExt as _;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use futures_util::{FutureExt as _, SinkExt as _};
 use serde::{Deserialize, Serialize};
 use smalti::collections::{CollectionConfig, Map};
 use smalti::declare::FunctionDef as _;
