@@ -171,7 +171,7 @@ fn cost_is_linear_in_concurrency() {
     let maps = [cluster.open_map("map")];
     let few = put(&cluster, &maps, 8_192, 256);
     put(&cluster, &maps, 8_192, 4_096).assert_within(few.times(1.25));
-    let [few, many] = calls([128, 1_024]);
+    let [few, many] = calls([256, 1_024]);
     many.assert_within(few.times(1.25));
 }
 

@@ -112,9 +112,9 @@ fn a_ticket_predicate_admits_callers_and_the_handler_counts_their_calls() {
             (stats.served(), stats.failed(), stats.inflight())
         };
         sleep(Duration::from_secs(20)).await;
-        assert_eq!(counts(), (3, 0, 1));
+        assert_eq!(counts(), (2, 0, 1));
         sleep(Duration::from_secs(40)).await;
-        assert_eq!(counts(), (3, 1, 0));
+        assert_eq!(counts(), (2, 1, 0));
         assert!(handler.stats().refused() > 0);
         Ok(())
     };

@@ -79,7 +79,7 @@ fn queued_calls_and_unpolled_replies_delay_no_other_call() {
         unpolled
             .iter_mut()
             .for_each(|it| assert!(it.now_or_never().is_none()));
-        let queued = timeout(10 * SECOND, join_all([20; 500].map(|it| wait.call(it))));
+        let queued = timeout(10 * SECOND, join_all((0..500).map(|_| wait.call(20))));
         let other = async {
             sleep(5 * SECOND).await;
             echo.with_timeout(SECOND).call(full()).await
