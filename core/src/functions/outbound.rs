@@ -21,6 +21,8 @@ use crate::task::{Tasks, optional};
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The size in bytes at which a write takes no further call. Later calls can still be withdrawn.
 const BATCH_LEN: usize = 64 << 10;
+/// The size in bytes of the unwritten calls at which a further call counts as not sent yet.
+const BACKLOG_LEN: usize = 1 << 20;
 /// The estimated size of a call in addition to its request, in bytes.
 const HEADER_LEN: usize = 128;
 
@@ -147,7 +149,7 @@ impl Outbound {
         let key = current.map_or((peer, id), |(key, _)| *key);
         let stream = streams.all.entry(key).or_default();
         // Most calls are written immediately, and need no notification of that.
-        let must_wait = !stream.is_open || stream.unwritten_len >= BATCH_LEN;
+        let must_wait = !stream.is_open || stream.unwritten_len >= BACKLOG_LEN;
         let (_written, written) = must_wait.then(oneshot::channel).unzip();
         let (sender, outcome) = oneshot::channel();
         if stream.unwritten.is_empty() {

@@ -160,8 +160,8 @@ fn concurrent_tasks_share_packets() {
 #[ignore = "slow; runs in the long tier"]
 fn call() {
     let [single, concurrent] = calls([1, 256]);
-    single.assert_within(limit(85, 21_000, 3.3, 0.0, 9.0));
-    concurrent.assert_within(limit(70, 19_000, 0.08, 0.0, 4.6));
+    single.assert_within(limit(55, 12_000, 3.3, 0.0, 8.5));
+    concurrent.assert_within(limit(46, 12_000, 0.08, 0.0, 4.4));
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn cost_is_linear_in_concurrency() {
     let maps = [cluster.open_map("map")];
     let few = put(&cluster, &maps, 8_192, 256);
     put(&cluster, &maps, 8_192, 4_096).assert_within(few.times(1.25));
-    let [few, many] = calls([256, 1_024]);
+    let [few, many] = calls([128, 1_024]);
     many.assert_within(few.times(1.25));
 }
 
