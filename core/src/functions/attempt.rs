@@ -7,8 +7,8 @@ use smalti_messaging::functions::{Call, CallRefusal, Message, PAYLOAD_LEN_MAX, R
 
 use super::call::FunctionProtocol;
 use super::outbound::{SharedCall, SharedOutcome};
-use crate::connections::LinkError;
 use crate::connections::link::{Link, LinkReceiver, LinkSender};
+use crate::connections::{ConnectionGuard, LinkError};
 use crate::runtime::StreamError;
 
 /// A handler's response to a call.
@@ -58,7 +58,7 @@ impl SentCall {
                     Some(SharedOutcome::Answered(response, payload)) => {
                         return HandlerResponse::new(response, payload);
                     }
-                    Some(SharedOutcome::Moved(link)) => *self = Self::Own(CallStream::new(link)),
+                    Some(SharedOutcome::Moved(stream)) => *self = Self::Own(stream),
                     Some(SharedOutcome::Unread) | None => return Err(Failure::Unknown),
                 },
                 Self::Own(stream) => {
@@ -109,6 +109,18 @@ impl CallStream {
             sender,
             pending_message: None,
         })
+    }
+
+    /// Opens the stream of a call that has moved, and waits for its first message.
+    pub(super) async fn fetch(
+        connection: &ConnectionGuard,
+        token: u64,
+    ) -> Result<Box<Self>, LinkError> {
+        let mut stream = Self::new(connection.open().await?);
+        stream.sender.send(&Message::Fetch(token)).await?;
+        stream.sender.finish();
+        stream.pending_message = stream.receiver.recv().await?;
+        Ok(stream)
     }
 
     /// Sends a call to a handler. If this fails, the function cannot have run, because the handler

@@ -12,14 +12,15 @@ use smalti_base::sync::IgnorePoison;
 use smalti_discovery::LocalChange;
 use smalti_messaging::functions::pool::Pool;
 use smalti_messaging::functions::{
-    Call, CallRefusal, FUNCTIONS_MAX, Message, Response, ServedFunctions,
+    Call, CallRefusal, FUNCTIONS_MAX, METADATA_LEN_MAX, Message, Response, ServedFunctions,
+    metadata_len,
 };
 use tokio_util::sync::CancellationToken;
 
 use super::call::FunctionProtocol;
 use super::inbound;
 use super::outbound::Outbound;
-use super::responder::Responder;
+use super::responder::{MovedCalls, Responder};
 use super::serving::{Admitted, FunctionServer, IncomingCall, Request};
 use crate::connections::link::Link;
 use crate::connections::{Connections, Listener, Permit};
@@ -53,6 +54,7 @@ pub(super) struct FunctionsShared {
     inbound_tasks: Tasks,
     pub(super) node_tasks: Tasks,
     pub(super) outbound: Arc<Outbound>,
+    pub(super) moved: Arc<Mutex<MovedCalls>>,
     pub(super) connections: Connections,
     pub(super) discovery: Discovery,
     pub(super) gates: Gates,
@@ -111,6 +113,7 @@ pub(crate) fn start(dependencies: FunctionDependencies<'_>) -> Functions {
         inbound_tasks: dependencies.tasks.child(),
         node_tasks: dependencies.tasks.clone(),
         outbound: Outbound::new(dependencies.tasks.clone(), dependencies.connections.clone()),
+        moved: Arc::default(),
         drained: CancellationToken::new(),
         connections: dependencies.connections.clone(),
         discovery: dependencies.discovery.clone(),
@@ -238,6 +241,9 @@ impl Functions {
 
     /// Returns the server of the function that `call` names.
     pub(super) fn server(&self, call: &Call) -> Result<Arc<FunctionServer>, CallRefusal> {
+        if metadata_len(&call.metadata) > METADATA_LEN_MAX {
+            return Err(CallRefusal::MetadataTooLarge);
+        }
         let server = self
             .registry()
             .served
@@ -254,7 +260,12 @@ impl Functions {
                     self.0.inbound_tasks.spawn("serve a shared stream", serve);
                 }
             }
-            Message::Moved(id) => self.0.outbound.moved(id, link),
+            Message::Fetch(token) => {
+                let calls = &mut self.0.moved.lock().ignore_poison().calls;
+                if let Some(call) = calls.remove(&(link.peer(), token)) {
+                    let _ = call.send(link.split().0);
+                }
+            }
             Message::Call(call) => {
                 let (caller, (sender, receiver)) = (link.peer(), link.split());
                 let responder = Responder::Own(sender);

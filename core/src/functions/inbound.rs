@@ -9,11 +9,11 @@ use smalti_base::wire::CloseCode;
 use smalti_messaging::functions::{
     CALL_LEN_MAX, Call, CallId, CallRefusal, Message, Response, SHARED_LEN_MAX,
 };
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::call::FunctionProtocol;
 use super::handle::Functions;
-use super::responder::{Outbox, Outgoing, Responder, SharedResponder};
+use super::responder::{CallEvent, Outbox, Outgoing, Responder, SharedResponder};
 use super::serving::{Admitted, IncomingCall, Request};
 use crate::connections::LinkError;
 use crate::connections::link::{Link, LinkReceiver, LinkSender, linger_expired};
@@ -34,7 +34,9 @@ struct InboundCalls {
     sender: LinkSender<FunctionProtocol>,
     receiver: LinkReceiver<FunctionProtocol>,
     outbox: Arc<Outbox>,
-    responses: mpsc::UnboundedReceiver<(CallId, Option<Outgoing>)>,
+    events: mpsc::UnboundedReceiver<(CallId, CallEvent)>,
+    /// The room that the queued replies occupy.
+    occupied: Vec<OwnedSemaphorePermit>,
     /// The unanswered calls. Removing one cancels it.
     calls: BTreeMap<CallId, oneshot::Sender<()>>,
     /// The lowest id that the next call may have.
@@ -49,10 +51,13 @@ pub(super) async fn serve(
     link: Link<FunctionProtocol>,
     charge: Reservation<PeerId>,
 ) {
-    let (connection, (sender, responses)) = (link.guard().clone(), mpsc::unbounded_channel());
+    let (connection, (sender, events)) =
+        (link.guard().connection().clone(), mpsc::unbounded_channel());
     let outbox = Arc::new(Outbox {
-        connection,
-        responses: sender,
+        connection: connection.clone(),
+        events: sender,
+        room: Arc::new(Semaphore::new(UNSENT_MAX)),
+        moved: functions.0.moved.clone(),
     });
     let (sender, receiver) = link.split();
     let (calls, unread, validating) = (BTreeMap::new(), 0, Arc::default());
@@ -61,18 +66,29 @@ pub(super) async fn serve(
         sender,
         receiver,
         outbox,
-        responses,
+        events,
+        occupied: Vec::new(),
         calls,
         unread,
         validating,
     };
-    let (shared, connection) = (
-        inbound.functions.0.clone(),
-        inbound.sender.connection().clone(),
-    );
+    let shared = inbound.functions.0.clone();
+    // A caller that is alive may use the rest of the grace period to receive its replies.
+    let is_unresponsive = async {
+        let mut received = None;
+        while received != Some(connection.received()) {
+            received = Some(connection.received());
+            linger_expired(
+                shared.tasks.clone(),
+                shared.drained.clone(),
+                connection.clone(),
+            )
+            .await;
+        }
+    };
     let is_evicted = crate::select! {
         () = charge.evicted() => true,
-        () = linger_expired(shared.tasks.clone(), shared.drained.clone(), connection) => false,
+        () = is_unresponsive => false,
         _ = inbound.run(&charge) => false,
     };
     if is_evicted {
@@ -83,7 +99,7 @@ pub(super) async fn serve(
 impl InboundCalls {
     async fn run(&mut self, charge: &Reservation<PeerId>) -> Result<(), LinkError> {
         let mut drained = pin!(self.functions.0.drained.clone().cancelled_owned());
-        let mut responses = Vec::new();
+        let mut events = Vec::new();
         loop {
             let (unsent, validating) = (
                 self.sender.unsent(),
@@ -92,19 +108,22 @@ impl InboundCalls {
             charge
                 .set_cost(unsent + self.receiver.buffered() + validating * CALL_LEN_MAX + OVERHEAD);
             crate::select! {
-                _ = self.responses.recv_many(&mut responses, usize::MAX) => {
-                    responses.drain(..).try_for_each(|(id, it)| self.answer(id, it))?;
+                _ = self.events.recv_many(&mut events, usize::MAX) => {
+                    events.drain(..).try_for_each(|(id, it)| self.answer(id, it))?;
                 },
                 () = drained.as_mut() => break,
-                flushed = optional((unsent > 0).then(|| self.sender.flush())) => flushed?,
+                flushed = optional((unsent > 0).then(|| self.sender.flush())) => {
+                    flushed?;
+                    self.occupied.clear();
+                },
                 message = optional((unsent < UNSENT_MAX).then(|| self.receiver.recv())) => {
                     let Some(message) = message? else { return Ok(()) };
                     self.handle(message)?;
                 },
             }
         }
-        while let Ok((id, outgoing)) = self.responses.try_recv() {
-            self.answer(id, outgoing)?;
+        while let Ok((id, event)) = self.events.try_recv() {
+            self.answer(id, event)?;
         }
         self.sender
             .send(&Message::Closed {
@@ -146,15 +165,9 @@ impl InboundCalls {
             false => Ok(Admitted::NotYet(arrived, Box::new(self.validating.clone()))),
         };
         let admitted = admitted.inspect_err(|_| server.count_refusal())?;
-        let (cancel, cancelled) = oneshot::channel();
+        let (responder, cancel) = SharedResponder::new(self.outbox.clone(), id);
         self.calls.insert(id, cancel);
-        let (outbox, is_answered) = (self.outbox.clone(), false);
-        let responder = Responder::Shared(SharedResponder {
-            outbox,
-            id,
-            cancelled,
-            is_answered,
-        });
+        let responder = Responder::Shared(responder);
         let incoming = IncomingCall {
             caller,
             call,
@@ -166,10 +179,17 @@ impl InboundCalls {
     }
 
     /// Queues the response to a call, unless the caller has cancelled it.
-    fn answer(&mut self, id: CallId, outgoing: Option<Outgoing>) -> Result<(), LinkError> {
-        match self.calls.remove(&id).and(outgoing) {
-            Some(outgoing) => self.queue(id, outgoing),
-            None => Ok(()),
+    fn answer(&mut self, id: CallId, event: CallEvent) -> Result<(), LinkError> {
+        match event {
+            CallEvent::Moved(token) => self.sender.queue(&Message::Moved { id, token }),
+            CallEvent::Answered(outgoing, room) if self.calls.remove(&id).is_some() => {
+                self.occupied.extend(room);
+                self.queue(id, outgoing)
+            }
+            _ => {
+                self.calls.remove(&id);
+                Ok(())
+            }
         }
     }
 

@@ -10,12 +10,13 @@ use smalti_base::time::{Duration, Instant};
 use smalti_messaging::functions::{Call, CallId, Message, Response};
 use tokio::sync::Notify;
 
+use super::attempt::CallStream;
 use super::call::FunctionProtocol;
-use crate::connections::link::Link;
-use crate::connections::{Connections, LinkError};
+use crate::connections::{ConnectionGuard, Connections, LinkError};
 use crate::runtime::oneshot;
 use crate::task::timer::Timer;
 use crate::task::{Tasks, optional};
+use crate::tickets::Gate;
 
 /// A stream ends if no call has used it for between one and two of these intervals.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,8 +30,8 @@ const HEADER_LEN: usize = 128;
 /// The end of a call's use of its shared stream.
 pub(super) enum SharedOutcome {
     Answered(Response, Bytes),
-    /// The responses follow on this link.
-    Moved(Link<FunctionProtocol>),
+    /// The responses follow on this stream.
+    Moved(Box<CallStream>),
     /// The handler has not read the call, and never will.
     Unread,
 }
@@ -39,6 +40,7 @@ struct UnwrittenCall {
     call: Call,
     deadline: Instant,
     request: Bytes,
+    gate: Option<Gate>,
     /// Dropped when the call leaves the queue.
     _written: Option<oneshot::Sender<()>>,
 }
@@ -48,8 +50,9 @@ struct StreamState {
     unwritten: BTreeMap<CallId, UnwrittenCall>,
     /// The estimated size of the unwritten calls.
     unwritten_len: usize,
-    /// All calls without an outcome. If a sender is dropped, the outcome is unknown.
-    calls: BTreeMap<CallId, oneshot::Sender<SharedOutcome>>,
+    /// All calls without an outcome. If a sender is dropped, the outcome is unknown. The second
+    /// sender belongs to the task that fetches the responses.
+    calls: BTreeMap<CallId, (oneshot::Sender<SharedOutcome>, Option<oneshot::Sender<()>>)>,
     cancelled: Vec<CallId>,
     is_open: bool,
     /// Whether the stream takes no further calls.
@@ -68,7 +71,7 @@ impl StreamState {
     fn complete(&mut self, id: CallId, outcome: SharedOutcome) {
         // A call that is unknown has been cancelled.
         if !self.unwritten.contains_key(&id)
-            && let Some(call) = self.calls.remove(&id)
+            && let Some((call, _)) = self.calls.remove(&id)
         {
             let _ = call.send(outcome);
         }
@@ -78,7 +81,7 @@ impl StreamState {
     fn close(&mut self, unread: CallId) {
         let unwritten = std::mem::take(&mut self.unwritten);
         let first = unwritten.keys().next().map_or(unread, |id| unread.min(*id));
-        for (_, call) in self.calls.split_off(&first) {
+        for (_, (call, _)) in self.calls.split_off(&first) {
             let _ = call.send(SharedOutcome::Unread);
         }
         (self.is_closing, self.unwritten_len) = (true, 0);
@@ -92,15 +95,6 @@ type StreamKey = (PeerId, CallId);
 struct Streams {
     all: BTreeMap<StreamKey, StreamState>,
     next_id: CallId,
-}
-
-impl Streams {
-    fn of(
-        &mut self,
-        peer: PeerId,
-    ) -> impl DoubleEndedIterator<Item = (&StreamKey, &mut StreamState)> {
-        self.all.range_mut((peer, 0)..=(peer, CallId::MAX))
-    }
 }
 
 /// The shared streams of a node's callers.
@@ -134,7 +128,7 @@ impl Outbound {
     /// Queues a call on the stream to `peer`, and opens that stream if there is none.
     pub(super) fn start(
         self: &Arc<Self>,
-        peer: PeerId,
+        (peer, gate): (PeerId, Option<Gate>),
         call: Call,
         deadline: Instant,
         request: Bytes,
@@ -143,7 +137,8 @@ impl Outbound {
         let id = streams.next_id;
         streams.next_id += 1;
         let current = streams
-            .of(peer)
+            .all
+            .range((peer, 0)..=(peer, CallId::MAX))
             .next_back()
             .filter(|(_, it)| !it.is_closing);
         let key = current.map_or((peer, id), |(key, _)| *key);
@@ -162,10 +157,11 @@ impl Outbound {
                 call,
                 deadline,
                 request,
+                gate,
                 _written,
             },
         );
-        stream.calls.insert(id, sender);
+        stream.calls.insert(id, (sender, None));
         stream.is_used = true;
         drop(streams);
         if key.1 == id {
@@ -182,17 +178,6 @@ impl Outbound {
             written,
             outcome,
             is_unread: None,
-        }
-    }
-
-    /// Passes a link that a handler has opened to its call.
-    pub(super) fn moved(&self, id: CallId, link: Link<FunctionProtocol>) {
-        let mut streams = self.lock();
-        if let Some((_, stream)) = streams
-            .of(link.peer())
-            .find(|(_, it)| it.calls.contains_key(&id))
-        {
-            stream.complete(id, SharedOutcome::Moved(link));
         }
     }
 }
@@ -284,6 +269,28 @@ impl StreamDriver {
         }
     }
 
+    /// Opens the stream of a call that has moved, even if the application does not poll the call.
+    fn fetch(&self, connection: &ConnectionGuard, id: CallId, token: u64) {
+        let (outbound, key, connection) = (self.outbound.clone(), self.key, connection.clone());
+        // Each call has at most one task, which ends if the call does.
+        let (sender, ended) = oneshot::channel();
+        let register = |stream: &mut StreamState| {
+            let call = stream.calls.get_mut(&id);
+            call.is_some_and(|(_, fetch)| fetch.is_none() && fetch.replace(sender).is_none())
+        };
+        if outbound.with(key, register) {
+            self.outbound.tasks.spawn("fetch a reply", async move {
+                let fetched = crate::select! {
+                    _ = ended => return,
+                    fetched = CallStream::fetch(&connection, token) => fetched,
+                };
+                let lost = |_| SharedOutcome::Answered(Response::Aborted, Bytes::new());
+                let outcome = fetched.map_or_else(lost, SharedOutcome::Moved);
+                outbound.with(key, |stream| stream.complete(id, outcome));
+            });
+        }
+    }
+
     async fn exchange(&self) -> Result<(), LinkError> {
         let (
             Outbound {
@@ -291,7 +298,8 @@ impl StreamDriver {
             },
             key,
         ) = (&*self.outbound, self.key);
-        let (mut sender, mut receiver) = connections.open::<FunctionProtocol>(key.0).await?.split();
+        let link = connections.open::<FunctionProtocol>(key.0).await?;
+        let (connection, (mut sender, mut receiver)) = (link.guard().clone(), link.split());
         sender.queue(&Message::Share)?;
         let changed = self.outbound.with(key, |stream| {
             stream.is_open = true;
@@ -306,6 +314,7 @@ impl StreamDriver {
                         let outcome = SharedOutcome::Answered(response, payload);
                         self.outbound.with(key, |stream| stream.complete(id, outcome));
                     }
+                    Message::Moved { id, token } => self.fetch(&connection, id, token),
                     Message::Closed { unread } => break unread,
                     _ => {
                         let error = "unexpected message on a shared stream of calls".to_owned();
@@ -314,15 +323,17 @@ impl StreamDriver {
                 },
                 flushed = optional(is_writing.then(|| sender.flush())) => flushed?,
                 () = optional((has_work && !is_writing).then(|| std::future::ready(()))) => {
-                    let batch = self.outbound.with(key, |it| take_batch(it, tasks.runtime().now()));
-                    has_work = !batch.is_empty();
+                    let now = tasks.runtime().now();
+                    let take = |it: &mut StreamState| (take_batch(it, key.0, now), !it.unwritten.is_empty());
+                    let (batch, has_more) = self.outbound.with(key, take);
+                    has_work = has_more;
                     batch.iter().try_for_each(|message| sender.queue(message))?;
                 },
                 () = changed.notified() => has_work = true,
             }
         };
         self.outbound.with(key, |stream| stream.close(unread));
-        // The links of the calls that have moved may not have been accepted yet.
+        // The calls that have moved may not have read their first response yet.
         let runtime = tasks.runtime();
         runtime
             .sleep_until(runtime.now() + IDLE_INTERVAL, "closed stream of calls")
@@ -332,7 +343,7 @@ impl StreamDriver {
 }
 
 /// Returns the next messages to write. Their calls then count as possibly started.
-fn take_batch(stream: &mut StreamState, now: Instant) -> Vec<Message> {
+fn take_batch(stream: &mut StreamState, peer: PeerId, now: Instant) -> Vec<Message> {
     let mut batch = Vec::from_iter(stream.cancelled.drain(..).map(Message::Cancel));
     let end = stream.unwritten_len.saturating_sub(BATCH_LEN);
     while stream.unwritten_len > end
@@ -341,9 +352,15 @@ fn take_batch(stream: &mut StreamState, now: Instant) -> Vec<Message> {
             mut call,
             deadline,
             request,
+            gate,
             ..
         }) = stream.take_unwritten(id)
     {
+        // Safety: the application may not have polled the call since it has become invalid.
+        if now >= deadline || gate.is_some_and(|gate| gate.decision(&peer) != Some(true)) {
+            stream.complete(id, SharedOutcome::Unread);
+            continue;
+        }
         call.left = deadline.since(now);
         batch.push(Message::Start {
             id,

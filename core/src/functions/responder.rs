@@ -1,21 +1,23 @@
 //! Sends the responses to one call, on a shared stream or on a stream of its own.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use smalti_base::id::PeerId;
+use smalti_base::sync::IgnorePoison;
 use smalti_base::text;
 use smalti_base::time::Duration;
 use smalti_base::wire::CloseCode;
 use smalti_messaging::datum::Datum;
 use smalti_messaging::functions::{CallId, Message, PAYLOAD_LEN_MAX, Response, SHARED_LEN_MAX};
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::call::FunctionProtocol;
 use super::error::payload;
 use crate::connections::link::LinkSender;
-use crate::connections::{ConnectionGuard, LinkError};
 use crate::encoder::MessageEncoder;
-use crate::runtime::oneshot;
+use crate::runtime::{Connection, oneshot};
 use crate::task::Tasks;
 
 /// The time within which a caller must acknowledge the last message of a call.
@@ -57,34 +59,113 @@ impl Outgoing {
     }
 }
 
+/// The calls whose callers have yet to open a stream for the responses, by their token.
+#[derive(Default)]
+pub(super) struct MovedCalls {
+    next_token: u64,
+    pub(super) calls: BTreeMap<(PeerId, u64), oneshot::Sender<LinkSender<FunctionProtocol>>>,
+}
+
+/// An event of a call for its shared stream.
+pub(super) enum CallEvent {
+    /// The last event, with the room that a reply occupies until it is written.
+    Answered(Outgoing, Option<OwnedSemaphorePermit>),
+    Moved(u64),
+    /// The last event of a call that has moved.
+    Fetched,
+}
+
 /// The handler's end of a shared stream, as its calls see it.
 pub(super) struct Outbox {
-    pub(super) connection: ConnectionGuard,
-    /// Receives one item for each call, which is `None` if the call has moved to another stream.
-    pub(super) responses: mpsc::UnboundedSender<(CallId, Option<Outgoing>)>,
+    pub(super) connection: Arc<dyn Connection>,
+    pub(super) events: mpsc::UnboundedSender<(CallId, CallEvent)>,
+    /// Limits the bytes of the unwritten replies. A further reply waits in its slot.
+    pub(super) room: Arc<Semaphore>,
+    pub(super) moved: Arc<Mutex<MovedCalls>>,
 }
 
 /// A call on a shared stream. If it is dropped, the caller learns that the outcome is unknown.
 pub(super) struct SharedResponder {
-    pub(super) outbox: Arc<Outbox>,
-    pub(super) id: CallId,
+    outbox: Arc<Outbox>,
+    id: CallId,
     /// Ends if the caller cancels the call, or if the stream is lost.
-    pub(super) cancelled: oneshot::ReplyReceiver<()>,
-    pub(super) is_answered: bool,
+    cancelled: oneshot::ReplyReceiver<()>,
+    token: Option<u64>,
+    has_ended: bool,
 }
 
 impl SharedResponder {
-    fn answer(&mut self, outgoing: Option<Outgoing>) {
-        if !std::mem::replace(&mut self.is_answered, true) {
+    /// Returns a responder, and the value whose drop cancels its call.
+    pub(super) fn new(outbox: Arc<Outbox>, id: CallId) -> (Self, oneshot::Sender<()>) {
+        let ((cancel, cancelled), token, has_ended) = (oneshot::channel(), None, false);
+        (
+            Self {
+                outbox,
+                id,
+                cancelled,
+                token,
+                has_ended,
+            },
+            cancel,
+        )
+    }
+
+    fn emit(&mut self, event: CallEvent) {
+        let is_last = !matches!(event, CallEvent::Moved(_));
+        if !self.has_ended {
             // If the stream is lost, the caller notices that itself.
-            let _ = self.outbox.responses.send((self.id, outgoing));
+            let _ = self.outbox.events.send((self.id, event));
         }
+        self.has_ended |= is_last;
+    }
+
+    /// Queues the only response. Returns `None` if the call is cancelled first.
+    async fn answer(&mut self, outgoing: Outgoing, on_wait: impl FnOnce()) -> Option<()> {
+        let (room, len) = (&self.outbox.room, outgoing.len() as u32);
+        let permit = match room.clone().try_acquire_many_owned(len) {
+            Ok(permit) => permit,
+            Err(_) => {
+                on_wait();
+                crate::select! {
+                    _ = &mut self.cancelled => return None,
+                    permit = room.clone().acquire_many_owned(len) => permit.ok()?,
+                }
+            }
+        };
+        self.emit(CallEvent::Answered(outgoing, Some(permit)));
+        Some(())
+    }
+
+    /// Waits until the caller has opened a stream. Returns `None` if the call is cancelled first.
+    async fn move_away(&mut self) -> Option<LinkSender<FunctionProtocol>> {
+        let (sender, fetched) = oneshot::channel();
+        let token = {
+            let mut moved = self.outbox.moved.lock().ignore_poison();
+            let token = moved.next_token;
+            moved.next_token += 1;
+            moved
+                .calls
+                .insert((self.outbox.connection.peer(), token), sender);
+            token
+        };
+        self.token = Some(token);
+        self.emit(CallEvent::Moved(token));
+        let link = crate::select! {
+            link = fetched => link.ok()?,
+            _ = &mut self.cancelled => return None,
+        };
+        self.emit(CallEvent::Fetched);
+        Some(link)
     }
 }
 
 impl Drop for SharedResponder {
     fn drop(&mut self) {
-        self.answer(Some(Response::Aborted.into()));
+        if let Some(token) = self.token {
+            let calls = &mut self.outbox.moved.lock().ignore_poison().calls;
+            calls.remove(&(self.outbox.connection.peer(), token));
+        }
+        self.emit(CallEvent::Answered(Response::Aborted.into(), None));
     }
 }
 
@@ -96,7 +177,7 @@ pub(super) enum Responder {
 impl Responder {
     pub(super) fn rtt(&self) -> Duration {
         match self {
-            Self::Shared(shared) => shared.outbox.connection.connection().rtt(),
+            Self::Shared(shared) => shared.outbox.connection.rtt(),
             Self::Own(sender) => sender.connection().rtt(),
         }
     }
@@ -111,34 +192,26 @@ impl Responder {
         }
     }
 
-    /// Returns whether `outgoing` is sent without waiting.
-    pub(super) fn is_immediate(&self, outgoing: &Outgoing) -> bool {
+    /// Sends a response, and returns `None` if the call is lost. Calls `on_wait` unless the
+    /// response is certain to be sent without waiting.
+    ///
+    /// Large and streamed replies would delay other calls, so they move to a stream of their own.
+    pub(super) async fn send(&mut self, outgoing: Outgoing, on_wait: impl FnOnce()) -> Option<()> {
         let is_small = outgoing.response != Response::Item && outgoing.len() <= SHARED_LEN_MAX;
-        is_small && matches!(self, Self::Shared(_))
-    }
-
-    /// Sends a response. Large and streamed replies would delay other calls, so they move the call
-    /// to a stream of its own.
-    pub(super) async fn send(&mut self, outgoing: Outgoing) -> Result<(), LinkError> {
-        let is_immediate = self.is_immediate(&outgoing);
-        if let Self::Shared(shared) = self {
-            if is_immediate {
-                shared.answer(Some(outgoing));
-                return Ok(());
-            }
-            let (mut sender, _) = shared.outbox.connection.open().await?.split();
-            // The caller cannot stop the stream until it has received this message.
-            sender.send(&Message::Moved(shared.id)).await?;
-            shared.answer(None);
-            *self = Self::Own(sender);
+        match self {
+            Self::Shared(shared) if is_small => return shared.answer(outgoing, on_wait).await,
+            _ => on_wait(),
         }
-        let Self::Own(sender) = self else {
-            unreachable!("the call has moved to its own stream");
+        let sender = loop {
+            match self {
+                Self::Shared(shared) => *self = Self::Own(shared.move_away().await?),
+                Self::Own(sender) => break sender,
+            }
         };
-        sender.queue(&Message::Response(outgoing.response))?;
+        sender.queue(&Message::Response(outgoing.response)).ok()?;
         match outgoing.payload {
-            Some(payload) => sender.send_payload(payload, PAYLOAD_LEN_MAX).await,
-            None => sender.flush().await,
+            Some(payload) => sender.send_payload(payload, PAYLOAD_LEN_MAX).await.ok(),
+            None => sender.flush().await.ok(),
         }
     }
 
@@ -146,7 +219,9 @@ impl Responder {
     /// the replies that are still buffered.
     pub(super) fn expire_ticket(&mut self) {
         match self {
-            Self::Shared(shared) => shared.answer(Some(Response::TicketExpired.into())),
+            Self::Shared(shared) => {
+                shared.emit(CallEvent::Answered(Response::TicketExpired.into(), None));
+            }
             Self::Own(sender) => sender.reset(CloseCode::CALL_TICKET_EXPIRED),
         }
     }
@@ -156,13 +231,13 @@ impl Responder {
     pub(super) async fn finish(mut self, last: Option<Response>, tasks: &Tasks) {
         let finish = async {
             if let Some(response) = last {
-                self.send(response.into()).await?;
+                self.send(response.into(), || ()).await?;
             }
             if let Self::Own(sender) = &mut self {
                 sender.finish();
-                sender.stopped().await?;
+                sender.stopped().await.ok()?;
             }
-            Ok::<_, LinkError>(())
+            Some(())
         };
         // If the response is lost, the caller reports an unknown outcome.
         let _ = tasks

@@ -15,9 +15,7 @@ use smalti_base::time::{Duration, Instant};
 use smalti_discovery::EntryVersion;
 use smalti_messaging::datum::Datum;
 use smalti_messaging::functions::admission::{CallState, HandlerLimits};
-use smalti_messaging::functions::{
-    Call, CallRefusal, METADATA_LEN_MAX, PAYLOAD_LEN_MAX, Response, metadata_len,
-};
+use smalti_messaging::functions::{Call, CallRefusal, PAYLOAD_LEN_MAX, Response};
 
 use super::call::FunctionProtocol;
 use super::handle::Functions;
@@ -173,9 +171,6 @@ impl FunctionServer {
         if call.schema != self.function.schema {
             return Err(CallRefusal::IncompatibleSchema);
         }
-        if metadata_len(&call.metadata) > METADATA_LEN_MAX {
-            return Err(CallRefusal::MetadataTooLarge);
-        }
         self.slots.admit(arrived, call)
     }
 
@@ -244,7 +239,10 @@ impl FunctionServer {
         let slot = match admitted {
             Admitted::Yes(slot) => slot,
             Admitted::NotYet(arrived, _charge) => {
-                self.authorize((caller, call.tickets)).await?;
+                crate::select! {
+                    () = responder.cancelled() => return Err(None),
+                    authorized = self.authorize((caller, call.tickets)) => authorized?,
+                }
                 self.admit(arrived, &call)?
             }
         };
@@ -337,10 +335,9 @@ impl FunctionServer {
                     () = responder.cancelled() => return Ok(false),
                     outgoing = running.next() => outgoing?,
                 };
-                if running.inflight.is_none() && !responder.is_immediate(&outgoing) {
-                    slot.begin_reply(outgoing.len());
-                }
-                if responder.send(outgoing).await.is_err() {
+                let last_len = running.inflight.is_none().then(|| outgoing.len());
+                let on_wait = || last_len.into_iter().for_each(|len| slot.begin_reply(len));
+                if responder.send(outgoing, on_wait).await.is_none() {
                     return Ok(false);
                 }
             }

@@ -39,8 +39,8 @@ pub type CallId = u64;
 pub enum Message {
     /// Starts the stream of one call. The request follows without further encoding.
     Call(Box<Call>),
-    /// Starts a stream on which a handler responds to this call of a shared stream.
-    Moved(CallId),
+    /// Starts the stream of a call that has [moved](Self::Moved), with its token.
+    Fetch(u64),
     /// A response on the stream of one call. Its payload, if any, follows without further encoding.
     Response(Response),
     /// Starts a shared stream.
@@ -64,6 +64,13 @@ pub enum Message {
         response: Response,
         /// The encoded reply or error, if the response has one.
         payload: Bytes,
+    },
+    /// The responses to a call of a shared stream require a stream, which the caller must open.
+    Moved {
+        /// The id of the call.
+        id: CallId,
+        /// The handler's id of the call.
+        token: u64,
     },
     /// The handler's node has drained, and ends a shared stream.
     Closed {

@@ -215,7 +215,9 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
     /// # Ok(()) }
     /// ```
     pub async fn call(&self, request: Q) -> Result<R, CallError<E>> {
-        let mut replies = self.send(payload(&self.core.encoder, &request)?).await?;
+        let mut replies = self
+            .send(payload(&self.core.encoder, &request)?, false)
+            .await?;
         match replies.recv().await {
             Some(reply) => reply,
             None => Err(CallError::NoReply),
@@ -245,12 +247,16 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
     /// # Ok(()) }
     /// ```
     pub async fn stream(&self, request: Q) -> Result<Replies<R, E>, CallError<E>> {
-        self.send(payload(&self.core.encoder, &request)?)
+        self.send(payload(&self.core.encoder, &request)?, true)
             .await
             .map(Replies::new)
     }
 
-    async fn send(&self, request: Bytes) -> Result<ReplyReader<R, E>, CallError<E>> {
+    async fn send(
+        &self,
+        request: Bytes,
+        is_streaming: bool,
+    ) -> Result<ReplyReader<R, E>, CallError<E>> {
         if metadata_len(&self.metadata) > METADATA_LEN_MAX {
             return Err(CallError::Rejected(CallRefusal::MetadataTooLarge));
         }
@@ -261,7 +267,13 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
             route: self.route,
         };
         let mut span = Span::start(Activity::Call(core.function));
-        match route(core, options, (&request, &self.metadata)).await {
+        let metadata = self.metadata.clone();
+        let contents = transfer::CallContents {
+            request,
+            metadata,
+            is_streaming,
+        };
+        match route(core, options, &contents).await {
             Ok(answered) => {
                 span.end(answered.outcome());
                 Ok(ReplyReader::new(answered))
@@ -275,7 +287,7 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
 async fn route(
     core: &Arc<CallerCore>,
     options: CallOptions,
-    request: transfer::Request<'_>,
+    contents: &transfer::CallContents,
 ) -> Result<transfer::AnsweredAttempt, Failure> {
     let begun = core.now();
     let permit = core.permit(options.deadline).await.ok_or(Failure::Busy)?;
@@ -288,10 +300,10 @@ async fn route(
         let pause = match core.decide(|now, pool, candidates| router.next(now, pool, candidates)) {
             RouterAction::Send(attempt) => {
                 let running = RunningAttempt::new(core, attempt, begun, stalled.clone());
-                let (payload, metadata) = (request.0.clone(), request.1.clone());
-                attempts.push(Box::pin(async move {
-                    (attempt, running.send((&payload, &metadata)).await)
-                }));
+                let contents = contents.clone();
+                attempts.push(Box::pin(
+                    async move { (attempt, running.send(&contents).await) },
+                ));
                 None
             }
             RouterAction::Await => None,

@@ -20,8 +20,14 @@ use crate::functions::call::FunctionProtocol;
 use crate::observer::Outcome;
 use crate::tickets::while_admitted;
 
-/// The encoded request and the metadata of a call.
-pub(super) type Request<'a> = (&'a Bytes, &'a BTreeMap<String, String>);
+/// The contents of a call, which all of its attempts send.
+#[derive(Clone)]
+pub(super) struct CallContents {
+    pub(super) request: Bytes,
+    pub(super) metadata: BTreeMap<String, String>,
+    /// Whether the application expects several replies.
+    pub(super) is_streaming: bool,
+}
 
 /// An attempt that the router has started. Dropping it records the handler's
 /// latency and health in the function's pool.
@@ -84,9 +90,9 @@ impl RunningAttempt {
     /// Sends the request, and waits for the first answer.
     pub(super) async fn send(
         mut self,
-        request: Request<'_>,
+        contents: &CallContents,
     ) -> Result<AnsweredAttempt, AttemptError> {
-        let result = self.exchange(request).await;
+        let result = self.exchange(contents).await;
         self.health = match &result {
             Ok((HandlerResponse::Reply(..) | HandlerResponse::End, _)) => Health::Succeeded,
             Ok(_)
@@ -113,7 +119,7 @@ impl RunningAttempt {
 
     async fn exchange(
         &self,
-        request: Request<'_>,
+        contents: &CallContents,
     ) -> Result<(HandlerResponse, SentCall), AttemptError> {
         let (core, attempt, mut sent) = (&*self.core, &self.attempt, None);
         // Safety: send the request only while the handler has a valid ticket, because the request
@@ -121,7 +127,7 @@ impl RunningAttempt {
         let sending = while_admitted(
             core.gate.as_ref(),
             &attempt.peer,
-            self.write(request, &mut sent),
+            self.write(contents, &mut sent),
         );
         let result = sending.await.unwrap_or(Err(AttemptError::Unauthorized));
         // Safety: a call that was written at the last moment must not be sent again.
@@ -153,14 +159,18 @@ impl RunningAttempt {
     /// Passes the call to a stream, and waits until it is written or is about to be.
     async fn write(
         &self,
-        request: Request<'_>,
+        contents: &CallContents,
         sent: &mut Option<SentCall>,
     ) -> Result<(), AttemptError> {
-        let (shared, attempt, payload) = (&self.core.functions.0, &self.attempt, request.0.clone());
-        if payload.len() <= SHARED_LEN_MAX {
+        let (shared, attempt, payload) = (
+            &self.core.functions.0,
+            &self.attempt,
+            contents.request.clone(),
+        );
+        if payload.len() <= SHARED_LEN_MAX && !contents.is_streaming {
             let mut call = (shared.outbound).start(
-                attempt.peer,
-                self.header(request),
+                (attempt.peer, self.core.gate.clone()),
+                self.header(contents),
                 attempt.deadline,
                 payload,
             );
@@ -180,7 +190,7 @@ impl RunningAttempt {
                 .supervise(attempt.connect_by, false, pin!(opening))
                 .await?;
             let sending =
-                CallStream::send(link.map_err(unreachable)?, self.header(request), payload);
+                CallStream::send(link.map_err(unreachable)?, self.header(contents), payload);
             let result = self
                 .supervise(attempt.deadline, false, pin!(sending))
                 .await?;
@@ -190,17 +200,17 @@ impl RunningAttempt {
         Ok(())
     }
 
-    fn header(&self, (request, metadata): Request<'_>) -> Call {
+    fn header(&self, contents: &CallContents) -> Call {
         let (core, attempt, now) = (&self.core, &self.attempt, self.core.now());
         Call {
             function: core.function,
             schema: core.schema,
-            len: u32::try_from(request.len()).unwrap_or(u32::MAX),
+            len: u32::try_from(contents.request.len()).unwrap_or(u32::MAX),
             left: attempt.deadline.since(now),
             attempt: attempt.number,
             tickets: core.functions.0.discovery.ticket_version(),
             may_wait: attempt.may_wait,
-            metadata: metadata.clone(),
+            metadata: contents.metadata.clone(),
         }
     }
 

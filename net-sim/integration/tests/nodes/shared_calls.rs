@@ -110,3 +110,34 @@ fn a_call_that_was_never_written_is_retried() {
     });
     simulation.run().unwrap();
 }
+
+/// The first backlog exceeds the budget of a peer, and the second one takes longer than the time
+/// within which a new stream must deliver its first message.
+#[cfg(feature = "long")]
+#[test]
+fn a_backlog_of_replies_loses_no_call() {
+    for (len, calls, bandwidth) in [(16_000, 1_000, 12_500_000), (17_000, 80, 500_000)] {
+        let simulation = Simulation::new(1)
+            .without_tokio_timers()
+            .service("server", serve);
+        let simulation = simulation.host("client", move |network| async move {
+            let caller = |()| {
+                let caller = network
+                    .functions()
+                    .caller::<Raw, Raw, Never>("echo")
+                    .build();
+                caller.with_metadata("repeat", len.to_string())
+            };
+            let callers = [(); 3].map(caller);
+            let all = callers
+                .iter()
+                .flat_map(|it| (0..calls).map(|_| it.call(Raw::from(vec![0]))));
+            futures_util::future::try_join_all(all).await?;
+            Ok(())
+        });
+        let links =
+            smalti_sim::faults::LinkFaults::constant(SECOND / 200).with_bandwidth(bandwidth);
+        let faults = smalti_sim::faults::FaultPlan::default().with_links(links);
+        simulation.faults(faults).run().unwrap();
+    }
+}
