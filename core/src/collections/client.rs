@@ -299,7 +299,12 @@ impl<K: Key, V: Value> Writer<Map<K, V>, Gateway> {
     /// Fails under the same conditions as [`len`](Self::len), and if a key cannot be decoded.
     ///
     /// # Examples
-    /// See [`count`](Self::count).
+    /// ```no_run
+    /// # async fn example(prices: smalti::collections::MapClient<String, u64>)
+    /// #     -> Result<(), smalti::Error> {
+    /// let names = prices.range_keys("b".., 100).await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn range_keys(
         &self,
         range: impl KeyBounds<K>,

@@ -89,8 +89,9 @@ impl<T> LogDelivery<T> {
     /// Ends this delivery, so that the message is delivered again after a backoff. After the last
     /// delivery, the message becomes a dead letter instead.
     ///
-    /// The backoff starts at 1 s, and doubles with each attempt up to 60 s. The message then precedes
-    /// new messages, and avoids this node while a node at which it has not failed is active.
+    /// The backoff starts at 1 s, and doubles with each attempt up to 60 s. The message then
+    /// precedes new messages, and avoids this node while a node at which it has not failed is
+    /// active.
     ///
     /// The method waits through a lost quorum. If the delivery has already ended, for example with
     /// a timeout, the method succeeds without an effect.

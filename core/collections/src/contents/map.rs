@@ -217,7 +217,8 @@ pub enum MapOperation {
         /// The new value, or `None` to remove the key.
         new: Option<AnyValue>,
     },
-    /// Like `CompareExchange`, but a key that is present keeps its TTL, and a new key gets this one.
+    /// Like `CompareExchange`, but a key that is present keeps its TTL, and a new key gets this
+    /// one.
     Update(
         AnyKey,
         Option<ExpectedValue>,

@@ -30,8 +30,8 @@ pub struct DiskLimits {
     /// The approximate number of free bytes. Snapshots that are being encoded count as free,
     /// because each of them replaces another one.
     pub free: u64,
-    /// The free bytes beyond the *headroom*, which is the size of the stored snapshot and the log of
-    /// the largest group. The headroom lets any one group write a snapshot, and so free space.
+    /// The free bytes beyond the *headroom*, which is the size of the stored snapshot and the log
+    /// of the largest group. The headroom lets any one group write a snapshot, and so free space.
     pub spare: u64,
     /// The number of bytes that are reserved for votes, acknowledgements, retention and deletion.
     pub reserve: u64,

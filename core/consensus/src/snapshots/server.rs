@@ -326,7 +326,8 @@ impl SnapshotServer {
         })
     }
 
-    /// Starts to encode the latest snapshot point if it is due or forced, or if a peer waits for it.
+    /// Starts to encode the latest snapshot point if it is due or forced, or if a peer waits for
+    /// it.
     fn begin_encoding(
         &mut self,
         now: Instant,

@@ -346,7 +346,8 @@ impl<M: StateMachine> GroupBuilder<M> {
         self
     }
 
-    /// Sets how long the handle retries a command before the command times out. The default is 30 s.
+    /// Sets how long the handle retries a command before the command times out. The default is 30
+    /// s.
     ///
     /// If the outcome of a command is still undecided after twice the timeout, the command fails
     /// with [`Unknown`](crate::groups::CommandError::Unknown).
@@ -433,7 +434,8 @@ impl GroupBuilder<NoOp> {
         self
     }
 
-    /// Declares that the node hosts all groups of this one's family whose names start with `prefix`.
+    /// Declares that the node hosts all groups of this one's family whose names start with
+    /// `prefix`.
     pub(crate) fn declare_host(
         mut self,
         prefix: &str,

@@ -384,7 +384,8 @@ impl ClientWorker {
     }
 
     /// Connects to a better gateway while the current one continues to serve. The leader saves a
-    /// hop for each command. Returns the time until which the move waits for the commands in flight.
+    /// hop for each command. Returns the time until which the move waits for the commands in
+    /// flight.
     fn change_gateway(&mut self, now: Instant) -> Option<Instant> {
         let (moving, current) = (&mut self.moving, self.link.as_ref().map(|link| link.peer));
         if let Some((link, until)) = moving.ready.take() {

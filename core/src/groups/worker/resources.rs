@@ -27,8 +27,8 @@ pub(in crate::groups) struct NodeResources {
     demands: Mutex<BTreeMap<GroupId, u64>>,
     /// The number of bytes that any one group may cache.
     pub(in crate::groups) cache_share: watch::Sender<u64>,
-    /// The snapshots that the groups are saving, the oldest first. Only a change of the first one is
-    /// announced.
+    /// The snapshots that the groups are saving, the oldest first. Only a change of the first one
+    /// is announced.
     pub(in crate::groups) saving: watch::Sender<VecDeque<(GroupId, Index)>>,
     /// The groups that wait for the space to download a snapshot.
     pub(in crate::groups) cramped: watch::Sender<BTreeSet<GroupId>>,

@@ -222,7 +222,8 @@ impl Observer {
     }
 
     /// Returns the durable groups according to the latest inspection, each with its name. Returns
-    /// `None` unless half of the bootstrap peers have responded, one of which has each registration.
+    /// `None` unless half of the bootstrap peers have responded, one of which has each
+    /// registration.
     pub(crate) fn registered(&self) -> Option<BTreeMap<GroupId, String>> {
         let answers = self.latest.answers.values();
         let registrars: Vec<_> = answers.filter(|it| it.bootstrap_peers.is_some()).collect();

@@ -1,8 +1,8 @@
 //! Introduces tickets for a map in a rolling update, and lets a node without one try to use it.
 //!
-//! All of the first processes open the map without validators. Their successors require tickets, but
-//! only some of them open the map, so the others start passive members from an outdated descriptor.
-//! The contract does not cover the map, because those members stop voting.
+//! All of the first processes open the map without validators. Their successors require tickets,
+//! but only some of them open the map, so the others start passive members from an outdated
+//! descriptor. The contract does not cover the map, because those members stop voting.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
