@@ -162,7 +162,13 @@ impl<T> Watch<T> {
     /// This method is cancel safe.
     ///
     /// # Examples
-    /// See [`Watch`].
+    /// ```no_run
+    /// # async fn example(prices: smalti::collections::MapReader<String, u64>) {
+    /// if let Some(Ok(changed)) = prices.watch(prices.version()).next().await {
+    ///     println!("{:?}", changed.changes);
+    /// }
+    /// # }
+    /// ```
     pub async fn next(&mut self) -> Option<Result<Changed<T>, Lagged<T>>> {
         std::future::poll_fn(|cx| self.poll(cx)).await
     }
