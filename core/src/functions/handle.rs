@@ -21,7 +21,7 @@ use super::call::FunctionProtocol;
 use super::inbound;
 use super::outbound::Outbound;
 use super::responder::{MovedCalls, Responder};
-use super::serving::{Admitted, FunctionServer, IncomingCall, Request};
+use super::serving::{Admitted, FunctionServer, IncomingCall, RequestPayload};
 use crate::connections::link::Link;
 use crate::connections::{Connections, Listener, Permit};
 use crate::discovery::Discovery;
@@ -273,7 +273,7 @@ impl Functions {
                     Ok(server) => {
                         let admitted =
                             Admitted::NotYet(self.0.tasks.runtime().now(), Box::new(permit));
-                        let (call, request) = (*call, Request::Unread(receiver));
+                        let (call, request) = (*call, RequestPayload::Unread(receiver));
                         server
                             .serve(
                                 IncomingCall {

@@ -14,7 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use super::call::FunctionProtocol;
 use super::handle::Functions;
 use super::responder::{CallEvent, Outbox, Outgoing, Responder, SharedResponder};
-use super::serving::{Admitted, IncomingCall, Request};
+use super::serving::{Admitted, IncomingCall, RequestPayload};
 use crate::connections::LinkError;
 use crate::connections::link::{Link, LinkReceiver, LinkSender, linger_expired};
 use crate::runtime::{Reservation, oneshot};
@@ -171,7 +171,7 @@ impl InboundCalls {
         let incoming = IncomingCall {
             caller,
             call,
-            request: Request::Received(request),
+            request: RequestPayload::Received(request),
             admitted,
         };
         (self.functions.0.tasks).spawn("serve a call", server.serve(incoming, responder));

@@ -92,7 +92,7 @@ impl StreamState {
 type StreamKey = (PeerId, CallId);
 
 #[derive(Default)]
-struct Streams {
+struct SharedStreams {
     all: BTreeMap<StreamKey, StreamState>,
     next_id: CallId,
 }
@@ -101,7 +101,7 @@ struct Streams {
 pub(super) struct Outbound {
     tasks: Tasks,
     connections: Connections,
-    streams: Mutex<Streams>,
+    streams: Mutex<SharedStreams>,
 }
 
 impl Outbound {
@@ -113,7 +113,7 @@ impl Outbound {
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Streams> {
+    fn lock(&self) -> MutexGuard<'_, SharedStreams> {
         self.streams.lock().ignore_poison()
     }
 

@@ -20,7 +20,7 @@ use smalti_messaging::functions::{Call, CallRefusal, PAYLOAD_LEN_MAX, Response};
 use super::call::FunctionProtocol;
 use super::handle::Functions;
 use super::responder::{Outgoing, Responder};
-use super::slots::{Slot, Slots};
+use super::slots::{CallSlot, Slots};
 use super::stats::{HandlerCounters, Inflight};
 use crate::connections::link::LinkReceiver;
 use crate::encoder::MessageEncoder;
@@ -110,17 +110,17 @@ impl ErasedFunction {
 pub(super) struct IncomingCall {
     pub(super) caller: PeerId,
     pub(super) call: Call,
-    pub(super) request: Request,
+    pub(super) request: RequestPayload,
     pub(super) admitted: Admitted,
 }
 
-pub(super) enum Request {
+pub(super) enum RequestPayload {
     Received(Bytes),
     Unread(LinkReceiver<FunctionProtocol>),
 }
 
 pub(super) enum Admitted {
-    Yes(Slot),
+    Yes(CallSlot),
     /// The time of arrival, and the value that charges the call to its peer's budget until the
     /// handler's own limits apply.
     NotYet(Instant, Box<dyn Send>),
@@ -166,7 +166,7 @@ impl FunctionServer {
     }
 
     /// Admits the call of an authorized caller.
-    pub(super) fn admit(&self, arrived: Instant, call: &Call) -> Result<Slot, CallRefusal> {
+    pub(super) fn admit(&self, arrived: Instant, call: &Call) -> Result<CallSlot, CallRefusal> {
         // Bytes of another encoding could be misinterpreted without an error.
         if call.schema != self.function.schema {
             return Err(CallRefusal::IncompatibleSchema);
@@ -235,7 +235,7 @@ impl FunctionServer {
             admitted,
         }: IncomingCall,
         responder: &mut Responder,
-    ) -> Result<(Start, CallContext, Slot), Option<CallRefusal>> {
+    ) -> Result<(Start, CallContext, CallSlot), Option<CallRefusal>> {
         let slot = match admitted {
             Admitted::Yes(slot) => slot,
             Admitted::NotYet(arrived, _charge) => {
@@ -249,8 +249,8 @@ impl FunctionServer {
         // Read the whole request before queueing, because unread data on a connection blocks the
         // requests of other calls.
         let request = match request {
-            Request::Received(request) => request,
-            Request::Unread(mut receiver) => crate::select! {
+            RequestPayload::Received(request) => request,
+            RequestPayload::Unread(mut receiver) => crate::select! {
                 read = receiver.recv_payload((call.len as usize).min(PAYLOAD_LEN_MAX)) => read.ok().flatten(),
                 _ = slot.leaves(&[CallState::Arriving]) => None,
             }
@@ -326,7 +326,7 @@ impl FunctionServer {
     async fn deliver(
         &self,
         running: &mut RunningCall<'_>,
-        (responder, slot): (&mut Responder, &Slot),
+        (responder, slot): (&mut Responder, &CallSlot),
         credentials: Credentials,
     ) -> Result<bool, Panic> {
         let delivery = async {

@@ -90,9 +90,9 @@ impl Slots {
         self: &Arc<Self>,
         arrived: Instant,
         call: &Call,
-    ) -> Result<Slot, CallRefusal> {
+    ) -> Result<CallSlot, CallRefusal> {
         let (id, deadline) = self.update(|state| state.admission.admit(arrived, call))?;
-        Ok(Slot {
+        Ok(CallSlot {
             slots: self.clone(),
             id,
             deadline,
@@ -112,13 +112,13 @@ impl Drop for Slots {
 }
 
 /// The capacity that a call uses until this value is dropped.
-pub(super) struct Slot {
+pub(super) struct CallSlot {
     slots: Arc<Slots>,
     id: AdmissionId,
     pub(super) deadline: Instant,
 }
 
-impl Slot {
+impl CallSlot {
     /// See [`Admission::enqueue`].
     pub(super) fn enqueue(&self, rtt: impl FnOnce() -> Duration) {
         self.slots
@@ -146,7 +146,7 @@ impl Slot {
     }
 }
 
-impl Drop for Slot {
+impl Drop for CallSlot {
     fn drop(&mut self) {
         let now = self.slots.runtime.now();
         self.slots.update(|state| {
