@@ -300,7 +300,8 @@ impl<K: Key, V: Value> Writer<Map<K, V>, Gateway> {
     ///
     /// # Examples
     /// ```no_run
-    /// # async fn example(prices: smalti::collections::MapClient<String, u64>)
+    /// # use smalti::collections::*;
+    /// # async fn example(prices: CollectionClient<Map<String, u64>>)
     /// #     -> Result<(), smalti::Error> {
     /// let names = prices.range_keys("b".., 100).await?;
     /// # Ok(()) }
