@@ -101,7 +101,7 @@ impl<K: Key, V: Value, A> Writer<Map<K, V>, A> {
     /// Panics if `update` panics.
     ///
     /// # Cancel safety
-    /// The same as for [`update`](Self::update).
+    /// Dropping the future has the effects that [`update`](Self::update) describes.
     ///
     /// # Examples
     /// ```no_run

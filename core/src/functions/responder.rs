@@ -1,4 +1,4 @@
-//! Sends the responses to one call, on a shared stream or on a stream of its own.
+//! Sends the responses to one call, on a shared or a dedicated stream.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -195,7 +195,7 @@ impl Responder {
     /// Sends a response, and returns `None` if the call is lost. Calls `on_wait` unless the
     /// response is certain to be sent without waiting.
     ///
-    /// Large and streamed replies would delay other calls, so they move to a stream of their own.
+    /// Large and streamed replies would delay other calls, so they move to a dedicated stream.
     pub(super) async fn send(&mut self, outgoing: Outgoing, on_wait: impl FnOnce()) -> Option<()> {
         let is_small = outgoing.response != Response::Item && outgoing.len() <= SHARED_LEN_MAX;
         match self {

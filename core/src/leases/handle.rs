@@ -220,9 +220,9 @@ impl<K: Key, V: Value, A> Leases<K, V, A> {
     /// Returns a [`Watch`] of the holders after the version `since`, or from the beginning if
     /// `since` is `None`.
     ///
-    /// It behaves like that of a map from the held keys to their values. A key is inserted when it
-    /// gets a new holder or a new value, and is removed when it becomes free. Renewals and waiters
-    /// cause no change.
+    /// The watch treats the leases as a map from the held keys to their values. A key is inserted
+    /// when it has a new holder or a new value, and is removed when it becomes free. Renewals and
+    /// waiters cause no change.
     ///
     /// # Examples
     /// ```no_run

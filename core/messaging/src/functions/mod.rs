@@ -7,7 +7,7 @@
 //!   handler    an Answer for each call, and Closed if the node has drained
 //! ```
 //!
-//! A call with streamed replies or with a request above [`SHARED_LEN_MAX`] has a stream of its own,
+//! A call with streamed replies or with a request above [`SHARED_LEN_MAX`] has a dedicated stream,
 //! which starts with `Call`. If only its reply is too large, the handler sends `Moved`, and the
 //! caller opens a stream that starts with `Fetch`. The caller cancels such a call by stopping its
 //! stream. The responses are one of these sequences:

@@ -28,7 +28,7 @@ const LARGE_LEN: usize = 128 << 10;
 /// and a margin for snapshots and for commands in flight.
 const ROUNDS_MAX: usize = 32 + 4 + 8;
 
-/// The keys of the reader's writes, and those that it watches and nobody writes.
+/// The keys of the reader's writes, and the watched keys that no node writes.
 const OWN_KEY: u32 = 100;
 const IDLE_KEYS: std::ops::Range<u32> = 1_000..6_000;
 
