@@ -606,7 +606,11 @@ fn replies() -> Vec<(&'static str, Reply)> {
     vec![
         (
             "reply-accepted",
-            Reply::Accepted(accepted, Digest::of("seed", &[])),
+            Reply::Accepted(
+                accepted,
+                Digest::of("seed", &[]),
+                std::time::Duration::from_secs(1),
+            ),
         ),
         ("reply-waiting", Reply::Waiting { max: 16 }),
         (

@@ -226,7 +226,9 @@ mutants! {
         "a late consumer joins the send queue only after it has replayed the whole history",
     AlternativeNotIndexed: "criteria are indexed under each of their alternatives",
     SlowChannelNotPaused: "a consumer that does not read is paused before it blocks its node",
-    PausedProgressNotReported: "a paused consumer that still reads is not lagging",
+    SoleSlowConsumerDropped: "a slow consumer is dropped only if another one is starved",
+    BusyLinkCountsAsStarved: "a consumer is not starved while its own link is busy",
+    SilentTopicCountsAsStarved: "a consumer is starved only if it has received messages recently",
     DifferentBatchesMerged: "consumers share a transmission only if they have the same messages",
     FinishedChannelReset: "a subscription is not reset while a complete stream is in flight",
     BackupLostInSnapshot:

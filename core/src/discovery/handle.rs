@@ -114,8 +114,13 @@ impl Discovery {
     pub(crate) fn catalog_watch_for(&self, predicates: &[PeerPredicate]) -> CatalogWatch {
         match predicates {
             [] => self.catalog_watch(),
-            _ => CatalogWatch::new(self.0.catalog_with_rtts.clone()),
+            _ => self.catalog_watch_with_rtts(),
         }
+    }
+
+    /// Returns a watch that also reports the changes of round-trip times.
+    pub(crate) fn catalog_watch_with_rtts(&self) -> CatalogWatch {
+        CatalogWatch::new(self.0.catalog_with_rtts.clone())
     }
 
     /// Subscribes to the discovery events that occur after this call.

@@ -120,6 +120,32 @@ impl StreamConditions {
         MatchingPeers::new(SubscribedPeers::of(&self.0), PeerCondition::default())
     }
 
+    /// Returns a condition that is met while a consumer is subscribed to all producers that it
+    /// knows and can reach.
+    ///
+    /// One producer must have accepted the consumer. Every other selected producer must have
+    /// answered, be suspected, or have been unresponsive for 2 s. Await this condition before you
+    /// cause messages that any producer may send. For a producer, it is met while there is at least
+    /// one subscription.
+    ///
+    /// # Errors
+    /// The condition resolves to [`Stopped`] if it is not met and the producer or consumer has
+    /// stopped.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// let consumer = network.streams().consume::<String>();
+    /// consumer.when().settled().await?;
+    /// println!("subscribed to {:?}", consumer.producers());
+    /// # Ok(()) }
+    /// ```
+    pub fn settled(&self) -> Condition {
+        Condition::when(&self.0, |table| {
+            table.subscribed() > 0 && !table.awaits_answer
+        })
+    }
+
     /// Returns a condition that is met while there are no subscriptions.
     ///
     /// # Errors

@@ -145,7 +145,7 @@ impl<D: Datum> Consumer<D> {
     /// # }
     /// ```
     pub async fn recv_with_meta(&mut self) -> Option<(D, Meta)> {
-        poll_fn(|cx| self.poll_recv(cx)).await
+        poll_fn(|cx| self.poll_recv(cx, true)).await
     }
 
     /// Waits for at least one message, and appends up to `limit` available messages to `messages`.
@@ -172,7 +172,7 @@ impl<D: Datum> Consumer<D> {
         let (mut received, limit) = (0, limit.min(RECV_BATCH_MAX));
         poll_fn(|cx| {
             while received < limit {
-                match self.poll_recv(cx) {
+                match self.poll_recv(cx, received == 0) {
                     Poll::Ready(Some((message, _))) => {
                         messages.push(message);
                         received += 1;
@@ -201,7 +201,7 @@ impl<D: Datum> Consumer<D> {
     /// # }
     /// ```
     pub fn try_recv(&mut self) -> Result<D, TryRecvError> {
-        match self.poll_recv(&Context::from_waker(Waker::noop())) {
+        match self.poll_recv(&Context::from_waker(Waker::noop()), true) {
             Poll::Ready(Some((message, _))) => Ok(message),
             Poll::Ready(None) => Err(TryRecvError::Closed(
                 self.stopped().unwrap_or(Stopped::ShutDown),
@@ -210,13 +210,17 @@ impl<D: Datum> Consumer<D> {
         }
     }
 
-    fn poll_recv(&mut self, cx: &Context<'_>) -> Poll<Option<(D, Meta)>> {
+    /// Polls for a message. `is_idle` is whether the application has no other message to process.
+    fn poll_recv(&mut self, cx: &Context<'_>, is_idle: bool) -> Poll<Option<(D, Meta)>> {
         loop {
             let Some(delivery) = &mut self.current else {
                 if self.failure.is_some() {
                     return Poll::Ready(None);
                 }
-                match self.inbox.poll_take(cx) {
+                match self
+                    .inbox
+                    .poll_take(cx, || is_idle.then(|| self.runtime.now()))
+                {
                     Poll::Ready(Some(delivery)) => self.current = Some(delivery),
                     Poll::Ready(None) => return Poll::Ready(None),
                     Poll::Pending => return Poll::Pending,
@@ -231,6 +235,7 @@ impl<D: Datum> Consumer<D> {
                 self.current = None;
                 continue;
             };
+            self.inbox.count_read(&delivery.from, 1);
             let producer = delivery.from.peer;
             match delivery.from.decode(bytes) {
                 Ok(message) => {
@@ -383,7 +388,7 @@ impl<D: Datum> Stream for Consumer<D> {
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<D>> {
         self.get_mut()
-            .poll_recv(cx)
+            .poll_recv(cx, true)
             .map(|received| received.map(|(message, _)| message))
     }
 }
@@ -622,9 +627,10 @@ impl<D: Datum> ConsumerBuilder<D> {
     /// replaces it immediately.
     ///
     /// The consumer switches away from a working producer only after another one has been better
-    /// for 5 to 10 s. A round-trip time counts as better only if it is lower by a quarter and by at
-    /// least 2 ms. The consumer subscribes to the new producer before it leaves the old one. The
-    /// old producer still delivers the messages that it has queued by then.
+    /// for 5 to 10 s, or as soon as the round-trip time of a better one is first measured. A
+    /// round-trip time counts as better only if it is lower by a quarter and by at least 2 ms. The
+    /// consumer subscribes to the new producer before it leaves the old one. The old producer still
+    /// delivers the messages that it has queued by then.
     pub const fn with_max_producers(mut self, max: usize) -> Self {
         self.settings.config.max_producers = Some(max);
         self
@@ -790,7 +796,13 @@ impl Streams {
                 },
                 excludes_local: settings.excludes_local,
                 has_producer_limit: settings.config.max_producers.is_some(),
-                machine: ConsumerMachine::new(settings.config, rng),
+                machine: ConsumerMachine::new(
+                    Config {
+                        created_at: self.0.tasks.runtime().now(),
+                        ..settings.config
+                    },
+                    rng,
+                ),
                 predicates: settings.predicates,
                 gate: self.0.gates.open(&*name, settings.validators),
                 preferences: settings.preferences,

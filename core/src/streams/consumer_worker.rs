@@ -13,6 +13,7 @@ use smalti_messaging::streams::consumer::{
     AttemptId, Candidate, ConsumerMachine, Input, Output, State,
 };
 use smalti_messaging::streams::is_closing;
+use smalti_messaging::streams::lag::Reporter;
 use smalti_messaging::streams::{StartAt, Subscribe, consumer as machine};
 use tokio::sync::{broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -70,7 +71,14 @@ pub(super) fn start(
     start: ConsumerWorkerParams,
 ) {
     let (events, queue) = mpsc::channel(EVENTS_MAX);
-    let catalog = discovery.catalog_watch_for(&start.predicates);
+    let catalog = match start
+        .preferences
+        .iter()
+        .any(|it| matches!(it, Preference::Near))
+    {
+        true => discovery.catalog_watch_with_rtts(),
+        false => discovery.catalog_watch_for(&start.predicates),
+    };
     tasks.spawn(
         "consumer catalog watch",
         watch(start.close, catalog, events.clone()),
@@ -215,7 +223,15 @@ impl MachineHost for ConsumerWorker {
             }
             Event::Suspects(suspects) => Some(Input::Suspects(suspects)),
             Event::Waiting { attempt, max } => Some(Input::Waiting { attempt, max }),
-            Event::Accepted { attempt, accepted } => Some(Input::Subscribed { attempt, accepted }),
+            Event::Accepted {
+                attempt,
+                accepted,
+                age,
+            } => Some(Input::Subscribed {
+                attempt,
+                accepted,
+                age,
+            }),
             Event::Live(attempt) => Some(Input::Live(attempt)),
             Event::Refused { attempt, refusal } => {
                 self.attempts.remove(&attempt);
@@ -390,6 +406,7 @@ impl ConsumerWorker {
             start_at,
             tickets: self.discovery.ticket_version(),
             state: BytesMut::new(),
+            reporter: Reporter::default(),
             subscription,
             inbox: self.inbox.clone(),
             events: self.events.clone(),
@@ -433,6 +450,7 @@ impl ConsumerWorker {
         }
         let online = !self.closed && self.online_when.is_met(&self.table);
         self.table.set_online(online);
+        self.table.awaits_answer = machine.awaits_answer(&self.connections.liveness().suspects());
         self.published.send_replace(self.table.clone());
     }
 }

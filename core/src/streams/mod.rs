@@ -38,8 +38,8 @@
 //! - **Gap detection:** missed messages are reported as [`ConsumerEvent::Lagged`]. They include
 //!   messages that the consumer [cannot decode](ConsumerEvent::Undecodable), which it skips.
 //! - **Backpressure:** all queues are bounded, so sending waits for the slowest consumer. By
-//!   default, a consumer that blocks the queue for 1 s is disconnected, or served from the history
-//!   if there is one.
+//!   default, a consumer that [holds back another one](ProducerBuilder::disconnect_lagging) or
+//!   reads nothing for 10 s is disconnected, or served from the history if there is one.
 
 // A message is encoded once into its producer's fan-out queue. One writer task per consumer passes
 // the message to the subscription that the consumers of a node share. On that node, one reader task

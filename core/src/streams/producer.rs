@@ -544,14 +544,19 @@ impl<D: Datum> ProducerBuilder<D> {
     /// Sets the maximum number of messages that are queued for the slowest consumer.
     ///
     /// The default is 1,024 messages or 1 MiB, whichever is larger. Regardless of this setting, the
-    /// queue is full at 64 MiB.
+    /// queue is full at 64 MiB. The queue also accepts one further message for each message that
+    /// the slowest consumer has read since it last took a batch.
     pub const fn with_buffer_size(mut self, messages: usize) -> Self {
         self.settings.capacity = Capacity::of(messages);
         self
     }
 
-    /// Sets whether a consumer that blocks a full queue for 1 s is disconnected. The default is
-    /// `true`.
+    /// Sets whether a consumer that holds back another one is disconnected. The default is `true`.
+    ///
+    /// A consumer is disconnected if the producer has waited for it for 1 s within 2 s, while
+    /// another consumer that received messages in that time had nothing to read. It is also
+    /// disconnected if the producer is waiting and the consumer's application has read nothing for
+    /// 10 s. In all other cases, sending waits.
     ///
     /// The consumer receives the reason [`TooSlow`](super::UnsubscribeReason::TooSlow). If the
     /// producer has a [history](Self::with_history), the consumer catches up from the history

@@ -1,14 +1,16 @@
 //! The task that drives a producer's state machine and spawns a writer for each subscription.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::future::poll_fn;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use smalti_base::id::{PeerId, UniqueId};
-use smalti_base::time::WallTime;
+use smalti_base::time::{Duration, WallTime};
 use smalti_base::wire::CloseCode;
 use smalti_discovery::Catalog;
 use smalti_messaging::streams::is_closing;
+use smalti_messaging::streams::lag::Observation;
 use smalti_messaging::streams::producer::{Input, Output, ProducerMachine, SubscriptionId};
 use smalti_messaging::streams::{Criteria, ProducerPosition, Reply, StartAt, producer as machine};
 use tokio::sync::{broadcast, mpsc};
@@ -31,6 +33,10 @@ use crate::tickets::Gate;
 
 /// The capacity of the worker's event queue. Subscription requests wait while it is full.
 const EVENTS_MAX: usize = 256;
+
+/// The time for which the messages must lack a field before a warning is logged. Some fields exist
+/// only in some messages, such as those of an enum's variants.
+const FIELD_CHECK_TIME: Duration = Duration::from_secs(2);
 
 /// The parameters of a producer's worker.
 pub(super) struct ProducerWorkerParams {
@@ -117,10 +123,12 @@ pub(super) fn start(
 
 /// Forwards catalog changes, full-queue notifications and the close signal to the worker.
 async fn watch(core: Arc<ProducerCore>, mut catalog: CatalogWatch, events: mpsc::Sender<Event>) {
+    let mut checking = std::pin::pin!(check_fields(&core));
     loop {
         let event = crate::select! {
             () = core.retire.cancelled() => Event::Retire,
             () = core.fanout.full.notified() => Event::QueueFull,
+            never = checking.as_mut() => match never {},
             changed = catalog.changed() => match changed {
                 Ok(catalog) => Event::Catalog(catalog),
                 Err(_) => Event::Retire,
@@ -133,10 +141,29 @@ async fn watch(core: Arc<ProducerCore>, mut catalog: CatalogWatch, events: mpsc:
     }
 }
 
+/// Logs a warning for each field that the criteria of a consumer compare but the messages lack.
+async fn check_fields(core: &ProducerCore) -> std::convert::Infallible {
+    loop {
+        let lacking = poll_fn(|cx| core.fanout.poll_lacking_fields(cx)).await;
+        let until = TimeSource::now(&*core.runtime) + FIELD_CHECK_TIME;
+        core.runtime.sleep_until(until, "check fields").await;
+        for field in lacking {
+            if core.fanout.finish_field_check(&field) {
+                tracing::warn!(
+                    stream = %core.stream.label(),
+                    ?field,
+                    "a consumer's criteria compare a field that no recent message has"
+                );
+            }
+        }
+    }
+}
+
 /// An accepted subscription.
 struct ActiveSubscription {
     peer: PeerId,
     control: Arc<WriterControl>,
+    counters: Arc<SubscriptionCounters>,
 }
 
 /// The result of starting a subscription in the history.
@@ -256,17 +283,16 @@ impl MachineHost for ProducerWorker {
                 self.leaving.push(id);
             }
             Output::Examine => {
-                let (full, waiting) = self.core.fanout.examine();
-                let progress = self.progress_by_node();
-                let waiting = waiting.into_iter().filter_map(|id| {
-                    let ActiveSubscription { peer, control } = self.live.get(&id)?;
-                    let progress = *progress.get(peer)?;
-                    // A consumer that is throttled by the egress limit is not lagging.
-                    (!control.is_throttled()).then(|| (id, progress, control.channel.drain_time()))
-                });
-                let waiting = waiting.collect();
-                self.follow_ups.push_back(Input::Examined { full, waiting });
+                let live = self.core.fanout.examine();
+                let observations = live.map(|live| self.observe(&live));
+                self.follow_ups.push_back(Input::Examined(observations));
             }
+            Output::Probe(id) => {
+                if let Some(live) = self.live.get(&id).filter(|it| !it.control.is_throttled()) {
+                    live.control.channel.probe();
+                }
+            }
+            Output::Extend(id, messages) => self.core.fanout.extend(id, messages),
             Output::Drain => {
                 self.draining = true;
                 self.table_changed = true;
@@ -321,23 +347,36 @@ impl MachineHost for ProducerWorker {
 }
 
 impl ProducerWorker {
-    /// Returns a progress counter for each node, excluding consumers that are reading from the
-    /// history.
+    /// Returns the state of the subscriptions that [`Fanout::examine`] has listed.
     ///
-    /// Progress is measured in writes to the transport instead of segments, because a writer takes
-    /// a batch immediately but may need a long time to write it. The counts are per node, because a
-    /// node's consumers share a subscription and take turns. A healthy consumer can therefore
-    /// receive nothing for seconds while the node's other consumers use the connection. Counting
-    /// per node still detects a consumer that really blocks the queue. In that case, the node's
-    /// other consumers run out of messages, so the node's count stops growing.
-    fn progress_by_node(&self) -> BTreeMap<PeerId, u64> {
-        let mut progress = BTreeMap::new();
-        for id in self.core.fanout.queued() {
-            if let Some(ActiveSubscription { peer, control }) = self.live.get(&id) {
-                *progress.entry(*peer).or_default() += control.channel.progress();
-            }
+    /// [`Fanout::examine`]: super::fanout::Fanout::examine
+    fn observe(&self, live: &[(SubscriptionId, bool)]) -> Vec<Observation> {
+        let live = live.iter().filter_map(|&(id, is_blocking)| {
+            let active = self.live.get(&id)?;
+            Some((id, is_blocking, active, active.control.channel.state()?))
+        });
+        let live: Vec<_> = live.collect();
+        // The consumers of a node take turns, so one can receive nothing for a long time while the
+        // others use the connection. Writes are therefore counted per node.
+        let mut written = BTreeMap::<PeerId, u64>::new();
+        for (_, _, active, channel) in &live {
+            *written.entry(active.peer).or_default() += channel.written;
         }
-        progress
+        let observations = live
+            .into_iter()
+            .map(|(id, is_blocking, active, channel)| Observation {
+                id,
+                // A consumer that is throttled by the egress limit is not lagging.
+                is_blocking: is_blocking && !active.control.is_throttled(),
+                taken: active.counters.messages(),
+                report: channel.report,
+                written: written[&active.peer],
+                grace: match is_blocking {
+                    true => active.control.channel.drain_time(),
+                    false => Duration::ZERO,
+                },
+            });
+        observations.collect()
     }
 
     /// Evaluates the predicates and tickets of the consumers whose node satisfies
@@ -390,6 +429,7 @@ impl ProducerWorker {
             ActiveSubscription {
                 peer,
                 control: control.clone(),
+                counters: counters.clone(),
             },
         );
         let grant = AcceptedSubscription {

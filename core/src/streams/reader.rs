@@ -1,14 +1,17 @@
 //! The task that subscribes to one producer and reads its segments.
 
 use std::future::{Future, poll_fn};
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
 
 use bytes::{Buf, BytesMut};
-use smalti_base::time::Duration;
+use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::CloseCode;
 use smalti_discovery::EntryVersion;
 use smalti_messaging::datum::serde_schema;
+use smalti_messaging::streams::lag::{Activity, Reporter};
 use smalti_messaging::streams::segment::{Progress, Segment};
 use smalti_messaging::streams::sharing::ChannelFrame;
 use smalti_messaging::streams::{
@@ -45,6 +48,7 @@ pub(super) struct SubscriptionReader {
     pub(super) tickets: Option<EntryVersion>,
     /// The received chunks of a view's initial state.
     pub(super) state: BytesMut,
+    pub(super) reporter: Reporter,
     pub(super) subscription: Arc<Subscription>,
     pub(super) inbox: Arc<ConsumerInbox>,
     pub(super) events: mpsc::Sender<Event>,
@@ -110,7 +114,7 @@ impl SubscriptionReader {
         let guard = channel.connected().await?;
         let _ = self.subscription.guard.set(guard.clone());
         let guard = &*guard;
-        let accepted = self.handshake(&channel, guard).await?;
+        let (accepted, age) = self.handshake(&channel, guard).await?;
         // The run must be set before the first message is delivered.
         let _ = self.subscription.instance.set(accepted.instance);
         self.inbox.begin(self.subscription.attempt, accepted);
@@ -123,10 +127,11 @@ impl SubscriptionReader {
         self.emit_and_flush(Event::Accepted {
             attempt: self.subscription.attempt,
             accepted,
+            age,
         })
         .await;
         // An empty segment sets the consumer's position even if no message follows.
-        self.put(Segment::empty(accepted.next)).await;
+        self.put(&channel, Segment::empty(accepted.next)).await;
         let mut progress = Progress::new(accepted.next);
         let leave = self.subscription.leave.clone();
         let mut leave = pin!(leave.cancelled());
@@ -139,13 +144,15 @@ impl SubscriptionReader {
                 }
                 channel.poll_next(cx)
             });
-            self.take(frame.await?, &mut progress, guard).await?;
+            self.take(&channel, frame.await?, &mut progress, guard)
+                .await?;
         }
     }
 
     /// Processes a frame, and waits for capacity in the inbox.
     async fn take(
         &mut self,
+        channel: &RecvChannel,
         frame: ChannelFrame,
         progress: &mut Progress,
         guard: &ConnectionGuard,
@@ -153,7 +160,9 @@ impl SubscriptionReader {
         let frame = match frame {
             ChannelFrame::Segment(frame) => frame,
             ChannelFrame::Marker(first, marker) => {
-                return self.handle_marker(first, marker, progress, guard).await;
+                return self
+                    .handle_marker(channel, first, marker, progress, guard)
+                    .await;
             }
         };
         let len = frame.remaining();
@@ -169,7 +178,11 @@ impl SubscriptionReader {
             .advance_over(&segment)
             .map_err(|error| violation(guard, &error))?;
         self.report_missing(missing).await?;
-        self.put(segment).await;
+        self.put(channel, segment).await;
+        let received_at = self.tasks.runtime().now();
+        if self.reporter.receive(received_at, count.into(), len) {
+            self.report(channel, received_at);
+        }
         let counters = &self.subscription.counters;
         counters.add(count.into(), len);
         // A latency outside this range indicates clock skew.
@@ -182,6 +195,7 @@ impl SubscriptionReader {
     /// Handles a marker that applies from sequence number `first` on.
     async fn handle_marker(
         &mut self,
+        channel: &RecvChannel,
         first: u64,
         marker: Marker,
         progress: &mut Progress,
@@ -199,11 +213,16 @@ impl SubscriptionReader {
                 }
                 if is_last {
                     *self.subscription.state() = Some(self.state.split().freeze());
-                    self.put(Segment::empty(first)).await;
+                    self.put(channel, Segment::empty(first)).await;
                 }
                 return Ok(());
             }
             Marker::End(code) => return Err(SubscriptionEnd::Code(code)),
+            Marker::Probe => {
+                let now = self.tasks.runtime().now();
+                channel.report(self.reporter.probe(now, self.activity(channel, now)));
+                return Ok(());
+            }
             Marker::Recipients(_) | Marker::Reply(_) => {
                 return Err(violation(guard, &"the producer repeated a handshake reply"));
             }
@@ -212,7 +231,7 @@ impl SubscriptionReader {
             .skip(first, end)
             .map_err(|error| violation(guard, &error))?;
         self.report_missing(missing).await?;
-        self.put(Segment::empty(end)).await;
+        self.put(channel, Segment::empty(end)).await;
         if is_live {
             self.emit(Event::Live(self.subscription.attempt)).await;
         }
@@ -233,23 +252,57 @@ impl SubscriptionReader {
         Ok(())
     }
 
-    /// Pushes a segment into the inbox, and waits for capacity.
-    async fn put(&self, mut segment: Segment) {
+    /// Pushes a segment into the inbox, and reports the application's reads while it waits for
+    /// capacity.
+    async fn put(&mut self, channel: &RecvChannel, mut segment: Segment) {
         if self.inbox.bytes() + segment.len() > IN_PACKETS_MAX {
             segment.compact();
         }
         let from = self.subscription.clone();
         let mut delivery = Some(Delivery { segment, from });
         let attempt = self.subscription.attempt;
-        poll_fn(|cx| self.inbox.poll_push(cx, attempt, &mut delivery)).await;
+        loop {
+            let (runtime, mut timer) = (self.tasks.runtime(), None);
+            let is_pushed = poll_fn(|cx| {
+                let pushed = (self.inbox).poll_push(cx, attempt, &mut delivery, || runtime.now());
+                if pushed.is_ready() {
+                    return Poll::Ready(true);
+                }
+                let start = || runtime.sleep_until(self.reporter.report_at(), "report reads");
+                Pin::new(timer.get_or_insert_with(start))
+                    .poll(cx)
+                    .map(|()| false)
+            });
+            if is_pushed.await {
+                return;
+            }
+            drop(timer);
+            self.report(channel, runtime.now());
+        }
     }
 
-    /// Performs the handshake, including any time on the producer's waiting list.
+    fn report(&mut self, channel: &RecvChannel, now: Instant) {
+        if let Some(report) = self.reporter.report(now, self.activity(channel, now)) {
+            channel.report(report);
+        }
+    }
+
+    fn activity(&self, channel: &RecvChannel, now: Instant) -> Activity {
+        Activity {
+            read: self.subscription.read.load(Ordering::Relaxed),
+            total_read: self.inbox.total_read(),
+            waiting: self.inbox.waited(now),
+            receiving: channel.receiving(),
+        }
+    }
+
+    /// Performs the handshake, including any time on the producer's waiting list. Returns the
+    /// start of the subscription and the age of the producer.
     async fn handshake(
         &self,
         channel: &RecvChannel,
         guard: &ConnectionGuard,
-    ) -> Result<ProducerPosition, SubscriptionEnd> {
+    ) -> Result<(ProducerPosition, Duration), SubscriptionEnd> {
         let mut reply = loop {
             // On a slow path, the reply can wait a long time behind the frames of other consumers.
             let before = channel.shared_progress();
@@ -270,9 +323,9 @@ impl SubscriptionReader {
             reply = read_reply(channel, guard).await?;
         }
         match reply {
-            Reply::Accepted(accepted, schema) => {
+            Reply::Accepted(accepted, schema, age) => {
                 let _ = self.subscription.is_opaque.set(schema != serde_schema());
-                Ok(accepted)
+                Ok((accepted, age))
             }
             Reply::Refused(refusal) => Err(SubscriptionEnd::Refused(refusal)),
             Reply::Waiting { .. } => {

@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
 use smalti_base::id::{Digest, StreamId};
+use smalti_base::time::Instant;
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::Criteria;
 use smalti_messaging::streams::egress::BURST;
@@ -46,6 +47,7 @@ pub(super) fn stop_reason(shutdown: &CancellationToken) -> Stopped {
 /// The state that the handles, the worker and the writers of a producer share.
 pub(super) struct ProducerCore {
     pub(super) stream: StreamId,
+    pub(super) created_at: Instant,
     pub(super) fanout: Arc<Fanout>,
     pub(super) table: watch::Sender<SubscriptionTable>,
     pub(super) events: broadcast::WeakSender<Event>,
@@ -107,6 +109,7 @@ impl ProducerCore {
         }
         Self {
             stream,
+            created_at: runtime.now(),
             fanout: Arc::new(fanout),
             table: watch::Sender::new(SubscriptionTable::default()),
             events,

@@ -255,10 +255,14 @@ impl SendChannel {
         .await;
     }
 
-    /// See [`ChannelState::progress`].
-    pub(super) fn progress(&self) -> u64 {
-        let state = self.shared.lock().channels.state(self.id);
-        state.map_or(0, |it| it.progress)
+    /// See [`Multiplexer::probe`].
+    pub(super) fn probe(&self) {
+        self.shared.update(None, |it| it.probe(self.id));
+    }
+
+    /// Returns the state of the channel, or `None` if it has ended.
+    pub(super) fn state(&self) -> Option<ChannelState> {
+        self.shared.lock().channels.state(self.id)
     }
 
     /// See [`Connection::drain_time`](crate::runtime::Connection::drain_time).

@@ -1,12 +1,13 @@
 //! The consumer's side of a subscription, and the events that a consumer's worker receives.
 
 use std::any::TypeId;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::sync::IgnorePoison;
+use smalti_base::time::Duration;
 use smalti_base::wire::CloseCode;
 use smalti_discovery::Catalog;
 use smalti_messaging::datum::{Datum, DecodeError};
@@ -27,6 +28,8 @@ pub(super) struct Subscription {
     /// The key of this subscription in the position of the consumer, which is usually `peer`.
     pub(super) position_key: PeerId,
     pub(super) counters: Arc<SubscriptionCounters>,
+    /// The number of messages that the application has read.
+    pub(super) read: AtomicU64,
     /// Cancelled to end the subscription immediately.
     pub(super) cancelled: CancellationToken,
     /// Cancelled to ask the producer to send its queued messages and then end the subscription.
@@ -56,6 +59,7 @@ impl Subscription {
             peer,
             position_key: peer,
             counters,
+            read: AtomicU64::new(0),
             cancelled: CancellationToken::new(),
             leave: CancellationToken::new(),
             invalidated: CancellationToken::new(),
@@ -83,6 +87,7 @@ impl Subscription {
             peer: self.peer,
             position_key: self.position_key,
             counters: self.counters.clone(),
+            read: AtomicU64::new(0),
             cancelled: self.cancelled.clone(),
             leave: self.leave.clone(),
             invalidated: self.invalidated.clone(),
@@ -135,6 +140,7 @@ pub(super) enum Event {
     Accepted {
         attempt: AttemptId,
         accepted: ProducerPosition,
+        age: Duration,
     },
     Live(AttemptId),
     Refused {

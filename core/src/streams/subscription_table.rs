@@ -25,6 +25,8 @@ pub(super) struct SubscriptionTable {
     rows: OrdMap<SubscriptionKey, SubscriptionRow>,
     subscribed: usize,
     online: bool,
+    /// Whether a consumer expects the answer of a further producer.
+    pub(super) awaits_answer: bool,
 }
 
 /// The state of one subscription.
@@ -77,6 +79,10 @@ impl SubscriptionCounters {
         self.messages.fetch_add(messages, Ordering::Relaxed);
         self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         self.meter.add(messages, bytes);
+    }
+
+    pub(super) fn messages(&self) -> u64 {
+        self.messages.load(Ordering::Relaxed)
     }
 
     /// Counts missed messages.
@@ -197,7 +203,7 @@ impl SubscriptionTable {
         let rows = self.rows.iter().map(|(key, row)| SubscriptionStats {
             peer: key.0,
             state: row.state,
-            messages: row.counters.messages.load(Ordering::Relaxed),
+            messages: row.counters.messages(),
             bytes: row.counters.bytes.load(Ordering::Relaxed),
             lagged: row.counters.missing.load(Ordering::Relaxed),
             undecodable: row.counters.undecodable.load(Ordering::Relaxed),

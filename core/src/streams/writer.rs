@@ -110,7 +110,8 @@ async fn write(subscription: &AcceptedSubscription, channel: &SendChannel) -> Cl
         accepted.next = taken.next;
         snapshot = Some(taken);
     }
-    channel.reply(Reply::Accepted(accepted, core.schema));
+    let age = TimeSource::now(&*core.runtime).since(core.created_at);
+    channel.reply(Reply::Accepted(accepted, core.schema, age));
     let mut sending = SubscriptionSender {
         subscription,
         egress: core.max_egress.map(Egress::new),

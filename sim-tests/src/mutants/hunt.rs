@@ -139,7 +139,9 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::JoinsQueueBeforeCaughtUp
         | Mutant::AlternativeNotIndexed
         | Mutant::SlowChannelNotPaused
-        | Mutant::PausedProgressNotReported
+        | Mutant::SoleSlowConsumerDropped
+        | Mutant::BusyLinkCountsAsStarved
+        | Mutant::SilentTopicCountsAsStarved
         | Mutant::DifferentBatchesMerged
         | Mutant::FinishedChannelReset
         | Mutant::BackupLostInSnapshot

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, StreamId, UniqueId};
+use smalti_base::time::Duration;
 use smalti_base::wire::{Alpn, CloseCode};
 use smalti_discovery::EntryVersion;
 
@@ -92,13 +93,16 @@ pub enum Marker {
     /// The channel has ended. The stream is complete only if the code is
     /// [`STREAM_ENDED`](CloseCode::STREAM_ENDED).
     End(CloseCode),
+    /// The producer is waiting for another consumer, and requests a [report](super::lag::Report).
+    Probe,
 }
 
 /// The producer's reply to a request. Another reply follows [`Waiting`](Self::Waiting).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// The subscription starts at this position, and segments with this schema digest follow.
-    Accepted(ProducerPosition, Digest),
+    /// The subscription starts at this position, and segments with this schema digest follow. The
+    /// duration is the age of the producer.
+    Accepted(ProducerPosition, Digest, Duration),
     /// The producer is at capacity. Another reply follows when a slot becomes free or the request
     /// is refused.
     Waiting {

@@ -3,8 +3,8 @@
 //! The producer's worker task drives the state machine. It reports each subscription request,
 //! together with the result of the application's predicates, and executes the outputs. Messages
 //! bypass the state machine, through a queue that all subscriptions share. The state machine is
-//! notified when the queue becomes full, and then inspects the queue periodically until capacity is
-//! free again.
+//! notified when the queue becomes full, and then inspects the queue periodically until no sender
+//! waits. The module [`lag`](super::lag) describes the rules for slow consumers.
 //!
 //! If the producer is at capacity, new consumers join a FIFO waiting list. Admission is therefore
 //! fair, and consumers do not need to poll.
@@ -22,6 +22,7 @@ use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::CloseCode;
 
 use super::criteria::{CRITERIA_MAX, CriteriaIndex};
+use super::lag::{Action, INTERVAL, LagDetector, Observation};
 use super::message::UnsubscribeReason;
 use super::{ConsumerNumber, Criteria, ProducerInstance, Subscribe, SubscriptionRefusal};
 
@@ -29,13 +30,6 @@ use super::{ConsumerNumber, Criteria, ProducerInstance, Subscribe, SubscriptionR
 pub const CONSUMERS_MAX: usize = 131_072;
 /// The upper bound of [`Config::max_waiting`].
 pub const WAITING_MAX: usize = 1_024;
-
-/// The maximum time by which a slow connection extends the lag timeout.
-const LAG_GRACE_MAX: Duration = Duration::from_secs(30);
-
-/// The number of times that a full queue is inspected per lag timeout. A stuck consumer is
-/// disconnected at most one such interval after the timeout.
-const CHECKS_PER_TIMEOUT: u32 = 8;
 
 /// The configuration of a producer.
 #[derive(Clone, Debug, PartialEq)]
@@ -45,11 +39,8 @@ pub struct Config {
     /// The maximum length of the waiting list. The default and upper bound is [`WAITING_MAX`].
     /// Further consumers are refused and retry later.
     pub max_waiting: usize,
-    /// Whether a consumer that blocks the queue is disconnected. Defaults to `true`.
+    /// Whether a [lagging](super::lag) consumer is disconnected. Defaults to `true`.
     pub disconnect_lagging: bool,
-    /// The time for which a consumer may block a full queue without making progress. Defaults to 1
-    /// s.
-    pub lag_timeout: Duration,
     /// The time that consumers have to receive the queued messages when the producer closes.
     /// Defaults to 5 s. Consumers that take longer are disconnected as too slow.
     pub drain_timeout: Duration,
@@ -64,7 +55,6 @@ impl Default for Config {
             max_consumers: CONSUMERS_MAX,
             max_waiting: WAITING_MAX,
             disconnect_lagging: true,
-            lag_timeout: Duration::from_secs(1),
             drain_timeout: Duration::from_secs(5),
             has_history: false,
         }
@@ -98,18 +88,11 @@ pub enum Input {
     /// queued.
     Leave(SubscriptionId),
     /// The queue is full. This input need not be repeated until [`Examined`](Self::Examined) has
-    /// reported free capacity.
+    /// reported that no sender waits.
     QueueFull,
-    /// The response to [`Output::Examine`].
-    Examined {
-        /// Whether the queue is full.
-        full: bool,
-        /// The subscriptions that have not taken the oldest message, each with a progress counter
-        /// and a grace period. The counter changes whenever any bytes are sent. The grace period
-        /// allows for a slow connection, which can block writes even while the consumer is reading.
-        /// The lag timeout is extended by the grace period, but by no more than 30 s.
-        waiting: Vec<(SubscriptionId, u64, Duration)>,
-    },
+    /// The response to [`Output::Examine`], which lists the live subscriptions, or is `None` if no
+    /// sender waits for capacity.
+    Examined(Option<Vec<Observation>>),
     /// The last handle was dropped, or the node is shutting down.
     Retire,
 }
@@ -154,6 +137,10 @@ pub enum Output {
     },
     /// Inspect the queue, and respond immediately with [`Input::Examined`].
     Examine,
+    /// Request a report from a consumer.
+    Probe(SubscriptionId),
+    /// Accept this many messages beyond the capacity of a subscription's queue.
+    Extend(SubscriptionId, u64),
     /// Stop accepting messages, and finish each subscription after its queued messages.
     Drain,
     /// The producer has ended. It has no subscriptions and accepts no new ones.
@@ -206,16 +193,6 @@ struct Subscription {
     criteria: Option<Criteria>,
 }
 
-/// The lag detection state while the queue is full.
-#[derive(Debug)]
-struct Lag {
-    /// The time of the next inspection.
-    examine_at: Instant,
-    /// The progress counter of each consumer that blocks the queue, and the time of its last
-    /// change.
-    waiting: BTreeMap<SubscriptionId, (u64, Instant)>,
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Serving,
@@ -236,8 +213,9 @@ pub struct ProducerMachine {
     by_consumer: BTreeMap<(PeerId, ConsumerNumber), SubscriptionId>,
     /// The number of subscriptions that use each distinct set of criteria.
     criteria: CriteriaIndex<usize>,
-    /// `None` while the queue is not full.
-    lag: Option<Lag>,
+    /// The time of the next inspection, or `None` while no sender waits.
+    examine_at: Option<Instant>,
+    lag: LagDetector,
     outputs: VecDeque<Output>,
 }
 
@@ -253,7 +231,8 @@ impl ProducerMachine {
             waiting: BTreeMap::new(),
             by_consumer: BTreeMap::new(),
             criteria: CriteriaIndex::default(),
-            lag: None,
+            examine_at: None,
+            lag: LagDetector::default(),
             outputs: VecDeque::new(),
         }
     }
@@ -426,50 +405,15 @@ impl ProducerMachine {
         }
     }
 
-    /// Requests an inspection of the full queue if one is due.
-    fn examine(&mut self, now: Instant) {
-        let pause = self.config.lag_timeout / CHECKS_PER_TIMEOUT;
-        if let Some(lag) = &mut self.lag
-            && now >= lag.examine_at
-        {
-            // The interval must not be zero, so that time advances between inspections.
-            lag.examine_at = now + pause.max(Duration::from_nanos(1));
-            self.outputs.push_back(Output::Examine);
-        }
-    }
-
-    fn examined(
-        &mut self,
-        now: Instant,
-        full: bool,
-        waiting: Vec<(SubscriptionId, u64, Duration)>,
-    ) {
-        let Some(lag) = &mut self.lag else {
-            return;
-        };
-        if !full {
-            self.lag = None;
-            return;
-        }
-        let previous = std::mem::take(&mut lag.waiting);
-        let mut stuck = Vec::new();
-        for (id, progress, drain_time) in waiting {
-            let since = match previous.get(&id) {
-                Some(&(before, since)) if before == progress => since,
-                Some(_) | None => now,
-            };
-            let grace = drain_time.min(LAG_GRACE_MAX);
-            if now.since(since) >= self.config.lag_timeout.saturating_add(grace) {
-                stuck.push(id);
-            } else {
-                lag.waiting.insert(id, (progress, since));
-            }
-        }
-        for id in stuck {
-            if self.can_switch_to_history(id) {
-                self.outputs.push_back(Output::SwitchToHistory(id));
-            } else {
-                self.disconnect(id, CloseCode::STREAM_TOO_SLOW);
+    fn examined(&mut self, now: Instant, observations: Vec<Observation>) {
+        for (id, action) in self.lag.examine(now, observations) {
+            match action {
+                Action::Probe => self.outputs.push_back(Output::Probe(id)),
+                Action::Extend(messages) => self.outputs.push_back(Output::Extend(id, messages)),
+                Action::Drop if self.can_switch_to_history(id) => {
+                    self.outputs.push_back(Output::SwitchToHistory(id));
+                }
+                Action::Drop => self.disconnect(id, CloseCode::STREAM_TOO_SLOW),
             }
         }
     }
@@ -482,7 +426,7 @@ impl ProducerMachine {
     fn end_if_drained(&mut self) {
         if matches!(self.phase, Phase::Draining { .. }) && self.subscriptions.is_empty() {
             self.phase = Phase::Ended;
-            self.lag = None;
+            self.examine_at = None;
             self.outputs.push_back(Output::Ended);
         }
     }
@@ -525,18 +469,13 @@ impl smalti_base::Machine for ProducerMachine {
                 }
             }
             Input::QueueFull => {
-                if self.config.disconnect_lagging
-                    && self.phase != Phase::Ended
-                    && self.lag.is_none()
-                {
-                    self.lag = Some(Lag {
-                        examine_at: now,
-                        waiting: BTreeMap::new(),
-                    });
-                    self.examine(now);
+                if self.config.disconnect_lagging && self.phase != Phase::Ended {
+                    // An immediate inspection would count even the shortest wait as an interval.
+                    self.examine_at.get_or_insert(now + INTERVAL);
                 }
             }
-            Input::Examined { full, waiting } => self.examined(now, full, waiting),
+            Input::Examined(Some(observations)) => self.examined(now, observations),
+            Input::Examined(None) => self.examine_at = None,
             Input::Retire => {
                 if self.phase == Phase::Serving {
                     self.phase = Phase::Draining {
@@ -554,7 +493,10 @@ impl smalti_base::Machine for ProducerMachine {
     }
 
     fn handle_timeout(&mut self, now: Instant) {
-        self.examine(now);
+        if self.examine_at.is_some_and(|at| at <= now) {
+            self.examine_at = Some(now + INTERVAL);
+            self.outputs.push_back(Output::Examine);
+        }
         if let Phase::Draining { until } = self.phase
             && now >= until
         {
@@ -573,7 +515,7 @@ impl smalti_base::Machine for ProducerMachine {
             Phase::Draining { until } => Some((until, "drain")),
             Phase::Serving | Phase::Ended => None,
         };
-        let lag = self.lag.as_ref().map(|lag| (lag.examine_at, "lag"));
+        let lag = self.examine_at.map(|at| (at, "lag"));
         lag.into_iter().chain(drain).min()
     }
 
@@ -630,6 +572,7 @@ mod tests {
     use smalti_base::id::{Digest, StreamId};
 
     use super::*;
+    use crate::streams::lag::{Report, STALL_TIMEOUT};
 
     const INSTANCE: ProducerInstance = ProducerInstance::from_bytes([2; 32]);
 
@@ -888,111 +831,47 @@ mod tests {
         );
     }
 
-    fn examined(full: bool, waiting: &[(u64, u64)]) -> Input {
-        let waiting = waiting
-            .iter()
-            .map(|&(id, taken)| (SubscriptionId(id), taken, Duration::ZERO))
-            .collect();
-        Input::Examined { full, waiting }
-    }
-
-    /// Simulates a queue that stays full. `waiting` returns the progress of each blocking consumer.
-    /// Returns the outputs and their times.
-    fn watch(
-        machine: &mut ProducerMachine,
-        mut waiting: impl FnMut(Duration) -> Vec<(u64, u64)>,
-    ) -> Vec<(Duration, Output)> {
-        let mut dropped = Vec::new();
-        let mut now = Instant::ZERO;
-        let mut outputs = handle(machine, now, Input::QueueFull);
-        while now < Instant::ZERO + Duration::from_secs(10) {
-            assert_eq!(outputs, [Output::Examine]);
-            let passed = now.since(Instant::ZERO);
-            let outputs_now = handle(machine, now, examined(true, &waiting(passed)));
-            dropped.extend(outputs_now.into_iter().map(|output| (passed, output)));
-            let (next, reason) = machine.poll_timeout().unwrap();
-            assert_eq!(reason, "lag");
-            assert!(next > now);
-            machine.handle_timeout(Instant::from_nanos(next.as_nanos() - 1));
-            assert_eq!(drain(machine), []);
-            now = next;
-            machine.handle_timeout(now);
-            outputs = drain(machine);
-        }
-        dropped
-    }
-
-    #[test]
-    fn a_consumer_that_blocks_the_queue_for_the_lag_timeout_is_disconnected() {
-        let mut machine = machine(Config::default());
-        for (id, peer) in [(0, 1), (1, 2), (2, 3)] {
-            handle(&mut machine, Instant::ZERO, subscribe_input(id, peer, 0));
-        }
-        // The first consumer is slow, the second stops after two seconds, and the third does not
-        // block the queue.
-        let dropped = watch(&mut machine, |passed| {
-            let millis = passed.as_millis() as u64;
-            vec![(0, millis / 900), (1, millis.min(2_000) / 100)]
-        });
-        let [(when, output)] = &dropped[..] else {
-            panic!("{dropped:?}")
+    /// Returns an inspection at which the subscription `id` blocks the queue and reads nothing.
+    fn examined(is_waiting: bool, id: u64) -> Input {
+        let observation = Observation {
+            id: SubscriptionId(id),
+            is_blocking: true,
+            taken: 0,
+            report: Report::default(),
+            written: 0,
+            grace: Duration::ZERO,
         };
-        assert_eq!(*output, disconnect(1, CloseCode::STREAM_TOO_SLOW));
-        assert!((3_000..3_250).contains(&when.as_millis()), "{when:?}");
+        Input::Examined(is_waiting.then(|| vec![observation]))
     }
 
     #[test]
-    fn a_slow_consumer_is_served_from_the_history() {
-        let mut machine = machine(Config {
-            has_history: true,
-            ..Config::default()
-        });
-        handle(&mut machine, Instant::ZERO, subscribe_input(0, 1, 0));
-        let outputs = watch(&mut machine, |_| vec![(0, 0)]);
-        assert_eq!(outputs[0].1, Output::SwitchToHistory(SubscriptionId(0)));
-    }
-
-    #[test]
-    fn a_slow_connection_extends_the_lag_timeout_up_to_a_limit() {
-        for (drain_time, dropped_after) in [(0, 1), (5, 6), (3_600, 31)] {
-            let mut machine = machine(Config::default());
+    fn a_lagging_consumer_is_disconnected_or_served_from_the_history() {
+        for (has_history, expected) in [
+            (false, disconnect(0, CloseCode::STREAM_TOO_SLOW)),
+            (true, Output::SwitchToHistory(SubscriptionId(0))),
+        ] {
+            let mut machine = machine(Config {
+                has_history,
+                ..Config::default()
+            });
             handle(&mut machine, Instant::ZERO, subscribe_input(0, 1, 0));
-            handle(&mut machine, Instant::ZERO, Input::QueueFull);
-            let is_dropped = |seconds: &u64| {
-                let waiting = vec![(SubscriptionId(0), 7, Duration::from_secs(drain_time))];
-                let now = Instant::ZERO + Duration::from_secs(*seconds);
-                let outputs = handle(
-                    &mut machine,
-                    now,
-                    Input::Examined {
-                        full: true,
-                        waiting,
-                    },
-                );
-                outputs.contains(&disconnect(0, CloseCode::STREAM_TOO_SLOW))
-            };
-            assert_eq!((0..60).find(is_dropped), Some(dropped_after));
+            let (mut now, mut outputs) = (Instant::ZERO, Vec::new());
+            handle(&mut machine, now, Input::QueueFull);
+            while outputs.is_empty() {
+                now = machine.poll_timeout().unwrap().0;
+                machine.handle_timeout(now);
+                assert_eq!(drain(&mut machine), [Output::Examine]);
+                outputs = handle(&mut machine, now, examined(true, 0));
+            }
+            assert_eq!(outputs, [expected]);
+            assert_eq!(now, Instant::ZERO + INTERVAL + STALL_TIMEOUT);
+            handle(&mut machine, now, examined(false, 0));
+            assert_eq!(machine.poll_timeout(), None);
         }
     }
 
     #[test]
-    fn no_consumer_is_disconnected_while_it_progresses_or_if_lagging_is_allowed() {
-        let mut moving = machine(Config::default());
-        handle(&mut moving, Instant::ZERO, subscribe_input(0, 1, 0));
-        assert_eq!(
-            watch(&mut moving, |passed| vec![(0, passed.as_millis() as u64)]),
-            []
-        );
-        let later = Instant::ZERO + Duration::from_secs(20);
-        assert_eq!(handle(&mut moving, later, examined(false, &[])), []);
-        assert_eq!(moving.poll_timeout(), None);
-        // Earlier observations do not count when the queue becomes full again.
-        assert_eq!(
-            handle(&mut moving, later, Input::QueueFull),
-            [Output::Examine]
-        );
-        assert_eq!(handle(&mut moving, later, examined(true, &[(0, 5)])), []);
-
+    fn the_queue_is_not_inspected_if_lagging_is_allowed() {
         let mut patient = machine(Config {
             disconnect_lagging: false,
             ..Config::default()
@@ -1099,7 +978,7 @@ mod tests {
                         machine.handle(now, Input::PredicateResults(BTreeMap::from([(peer(number), is_accepted)])));
                     }
                     Step::Full => machine.handle(now, Input::QueueFull),
-                    Step::Examined(full, id) => machine.handle(now, examined(full, &[(id, 0)])),
+                    Step::Examined(full, id) => machine.handle(now, examined(full, id)),
                     Step::Wait(millis) => {
                         now += Duration::from_millis(millis);
                         machine.handle_timeout(now);
@@ -1131,7 +1010,7 @@ mod tests {
                         Output::Finish(id) => prop_assert!(live.contains(&id)),
                         Output::Ended => ended = true,
                         Output::SwitchToHistory(id) => prop_assert!(has_history && live.contains(&id)),
-                        Output::Examine | Output::Drain => {}
+                        Output::Examine | Output::Probe(_) | Output::Extend(..) | Output::Drain => {}
                         Output::Event(Event::Waiting { id, .. }) => {
                             prop_assert!(waiting.contains(&id));
                         }

@@ -14,6 +14,7 @@
 //! queue. It joins the live queue under the same lock as its last read from the history, so that no
 //! message is skipped or duplicated.
 
+mod inspection;
 mod replay;
 mod selected;
 mod send_queue;
@@ -34,6 +35,7 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::time::WallTime;
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::Criteria;
+use smalti_messaging::streams::criteria::MissingFields;
 use smalti_messaging::streams::history;
 use smalti_messaging::streams::producer::SubscriptionId;
 use smalti_messaging::streams::segment::{DATUM_LEN_MAX, DatumTooLarge};
@@ -43,7 +45,7 @@ use self::selected::SelectedQueues;
 pub(super) use self::send_queue::PushError;
 use self::send_queue::{Cursor, SendQueue};
 use self::undelivered::Undelivered;
-use super::capacity::{BYTES_MAX, Capacity, SMALL_BATCH_COUNT};
+use super::capacity::{Capacity, SMALL_BATCH_COUNT};
 use crate::encoder::MessageEncoder;
 
 /// The batch size of a writer in bytes. A batch ends with the segment that reaches this size.
@@ -84,8 +86,8 @@ pub(super) enum QueueStatus {
 pub(super) struct Fanout {
     state: Mutex<FanoutState>,
     capacity: Capacity,
-    /// Notified when the queue becomes full, and not again until [`Fanout::examine`] finds free
-    /// capacity.
+    /// Notified when the queue becomes full, and not again until [`Fanout::examine`] finds that no
+    /// sender waits.
     pub(super) full: Notify,
 }
 
@@ -108,6 +110,11 @@ struct FanoutState {
     online: bool,
     closed: bool,
     full_notified: bool,
+    /// The sequence number of the last message that had to wait for capacity.
+    refused: Option<u64>,
+    fields: MissingFields,
+    /// The task that waits until a message lacks a field.
+    field_watcher: Option<Waker>,
 }
 
 /// A subscription that reads from the history.
@@ -139,6 +146,9 @@ impl Fanout {
                 encoder: MessageEncoder::default(),
                 closed: false,
                 full_notified: false,
+                refused: None,
+                fields: MissingFields::default(),
+                field_watcher: None,
             }),
             capacity,
             full: Notify::new(),
@@ -268,6 +278,7 @@ impl Fanout {
     }
 
     fn notify_full(&self, state: &mut FanoutState) {
+        state.refused = Some(state.next);
         if !std::mem::replace(&mut state.full_notified, true) {
             self.full.notify_one();
         }
@@ -377,33 +388,6 @@ impl Fanout {
         wakers.into_values().for_each(Waker::wake);
     }
 
-    /// Returns whether the queue is full, and the subscriptions that have not taken its oldest
-    /// message.
-    pub(super) fn examine(&self) -> (bool, Vec<SubscriptionId>) {
-        let mut state = self.lock();
-        if state.room(self.capacity) != QueueStatus::Full {
-            state.full_notified = false;
-            return (false, Vec::new());
-        }
-        // The byte limit applies to all send queues together. If it is reached, any send queue may
-        // be responsible, even one that is below the message limit.
-        let bytes = state.bytes();
-        let by_bytes = bytes >= BYTES_MAX;
-        let waiting = state.cursors.iter().filter(|(_, cursor)| {
-            let send_queue = state.send_queue(cursor.selected);
-            send_queue.is_some_and(|send_queue| {
-                (by_bytes || self.capacity.is_reached(send_queue.messages(), bytes))
-                    && send_queue.waits_for(cursor)
-            })
-        });
-        (true, waiting.map(|(&id, _)| id).collect())
-    }
-
-    /// Returns the subscriptions that are reading from the live queue.
-    pub(super) fn queued(&self) -> Vec<SubscriptionId> {
-        self.lock().cursors.keys().copied().collect()
-    }
-
     /// Sets whether the queue accepts messages.
     pub(super) fn set_online(&self, online: bool) {
         let mut state = self.lock();
@@ -460,11 +444,11 @@ impl FanoutState {
     /// Returns whether a send queue or the undelivered queue has reached the capacity.
     fn is_full(&self, capacity: Capacity) -> bool {
         if self.has_one_send_queue() {
-            return capacity.is_reached(self.all.messages(), self.all.bytes());
+            return capacity.is_reached(self.all.load(), self.all.bytes());
         }
         let undelivered = self.undelivered.as_ref().map_or(0, Undelivered::len);
         let longest = match self.selected.totals().long_queues {
-            0 => self.all.messages().max(undelivered),
+            0 => self.all.load().max(undelivered),
             _ => u64::MAX,
         };
         capacity.is_reached(longest, self.bytes())
@@ -487,6 +471,9 @@ impl FanoutState {
     }
 
     fn subscribe(&mut self, id: SubscriptionId, criteria: Option<Arc<Criteria>>) -> u64 {
+        if let Some(criteria) = &criteria {
+            self.fields.add(criteria);
+        }
         let selected = criteria.map(|it| self.selected.insert(it, self.segment_len));
         let send_queue = selected.and_then(|number| self.selected.get_mut(number));
         let cursor = Cursor {
@@ -549,6 +536,9 @@ impl FanoutState {
         wall: impl Fn() -> WallTime,
     ) -> Result<(), PushError> {
         let sequence = self.next;
+        if self.fields.observe(message) {
+            self.field_watcher.take().into_iter().for_each(Waker::wake);
+        }
         let count = usize::from(self.all.needs_messages()) + self.selected.select(message);
         if count == 0 && self.undelivered.is_none() {
             return Ok(());

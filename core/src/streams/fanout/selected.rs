@@ -56,7 +56,7 @@ impl SelectedQueues {
         queue.map_or_else(QueueTotals::default, |queue| QueueTotals {
             messages: queue.messages(),
             bytes: queue.bytes(),
-            long_queues: self.capacity.is_long(queue.messages()).into(),
+            long_queues: self.capacity.is_long(queue.load()).into(),
         })
     }
 

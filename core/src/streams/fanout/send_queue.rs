@@ -65,6 +65,10 @@ pub(super) struct SendQueue {
     first_sealed: u64,
     sealed_bytes: usize,
     sealed_messages: u64,
+    /// The number of messages that were ever added to `sealed`.
+    sealed_total: u64,
+    /// The number of further messages that the queue accepts regardless of its length.
+    pub(super) extension: u64,
     /// The sequence number before which every message is included in a segment or marked as
     /// skipped.
     covered: u64,
@@ -87,6 +91,8 @@ struct SealedSegment {
     /// The last message, if it was not copied into `head`.
     tail: Option<Bytes>,
     count: u32,
+    /// The number of messages in all earlier segments.
+    preceding: u64,
     /// The number of subscriptions that have not taken the segment.
     pending_readers: usize,
     /// Whether any subscription has taken the segment.
@@ -123,6 +129,8 @@ impl SendQueue {
             first_sealed: 0,
             sealed_bytes: 0,
             sealed_messages: 0,
+            sealed_total: 0,
+            extension: 0,
             covered: 0,
             longest: 0,
             receivers: 0,
@@ -154,6 +162,15 @@ impl SendQueue {
         self.sealed_messages + u64::from(open)
     }
 
+    /// Returns the number of messages that count towards the capacity.
+    pub(super) fn load(&self) -> u64 {
+        if self.extension > 0 {
+            0
+        } else {
+            self.messages()
+        }
+    }
+
     pub(super) fn bytes(&self) -> usize {
         let open = self.awaited().map_or(0, SegmentWriter::len);
         let backlog = self.history.as_ref().and_then(Buffer::backlog).unwrap_or(0);
@@ -170,11 +187,17 @@ impl SendQueue {
         self.first_sealed + self.sealed.len() as u64
     }
 
-    /// Returns whether `cursor` has yet to take the oldest message.
-    pub(super) fn waits_for(&self, cursor: &Cursor) -> bool {
-        self.messages() > 0
-            && cursor.segment == self.first_sealed
-            && cursor.until != Some(cursor.segment)
+    /// Returns the number of messages that a subscription has yet to take.
+    pub(super) fn backlog(&self, cursor: &Cursor) -> u64 {
+        let preceding = |index| {
+            self.sealed
+                .get(index)
+                .map_or(self.sealed_total, |it| it.preceding)
+        };
+        let open = self.awaited().filter(|_| cursor.until.is_none());
+        let left = self.left(cursor);
+        preceding(left.end) - preceding(left.start)
+            + u64::from(open.map_or(0, SegmentWriter::count))
     }
 
     /// Appends the message that `encode` writes, with the given sequence number.
@@ -195,6 +218,7 @@ impl SendQueue {
             return Err(error);
         }
         self.covered = sequence + 1;
+        self.extension = self.extension.saturating_sub(1);
         // The estimate decays slowly, so that one large message does not cause large blocks
         // permanently.
         self.longest = (len - before).max(self.longest - self.longest / 64);
@@ -221,6 +245,7 @@ impl SendQueue {
         let count = open.count();
         self.open = None;
         self.covered = sequence + 1;
+        self.extension = self.extension.saturating_sub(1);
         self.push_sealed(count, Some(encoded));
         Ok(())
     }
@@ -349,11 +374,13 @@ impl SendQueue {
             head,
             tail,
             count,
+            preceding: self.sealed_total,
             pending_readers: self.receivers,
             taken: false,
         };
         self.sealed_bytes += sealed.len();
         self.sealed_messages += u64::from(count);
+        self.sealed_total += u64::from(count);
         self.sealed.push_back(sealed);
     }
 

@@ -123,6 +123,19 @@ fn an_idle_writer_is_woken_once_for_many_messages() {
 }
 
 #[test]
+fn a_full_queue_blocks_only_if_a_message_waits_and_can_be_extended() {
+    let fanout = online(3);
+    fanout.subscribe(id(0), None);
+    (0..3).for_each(|_| push(&fanout, "x").unwrap());
+    assert_eq!(fanout.examine(), None);
+    assert!(matches!(push(&fanout, "x"), Err(PushError::Full)));
+    assert_eq!(fanout.examine(), Some(vec![(id(0), true)]));
+    fanout.extend(id(0), 2);
+    (0..2).for_each(|_| push(&fanout, "x").unwrap());
+    assert!(matches!(push(&fanout, "x"), Err(PushError::Full)));
+}
+
+#[test]
 fn the_slowest_consumer_fills_the_queue_until_it_unsubscribes() {
     let fanout = online(3);
     fanout.subscribe(id(0), None);
@@ -131,7 +144,7 @@ fn the_slowest_consumer_fills_the_queue_until_it_unsubscribes() {
     assert!(matches!(push(&fanout, "x"), Err(PushError::Full)));
     assert_eq!(take(&fanout, id(0)).len(), 3);
     assert!(matches!(push(&fanout, "x"), Err(PushError::Full)));
-    assert_eq!(fanout.examine(), (true, vec![id(1)]));
+    assert_eq!(fanout.examine(), Some(vec![(id(0), false), (id(1), true)]));
     let (wakes, waker) = counting_waker();
     assert!(
         fanout
@@ -140,7 +153,7 @@ fn the_slowest_consumer_fills_the_queue_until_it_unsubscribes() {
     );
     fanout.unsubscribe(id(1));
     assert_eq!(wakes.count(), 1);
-    assert_eq!(fanout.examine(), (false, vec![]));
+    assert_eq!(fanout.examine(), None);
     push(&fanout, "x").unwrap();
     assert_eq!(take(&fanout, id(0)), [(3, Bytes::from_static(b"x"))]);
 }
@@ -271,7 +284,7 @@ fn a_panicking_encoder_does_not_affect_other_messages() {
         (1, Bytes::from_static(b"two")),
     ];
     assert_eq!(take(&fanout, id(0)), expected);
-    assert_eq!(fanout.examine(), (false, vec![]));
+    assert_eq!(fanout.examine(), None);
 }
 
 #[test]
@@ -512,7 +525,7 @@ fn only_subscriptions_of_the_longest_send_queue_are_reported_as_blocking() {
         assert_eq!(take(&fanout, id(0)).len(), 1);
     }
     assert!(matches!(push(&fanout, "b"), Err(PushError::Full)));
-    assert_eq!(fanout.examine(), (true, vec![id(1)]));
+    assert_eq!(fanout.examine(), Some(vec![(id(0), false), (id(1), true)]));
     assert_eq!(take_selected(&fanout, id(1)).0.len(), 3);
     push(&fanout, "b").unwrap();
     assert_eq!(take_selected(&fanout, id(1)).0.len(), 0);

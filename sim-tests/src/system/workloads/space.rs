@@ -150,12 +150,19 @@ impl SpaceWorkload {
         }
     }
 
-    async fn read_and_remove(&self, replica: &Replica, maps: &[Writer<Files>]) -> Failure {
+    async fn read(&self, replica: &Replica, maps: &[Writer<Files>]) -> Failure {
         loop {
             let map = &maps[self.run.roll(maps.len() as u64) as usize];
             if map.strong().await.is_ok() {
                 self.run.record_progress(READS, replica);
             }
+            self.run.pause().await;
+        }
+    }
+
+    async fn remove(&self, replica: &Replica, maps: &[Writer<Files>]) -> Failure {
+        loop {
+            let map = &maps[self.run.roll(maps.len() as u64) as usize];
             if map.remove(self.run.unique()).await.is_ok() {
                 self.run.record_progress(REMOVALS, replica);
             }
@@ -267,7 +274,8 @@ impl Workload for SpaceWorkload {
             wait_for_phase(Phase::Faults).await;
             select! {
                 failure = self.write(&replica, &handles) => failure,
-                failure = self.read_and_remove(&replica, &handles.maps) => failure,
+                failure = self.read(&replica, &handles.maps) => failure,
+                failure = self.remove(&replica, &handles.maps) => failure,
                 failure = self.lock(&replica, &handles.locks) => failure,
                 failure = self.free(&replica, &handles) => failure,
                 failure = self.restore(&network, &handles.maps[0]) => failure,
@@ -283,6 +291,7 @@ impl Workload for SpaceWorkload {
     }
 
     async fn faults(&self, _: &Control, _: Duration) -> AppResult {
+        self.run.contract().record_bulk_transfer();
         for operation in [READS, REMOVALS, LOCKS] {
             self.run.contract().require_progress(operation);
         }

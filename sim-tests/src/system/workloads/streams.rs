@@ -99,7 +99,7 @@ impl StreamWorkload {
             // The reported losses of each producer that no gap has used up yet.
             let mut reported = BTreeMap::<PeerId, u64>::new();
             // Only a consumer of a history can be replaced without a gap.
-            while !self.has_history || run.roll(200) > 0 || self.must_drain() {
+            while !self.has_history || run.roll(200) > 0 {
                 // The report of a gap must be handled before the following message, even if the
                 // task has exhausted its cooperative budget.
                 let (sample, meta) = select! {
@@ -182,16 +182,7 @@ impl StreamWorkload {
             }
             drop(consumer);
             run.pause().await;
-            if self.must_drain() {
-                return std::future::pending().await;
-            }
         }
-    }
-
-    /// Returns whether no further consumer may start. Each one requests messages again, behind
-    /// those that are in flight for its predecessors, which can saturate a slow network.
-    fn must_drain(&self) -> bool {
-        phase() > Phase::Faults && self.run.contract().is_degraded()
     }
 
     /// Checks that a message is in order, and that any gap before it was reported.

@@ -43,6 +43,11 @@ impl CostComponent {
 }
 
 impl Cost {
+    /// Returns whether the cost includes a known round-trip time.
+    pub(super) fn is_measured(&self) -> bool {
+        (self.0.iter()).any(|part| matches!(part, CostComponent::Rtt(Some(_))))
+    }
+
     /// Compares two costs without a margin, for choices that do not require a switch.
     #[must_use]
     pub fn compare(&self, other: &Self) -> Ordering {

@@ -18,9 +18,9 @@
 //!
 //! A consumer with a producer limit selects the producers with the lowest [`Cost`]. It reviews the
 //! costs periodically, and switches to another producer only if that producer was better by a
-//! margin in two consecutive reviews. It subscribes to the new producer first, and then lets the
-//! old producer send its queued messages. If a producer is lost or puts the consumer on its waiting
-//! list, the consumer replaces it immediately.
+//! margin in two consecutive reviews, or when its round-trip time is first known. It subscribes to
+//! the new producer first, and then lets the old producer send its queued messages. If a producer
+//! is lost or puts the consumer on its waiting list, the consumer replaces it immediately.
 //!
 //! If the predicates no longer accept a producer, the consumer unsubscribes immediately. If the
 //! catalog no longer lists a producer, the producer is closing, and may still have messages to
@@ -62,6 +62,8 @@ const POSITIONS_MAX: usize = 4_096;
 pub const REVIEW_INTERVAL: Duration = Duration::from_secs(5);
 /// The time that a replaced producer has to send its queued messages.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time after which a producer that has not answered no longer delays a settled consumer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The configuration of a consumer.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -76,6 +78,8 @@ pub struct Config {
     pub start: Start,
     /// The digest of the folded state's type name, if the consumer belongs to a view.
     pub state: Option<Digest>,
+    /// The time at which the consumer was created.
+    pub created_at: Instant,
     /// The deliberate bug to enable.
     #[cfg(feature = "testing")]
     pub mutant: Option<smalti_base::Mutant>,
@@ -140,6 +144,8 @@ pub enum Input {
         attempt: AttemptId,
         /// The start position of the subscription.
         accepted: ProducerPosition,
+        /// The age of the producer.
+        age: Duration,
     },
     /// The subscription has caught up with the producer's history.
     Live(AttemptId),
@@ -253,6 +259,9 @@ pub enum Event {
     ///
     /// The event is emitted before the consumer returns the message that follows the gap.
     ///
+    /// A consumer without a producer limit also counts the messages that a producer which was
+    /// created after the consumer has sent before the first subscription.
+    ///
     /// If the producer has restarted, the count includes the messages sent since the restart, but
     /// not those missed at the end of the previous run.
     ///
@@ -357,6 +366,10 @@ pub struct ConsumerMachine {
     /// The switch that the last review proposed: the best standby producer, and the active producer
     /// that it would replace.
     better: Option<(PeerId, PeerId)>,
+    /// Whether the active producers were chosen before some round-trip time was known.
+    is_provisional: bool,
+    /// The selected producers that have not answered yet, each with its [`ANSWER_TIMEOUT`].
+    unanswered: BTreeMap<PeerId, Instant>,
     next_attempt: u64,
     closed: bool,
     outputs: VecDeque<Output>,
@@ -388,6 +401,8 @@ impl ConsumerMachine {
             deadlines: BTreeSet::new(),
             review_at: None,
             better: None,
+            is_provisional: false,
+            unanswered: BTreeMap::new(),
             next_attempt: 0,
             closed: false,
             outputs: VecDeque::new(),
@@ -414,6 +429,12 @@ impl ConsumerMachine {
                 refusal: refusal.clone(),
             },
         })
+    }
+
+    /// Returns whether a selected producer that is not among `suspects` is still expected to answer.
+    #[must_use]
+    pub fn awaits_answer(&self, suspects: &BTreeSet<PeerId>) -> bool {
+        self.unanswered.keys().any(|peer| !suspects.contains(peer))
     }
 
     /// Returns the producers that the failure detector must watch. Watching an idle subscription
@@ -477,6 +498,7 @@ impl ConsumerMachine {
         let restarted = producer.version.run != version.run;
         producer.version = version;
         producer.listed = true;
+        self.is_provisional |= cost.is_measured() && !producer.cost.is_measured();
         producer.cost = cost;
         if !accepted {
             self.leave(peer);
@@ -530,7 +552,7 @@ impl ConsumerMachine {
                 break;
             }
             wanted -= usize::from(!self.suspects.contains(&peer));
-            self.connect(peer);
+            self.connect(now, peer);
         }
         let has_cost = |peer| {
             let producer: Option<&Producer> = self.producers.get(peer);
@@ -581,37 +603,42 @@ impl ConsumerMachine {
 
     /// Updates the costs of the producers. Switches to a standby producer if it has clearly beaten
     /// the same active producer in both this review and the previous one.
-    fn reviewed(&mut self, costs: BTreeMap<PeerId, Cost>) {
+    fn reviewed(&mut self, now: Instant, costs: BTreeMap<PeerId, Cost>) {
         for (peer, cost) in costs {
             if let Some(producer) = self.producers.get_mut(&peer) {
                 producer.cost = cost;
             }
         }
         let before = self.better.take();
-        let used: Vec<PeerId> = self.used().collect();
-        let is_settled = used.iter().all(|peer| self.is_subscribed(peer));
-        let worst = used.iter().max_by(|one, other| self.prefer(one, other));
-        let best = self
-            .standby
-            .iter()
-            .min_by(|one, other| self.prefer(one, other));
-        let (Some(&worst), Some(&best)) = (worst, best) else {
-            return;
-        };
-        let cost = |peer| self.producers.get(&peer).map(|producer| &producer.cost);
-        let is_better = match (cost(best), cost(worst)) {
-            (Some(best), Some(worst)) => best.is_clearly_below(worst),
-            _ => false,
-        };
-        if !is_better || !is_settled {
-            return;
-        }
-        if before == Some((best, worst)) {
+        match self.improvement().filter(|_| !self.is_connecting()) {
             // The limit is exceeded by one until the new subscription is accepted.
-            self.connect(best);
-        } else {
-            self.better = Some((best, worst));
+            Some((best, worst)) if before == Some((best, worst)) => self.connect(now, best),
+            better => self.better = better,
         }
+    }
+
+    /// Replaces the producers that were chosen without measurements, one at a time.
+    fn replace_provisional(&mut self, now: Instant) {
+        if self.is_provisional && !self.is_connecting() {
+            match self.improvement() {
+                Some((best, _)) if self.is_leaving(&best) => {}
+                Some((best, _)) => self.connect(now, best),
+                None => self.is_provisional = false,
+            }
+        }
+    }
+
+    /// Returns the best standby producer and the worst active one, if a switch is justified.
+    fn improvement(&self) -> Option<(PeerId, PeerId)> {
+        let worst = self.used().max_by(|one, other| self.prefer(one, other))?;
+        let standby = self.standby.iter().filter(|it| !self.suspects.contains(it));
+        let best = *standby.min_by(|one, other| self.prefer(one, other))?;
+        let cost = |peer| self.producers.get(&peer).map(|producer| &producer.cost);
+        (cost(best)?.is_clearly_below(cost(worst)?)).then_some((best, worst))
+    }
+
+    fn is_connecting(&self) -> bool {
+        self.used().any(|peer| !self.is_subscribed(&peer))
     }
 
     fn is_subscribed(&self, peer: &PeerId) -> bool {
@@ -649,7 +676,11 @@ impl ConsumerMachine {
         }
     }
 
-    fn connect(&mut self, peer: PeerId) {
+    fn connect(&mut self, now: Instant, peer: PeerId) {
+        // A retry is not awaited, because the producer has already had its time.
+        if self.producers.get(&peer).is_some_and(|it| it.failures == 0) {
+            self.unanswered.insert(peer, now + ANSWER_TIMEOUT);
+        }
         let attempt = AttemptId(self.next_attempt);
         self.next_attempt += 1;
         self.set_link(peer, Some(ProducerLink::Connecting(attempt)));
@@ -737,6 +768,17 @@ impl ConsumerMachine {
                 self.standby.insert(peer);
             }
         }
+        // An attempt that has failed without an answer is retried, and is therefore still awaited.
+        if !matches!(
+            producer.link,
+            Some(
+                ProducerLink::Standby
+                    | ProducerLink::Connecting(_)
+                    | ProducerLink::BackingOff { refusal: None, .. }
+            )
+        ) {
+            self.unanswered.remove(&peer);
+        }
         self.outputs.push_back(Output::Changed(peer));
         previous
     }
@@ -749,10 +791,26 @@ impl ConsumerMachine {
         }
     }
 
-    fn subscribed(&mut self, now: Instant, attempt: AttemptId, accepted: ProducerPosition) {
+    fn subscribed(
+        &mut self,
+        now: Instant,
+        attempt: AttemptId,
+        accepted: ProducerPosition,
+        age: Duration,
+    ) {
         let Some(&peer) = self.attempts.get(&attempt) else {
             return;
         };
+        // A consumer of all producers expects every message that is sent after its creation. A view
+        // receives the earlier messages in a snapshot.
+        let expects_all = self.config.max_producers.is_none() && self.config.state.is_none();
+        if expects_all && age <= now.since(self.config.created_at) {
+            let first = ProducerPosition {
+                next: 0,
+                ..accepted
+            };
+            self.positions.entry(peer).or_insert((first, 0));
+        }
         let missing = self.record_start(peer, accepted);
         self.set_link(
             peer,
@@ -870,7 +928,7 @@ impl smalti_base::Machine for ConsumerMachine {
                     .into_iter()
                     .for_each(|candidate| self.listed(candidate));
             }
-            Input::Reviewed(costs) => self.reviewed(costs),
+            Input::Reviewed(costs) => self.reviewed(now, costs),
             Input::Suspects(suspects) => self.suspects = suspects,
             Input::LocalChanged => {
                 let refused: Vec<PeerId> = self
@@ -892,7 +950,11 @@ impl smalti_base::Machine for ConsumerMachine {
                 }
             }
             Input::Waiting { attempt, max } => self.waiting(attempt, max),
-            Input::Subscribed { attempt, accepted } => self.subscribed(now, attempt, accepted),
+            Input::Subscribed {
+                attempt,
+                accepted,
+                age,
+            } => self.subscribed(now, attempt, accepted, age),
             Input::Live(attempt) => {
                 if let Some(&peer) = self.attempts.get(&attempt) {
                     self.outputs.push_back(Output::Event(Event::Live { peer }));
@@ -934,6 +996,7 @@ impl smalti_base::Machine for ConsumerMachine {
         // counts again if the catalog lists it again.
         self.leave_surplus(now);
         self.fill(now);
+        self.replace_provisional(now);
     }
 
     fn handle_timeout(&mut self, now: Instant) {
@@ -958,6 +1021,9 @@ impl smalti_base::Machine for ConsumerMachine {
                 self.producers.remove(&peer);
             }
         }
+        let expired = self.unanswered.iter().filter(|(_, until)| **until <= now);
+        (self.outputs).extend(expired.map(|(peer, _)| Output::Changed(*peer)));
+        self.unanswered.retain(|_, until| *until > now);
         if self.review_at.is_some_and(|at| at <= now) {
             self.review_at = Some(now + REVIEW_INTERVAL);
             self.outputs.push_back(Output::Review);
@@ -969,7 +1035,8 @@ impl smalti_base::Machine for ConsumerMachine {
         let deadline = self.deadlines.first().map(|&(until, _)| until);
         let deadline = deadline.map(|until| (until, "subscribe again"));
         let review = self.review_at.map(|at| (at, "look for better producers"));
-        deadline.into_iter().chain(review).min()
+        let answers = self.unanswered.values().map(|until| (*until, "answer"));
+        deadline.into_iter().chain(review).chain(answers).min()
     }
 
     fn poll_output(&mut self) -> Option<Output> {

@@ -29,7 +29,7 @@ impl ConsumerMachine {
         let first = accepted.next;
         let recency = self.next_attempt;
         let missing = match self.positions.insert(peer, (accepted, recency)) {
-            // Messages sent before the first subscription do not count as missing.
+            // The messages that an older producer has already sent do not count as missing.
             None => 0,
             Some((previous, _)) if previous.instance == accepted.instance => {
                 first.saturating_sub(previous.next)

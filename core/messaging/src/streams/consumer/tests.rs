@@ -79,6 +79,7 @@ fn subscribe_at(attempt: u64, n: u8, beginning: StartAt) -> Output {
 
 fn subscribed(attempt: u64, instance: ProducerInstance, first: u64) -> Input {
     Input::Subscribed {
+        age: Duration::MAX,
         attempt: AttemptId(attempt),
         accepted: ProducerPosition {
             instance,

@@ -5,6 +5,7 @@
 
 mod evaluate;
 mod index;
+mod missing;
 #[cfg(test)]
 mod tests;
 
@@ -15,6 +16,7 @@ use smalti_base::value::{self, EncodeError};
 
 pub use self::evaluate::Fields;
 pub use self::index::CriteriaIndex;
+pub use self::missing::MissingFields;
 use crate::datum::Datum;
 
 /// The maximum number of comparisons and logical operators in one [`Criteria`].

@@ -5,7 +5,8 @@
 //!
 //! If no consumer has room for more frames, the node stops reading, and the transport applies
 //! backpressure. If only some consumers have no room, the node continues to read, and pauses their
-//! channels. Their messages then stay in the producer's queue, and its lag timeout applies.
+//! channels. Their messages then stay in the producer's queue, and its
+//! [lag detection](super::lag) applies.
 
 #[cfg(test)]
 mod tests;
@@ -17,7 +18,8 @@ use serde::{Deserialize, Serialize};
 use smalti_base::mutant;
 use smalti_base::wire::{Chunks, CloseCode};
 
-use super::segment::{SEGMENT_LEN, SegmentError, has_messages, marker, parse_marker};
+use super::lag::Report;
+use super::segment::{SegmentError, has_messages, marker, parse_marker};
 use super::{Marker, SubscribeFrom};
 
 /// The number of buffered bytes at which a channel has no room.
@@ -42,7 +44,7 @@ pub struct ChannelId(pub u64);
 pub enum Request {
     /// Adds a consumer and its criteria to the subscription.
     Open(ChannelId, Box<SubscribeFrom>),
-    /// Stops the messages of a channel. The request is repeated while the consumer makes progress.
+    /// Stops the messages of a channel.
     Pause(ChannelId),
     /// Continues the messages of a paused channel.
     Resume(ChannelId),
@@ -50,6 +52,8 @@ pub enum Request {
     Leave(ChannelId),
     /// Ends a channel immediately, or acknowledges its end.
     Close(ChannelId),
+    /// Reports the reads of a channel's consumer.
+    Report(ChannelId, Report),
 }
 
 /// The kind of a [`Request`]. Only the latest request of each kind is sent for a channel.
@@ -57,6 +61,7 @@ pub enum Request {
 enum RequestKind {
     Open,
     Flow,
+    Report,
     Leave,
     Close,
 }
@@ -66,6 +71,7 @@ impl Request {
         match *self {
             Self::Open(id, _) => (id, RequestKind::Open),
             Self::Pause(id) | Self::Resume(id) => (id, RequestKind::Flow),
+            Self::Report(id, _) => (id, RequestKind::Report),
             Self::Leave(id) => (id, RequestKind::Leave),
             Self::Close(id) => (id, RequestKind::Close),
         }
@@ -92,8 +98,7 @@ struct IncomingChannel {
     /// The unread frames, each with its memory use.
     frames: VecDeque<(ChannelFrame, usize)>,
     bytes: usize,
-    /// While the channel is paused, the bytes that were read since the last [`Request::Pause`].
-    paused: Option<usize>,
+    is_paused: bool,
 }
 
 /// The consumers' end of a shared subscription, which distributes frames to the channels.
@@ -127,12 +132,18 @@ impl Demultiplexer {
         self.request(Request::Leave(id));
     }
 
+    /// Sends a report, which replaces any report that has not been sent yet.
+    pub fn report(&mut self, id: ChannelId, report: Report) {
+        self.request(Request::Report(id, report));
+    }
+
     /// Removes a channel and discards its frames.
     pub fn close(&mut self, id: ChannelId) {
         self.channels.remove(&id);
         self.full.remove(&id);
         self.overflowing.remove(&id);
         self.requests.remove(&(id, RequestKind::Flow));
+        self.requests.remove(&(id, RequestKind::Report));
         self.requests.remove(&(id, RequestKind::Leave));
         if self.requests.remove(&(id, RequestKind::Open)).is_none() {
             self.request(Request::Close(id));
@@ -202,10 +213,10 @@ impl Demultiplexer {
             // Safety: the frames of a consumer that does not read would otherwise reach the
             // buffer limit, which blocks all consumers of the node.
             if channel.bytes >= PAUSE_LEN
-                && channel.paused.is_none()
+                && !channel.is_paused
                 && !mutant!(self, SlowChannelNotPaused)
             {
-                channel.paused = Some(0);
+                channel.is_paused = true;
                 let pause = Request::Pause(id);
                 self.requests.insert(pause.key(), pause);
             }
@@ -239,19 +250,9 @@ impl Demultiplexer {
         if channel.bytes < BUFFER_LEN_MAX {
             self.overflowing.remove(&id);
         }
-        channel.paused = channel.paused.map(|read| read + cost);
-        match channel.paused {
-            Some(_) if channel.bytes <= PAUSE_LEN / 2 => {
-                channel.paused = None;
-                self.request(Request::Resume(id));
-            }
-            // Safety: reading the buffer can take longer than the producer's lag timeout. Without
-            // these reports, the producer would disconnect a consumer that is only slow.
-            Some(SEGMENT_LEN..) if !mutant!(self, PausedProgressNotReported) => {
-                channel.paused = Some(0);
-                self.request(Request::Pause(id));
-            }
-            Some(_) | None => {}
+        if channel.is_paused && channel.bytes <= PAUSE_LEN / 2 {
+            channel.is_paused = false;
+            self.request(Request::Resume(id));
         }
         Some(frame)
     }
@@ -264,8 +265,10 @@ pub struct ChannelState {
     is_writing: bool,
     /// Whether the consumer is unsubscribing gracefully.
     pub is_leaving: bool,
-    /// A counter that increases whenever bytes are written or the paused consumer reads.
-    pub progress: u64,
+    /// A counter that increases whenever bytes are written.
+    pub written: u64,
+    /// The consumer's latest report.
+    pub report: Report,
 }
 
 impl ChannelState {
@@ -329,8 +332,8 @@ impl Multiplexer {
             }
             (Request::Pause(_) | Request::Resume(_), Some(channel)) => {
                 channel.is_paused = matches!(request, Request::Pause(_));
-                channel.progress += 1;
             }
+            (Request::Report(_, report), Some(channel)) => channel.report = *report,
             (Request::Leave(_), Some(channel)) => channel.is_leaving = true,
             (_, None) => {}
         }
@@ -367,6 +370,13 @@ impl Multiplexer {
         if let Some(channel) = self.channels.get_mut(&id) {
             channel.is_writing = true;
             self.queued.entry(id).or_default().extend(chunks);
+        }
+    }
+
+    /// Queues a probe, unless the channel has a backlog. Probes therefore do not accumulate.
+    pub fn probe(&mut self, id: ChannelId) {
+        if self.state(id).is_some_and(|it| it.is_ready()) {
+            self.push(id, [marker(0, &Marker::Probe)]);
         }
     }
 
@@ -438,7 +448,7 @@ impl Multiplexer {
     /// Records that the transport has accepted some bytes for `recipients`.
     pub fn progressed(&mut self, recipients: &BTreeSet<ChannelId>) {
         for id in recipients {
-            self.channels.entry(*id).and_modify(|it| it.progress += 1);
+            self.channels.entry(*id).and_modify(|it| it.written += 1);
         }
     }
 

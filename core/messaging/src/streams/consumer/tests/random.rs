@@ -96,7 +96,7 @@ proptest! {
                     if let Some(attempt) = pick(n)
                         && !reported.contains(&open[&attempt])
                     {
-                        machine.handle(now, Input::Subscribed { attempt, accepted });
+                        machine.handle(now, Input::Subscribed { attempt, accepted, age: Duration::MAX });
                     }
                 }
                 ConsumerStep::Refuse(n, capacity) => {
