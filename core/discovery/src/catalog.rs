@@ -245,6 +245,15 @@ impl Catalog {
         touched
     }
 
+    /// Returns whether the two catalogs share their entries and round-trip times, in constant time.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_clone_of(&self, other: &Self) -> bool {
+        self.signed.ptr_eq(&other.signed)
+            && self.unsigned.ptr_eq(&other.unsigned)
+            && self.rtts.ptr_eq(&other.rtts)
+    }
+
     /// Returns whether `peer` is the node that owns this catalog.
     pub(super) fn is_local(&self, peer: &PeerId) -> bool {
         self.local.as_ref() == Some(peer)

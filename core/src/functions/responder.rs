@@ -229,6 +229,9 @@ impl Responder {
     /// Sends a last response, if there is one, and holds the connection open until the caller has
     /// acknowledged the call's stream.
     pub(super) async fn finish(mut self, last: Option<Response>, tasks: &Tasks) {
+        if last.is_none() && matches!(self, Self::Shared(_)) {
+            return;
+        }
         let finish = async {
             if let Some(response) = last {
                 self.send(response.into(), || ()).await?;
@@ -240,8 +243,6 @@ impl Responder {
             Some(())
         };
         // If the response is lost, the caller reports an unknown outcome.
-        let _ = tasks
-            .timeout(FINAL_ACK_TIMEOUT, "end of a call", finish)
-            .await;
+        let _ = Box::pin(tasks.timeout(FINAL_ACK_TIMEOUT, "end of a call", finish)).await;
     }
 }

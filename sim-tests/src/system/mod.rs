@@ -37,7 +37,7 @@ use smalti_sim::{AppResult, Deployment, NodeIndex, Replica, Simulation};
 use self::operations::DeploymentOperations;
 use self::run::{SystemRun, server_index};
 use self::setup::SystemSetup;
-use self::workloads::{intrusion, ownership, space};
+use self::workloads::{bursts, intrusion, ownership, space};
 use crate::values::seed_hash_order;
 use crate::{Nodes, Options, Outcome, Scenario};
 
@@ -111,6 +111,7 @@ fn simulation(run: &SystemRun) -> Simulation {
                 ownership::COVERAGE,
                 intrusion::COVERAGE,
                 space::COVERAGE,
+                bursts::COVERAGE,
             ]
             .concat(),
         )

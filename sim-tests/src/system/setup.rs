@@ -91,10 +91,16 @@ impl SystemSetup {
             features.retain(|it| *it == Feature::Log);
             features.push(Feature::Workers);
         }
+        let is_expensive = has_small_disks || has_client_load || has_backlog;
+        let has_burst = !is_expensive && chance(&mut Streams::new(seed).stream("burst"), 150_000);
+        if has_burst {
+            features.retain(|it| *it == Feature::Streams);
+            features.push(Feature::Bursts);
+        }
         let (has_zones, lists_servers) = (chance(rng, 200_000), chance(rng, 400_000));
         let replicas = replicas.unwrap_or(match has_zones {
             // Full disks for minutes and large values are expensive to simulate.
-            _ if has_small_disks || has_client_load || has_backlog => pick(rng, &[3, 3, 4]),
+            _ if is_expensive || has_burst => pick(rng, &[3, 3, 4]),
             true => pick(rng, &[3, 4, 6, 7, 7]),
             false => pick(rng, &[3, 3, 3, 3, 4, 5]),
         });

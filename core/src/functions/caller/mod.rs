@@ -310,7 +310,11 @@ async fn route(
             RouterAction::Wait(pause) => {
                 let tasks = &core.functions.0.tasks;
                 let has_handler = Box::pin(core.wait_for_new_handler());
-                Some(tasks.timeout(pause, "pause before a call", has_handler))
+                Some(Box::pin(tasks.timeout(
+                    pause,
+                    "pause before a call",
+                    has_handler,
+                )))
             }
             RouterAction::Fail(failure) => return Err(failure),
         };

@@ -142,7 +142,7 @@ impl<R: Datum, E: Datum> ReplyReader<R, E> {
             attempt.deadline.since(core.now()),
             core.answer(attempt.peer, sent),
         );
-        let answer = core.functions.0.tasks.timeout(left, "reply", answer).await;
+        let answer = Box::pin(core.functions.0.tasks.timeout(left, "reply", answer)).await;
         answer.unwrap_or(Err(Failure::TimedOut))
     }
 }

@@ -1,6 +1,6 @@
 //! The state that the clones of a caller share: the known handlers and the limit of running calls.
 
-use std::collections::BTreeSet;
+use std::borrow::Cow;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -37,24 +37,15 @@ pub(super) struct CallerCore {
     pub(super) meter: Arc<FunctionMeter>,
     pub(super) running: Arc<Semaphore>,
     pub(super) pool: Arc<Mutex<Pool>>,
-    pub(super) state: Mutex<KnownHandlers>,
+    pub(super) state: Mutex<Arc<KnownHandlers>>,
 }
 
 #[derive(Default)]
 pub(super) struct KnownHandlers {
     /// The catalog from which the handlers were read.
-    catalog: Catalog,
-    handlers: BTreeSet<PeerId>,
-}
-
-impl KnownHandlers {
-    /// Returns the catalog and the handlers in it, in ascending order.
-    pub(super) fn seen(&self) -> (Catalog, Vec<PeerId>) {
-        (
-            self.catalog.clone(),
-            self.handlers.iter().copied().collect(),
-        )
-    }
+    pub(super) catalog: Catalog,
+    /// The handlers in ascending order.
+    pub(super) handlers: Vec<PeerId>,
 }
 
 impl CallerCore {
@@ -66,8 +57,8 @@ impl CallerCore {
         self.pool.lock().ignore_poison()
     }
 
-    pub(super) fn state(&self) -> MutexGuard<'_, KnownHandlers> {
-        self.state.lock().ignore_poison()
+    fn known(&self) -> Arc<KnownHandlers> {
+        self.state.lock().ignore_poison().clone()
     }
 
     /// Runs a step of the router, and passes it the handlers that may currently be called.
@@ -75,10 +66,11 @@ impl CallerCore {
         &self,
         step: impl FnOnce(Instant, &mut Pool, &Candidates<'_>) -> T,
     ) -> T {
-        let (catalog, mut handlers) = self.refreshed().seen();
+        let known = self.refreshed();
+        let mut handlers = Cow::from(&known.handlers);
         let mut is_validating = false;
         if let Some(gate) = &self.gate {
-            handlers.retain(|peer| {
+            handlers.to_mut().retain(|peer| {
                 let decision = gate.decision(peer);
                 is_validating |= decision.is_none();
                 decision == Some(true)
@@ -89,7 +81,7 @@ impl CallerCore {
             handlers: &handlers,
             suspects: &suspects,
             is_validating,
-            rtt: &|peer| catalog.rtt(peer),
+            rtt: &|peer| known.catalog.rtt(peer),
         };
         let (now, mut pool) = (self.now(), self.pool());
         let rechecks = pool.take_rechecks(now, &candidates);
@@ -167,10 +159,13 @@ impl CallerCore {
         if let Ok(permit) = self.running.clone().try_acquire_owned() {
             return Some(permit);
         }
-        let acquire = pin!(self.running.clone().acquire_owned());
-        let tasks = &self.functions.0.tasks;
-        let permit = tasks.timeout_at(deadline, "turn of a call", Budgeted::new(acquire));
-        permit.await?.ok()
+        // Each call's future is copied several times, so the rare paths are boxed.
+        let wait = Box::pin(async {
+            let acquire = pin!(self.running.clone().acquire_owned());
+            let tasks = &self.functions.0.tasks;
+            (tasks.timeout_at(deadline, "turn of a call", Budgeted::new(acquire))).await
+        });
+        wait.await?.ok()
     }
 
     /// Returns whether `peer` serves the function.
@@ -183,7 +178,10 @@ impl CallerCore {
     /// Waits until the catalog lists a handler that was not known at the last routing decision.
     /// Cancel safe.
     pub(super) async fn wait_for_new_handler(&self) {
-        let (seen, handlers) = self.state().seen();
+        let KnownHandlers {
+            catalog: seen,
+            handlers,
+        } = &*self.known();
         let mut catalog = self
             .functions
             .0
@@ -192,7 +190,7 @@ impl CallerCore {
         // The catalog is locked while this closure runs. Locking the state or calling a predicate
         // of the application could therefore deadlock.
         let has_new_handler = |catalog: &Catalog| {
-            let mut touched = catalog.touched_since(&seen).into_iter();
+            let mut touched = catalog.touched_since(seen).into_iter();
             touched.any(|peer| !handlers.contains(&peer) && self.is_served_by(catalog, &peer))
         };
         if catalog.wait_for(has_new_handler).await.is_err() {
@@ -202,26 +200,23 @@ impl CallerCore {
     }
 
     /// Returns the state after updating it from the current catalog.
-    pub(super) fn refreshed(&self) -> MutexGuard<'_, KnownHandlers> {
-        let catalog = self.functions.0.discovery.catalog();
-        let seen = self.state().catalog.clone();
+    pub(super) fn refreshed(&self) -> Arc<KnownHandlers> {
+        let (known, catalog) = (self.known(), self.functions.0.discovery.catalog());
+        if catalog.is_clone_of(&known.catalog) {
+            return known;
+        }
+        let touched = catalog.touched_since(&known.catalog);
         // The application's predicates may call back into the caller, so the state is not locked
         // while they run.
-        let touched = catalog.touched_since(&seen).into_iter().map(|peer| {
-            let is_handler =
-                self.is_served_by(&catalog, &peer) && satisfies(&catalog, &peer, &self.predicates);
-            (peer, is_handler)
-        });
-        let touched: Vec<_> = touched.collect();
-        let mut state = self.state();
-        for (peer, is_handler) in touched {
-            if is_handler {
-                state.handlers.insert(peer);
-            } else {
-                state.handlers.remove(&peer);
-            }
-        }
-        state.catalog = catalog;
-        state
+        let is_handler = |peer: &&PeerId| {
+            self.is_served_by(&catalog, peer) && satisfies(&catalog, peer, &self.predicates)
+        };
+        let unchanged = known.handlers.iter().filter(|it| !touched.contains(it));
+        let handlers = unchanged.chain(touched.iter().filter(is_handler));
+        let mut handlers: Vec<PeerId> = handlers.copied().collect();
+        handlers.sort_unstable();
+        let known = Arc::new(KnownHandlers { catalog, handlers });
+        *self.state.lock().ignore_poison() = known.clone();
+        known
     }
 }

@@ -234,10 +234,13 @@ impl RunningAttempt {
             true => AttemptError::TimedOut,
             false => AttemptError::Unreachable,
         };
-        crate::select! {
-            output = tasks.timeout_at(deadline, "call", future) => output.ok_or(timed_out),
-            () = Box::pin(self.suspected(is_sent)) => Err(AttemptError::Unreachable),
-        }
+        let watched = Box::pin(async {
+            crate::select! {
+                output = tasks.timeout_at(deadline, "call", future) => output.ok_or(timed_out),
+                () = self.suspected(is_sent) => Err(AttemptError::Unreachable),
+            }
+        });
+        watched.await
     }
 
     /// Watches the handler, and completes if the unsent request should move to another one.

@@ -98,12 +98,11 @@ impl PeerSource for AvailableHandlers {
         if self.core.functions.0.shutdown.is_cancelled() {
             return condition.is_met_by(0);
         }
-        // The state is copied so that it is not locked while the application's predicates run.
-        let (catalog, handlers) = self.core.refreshed().seen();
+        let known = self.core.refreshed();
         let gate = self.core.gate.as_ref();
         let is_admitted = |peer: &&PeerId| gate.is_none_or(|gate| gate.admits(peer));
-        let admitted = handlers.iter().filter(is_admitted);
-        condition.is_met_among(admitted.filter_map(|peer| catalog.get(peer)))
+        let admitted = known.handlers.iter().filter(is_admitted);
+        condition.is_met_among(admitted.filter_map(|peer| known.catalog.get(peer)))
     }
 
     fn poll(&mut self, condition: &PeerCondition, cx: &mut Context<'_>) -> (bool, Option<Stopped>) {

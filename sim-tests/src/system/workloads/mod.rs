@@ -1,6 +1,7 @@
 //! One workload for each feature.
 
 mod backups;
+pub(super) mod bursts;
 mod calls;
 mod clients;
 mod dynamic;
@@ -46,6 +47,8 @@ pub(super) enum Feature {
     Clients,
     /// Runs for minutes, and is therefore not in [`Self::ALL`].
     Workers,
+    /// Saturates the links for minutes, and is therefore not in [`Self::ALL`].
+    Bursts,
 }
 
 impl Feature {
@@ -86,6 +89,7 @@ impl Feature {
             Self::Intrusion => simulation.workload(intrusion::IntrusionWorkload::new(run)),
             Self::Clients => simulation.workload(clients::ClientWorkload::new(run)),
             Self::Workers => simulation.workload(workers::WorkerWorkload::new(run)),
+            Self::Bursts => simulation.workload(bursts::BurstWorkload::new(run)),
             Self::Space => simulation.workload(space::SpaceWorkload::new(run)),
         }
     }
