@@ -34,6 +34,7 @@ use smalti_discovery::{
 };
 use smalti_messaging::datum::Raw;
 use smalti_messaging::streams::criteria::CriteriaIndex;
+use smalti_messaging::streams::lag::Report;
 use smalti_messaging::streams::segment::{
     DatumTooLarge, Header, Progress, Segment, SegmentWriter, marker, parse_marker,
 };
@@ -424,6 +425,15 @@ pub fn seeds() -> Vec<Seed> {
     add(
         "subscribe-from",
         &encode(&open).expect("the message can be encoded"),
+    );
+    let report = sharing::Request::Report(ChannelId(3), Report::default());
+    add(
+        "report",
+        &encode(&report).expect("the message can be encoded"),
+    );
+    add(
+        "segment-probe",
+        &marker(0, &Marker::Probe)[FRAME_HEADER_LEN..],
     );
     let until = Marker::Until {
         end: 9,

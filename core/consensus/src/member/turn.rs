@@ -223,8 +223,12 @@ impl GroupMember {
         if let Some(snapshot) = self.downloads.poll_refresh(&mut node.ctx) {
             self.begin_install(now, node, snapshot)?;
         }
-        if !mutant!(node.ctx.config, DownloadSpaceUnchecked) {
-            let room = self.snapshots.download_room(&node.ctx, &self.applier);
+        if self.active_downloads().next().is_some()
+            && !mutant!(node.ctx.config, DownloadSpaceUnchecked)
+        {
+            let room = self
+                .snapshots
+                .download_room(&node.ctx, &self.raft, &self.applier);
             (self.active_downloads()).for_each(|download| download.set_room(now, room));
         }
         self.write_download(&mut node.ctx);

@@ -197,6 +197,16 @@ impl Log {
         taken.map(|(_, entry)| entry.clone()).collect()
     }
 
+    /// Returns the size in bytes of the entries after `index`.
+    pub(crate) fn len_after(&self, index: Index) -> u64 {
+        let entries = self.entries.iter().rev();
+        let count = self.last().index.0.saturating_sub(index.0);
+        entries
+            .take(count as usize)
+            .map(|it| it.size() as u64)
+            .sum()
+    }
+
     /// Returns the start of the longest retained range that ends at `end` and is within both
     /// limits. Returns the index after `end` if that range is empty.
     pub(crate) fn window_from(&self, end: Index, entries: u64, bytes: u64) -> Index {

@@ -301,11 +301,18 @@ impl SnapshotServer {
     }
 
     /// Returns the space that is available to a snapshot that replaces this member's data.
-    pub(crate) fn download_room(&self, ctx: &Context, applier: &Applier) -> DownloadRoom {
+    pub(crate) fn download_room(
+        &self,
+        ctx: &Context,
+        raft: &Raft,
+        applier: &Applier,
+    ) -> DownloadRoom {
+        // After a restart, most of the log can be uncommitted as far as this member knows.
+        let uncommitted = raft.log().len_after(raft.commit());
         let log_len = self.encoder.growth(applier.replica().log_bytes()) + applier.backlog();
         DownloadRoom {
             disk: ctx.limits.disk,
-            replaced_len: self.cache.latest_len() + log_len,
+            replaced_len: self.cache.latest_len() + log_len + uncommitted,
         }
     }
 

@@ -7,6 +7,7 @@ mod local_discovery;
 mod locks;
 mod stream_history;
 mod stream_sinks;
+mod stream_start;
 mod stream_topics;
 mod stream_types;
 mod streams;

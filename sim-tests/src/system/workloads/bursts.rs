@@ -50,13 +50,13 @@ impl BurstWorkload {
         let pauses = [0, 8, 30].map(Duration::from_secs);
         let neighbour = match run.roll(3) {
             0 => Neighbour::Similar(run.roll(26)),
-            1 => Neighbour::Faster(5 + run.roll(50)),
+            1 => Neighbour::Faster(5 + run.roll(20)),
             _ => Neighbour::Silent(pauses[run.roll(3) as usize]),
         };
         let is_silent = matches!(neighbour, Neighbour::Silent(_));
         Self {
-            message_len: 500 + run.roll(1_500),
-            rate: 40_000 + run.roll(160_000),
+            message_len: 1_000 + run.roll(1_000),
+            rate: 40_000 + run.roll(100_000),
             has_slow_link: run.roll(2) == 0 && !is_silent,
             has_history: run.roll(4) == 0,
             neighbour,
@@ -155,8 +155,8 @@ impl BurstWorkload {
         let (missed, time) = self.read(consumer, rate, Duration::ZERO).await;
         assert_eq!(missed, 0, "the faster consumer has missed messages");
         if let Neighbour::Faster(_) = self.neighbour {
-            let alone = SECOND * BURST_LEN as u32 / self.neighbour_rate() as u32;
-            let limit = alone * 5 / 4 + 5 * SECOND;
+            // If the producer had waited, the slow consumer would have read all but the buffers.
+            let limit = SECOND * (BURST_LEN * 2 / 5) as u32 / self.rate as u32;
             assert!(
                 time < limit,
                 "a slow consumer has delayed another one to {time:?}"

@@ -35,16 +35,21 @@ impl DownloadRoom {
     /// Liveness: a download that does not fit stalls all groups of the node, and repeats forever.
     fn fits(&self, len: u64, received: Option<u64>) -> bool {
         let (disk, rest) = (&self.disk, len - received.unwrap_or(0));
+        // A snapshot that frees space, or that can apply a log's retention, may use the reserve.
+        let may_free = len <= self.replaced_len.max(disk.small_len());
         // A download that has started has some slack, so that it does not fail by a few bytes.
         let margin = disk.reserve / 4;
-        let (margin, slack) = received.map_or((margin, 0), |_| (0, margin));
+        let (margin, slack) = match received {
+            // A full node has room for its own snapshot, but no margin beyond that.
+            None if may_free => (0, 0),
+            None => (margin, 0),
+            Some(_) => (0, margin),
+        };
         let added = len.saturating_sub(self.replaced_len);
         // The added data must leave space for the next snapshot of any group. That space may
         // include the reserve, so that a node can replace a full one of the same size.
         let keeps_headroom = rest.saturating_add(added) <= disk.free.saturating_add(slack)
             && rest.min(added) <= disk.spare.saturating_add(slack);
-        // A snapshot that frees space, or that can apply a log's retention, may use the reserve.
-        let may_free = len <= self.replaced_len.max(disk.small_len());
         (rest <= disk.room().saturating_sub(margin) && (keeps_headroom || may_free))
             || (may_free && rest <= disk.free / 2)
     }

@@ -184,3 +184,17 @@ fn ties_between_producers_are_broken_randomly() {
         .collect();
     assert_eq!(chosen.len(), 2);
 }
+
+#[test]
+fn a_producer_is_awaited_until_it_answers_is_suspected_or_times_out() {
+    let (mut machine, now, none) = (machine(), Instant::ZERO, BTreeSet::new());
+    listed(&mut machine, now, &[candidate(1), candidate(2)]);
+    handle(&mut machine, now, subscribed(0, RUN, 0));
+    assert!(!machine.awaits_answer(&BTreeSet::from([peer(2)])));
+    // A failed attempt is not an answer, and its retries do not extend the timeout.
+    handle(&mut machine, now, lost(1, None));
+    machine.handle_timeout(now + ANSWER_TIMEOUT / 2);
+    assert!(machine.awaits_answer(&none));
+    machine.handle_timeout(now + ANSWER_TIMEOUT);
+    assert!(!machine.awaits_answer(&none));
+}
