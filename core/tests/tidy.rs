@@ -454,6 +454,14 @@ fn rust_blocks_of_the_book_are_compiled() {
 }
 
 #[test]
+fn only_the_interception_of_system_calls_is_unsafe() {
+    let is_exempt = |file: &File| file.text.contains(concat!("unsafe", "_code"));
+    let exempt = files(".", &[".rs"]).into_iter().filter(is_exempt);
+    let paths: Vec<_> = exempt.map(|file| file.path).collect();
+    assert_eq!(paths, ["net-sim/src/intercept/symbols.rs"]);
+}
+
+#[test]
 fn every_package_inherits_the_workspace_lints() {
     for File { path, text } in files(".", &["/Cargo.toml"]) {
         assert!(

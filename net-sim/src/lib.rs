@@ -51,12 +51,10 @@
 //!
 //! # Keeping an application deterministic
 //!
-//! An application must not:
-//!
-//! - read a clock or a random number generator other than those of its node,
-//! - start threads,
-//! - iterate over a `HashMap` or `HashSet` with the default hasher, or
-//! - use `tokio::select!` without `biased;`.
+//! On Linux on x86-64, the default feature `intercept` makes `HashMap`, `rand::rng()`,
+//! `Uuid::new_v4`, `SystemTime` and `Instant` follow the seed and the clock of the host. Without
+//! that feature, an application must avoid them. It must never start threads, use real files or
+//! sockets, or use `tokio::select!` without `biased;`.
 //!
 //! `tokio::spawn` and `tokio::time` are allowed, because they use the executor of the host, whose
 //! clock is simulated. Runs are faster [without tokio's timers](Simulation::without_tokio_timers).
@@ -84,7 +82,9 @@ mod coverage;
 pub mod disk;
 pub mod faults;
 pub mod history;
+mod intercept;
 mod interrupt;
+mod isolation;
 pub mod linearizability;
 mod names;
 pub mod rng;
@@ -117,7 +117,7 @@ pub use cluster::net;
 pub use cluster::{
     AppResult, Cause, Control, Deployment, DiskSnapshot, Nat, NotReady, OperationId, Orchestrator,
     Phase, Replica, Report, SimulatedTime, Simulation, SimulationError, WarmStart, Workload,
-    operation_enabled, phase, sleep, timeout, wait_for_phase,
+    is_crashing, operation_enabled, phase, sleep, timeout, wait_for_phase,
 };
 pub use coverage::{Coverage, reached};
 pub use seeds::{ParseSeedsError, Seeds};

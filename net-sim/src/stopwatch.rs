@@ -6,7 +6,13 @@
     reason = "it measures real time"
 )]
 
+use std::cell::Cell;
 use std::time::{Duration, Instant};
+
+thread_local! {
+    /// The CPU time of the runs for which this thread has waited.
+    static CHARGED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+}
 
 /// A stopwatch that measures real time and CPU time.
 #[derive(Clone, Copy, Debug)]
@@ -32,8 +38,8 @@ impl Stopwatch {
         self.started.elapsed()
     }
 
-    /// Returns the CPU time that this thread has used since the start, which does not depend on the
-    /// load of the machine.
+    /// Returns the CPU time that this thread and its runs have used since the start, which does not
+    /// depend on the load of the machine.
     ///
     /// If the operating system does not report CPU time, this returns the [elapsed](Self::elapsed)
     /// time.
@@ -46,10 +52,15 @@ impl Stopwatch {
     }
 }
 
+/// Adds the CPU time of a run on another thread to that of this thread.
+pub(crate) fn charge_thread(cpu_time: Duration) {
+    CHARGED.set(CHARGED.get() + cpu_time);
+}
+
 /// Returns the total CPU time of this thread. Linux reports it in nanoseconds, as the first number
 /// of its scheduler statistics.
-fn thread_cpu_time() -> Option<Duration> {
+pub(crate) fn thread_cpu_time() -> Option<Duration> {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;
     let nanos = text.split_whitespace().next()?.parse().ok()?;
-    Some(Duration::from_nanos(nanos))
+    Some(Duration::from_nanos(nanos) + CHARGED.get())
 }

@@ -115,7 +115,7 @@ pub const DRIFT_PPM_MAX: i32 = 500_000;
 /// starts at zero when the node starts. The wall clock starts at [`EPOCH`] and can also
 /// [jump](Self::jump).
 #[doc(hidden)]
-#[derive(Clone, Debug)]
+#[derive(Clone, Copy, Debug)]
 pub struct NodeClock {
     /// The time at which the drift last changed. `counted` is the oscillator count at that time.
     changed: SimTime,
@@ -199,7 +199,7 @@ impl NodeClock {
         WallTime::from_micros(micros.saturating_add_signed(self.wall_offset_micros))
     }
 
-    fn count(&self, now: SimTime) -> u64 {
+    pub(crate) fn count(&self, now: SimTime) -> u64 {
         let passed = now.0.saturating_sub(self.changed.0);
         if self.drift_ppm == 0 {
             return self.counted.saturating_add(passed);

@@ -1,13 +1,20 @@
 //! Deliberate bugs (mutants), which prove that the tests cover each safety rule.
 
-/// Returns whether `$config` enables the `Mutant` named `$rule`.
+/// Returns whether `$config` or the current thread enables the `Mutant` named `$rule`.
 ///
 /// Expands to `false` unless the calling crate is built with its `testing` feature.
 #[macro_export]
 macro_rules! mutant {
+    ($rule:ident) => {{
+        #[cfg(feature = "testing")]
+        let breaks = $crate::Mutant::$rule.is_enabled_on_thread();
+        #[cfg(not(feature = "testing"))]
+        let breaks = false;
+        breaks
+    }};
     ($config:expr, $rule:ident) => {{
         #[cfg(feature = "testing")]
-        let breaks = $config.mutant == Some($crate::Mutant::$rule);
+        let breaks = $config.mutant == Some($crate::Mutant::$rule) || $crate::mutant!($rule);
         #[cfg(not(feature = "testing"))]
         let breaks = {
             // Marks the expression as used without borrowing it, which could conflict with a borrow
@@ -17,6 +24,25 @@ macro_rules! mutant {
         };
         breaks
     }};
+}
+
+#[cfg(feature = "testing")]
+thread_local! {
+    static ENABLED: std::cell::Cell<Option<Mutant>> = const { std::cell::Cell::new(None) };
+}
+
+#[cfg(feature = "testing")]
+impl Mutant {
+    /// Enables a mutant in all components on this thread, such as the nodes of one simulation.
+    pub fn enable_on_thread(mutant: Option<Self>) {
+        ENABLED.set(mutant);
+    }
+
+    /// Returns whether [`enable_on_thread`](Self::enable_on_thread) has enabled this mutant.
+    #[must_use]
+    pub fn is_enabled_on_thread(self) -> bool {
+        ENABLED.get() == Some(self)
+    }
 }
 
 /// Defines `Mutant` from a list of names, each with the rule that the mutant violates.
@@ -227,6 +253,11 @@ mutants! {
     AlternativeNotIndexed: "criteria are indexed under each of their alternatives",
     SlowChannelNotPaused: "a consumer that does not read is paused before it blocks its node",
     SoleSlowConsumerDropped: "a slow consumer is dropped only if another one is starved",
+    BatchAppliedInPart: "all operations of a batch are applied",
+    StateNotPublished: "local reads include a write once it has returned",
+    ResumedWatchSkipsChange: "a watch resumes with the first change after its version",
+    SnapshotOmitsTimers: "a member that restores a snapshot emits the same events as the others",
+    FencingTokenReused: "each claim of a lease has a higher token than all earlier ones",
     BusyLinkCountsAsStarved: "a consumer is not starved while its own link is busy",
     SilentTopicCountsAsStarved: "a consumer is starved only if it has received messages recently",
     DifferentBatchesMerged: "consumers share a transmission only if they have the same messages",

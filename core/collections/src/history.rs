@@ -206,7 +206,9 @@ impl<T> History<T> {
         };
         // The comparison never returns `Equal`, so the search ends at the first greater entry.
         let (Ok(position) | Err(position)) = self.entries.binary_search_by(order);
-        Some(self.first + position as u64)
+        let skipped =
+            position < self.entries.len() && smalti_base::mutant!(ResumedWatchSkipsChange);
+        Some(self.first + position as u64 + u64::from(skipped))
     }
 
     /// Returns the entry with this sequence number, `Some(None)` if it does not exist yet, or

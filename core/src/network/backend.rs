@@ -14,7 +14,7 @@ use crate::runtime::{BoxFuture, Runtime};
 /// The environment on which a node runs: its transport, clocks, tasks and storage.
 ///
 /// `QuicRuntime` and the hosts of `smalti-sim` implement this trait. To write another backend,
-/// implement the traits in the `runtime` module of `smalti-core`.
+/// implement the other traits in `smalti::backend`.
 pub trait Backend: Runtime {
     /// Binds an HTTP server for `metrics` to `address`.
     ///

@@ -3,7 +3,7 @@
 //! A node accesses its environment only through these traits. In production, they are implemented
 //! with QUIC, the system clock and the async executor. The simulator implements them with a
 //! simulated network, clock and scheduler, and runs the same code on top. This module is for
-//! authors of backends, and the `smalti` crate does not re-export it.
+//! authors of backends, who find its traits in `smalti::backend`.
 //!
 //! # Examples
 //! ```
@@ -54,6 +54,7 @@ pub use local_discovery::{DhtKeys, LocalDiscovery, Presence};
 pub use relay_paths::RelayPaths;
 use smalti_base::time::{Instant, WallTime};
 use smalti_base::wire::HostAddr;
+pub use smalti_consensus::StorageError;
 use smalti_discovery::PeerEntry;
 pub use smalti_discovery::paths::{RelayedPath, Route};
 pub use stores::{OpenStore, Stores};
@@ -113,6 +114,7 @@ pub trait Transport: Send + Sync + 'static {
 
     /// Records the name in `entry`, so that logs and errors show it instead of the node's id. The
     /// default implementation does nothing.
+    #[doc(hidden)]
     fn record_name(&self, _entry: &PeerEntry) {}
 
     /// Resolves `host` to its current addresses, without caching.
@@ -134,6 +136,7 @@ pub trait Transport: Send + Sync + 'static {
     /// # Errors
     /// Fails if mDNS cannot be started. The default implementation always returns
     /// [`Unsupported`](io::ErrorKind::Unsupported).
+    #[doc(hidden)]
     fn search_mdns(&self, _presence: Presence) -> io::Result<Box<dyn LocalDiscovery>> {
         Err(io::ErrorKind::Unsupported.into())
     }
@@ -143,6 +146,7 @@ pub trait Transport: Send + Sync + 'static {
     /// # Errors
     /// Fails if the DHT client cannot be started. The default implementation always returns
     /// [`Unsupported`](io::ErrorKind::Unsupported).
+    #[doc(hidden)]
     fn search_dht(
         &self,
         _presence: Presence,
@@ -177,12 +181,14 @@ pub trait Entropy: Send + Sync + 'static {
     /// Returns the replacements for default settings. Only the simulator replaces any.
     ///
     /// All nodes of a network must return the same value.
+    #[doc(hidden)]
     fn variation(&self) -> Variation {
         Variation::default()
     }
 
     /// Returns whether the node runs in a simulation. A simulated node does not warn about a
     /// missing secret, and checks that all its messages can be decoded. The default is `false`.
+    #[doc(hidden)]
     fn is_simulated(&self) -> bool {
         false
     }

@@ -10,7 +10,9 @@ use smalti_consensus::{StorageEngine, StorageError};
 use super::{BoxFuture, Disk};
 
 /// Opens the node's durable store.
-#[doc(hidden)]
+///
+/// A backend with a file system delegates to `QuicRuntime`. The default implementation refuses all
+/// data directories, so that groups can only be stored in memory.
 pub trait Stores: Send + Sync + 'static {
     /// Opens the store in the data directory `directory`, and creates it if it does not exist.
     ///
@@ -33,20 +35,29 @@ pub trait Stores: Send + Sync + 'static {
         directory: PathBuf,
         network: NetworkId,
         configured_key: Option<SecretKey>,
-    ) -> BoxFuture<'_, Result<OpenStore, StorageError>>;
+    ) -> BoxFuture<'_, Result<OpenStore, StorageError>> {
+        let _ = (directory, network, configured_key);
+        Box::pin(std::future::ready(Err(StorageError::Disk {
+            operation: "opening the store",
+            cause: "the backend does not support data directories".to_owned(),
+        })))
+    }
 }
 
 /// An open store and the key of its owner.
-#[doc(hidden)]
 pub struct OpenStore {
     /// The storage for the node's groups. Dropping it closes the store, which blocks.
+    #[doc(hidden)]
     pub storage: Box<dyn StorageEngine>,
     /// The secret key of the node that owns the store.
+    #[doc(hidden)]
     pub secret_key: SecretKey,
     /// The data directory, for small files alongside the store. The directory remains locked while
     /// this handle exists.
+    #[doc(hidden)]
     pub disk: Arc<dyn Disk>,
     /// Whether this call created the directory.
+    #[doc(hidden)]
     pub is_new: bool,
 }
 

@@ -70,6 +70,7 @@ pub trait Endpoint: Send + Sync + 'static {
 
     /// Returns the interface for relayed paths, or `None` if the endpoint does not support relays.
     /// The default implementation returns `None`.
+    #[doc(hidden)]
     fn relay_paths(&self) -> Option<Arc<dyn RelayPaths>> {
         None
     }

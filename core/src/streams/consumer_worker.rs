@@ -7,10 +7,10 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use smalti_base::id::PeerId;
 use smalti_base::liveness::Traffic;
-use smalti_base::time::Instant;
-use smalti_discovery::Catalog;
+use smalti_base::time::{Duration, Instant};
+use smalti_discovery::{Catalog, PeerEntry};
 use smalti_messaging::streams::consumer::{
-    AttemptId, Candidate, ConsumerMachine, Input, Output, State,
+    AttemptId, Candidate, ConsumerMachine, Cost, Input, Output, State,
 };
 use smalti_messaging::streams::is_closing;
 use smalti_messaging::streams::lag::Reporter;
@@ -232,6 +232,7 @@ impl MachineHost for ConsumerWorker {
                 accepted,
                 age,
             }),
+            Event::Connected(attempt) => Some(Input::Connected(attempt)),
             Event::Live(attempt) => Some(Input::Live(attempt)),
             Event::Refused { attempt, refusal } => {
                 self.attempts.remove(&attempt);
@@ -274,7 +275,7 @@ impl MachineHost for ConsumerWorker {
                 let catalog = self.discovery.catalog();
                 let costs = self.listed.iter().filter_map(|peer| {
                     let entry = catalog.get(peer)?;
-                    let cost = preference::cost(&self.preferences, entry, catalog.rtt(peer));
+                    let cost = self.cost(&catalog, entry);
                     Some((*peer, cost))
                 });
                 self.follow_ups.push_back(Input::Reviewed(costs.collect()));
@@ -383,8 +384,14 @@ impl ConsumerWorker {
             version: entry.version(),
             accepted: satisfies(&self.catalog, peer, &self.predicates)
                 && self.gate.as_ref().is_none_or(|gate| gate.admits(peer)),
-            cost: preference::cost(&self.preferences, entry, self.catalog.rtt(peer)),
+            cost: self.cost(&self.catalog, entry),
         })
+    }
+
+    fn cost(&self, catalog: &Catalog, entry: &PeerEntry) -> Cost {
+        let is_local = *entry.id() == self.discovery.local_id();
+        let rtt = is_local.then_some(Duration::ZERO);
+        preference::cost(&self.preferences, entry, rtt.or(catalog.rtt(entry.id())))
     }
 
     fn counters(&mut self, peer: PeerId) -> &Arc<SubscriptionCounters> {

@@ -544,8 +544,8 @@ impl<D: Datum> ProducerBuilder<D> {
     /// Sets the maximum number of messages that are queued for the slowest consumer.
     ///
     /// The default is 1,024 messages or 1 MiB, whichever is larger. Regardless of this setting, the
-    /// queue is full at 64 MiB. The queue also accepts one further message for each message that
-    /// the slowest consumer has read since it last took a batch.
+    /// queue is full at 64 MiB. While a slow consumer reads, the queue can exceed this setting by
+    /// 2 MiB, so that messages flow evenly.
     pub const fn with_buffer_size(mut self, messages: usize) -> Self {
         self.settings.capacity = Capacity::of(messages);
         self

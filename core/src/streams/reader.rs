@@ -114,6 +114,7 @@ impl SubscriptionReader {
         let guard = channel.connected().await?;
         let _ = self.subscription.guard.set(guard.clone());
         let guard = &*guard;
+        self.emit(Event::Connected(self.subscription.attempt)).await;
         let (accepted, age) = self.handshake(&channel, guard).await?;
         // The run must be set before the first message is delivered.
         let _ = self.subscription.instance.set(accepted.instance);

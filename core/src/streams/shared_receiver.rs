@@ -268,7 +268,7 @@ impl RecvChannel {
     /// Sends `report` to the producer.
     pub(super) fn report(&self, report: Report) {
         update(self.shared.lock(), |channels| {
-            channels.report(self.id, report)
+            channels.report(self.id, report);
         });
     }
 

@@ -133,6 +133,7 @@ pub(super) enum Event {
     TicketsChanged(Decisions),
     /// The failure detector suspects these peers now.
     Suspects(std::collections::BTreeSet<PeerId>),
+    Connected(AttemptId),
     Waiting {
         attempt: AttemptId,
         max: u64,

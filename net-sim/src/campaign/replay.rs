@@ -34,6 +34,8 @@ pub(super) fn replay(
     }
     let mut passed = true;
     for &scenario in selected {
+        // The seed has failed in a process whose lazy statics were initialized.
+        drop(run_seed(scenario, arguments.seed, &options));
         let outcome = match &arguments.log {
             Some(filter) => {
                 let log = log_to_stderr(filter, &HostNameMap::default());

@@ -8,6 +8,7 @@ use super::{LOG, regressions};
 use crate::cluster::{determinism, quietly, variation};
 use crate::faults::{Fault, FaultSchedule, LinkFaults};
 use crate::interrupt::print_uncaptured;
+use crate::isolation::isolated;
 use crate::runner::{Options, Outcome, Replay, run_simulation};
 use crate::shrink::search::search;
 use crate::stopwatch::Stopwatch;
@@ -45,16 +46,17 @@ impl Test {
 /// for the user.
 pub(super) fn explain(
     error: &SimulationError,
-    simulation: impl Fn() -> Simulation,
+    simulation: impl Fn() -> Simulation + Sync,
     plan: &CheckPlan,
     test: &Test,
 ) -> String {
     let (seed, name) = (error.report.seed, &plan.batch.name);
     let mut text = format!("seed {seed} {}\n", describe_failure(error));
+    let repeat = |events| isolated(seed, || simulation().run_recording(events));
     // If the failure does not reproduce, a shrunk run and a replay command would be misleading. A
     // busy loop is exempt, because the number of its events depends on when it was stopped.
     if !matches!(error.cause, Cause::BusyLoop { .. })
-        && let Err(cause) = quietly(|| determinism::repeat(&error.report, &simulation))
+        && let Err(cause) = quietly(|| determinism::repeat(&error.report, &repeat))
     {
         return format!("{text}{cause}\n");
     }
@@ -71,13 +73,16 @@ pub(super) fn explain(
         timed_out.get()
     };
     let original = Outcome::of(&error.report, Some(&error.cause));
-    let run = |options: &Options| quietly(|| run_simulation(simulation(), options));
+    let run =
+        |options: &Options| quietly(|| isolated(seed, || run_simulation(simulation(), options)));
     let shrunk = search(&original, &plan.options, &run, &is_exhausted);
     let options = shrunk.map(|shrunk| shrunk.options(&plan.options));
-    let again = options
-        .as_ref()
-        .unwrap_or(&plan.options)
-        .apply(simulation());
+    let again = || {
+        options
+            .as_ref()
+            .unwrap_or(&plan.options)
+            .apply(simulation())
+    };
     let file_name = file_name(name, seed);
     let (repeated, page) = quietly(|| timeline::write(&again, LOG, &test.output_dir, &file_name));
     let shrunk = options.zip(repeated);
@@ -94,7 +99,7 @@ pub(super) fn explain(
             limit.as_secs()
         );
     }
-    let settings = variation::describe(&again.variation());
+    let settings = variation::describe(&simulation().variation());
     if !settings.is_empty() {
         text += &format!("defaults varied by this seed: {}\n", settings.join(" "));
     }

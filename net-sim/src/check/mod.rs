@@ -13,6 +13,7 @@ use self::failure::{Test, explain};
 use self::plan::CheckPlan;
 use crate::cluster::{determinism, log_to_stderr, quietly};
 use crate::interrupt::{lock, print_uncaptured};
+use crate::isolation::isolated;
 use crate::runner::Outcome;
 use crate::{Cause, Report, Simulation, SimulationError};
 
@@ -21,8 +22,8 @@ const LOG: &str = "debug";
 
 /// Runs a simulation for each seed in `0..count`, on all cores, and panics if a run fails.
 ///
-/// `simulation` is called once for every run, on several threads, and must return the same
-/// simulation for the same seed. If hosts share state, create that state inside the closure.
+/// `simulation` is called for every run, on a new thread, and must pass its argument to
+/// [`Simulation::new`]. If hosts share state, create that state inside the closure.
 ///
 /// # Examples
 /// ```
@@ -151,20 +152,36 @@ fn run_plan(
 fn run_checked(
     plan: &CheckPlan,
     seed: u64,
-    build: impl Fn() -> Simulation,
+    build: impl Fn() -> Simulation + Sync,
 ) -> Result<Report, SimulationError> {
-    let simulation = plan.options.apply(build());
-    simulation.require_replayable()?;
+    let run = |events| {
+        isolated(seed, || {
+            let simulation = plan.options.apply(build());
+            simulation.require_seed(seed)?;
+            simulation.require_replayable()?;
+            simulation.run_recording(events)
+        })
+    };
     match &plan.log {
         Some(filter) => {
-            let log = log_to_stderr(filter, &simulation.names());
-            tracing::subscriber::with_default(log, || simulation.run())
+            // The seed has failed in a process whose lazy statics were initialized.
+            drop(quietly(|| run(0..0)));
+            let log = log_to_stderr(filter, &build().names());
+            tracing::subscriber::with_default(log, || run(0..0))
         }
         // Panic messages are suppressed here because the final report includes them.
-        None if seed == plan.batch.seeds.start => {
-            let first = simulation.record_lines(determinism::RECORDED);
-            quietly(|| determinism::run_twice(&first, build))
-        }
-        None => quietly(|| simulation.run()),
+        None if seed == plan.batch.seeds.start => match quietly(|| determinism::run_twice(&run)) {
+            // The first run has initialized a lazy static, which no replay repeats.
+            Err(SimulationError {
+                cause:
+                    Cause::NotReplayable {
+                        is_first_run_only: true,
+                        ..
+                    },
+                ..
+            }) => quietly(|| run(0..0)),
+            result => result,
+        },
+        None => quietly(|| run(0..0)),
     }
 }

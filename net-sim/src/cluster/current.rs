@@ -66,9 +66,13 @@ pub(super) fn now() -> SimTime {
     CachedTime::get().unwrap_or_else(|| current_time_and_host().0)
 }
 
+/// Like [`now`], but returns `None` outside a run or if the state of the run is locked.
+pub(crate) fn try_now() -> Option<SimTime> {
+    CachedTime::get().or_else(|| Some(CurrentRun::get()?.try_lock()?.current_time()))
+}
+
 impl RunState {
-    /// Returns the host whose executor is running the caller. Returns `None` in the script and in
-    /// the destructors of a crashed host.
+    /// Returns the host whose executor is running the caller. Returns `None` in the script.
     pub(super) fn current_host(&self) -> Option<NodeIndex> {
         self.host_of_executor(tokio::runtime::Handle::try_current().ok()?.id())
     }

@@ -1,6 +1,5 @@
 //! Detects and explains nondeterministic runs.
 
-use std::borrow::Borrow;
 use std::fmt;
 use std::ops::Range;
 
@@ -17,12 +16,17 @@ pub(crate) const RECORDED: Range<u64> = 0..CHECKPOINT_EVERY;
 
 const CAUSES: &str = "\
 the usual causes are:
-  - iterating over a `HashMap` or `HashSet`: use `BTreeMap` or `BTreeSet`
   - `tokio::select!`: add `biased;`, or build with `RUSTFLAGS=\"--cfg tokio_unstable\"`
   - several receivers of one `tokio::sync::watch` channel, which wake in random order
-  - `std::time` or an unseeded generator, as in `Uuid::new_v4`: use `Network::clock` and the seed
   - threads, `spawn_blocking`, real files or real sockets
-  - state that outlives a run, such as a `static`: create it inside the closure of `check`";
+  - state that outlives a run, such as a `static`: create it inside the closure of `check`
+  - `HashMap` or `rand::rng()` in `run_twice`: use `check`
+  - `HashMap`, randomness or `std::time` without the feature `intercept`, or not on Linux on x86-64
+  - version 0.2 of `getrandom`, which `rand` 0.8 uses";
+
+const FIRST_RUN_CAUSE: &str = "\
+only the first run differs, and all later runs were identical; it has probably initialized a lazy \
+static that uses randomness or a `HashMap`, so initialize that static before the simulation";
 
 /// The first event in which two runs of the same seed differ.
 #[derive(Clone, Debug)]
@@ -40,6 +44,7 @@ pub struct Divergence {
 pub(super) fn explain(
     events: &Range<u64>,
     divergence: Option<&Divergence>,
+    is_first_run_only: bool,
     f: &mut fmt::Formatter<'_>,
 ) -> fmt::Result {
     write!(f, "the run is not deterministic: ")?;
@@ -57,14 +62,30 @@ pub(super) fn explain(
         }
         None => writeln!(
             f,
-            "two runs of this seed differ between events {} and {}, but later runs were identical",
+            "two runs of this seed differ between events {} and {}",
             events.start, events.end
         )?,
     }
-    f.write_str(CAUSES)
+    f.write_str(if is_first_run_only {
+        FIRST_RUN_CAUSE
+    } else {
+        CAUSES
+    })
 }
 
 impl Simulation {
+    /// Fails unless the closure that has built this simulation has used its argument `seed`.
+    pub(crate) fn require_seed(&self, seed: u64) -> Result<(), SimulationError> {
+        if self.seed == seed {
+            return Ok(());
+        }
+        Err(self.failed_to_set_up(format!(
+            "the closure was called with seed {seed}, but its simulation has seed {}; pass the \
+             argument of the closure to `Simulation::new`",
+            self.seed
+        )))
+    }
+
     /// Fails if the setup uses randomness that the seed does not determine.
     pub(crate) fn require_replayable(&self) -> Result<(), SimulationError> {
         let congestion_control = self.tuning.map(|it| it.congestion_control);
@@ -77,13 +98,13 @@ impl Simulation {
     }
 }
 
-/// Runs `first` and then the simulation from `again`, and fails if the traces differ.
-pub(crate) fn run_twice<S: Borrow<Simulation>>(
-    first: &Simulation,
-    again: impl Fn() -> S,
-) -> Result<Report, SimulationError> {
-    let report = first.run()?;
-    match repeat(&report, again) {
+/// Runs a seed from the beginning, and records the given events as text.
+pub(crate) type RunSeed<'a> = &'a dyn Fn(Range<u64>) -> Result<Report, SimulationError>;
+
+/// Runs a seed twice, and fails if the traces differ.
+pub(crate) fn run_twice(run: RunSeed<'_>) -> Result<Report, SimulationError> {
+    let report = run(RECORDED)?;
+    match repeat(&report, run) {
         Ok(()) => Ok(report),
         Err(cause) => Err(SimulationError {
             cause,
@@ -93,15 +114,9 @@ pub(crate) fn run_twice<S: Borrow<Simulation>>(
 }
 
 /// Repeats the run that produced `first`, and fails if the trace differs.
-///
-/// `simulation` is called once for each run.
-pub(crate) fn repeat<S: Borrow<Simulation>>(
-    first: &Report,
-    simulation: impl Fn() -> S,
-) -> Result<(), Cause> {
+pub(crate) fn repeat(first: &Report, run: RunSeed<'_>) -> Result<(), Cause> {
     compare(&first.trace, &first.hosts, &|recorded| {
-        let result = simulation().borrow().run_recording(recorded);
-        result.map_or_else(|error| error.report.trace, |report| report.trace)
+        run(recorded).map_or_else(|error| error.report.trace, |report| report.trace)
     })
 }
 
@@ -119,15 +134,19 @@ pub(crate) fn compare(
     // Record one more event. If one run ends before the other, the first difference is the event
     // that follows the end of the shorter run.
     let recorded = first_divergence.start..first_divergence.end + 1;
-    let search = || {
-        let base = run(recorded.clone());
-        (0..ATTEMPTS).find_map(|_| locate(&base, &run(recorded.clone()), hosts))
-    };
+    let base = run(recorded.clone());
+    let mut is_first_run_only = base.hash() == second.hash();
+    let found = (0..ATTEMPTS).find_map(|_| {
+        let other = run(recorded.clone());
+        is_first_run_only &= other.hash() == base.hash();
+        locate(&base, &other, hosts)
+    });
     let is_recorded = first.lines().len() as u64 == first.events().min(RECORDED.end);
     let located = is_recorded.then(|| locate(first, &second, hosts));
     Err(Cause::NotReplayable {
         first_divergence,
-        divergence: located.flatten().or_else(search).map(Box::new),
+        divergence: located.flatten().or(found).map(Box::new),
+        is_first_run_only,
     })
 }
 

@@ -117,6 +117,8 @@ pub enum Cause {
         first_divergence: Range<u64>,
         /// The first differing event, if further runs have reproduced the difference.
         divergence: Option<Box<Divergence>>,
+        /// Whether all later runs were identical, as if the first one had initialized a static.
+        is_first_run_only: bool,
     },
     /// The configuration of the simulation is invalid.
     #[error("invalid simulation setup: {0}")]
@@ -126,7 +128,8 @@ pub enum Cause {
 fn not_replayable(
     events: &Range<u64>,
     divergence: &Option<Box<Divergence>>,
+    is_first_run_only: &bool,
     f: &mut fmt::Formatter<'_>,
 ) -> fmt::Result {
-    explain(events, divergence.as_deref(), f)
+    explain(events, divergence.as_deref(), *is_first_run_only, f)
 }

@@ -35,7 +35,8 @@
 //!
 //! - A run is determined by its seed, hosts, faults and script, provided that the applications are
 //!   deterministic.
-//! - A crashed host has no further effects, even from its destructors.
+//! - A crashed host has no further effects on the network or its disk, even from its
+//!   [destructors](is_crashing).
 //! - A panic in any task fails its own run and no other run.
 
 mod addresses;
@@ -79,7 +80,7 @@ mod wire;
 mod workload;
 
 pub use control::{Control, HostNames};
-pub(crate) use current::{CurrentRun, current_time_and_host};
+pub(crate) use current::{CurrentRun, current_time_and_host, try_now};
 pub use deployment::{Deployment, DiskSnapshot, NotReady, Orchestrator, Replica};
 pub use determinism::Divergence;
 pub use error::{Cause, SimulationError};
@@ -88,6 +89,7 @@ pub(crate) use log::{TabSeparatedTime, log_filter, log_to_stderr};
 pub use nat::Nat;
 pub(crate) use operations::SCRIPT;
 pub use operations::{EnabledOperation, OperationId, operation_enabled};
+pub use panics::is_crashing;
 pub(crate) use panics::quietly;
 pub use phases::{Phase, phase, wait_for_phase};
 pub use report::Report;

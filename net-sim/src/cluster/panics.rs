@@ -23,8 +23,48 @@ thread_local! {
     static WATCHED: RefCell<Option<Option<PanicReport>>> = const { RefCell::new(None) };
     /// Whether panics in runs are recorded without being printed.
     static IS_QUIET: Cell<bool> = const { Cell::new(false) };
+    /// Whether the tasks of a host are being dropped.
+    static IS_CRASHING: Cell<bool> = const { Cell::new(false) };
     /// The first panic of the current run that was not printed.
     static UNPRINTED: Cell<Option<String>> = const { Cell::new(None) };
+}
+
+/// Returns whether the caller is a destructor on a host that has crashed.
+///
+/// A crash is a power loss, but the simulator must drop the tasks of the host to free their memory.
+/// Their destructors cannot affect the simulated network or disk, tasks that they spawn never run,
+/// and their panics are ignored. State that the test shares between hosts, such as a fake database,
+/// must ignore writes while this function returns `true`.
+///
+/// # Examples
+/// ```
+/// use std::sync::Mutex;
+///
+/// struct FakeDatabase(Mutex<Vec<u32>>);
+///
+/// impl FakeDatabase {
+///     fn insert(&self, row: u32) {
+///         if !smalti_sim::is_crashing() {
+///             self.0.lock().unwrap().push(row);
+///         }
+///     }
+/// }
+/// ```
+#[must_use]
+pub fn is_crashing() -> bool {
+    IS_CRASHING.get()
+}
+
+/// Calls `drop_tasks` as a crash, and ignores its panics.
+pub(super) fn crashing(drop_tasks: impl FnOnce()) {
+    let was_crashing = IS_CRASHING.replace(true);
+    let _ = std::panic::catch_unwind(AssertUnwindSafe(drop_tasks));
+    IS_CRASHING.set(was_crashing);
+}
+
+/// Returns whether the caller runs within [`quietly`].
+pub(crate) fn is_quiet() -> bool {
+    IS_QUIET.get()
 }
 
 /// Calls `body` without printing the panics of its runs. The errors of the runs still include
@@ -68,8 +108,7 @@ impl PanicWatch {
         INSTALL.call_once(|| {
             let previous = std::panic::take_hook();
             std::panic::set_hook(Box::new(move |info| {
-                let is_in_run = record_panic(info);
-                if is_in_run && IS_QUIET.get() {
+                if IS_CRASHING.get() || (record_panic(info) && IS_QUIET.get()) {
                     print_only_on_abort(info);
                 } else {
                     previous(info);

@@ -12,6 +12,7 @@ use super::injector::Injector;
 use super::simulation::{AppResult, LocalFuture, Simulation};
 use super::state::Run;
 use super::workload::AnyWorkload;
+use crate::faults::FaultPlan;
 use crate::rng::chance;
 use crate::time::SimTime;
 
@@ -129,25 +130,34 @@ impl<'a> Phases<'a> {
     }
 
     /// Begins the next phase if the current one is complete.
-    pub(super) fn advance(&mut self, injector: &mut Injector) {
+    pub(super) fn advance(&mut self, injector: &mut Injector) -> Result<(), Cause> {
         let state = self.run.lock();
         let now = state.now;
         if now < self.until || !self.running.is_empty() {
-            return;
+            return Ok(());
         }
         let is_ready = || state.unready_replicas().next().is_none();
         self.phase = match self.phase {
             Phase::Ready if is_ready() => {
+                let had_startup_faults = self.until > SimTime::ZERO;
                 self.until = self.end_of_faults(now);
+                if self.until <= now && self.has_faults() && !had_startup_faults {
+                    return Err(Cause::Setup(format!(
+                        "the faults end at {} s, but cannot begin until everything is ready at {} \
+                         s; use `faults_for`, or increase `faults_until`",
+                        self.until.format_seconds(),
+                        now.format_seconds()
+                    )));
+                }
                 injector.plan(&state, &state.streams, self.until);
                 Phase::Faults
             }
             // A shrunk run can become ready earlier than the run that recorded its schedule. Its
             // faults must still end before the recovery is checked.
-            Phase::Faults if injector.pending().any(|event| event.at > now) => return,
+            Phase::Faults if injector.pending().any(|event| event.at > now) => return Ok(()),
             Phase::Faults => Phase::Healed,
             Phase::Healed if is_ready() => Phase::Check,
-            Phase::Ready | Phase::Healed | Phase::Check => return,
+            Phase::Ready | Phase::Healed | Phase::Check => return Ok(()),
         };
         let sender = state.phase.clone();
         drop(state);
@@ -156,6 +166,21 @@ impl<'a> Phases<'a> {
         }
         sender.send_replace(self.phase);
         self.start_workloads();
+        Ok(())
+    }
+
+    /// Returns whether the simulation has a plan with more than link faults.
+    fn has_faults(&self) -> bool {
+        let Simulation { plan, schedule, .. } = self.simulation;
+        schedule.is_none() && *plan != FaultPlan::default().with_links(plan.links)
+    }
+
+    /// Returns whether the run must not end, because a deployment has never been ready. A script
+    /// without a fault plan may test such a deployment.
+    pub(super) fn awaits_deployment(&self) -> bool {
+        self.phase == Phase::Ready
+            && (self.simulation.script.is_none() || self.has_faults())
+            && self.run.lock().unready_replicas().next().is_some()
     }
 
     /// Returns the time at which the plan ends, assuming that the run is ready by `now`.
@@ -191,14 +216,14 @@ impl<'a> Phases<'a> {
 
     /// Describes the workloads and the replicas that prevent the current phase from ending.
     pub(super) fn describe_running(&self) -> Vec<String> {
-        if !self.has_running_workloads() {
+        if !self.has_running_workloads() && !self.awaits_deployment() {
             return Vec::new();
         }
         let state = self.run.lock();
         let workloads = self.running.iter();
         let workloads = workloads.map(|(workload, _)| format!("workload {}", workload.name()));
         let replicas = state.unready_replicas();
-        let replicas = replicas.map(|(name, reason)| format!("{name} ({reason})"));
+        let replicas = replicas.map(|(name, reason)| format!("{name} to become ready ({reason})"));
         let phase = format!("the end of the {} phase", self.phase);
         let checking = state
             .checking_replicas()

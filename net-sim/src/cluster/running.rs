@@ -33,6 +33,7 @@ use super::warm_start::WarmStart;
 use super::wire::Wire;
 use crate::disk::SimDisk;
 use crate::faults::{Fault, FaultLayer, FaultPlan, FaultSchedule, LinkFaults};
+use crate::intercept::{Clocks, ClocksGuard, SeededRandomness};
 use crate::rng::Streams;
 use crate::time::{SimTime, whole_millis};
 use crate::trace::{EventKind, Trace};
@@ -64,6 +65,8 @@ pub(super) struct ActiveRun<'a> {
     phases: Phases<'a>,
     panics: PanicWatch,
     _current: CurrentRun,
+    _randomness: SeededRandomness,
+    _clocks: ClocksGuard,
 }
 
 impl<'a> ActiveRun<'a> {
@@ -76,6 +79,8 @@ impl<'a> ActiveRun<'a> {
             return Err(simulation.failed_to_set_up(reason));
         }
         let panics = PanicWatch::begin();
+        let randomness = SeededRandomness::enter(simulation.seed, "randomness of the system");
+        let clocks = Clocks::exact(SimTime::ZERO).enter();
         let streams = Streams::new(simulation.seed);
         let mut trace = Trace::new();
         trace.record_lines(recorded);
@@ -161,6 +166,8 @@ impl<'a> ActiveRun<'a> {
             phases,
             panics,
             _current: CurrentRun::begin(&run),
+            _randomness: randomness,
+            _clocks: clocks,
             run,
         };
         running.inject(&Fault::Links(links));
@@ -190,7 +197,12 @@ impl<'a> ActiveRun<'a> {
 
     fn run_to_end(&mut self) -> Result<(), Cause> {
         while !self.step()? {}
-        Ok(())
+        let state = self.run.lock();
+        let has_run = |host: &HostState| host.replica.is_some() && host.executor.is_some();
+        match self.simulation.workloads.unused_process() {
+            Some(reason) if !state.hosts.iter().any(has_run) => Err(Cause::Setup(reason)),
+            _ => Ok(()),
+        }
     }
 
     fn end(mut self, result: Result<(), Cause>) -> Result<Report, SimulationError> {
@@ -241,9 +253,10 @@ impl<'a> ActiveRun<'a> {
     /// Runs one step, and returns whether the run has finished.
     fn step(&mut self) -> Result<bool, Cause> {
         let now = self.run.lock().now;
+        let _clocks = Clocks::exact(now).enter();
         let triggers = std::mem::take(&mut self.run.lock().observations.triggers);
         self.injector.aim(now, &triggers);
-        self.phases.advance(&mut self.injector);
+        self.phases.advance(&mut self.injector)?;
         self.inject_due();
         self.phases.end_plan_if_due(&mut self.injector);
         self.inject_due();
@@ -314,6 +327,7 @@ impl<'a> ActiveRun<'a> {
     fn is_waiting(&self) -> bool {
         self.script.is_some()
             || self.phases.has_running_workloads()
+            || self.phases.awaits_deployment()
             || self.run.lock().hosts.iter().any(HostState::is_waited_for)
     }
 

@@ -1,5 +1,6 @@
 //! The builder and entry point of a simulation.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::net::SocketAddr;
@@ -18,7 +19,7 @@ use smalti_core::{Network, NetworkBuilder};
 
 use super::addresses::first_address_of;
 use super::control::Control;
-use super::deployment::Settings;
+use super::deployment::{Deployment, Settings};
 use super::error::{Cause, SimulationError};
 use super::nat::{Nat, NatRouter};
 use super::operations::OperationId;
@@ -94,13 +95,15 @@ pub(super) struct HostSpec {
 /// simulation.run().unwrap();
 /// ```
 pub struct Simulation {
-    pub(super) seed: u64,
+    pub(crate) seed: u64,
     pub(super) network: NetworkId,
     pub(super) hosts: Vec<HostSpec>,
     pub(super) plan: FaultPlan,
     pub(super) faults_until: Option<Duration>,
     pub(super) faults_for: Option<Duration>,
     pub(super) workloads: Workloads,
+    /// The first deployment of each network, which the other hosts of that network join.
+    pub(super) deployments: Rc<RefCell<BTreeMap<NetworkId, Rc<Deployment>>>>,
     pub(super) schedule: Option<FaultSchedule>,
     /// The enabled operations, or `None` if all operations are enabled.
     pub(super) operations: Option<BTreeSet<OperationId>>,
@@ -151,6 +154,7 @@ impl Simulation {
             faults_until: None,
             faults_for: None,
             workloads: Workloads::default(),
+            deployments: Rc::default(),
             schedule: None,
             operations: None,
             uses_local_discovery: false,
@@ -303,8 +307,12 @@ impl Simulation {
     /// The application runs from the beginning on each start of the host. After it returns, the
     /// node keeps running and remains reachable, unless the application has shut it down.
     ///
-    /// The node bootstraps from the first host. Its first key is derived from the seed and the
-    /// name. Without a data directory, it [restarts with a new key](Self::with_stable_keys).
+    /// The node bootstraps from the first host. If the simulation has a
+    /// [deployment](Self::deployment), the node instead has the bootstrap peers and the network
+    /// secret of the first deployment, and can be its client.
+    ///
+    /// The first key of the node is derived from the seed and the name. Without a data directory,
+    /// it [restarts with a new key](Self::with_stable_keys).
     ///
     /// # Examples
     /// ```
@@ -713,6 +721,9 @@ impl Simulation {
     /// The simulation creates its own executors. Call this method from synchronous code, such as a
     /// `#[test]` function, and never from an async task.
     ///
+    /// `HashMap` and `rand::rng()` keep their state per thread, so they follow the seed only in
+    /// [`check`](crate::check()) and in campaigns, which use a new thread for each run.
+    ///
     /// # Errors
     /// Returns a [`SimulationError`] if an application fails, a task or the script panics, the time
     /// limit expires, a host is in a busy loop, the states of a group diverge, or the setup is
@@ -755,7 +766,7 @@ impl Simulation {
         ActiveRun::start(self, 0..0)?.with_recording().run()
     }
 
-    pub(super) fn run_recording(&self, events: Range<u64>) -> Result<Report, SimulationError> {
+    pub(crate) fn run_recording(&self, events: Range<u64>) -> Result<Report, SimulationError> {
         ActiveRun::start(self, events)?.run()
     }
 
@@ -763,7 +774,8 @@ impl Simulation {
     ///
     /// If the closures of the hosts capture shared state, the second run sees the changes that the
     /// first run made to it. In that case, use [`check`](crate::check()), which builds a new
-    /// simulation for each run.
+    /// simulation for each run. Only `check` also repeats the order of a `HashMap` and the values
+    /// of `rand::rng()`.
     ///
     /// # Errors
     /// Fails if the first run fails, or with [`Cause::NotReplayable`] if the traces differ.
@@ -776,7 +788,7 @@ impl Simulation {
     /// ```
     pub fn run_twice(&self) -> Result<Report, SimulationError> {
         self.require_replayable()?;
-        determinism::run_twice(self, || self)
+        determinism::run_twice(&|events| self.run_recording(events))
     }
 
     /// Adds a host for which the simulator starts no node.
@@ -829,7 +841,7 @@ impl Simulation {
         });
         let bootstrap =
             first.map(|first| PeerAddr::new(self.peer_id(&first), self.address(&first)));
-        let network = self.network;
+        let (network, deployments) = (self.network, self.deployments.clone());
         let app = Rc::new(app);
         let app: App = Rc::new(move |runtime, start| {
             let builder = NetworkBuilder::new(network);
@@ -838,9 +850,14 @@ impl Simulation {
                 StartKey::Retained => builder.with_secret_key(key.clone()),
                 StartKey::Generated => builder,
             };
-            let builder = builder
-                .with_addresses([socket_address(index)])
-                .with_bootstrap(bootstrap.clone());
+            let builder = builder.with_addresses([socket_address(index)]);
+            let builder = match deployments.borrow().get(&network) {
+                Some(deployment) => match deployment.join(builder) {
+                    Ok(builder) => builder,
+                    Err(error) => return Box::pin(std::future::ready(Err(error))),
+                },
+                None => builder.with_bootstrap(bootstrap.clone()),
+            };
             let builder = match &configure {
                 Some(configure) => configure(builder),
                 None => builder,
@@ -871,6 +888,11 @@ impl Simulation {
 
     /// Returns the reason why the setup is invalid, if any.
     pub(super) fn setup_error(&self) -> Option<String> {
+        if self.hosts.iter().all(|host| host.deployment.is_none())
+            && let Some(reason) = self.workloads.unused_process()
+        {
+            return Some(reason);
+        }
         let mut names = BTreeSet::new();
         let name = &self
             .hosts

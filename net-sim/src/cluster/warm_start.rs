@@ -82,7 +82,7 @@ impl WarmStart {
         };
         let hosts = state.hosts.iter().map(|it| (it.name.clone(), host(it)));
         let before = simulation.warm_start.as_ref();
-        let clock = before.map_or_else(NodeClock::new, |before| before.0.clock.clone());
+        let clock = before.map_or_else(NodeClock::new, |before| before.0.clock);
         Self(Arc::new(ClusterImage {
             network: simulation.network,
             clock: resumed_clock(&clock, state.now),
@@ -93,11 +93,11 @@ impl WarmStart {
     /// Restores the saved state of the host with the same name, if there is one.
     pub(super) fn restore(&self, host: &mut HostState) {
         let Some(image) = self.0.hosts.get(&host.name) else {
-            host.clock = self.0.clock.clone();
+            host.clock = self.0.clock;
             return;
         };
         host.boot = image.boot;
-        host.clock = image.clock.clone();
+        host.clock = image.clock;
         host.disk.restore(&image.disk);
     }
 

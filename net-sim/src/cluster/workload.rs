@@ -2,7 +2,9 @@
 
 use std::cell::RefCell;
 use std::future::ready;
+use std::pin::Pin;
 use std::rc::Rc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use smalti_core::Network;
@@ -100,7 +102,7 @@ pub trait Workload: 'static {
     /// [`IS_ENDLESS`](Self::IS_ENDLESS) is set. Without a deployment, the method is never called.
     fn process(&self, network: Network, replica: Replica) -> impl Future<Output = AppResult> {
         let _ = (network, replica);
-        ready(Ok(()))
+        NoProcess
     }
 
     /// Waits until the workload is ready for faults. The run also waits until all replicas of all
@@ -141,6 +143,9 @@ pub(super) trait AnyWorkload {
 
     fn is_endless(&self) -> bool;
 
+    /// Returns whether the workload replaces the default of [`Workload::process`].
+    fn has_process(&self) -> bool;
+
     fn process(self: Rc<Self>, network: Network, replica: Replica) -> LocalFuture<AppResult>;
 
     fn run_phase(
@@ -151,6 +156,17 @@ pub(super) trait AnyWorkload {
     ) -> LocalFuture<AppResult>;
 }
 
+/// The future of the default [`Workload::process`], whose type identifies that default.
+struct NoProcess;
+
+impl Future for NoProcess {
+    type Output = AppResult;
+
+    fn poll(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<AppResult> {
+        Poll::Ready(Ok(()))
+    }
+}
+
 impl<W: Workload> AnyWorkload for W {
     fn name(&self) -> &str {
         Workload::name(self)
@@ -158,6 +174,13 @@ impl<W: Workload> AnyWorkload for W {
 
     fn is_endless(&self) -> bool {
         W::IS_ENDLESS
+    }
+
+    fn has_process(&self) -> bool {
+        fn output<'a, W, F>(_: &'a W, _: fn(&'a W, Network, Replica) -> F) -> &'static str {
+            std::any::type_name::<F>()
+        }
+        output(self, Workload::process) != std::any::type_name::<NoProcess>()
     }
 
     fn process(self: Rc<Self>, network: Network, replica: Replica) -> LocalFuture<AppResult> {
@@ -189,6 +212,16 @@ pub(super) struct Workloads(Rc<RefCell<Vec<Rc<dyn AnyWorkload>>>>);
 impl Workloads {
     pub(super) fn is_empty(&self) -> bool {
         self.0.borrow().is_empty()
+    }
+
+    /// Returns the error for a run without replicas, if a workload has a process.
+    pub(super) fn unused_process(&self) -> Option<String> {
+        let workloads = self.0.borrow();
+        let name = workloads.iter().find(|it| it.has_process())?.name();
+        Some(format!(
+            "the `process` of workload {name} never runs, because it runs only in replicas; add a \
+             `Deployment`, or add hosts in `add_hosts` instead"
+        ))
     }
 
     pub(super) fn to_vec(&self) -> Vec<Rc<dyn AnyWorkload>> {

@@ -24,8 +24,6 @@ use crate::Seeds;
 use crate::interrupt::{InterruptMessage, lock, print_uncaptured};
 use crate::stopwatch::Stopwatch;
 
-/// The stack size of a worker thread. Unoptimised builds need as much stack as a main thread has.
-const STACK_BYTES: usize = 8 * 1024 * 1024;
 /// The interval between progress reports.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -167,7 +165,6 @@ fn run_parallel<R: Send, E>(
             let (next, run, sender) = (&next, &run, sender.clone());
             thread::Builder::new()
                 .name(name.to_owned())
-                .stack_size(STACK_BYTES)
                 .spawn_scoped(scope, move || {
                     while next().is_some_and(|seed| sender.send(run(seed)).is_ok()) {}
                 })

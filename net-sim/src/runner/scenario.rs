@@ -10,6 +10,7 @@ use crate::Coverage;
 use crate::cluster::OperationId;
 use crate::cluster::panics::catch;
 use crate::faults::{FaultEvent, FaultSchedule};
+use crate::isolation::isolated;
 use crate::trace::Trace;
 
 /// A test that is determined by a seed, consisting of a cluster, a workload, faults and checks.
@@ -50,9 +51,10 @@ pub trait Scenario: Sync {
     fn run(&self, seed: u64, options: &Options) -> Outcome;
 }
 
-/// Runs one seed. A panic in the scenario is reported as the failure of the run.
+/// Runs one seed on a new thread. A panic in the scenario is reported as the failure of the run.
 pub fn run_seed(scenario: &dyn Scenario, seed: u64, options: &Options) -> Outcome {
-    catch(|| scenario.run(seed, options)).unwrap_or_else(|cause| Outcome {
+    let result = isolated(seed, || catch(|| scenario.run(seed, options)));
+    result.unwrap_or_else(|cause| Outcome {
         failure: Some(cause),
         ..Outcome::default()
     })

@@ -55,6 +55,9 @@ impl<F: Fn(u64) -> Simulation + Sync> Scenario for Simulated<F> {
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         let simulation = (self.simulation)(seed);
+        if let Err(error) = simulation.require_seed(seed) {
+            return Outcome::of(&error.report, Some(&error.cause));
+        }
         let names = simulation.names();
         let outcome = run_simulation(simulation, options);
         Outcome {

@@ -18,6 +18,7 @@ use self::recording::TimelineItem;
 pub(crate) use self::recording::{Recording, TimelineItemKind};
 use crate::cluster::SCRIPT;
 use crate::faults::{Fault, FaultEvent};
+use crate::isolation::isolated;
 use crate::time::SimTime;
 use crate::{Cause, Simulation, SimulationError};
 
@@ -42,16 +43,16 @@ struct Failure {
     text: String,
 }
 
-/// Runs `simulation` and writes its timeline to `name.html` in `folder`.
+/// Runs the simulation from `build`, and writes its timeline to `name.html` in `folder`.
 ///
 /// `filter` selects the lines of the log. Returns the error of the run and the path of the page.
 pub(crate) fn write(
-    simulation: &Simulation,
+    build: &(dyn Fn() -> Simulation + Sync),
     filter: &str,
     folder: &Path,
     name: &str,
 ) -> (Option<SimulationError>, io::Result<PathBuf>) {
-    let (error, timeline) = Timeline::record(simulation, filter, name);
+    let (error, timeline) = Timeline::record(build, filter, name);
     let path = folder.join(format!("{name}.html"));
     let written =
         std::fs::create_dir_all(folder).and_then(|()| std::fs::write(&path, timeline.page()?));
@@ -60,12 +61,14 @@ pub(crate) fn write(
 
 impl Timeline {
     fn record(
-        simulation: &Simulation,
+        build: &(dyn Fn() -> Simulation + Sync),
         filter: &str,
         title: &str,
     ) -> (Option<SimulationError>, Self) {
-        let names = simulation.names();
-        let (result, log) = log::capture(filter, &names, || simulation.run_for_timeline());
+        let simulation = build();
+        let (names, seed) = (simulation.names(), simulation.seed);
+        let run = || isolated(seed, || build().run_for_timeline());
+        let (result, log) = log::capture(filter, &names, run);
         let (mut report, cause) = match result {
             Ok(report) => (Box::new(report), None),
             Err(SimulationError { cause, report }) => (report, Some(cause)),

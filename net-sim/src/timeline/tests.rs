@@ -35,19 +35,21 @@ async fn replicate(network: Network) -> AppResult {
 }
 
 fn timeline() -> Timeline {
-    let simulation = Simulation::new(1)
-        .host("ann", write_twice)
-        .service("bob", replicate)
-        .service("eve", replicate)
-        .script(|control| async move {
-            control.sleep(5 * SECOND).await;
-            control.partition("ann", ["bob", "eve"]);
-            control.pause("bob");
-            control.sleep(SECOND).await;
-            control.crash("bob");
-            control.crash("eve");
-            control.restart("eve");
-        });
+    let simulation = || {
+        Simulation::new(1)
+            .host("ann", write_twice)
+            .service("bob", replicate)
+            .service("eve", replicate)
+            .script(|control| async move {
+                control.sleep(5 * SECOND).await;
+                control.partition("ann", ["bob", "eve"]);
+                control.pause("bob");
+                control.sleep(SECOND).await;
+                control.crash("bob");
+                control.crash("eve");
+                control.restart("eve");
+            })
+    };
     Timeline::record(&simulation, "debug", "stock").1
 }
 

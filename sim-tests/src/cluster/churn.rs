@@ -66,7 +66,6 @@ impl Scenario for DiscoveryChurn {
         let catalogs = Catalogs::new(hosts, plan.config.purge_after);
         let findings = Findings::default();
         let mut simulation = Simulation::new(seed)
-            .without_tokio_timers()
             .faults(faults)
             .duration(FAULT_PHASE + plan.timeout + plan.stable_period * 2);
         if plan.has_churn {

@@ -133,7 +133,6 @@ impl Scenario for Clocks {
         // Hosts retain their keys, so that a restarted node has to replace the entry of its
         // previous run.
         let simulation = Simulation::new(seed)
-            .without_tokio_timers()
             .with_stable_keys()
             .duration(limit + config.announce_interval * 4);
         let simulation = catalogs.add_hosts(simulation, &config);

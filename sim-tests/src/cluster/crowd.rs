@@ -67,9 +67,7 @@ impl Scenario for Crowd {
         let load = random_load(&Streams::new(seed));
         let findings = Findings::default();
         let (done, dropped) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
-        let simulation = Simulation::new(seed)
-            .without_tokio_timers()
-            .duration(LIMIT * 2);
+        let simulation = Simulation::new(seed).duration(LIMIT * 2);
         // The last host also runs the consumer that never reads.
         let stopped = simulation.peer_id(&name(hosts));
         let counted = dropped.clone();

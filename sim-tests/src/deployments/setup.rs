@@ -114,7 +114,6 @@ impl DeploymentSetup {
         });
         let app = self.apply(app.replicas(0).max_hosts(48), self.has_disks);
         let mut simulation = Simulation::new(seed)
-            .without_tokio_timers()
             .duration(Duration::from_secs(3_600))
             .deployment(app);
         if self.seeds() > 0 {

@@ -101,7 +101,6 @@ impl Scenario for Late {
             max: Duration::from_millis(3),
         });
         let mut simulation = Simulation::new(seed)
-            .without_tokio_timers()
             .faults(FaultPlan::default().with_links(links))
             .duration(catch_up_timeout * 40);
         let shared = LateRun {

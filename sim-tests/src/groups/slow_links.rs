@@ -71,9 +71,7 @@ struct SlowLinksRun {
 fn simulation(seed: u64) -> Simulation {
     let board = Rc::default();
     let run = SlowLinksRun { seed, board };
-    let mut simulation = Simulation::new(seed)
-        .without_tokio_timers()
-        .duration(600 * SECOND);
+    let mut simulation = Simulation::new(seed).duration(600 * SECOND);
     if seed % 4 < 2 {
         simulation = simulation.with_production_settings();
     }

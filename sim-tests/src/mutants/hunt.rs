@@ -49,9 +49,8 @@ struct SelectedMutant {
 /// Returns the scenario that must detect a mutant, or `None` if only a script, a model, a fuzz
 /// target or a unit test must detect it.
 ///
-/// `None` does not mean that no scenario reaches the mutant. Use `--scenario` to find out. A
-/// scenario can enable only the mutants that are read from the consensus configuration, which
-/// excludes those of calls, streams, leases, bonds, discovery and the bootstrap peers.
+/// `None` does not mean that no scenario reaches the mutant. Use `--scenario` to find out. Only
+/// `system` can enable the mutants that are not read from the consensus configuration.
 const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
     match mutant {
         Mutant::ReadBeforeApplied
@@ -66,6 +65,15 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::SnapshotTurnIgnored
         | Mutant::DownloadSpaceUnchecked
         | Mutant::RestoreSpaceUnchecked
+        | Mutant::FailedNodeNotAvoided
+        | Mutant::ReleasedWhileHeld
+        | Mutant::ReceivedMessagesRequestedAgain
+        | Mutant::SoleSlowConsumerDropped
+        | Mutant::BatchAppliedInPart
+        | Mutant::StateNotPublished
+        | Mutant::ResumedWatchSkipsChange
+        | Mutant::SnapshotOmitsTimers
+        | Mutant::FencingTokenReused
         | Mutant::ProducerSequenceIgnored => Some(SYSTEM),
         Mutant::RunsComparedByNumberOnly => Some(ROLLED_BACK),
         Mutant::SnapshotOverNewerLog
@@ -130,16 +138,13 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::RestoreLowersToken
         | Mutant::LeaseTimedFromReply
         | Mutant::SuspendIgnored
-        | Mutant::ReleasedWhileHeld
         | Mutant::FailedReleaseForgotten
         | Mutant::LeaseOutlivesGeneration
         | Mutant::LeaseCommandUnbounded
-        | Mutant::ReceivedMessagesRequestedAgain
         | Mutant::PendingSubscriptionCancelled
         | Mutant::JoinsQueueBeforeCaughtUp
         | Mutant::AlternativeNotIndexed
         | Mutant::SlowChannelNotPaused
-        | Mutant::SoleSlowConsumerDropped
         | Mutant::BusyLinkCountsAsStarved
         | Mutant::SilentTopicCountsAsStarved
         | Mutant::DifferentBatchesMerged
@@ -167,7 +172,6 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::DeliveryOutlivesSession
         | Mutant::SuspectsDeliveredTogether
         | Mutant::RetryWithoutBackoff
-        | Mutant::FailedNodeNotAvoided
         | Mutant::FirstLossIsSuspect
         | Mutant::KeyOrderIgnored
         | Mutant::RetryFollowsBacklog
@@ -459,9 +463,10 @@ fn hunt(
         seeds += 1;
         let cause = if mutant == Mutant::DefaultHashedOrder {
             // This mutant violates only determinism, so two runs of the same seed are compared.
+            // `run_seed` would derive the order of hash maps from the seed.
             let (first, second) = (
-                run_seed(scenario, seed, &options).trace.hash(),
-                run_seed(scenario, seed, &options).trace.hash(),
+                scenario.run(seed, &options).trace.hash(),
+                scenario.run(seed, &options).trace.hash(),
             );
             (first != second).then(|| "the same seed produced two different traces".to_owned())
         } else {

@@ -78,6 +78,8 @@ struct Server {
     /// The server counts as failed until it is healthy at or after this time.
     failed_until: Option<Duration>,
     has_lost_copy: bool,
+    /// Whether the server has ever failed or stopped, after which it may have lost its vote.
+    may_be_demoted: bool,
     /// Whether the latest process ended with a shutdown that no fault disturbed.
     stopped_cleanly: bool,
     /// The time from which [`RETIREMENT`] is measured, if the server was removed.
@@ -138,6 +140,8 @@ pub(super) struct Contract {
     was_majority_damaged: bool,
     /// Whether the groups may have five voters, which four remaining servers do not reduce.
     may_have_five_voters: bool,
+    /// Whether five of the current servers have been healthy together, so that all five voted.
+    had_five_voters: bool,
     /// The latest time at which writes were allowed to fail.
     excused_at: Duration,
     /// The time of the latest acknowledged write to each group.
@@ -170,6 +174,7 @@ impl Contract {
             may_need_operator: false,
             was_majority_damaged: false,
             may_have_five_voters: false,
+            had_five_voters: false,
             excused_at: Duration::ZERO,
             progress: BTreeMap::new(),
             exchanges: BTreeSet::new(),
@@ -388,8 +393,7 @@ impl Contract {
         let abruptly_lost = count(|server| server.has_lost_copy && !server.has_retired_cleanly());
         self.may_have_five_voters = members > 4 || (members == 4 && self.may_have_five_voters);
         let is_exceeded = faulty > 0 && self.exceeds_tolerance();
-        // One or two members have a single voter. Otherwise, a majority has at least two voters.
-        let majority = if members < 3 { 1 } else { 2 };
+        let majority = self.smallest_majority(members);
         self.was_majority_damaged |= is_exceeded && damaged > 0 && lost + damaged >= majority;
         // The copies that remain after a disk is lost may be the damaged ones.
         if is_exceeded && abruptly_lost > 0 && lost + damaged >= majority {
@@ -410,6 +414,27 @@ impl Contract {
             self.progress.extend(excused);
         }
         self.check_progress()
+    }
+
+    /// Returns the number of lost or damaged copies that can be a majority of the voters.
+    fn smallest_majority(&mut self, members: usize) -> usize {
+        for server in self.servers.values_mut() {
+            server.may_be_demoted |= server.has_failed() || server.is_stopping;
+        }
+        let has_retired = self.servers.values().any(|it| it.retired_at.is_some());
+        let is_healthy = self.is_stable() && self.servers.values().all(|it| !it.has_failed());
+        self.had_five_voters = members >= 5 && !has_retired && (self.had_five_voters || is_healthy);
+        // Five voters shrink to three only if at most three servers can vote. Two lost copies are
+        // then a majority if both are among those three.
+        let may_vote = |it: &&Server| {
+            it.has_joined && (!it.may_be_demoted || it.has_lost_copy || it.is_damaged)
+        };
+        match members {
+            // One or two members have a single voter.
+            ..3 => 1,
+            _ if self.had_five_voters && self.servers.values().filter(may_vote).count() > 3 => 3,
+            _ => 2,
+        }
     }
 
     fn update_servers(&mut self, current: &[Probed]) {
@@ -691,6 +716,18 @@ mod tests {
         servers.wait(1).unwrap();
         assert_eq!(servers.contract.epoch(), None);
         assert!(servers.contract.may_need_operator());
+    }
+
+    #[test]
+    fn two_lost_copies_are_a_majority_of_five_only_if_two_other_servers_have_failed() {
+        for (crashed, is_permitted) in [(3, false), (4, true)] {
+            let mut servers = Servers::new(5, true);
+            servers.wait(20).unwrap();
+            (0..crashed).for_each(|host| servers.crash(host));
+            (0..2).for_each(|host| servers.contract.record_disk_loss(NodeIndex(host)));
+            servers.wait(1).unwrap();
+            assert_eq!(servers.contract.epoch().is_none(), is_permitted);
+        }
     }
 
     #[test]

@@ -87,8 +87,9 @@ impl Scenario for System {
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         seed_hash_order(seed);
+        smalti_base::Mutant::enable_on_thread(options.mutant);
         let replicas = options.nodes.map(|_| options.nodes(self.nodes()) as usize);
-        let setup = SystemSetup::random(seed, replicas, options.mutant);
+        let setup = SystemSetup::random(seed, replicas);
         Outcome {
             generated: vec![format!("{setup:?}")],
             ..run_simulation(simulation(&SystemRun::new(setup)), options)
@@ -99,7 +100,6 @@ impl Scenario for System {
 fn simulation(run: &SystemRun) -> Simulation {
     let setup = &run.setup;
     let mut simulation = Simulation::new(setup.seed)
-        .without_tokio_timers()
         .faults(setup.fault_plan())
         .faults_for(FAULTS_FOR)
         .duration(1_200 * SECOND)

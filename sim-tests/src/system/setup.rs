@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
-use smalti_base::Mutant;
 use smalti_core::collections::CollectionConfig;
 use smalti_core::groups::{ConsensusConfig, Storage};
 use smalti_sim::Nat;
@@ -48,11 +47,10 @@ pub(super) struct SystemSetup {
     /// The longest pause between two operations of one workload in one process.
     pub(super) pace: Duration,
     pub(super) features: Vec<Feature>,
-    mutant: Option<Mutant>,
 }
 
 impl SystemSetup {
-    pub(super) fn random(seed: u64, replicas: Option<usize>, mutant: Option<Mutant>) -> Self {
+    pub(super) fn random(seed: u64, replicas: Option<usize>) -> Self {
         let rng = &mut Streams::new(seed).stream("setup");
         let storage = pick(
             rng,
@@ -133,7 +131,6 @@ impl SystemSetup {
                 && storage == Storage::Durable
                 && !has_small_disks,
             features,
-            mutant,
         }
     }
 
@@ -160,9 +157,7 @@ impl SystemSetup {
     }
 
     pub(super) fn consensus_config(&self) -> ConsensusConfig {
-        ConsensusConfig::default()
-            .with_blocking_apply(self.has_blocking_apply)
-            .with_mutant(self.mutant)
+        ConsensusConfig::default().with_blocking_apply(self.has_blocking_apply)
     }
 
     /// Returns the configuration of a replica, or of a client that writes.

@@ -2,21 +2,22 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 
 use super::{NetworkId, PeerId, Signature};
+use crate::sync::IgnorePoison;
 
-/// The maximum number of cached signatures. The cache is cleared when it is full.
+/// The maximum number of cached signatures or secrets. A cache is cleared when it is full.
 const CACHED_MAX: usize = 4_096;
 
 /// The signer and the message of each verified signature.
 type SignatureCache = BTreeMap<[u8; 64], (PeerId, Box<[u8]>)>;
 
-/// A network secret, its network and the derived key.
-type CachedSecret = (String, NetworkId, [u8; 32]);
+/// The key of each network secret and network. Each run has a new thread, and the next seed usually
+/// has the same secret.
+static SECRETS: Mutex<BTreeMap<(String, NetworkId), [u8; 32]>> = Mutex::new(BTreeMap::new());
 
 thread_local! {
-    /// Retained across simulations, because the next seed usually has the same secret.
-    static LATEST_SECRET: RefCell<Option<CachedSecret>> = const { RefCell::new(None) };
     static VERIFIED: RefCell<Option<SignatureCache>> = const { RefCell::new(None) };
 }
 
@@ -31,7 +32,7 @@ pub fn cache_signatures(is_enabled: bool) {
 /// Returns the key that `derive` computes from a network secret.
 ///
 /// A simulation starts many nodes with the same secret, so a thread that caches signatures also
-/// caches the latest secret and its key. Threads without the signature cache never store the
+/// caches the secret and its key. Threads without the signature cache never store the
 /// secret.
 pub(crate) fn derive_once(
     text: &str,
@@ -41,10 +42,15 @@ pub(crate) fn derive_once(
     if VERIFIED.with_borrow(Option::is_none) {
         return derive();
     }
-    LATEST_SECRET.with_borrow_mut(|latest| match latest {
-        Some((known, of, key)) if known == text && *of == network => *key,
-        _ => latest.insert((text.to_owned(), network, derive())).2,
-    })
+    let secret = (text.to_owned(), network);
+    let cached = SECRETS.lock().ignore_poison().get(&secret).copied();
+    let key = cached.unwrap_or_else(derive);
+    let mut secrets = SECRETS.lock().ignore_poison();
+    if secrets.len() >= CACHED_MAX {
+        secrets.clear();
+    }
+    secrets.insert(secret, key);
+    key
 }
 
 /// Returns whether `signature` has already been verified for this peer and message.

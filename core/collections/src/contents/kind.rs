@@ -154,6 +154,9 @@ impl<K: ContentsKind> Contents for K {
             conditions: &command.conditions,
             mismatches: Vec::new(),
         };
+        if smalti_base::mutant!(BatchAppliedInPart) {
+            operations.drain(..operations.len() / 2);
+        }
         let mut outcome = execute_all(self, operations, &mut caller, changes);
         let mismatches = caller.mismatches;
         if let Some(before) = before {

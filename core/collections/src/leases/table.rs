@@ -267,7 +267,10 @@ impl LeaseTable {
             return;
         };
         let token = self.last_token.saturating_add(1);
-        self.last_token = token;
+        // Safety: fencing requires each holder of a key to have a higher token.
+        if !mutant!(FencingTokenReused) {
+            self.last_token = token;
+        }
         self.undecodable += value.undecodable_count();
         owner.claims.insert(id, (key.clone(), token));
         let queue = Arc::make_mut(self.queues.entry(key.clone()).or_default());

@@ -122,9 +122,11 @@ impl EffectsState {
 
     /// Encodes the parts that a backup contains.
     pub(crate) fn encode(&self) -> Bytes {
+        // Safety: without its timers, a member would emit other events at the same offsets.
+        let timers = (self.timers.iter()).filter(|_| !smalti_base::mutant!(SnapshotOmitsTimers));
         let stored = StoredEffects {
             elapsed: self.elapsed,
-            timers: self.timers.iter().map(|(id, at)| (*id, *at)).collect(),
+            timers: timers.map(|(id, at)| (*id, *at)).collect(),
             hold: self.hold,
             end: self.lineage.end(),
             retention: self.limits.retention,

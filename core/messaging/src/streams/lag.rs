@@ -14,7 +14,7 @@
 //!
 //! Flow control frees the queue in large batches. A slightly faster consumer would read each batch
 //! and then starve until the next one. The detector therefore extends the queue by the messages
-//! that the slow consumers read between two batches, so that messages flow evenly.
+//! that the slow consumers read, spread over time, so that messages flow evenly.
 
 #[cfg(test)]
 mod tests;
@@ -59,6 +59,8 @@ pub struct Reporter {
     /// The earliest time of the next report that no probe has requested.
     report_at: Instant,
     unreported_len: usize,
+    /// The latest time at which a report has found new reads.
+    read_at: Instant,
     received: u64,
     /// The latest time at which messages arrived or were unread.
     active_at: Option<Instant>,
@@ -103,8 +105,11 @@ impl Reporter {
     pub fn report(&mut self, now: Instant, activity: Activity) -> Option<Report> {
         let has_read = activity.total_read != self.report.total_read;
         // Poll less often once the application has stopped, because it may never read again.
-        let blocked = self.active_at.map_or(Duration::ZERO, |at| now.since(at));
-        let has_stopped = !has_read && blocked > STALL_TIMEOUT;
+        if has_read {
+            self.read_at = now;
+        }
+        let since = self.read_at.max(self.active_at.unwrap_or(now));
+        let has_stopped = now.since(since) > STALL_TIMEOUT;
         self.report_at = now + if has_stopped { WINDOW } else { INTERVAL };
         has_read.then(|| self.update(activity))
     }
@@ -182,8 +187,12 @@ struct Watched {
     progress_at: Instant,
     /// The inspections in the window at which the subscription blocked the queue.
     waits: VecDeque<Instant>,
-    /// The messages that were read since the last batch, and have not extended the queue yet.
+    /// The messages that were read and have not extended the queue yet.
     credit: u64,
+    /// The latest time at which messages were read.
+    read_at: Instant,
+    /// The time by which the credit is spent.
+    spent_at: Instant,
 }
 
 /// The producer's side of the lag detection. See the [module](self).
@@ -213,7 +222,7 @@ impl LagDetector {
         // Safety: dropping a consumer loses messages, so it must help another consumer.
         is_any_starved |= mutant!(self, SoleSlowConsumerDropped);
         let blocking = self.watched.values().filter(|it| it.observed.is_blocking);
-        let extension = blocking.map(|it| it.credit).min().unwrap_or(0);
+        let extension = blocking.map(|it| it.installment(now)).min().unwrap_or(0);
         let actions = self.watched.iter_mut().filter_map(|(id, watched)| {
             Some((*id, watched.decide(now, is_any_starved, extension)?))
         });
@@ -230,6 +239,8 @@ impl Watched {
             progress_at: now,
             waits: VecDeque::new(),
             credit: 0,
+            read_at: now,
+            spent_at: now,
         }
     }
 
@@ -249,14 +260,24 @@ impl Watched {
         {
             self.progress_at = now;
         }
-        // A batch frees the space of the messages that were read, so they must not count twice.
-        self.credit = match was_blocking && !has_taken {
+        if read > 0 {
+            // Reads can come in batches too, so the credit must last until the next batch.
+            let period = now.since(std::mem::replace(&mut self.read_at, now));
+            self.spent_at = now + period.clamp(WINDOW, STALL_TIMEOUT);
+        }
+        self.credit = match was_blocking {
             true => self.credit.saturating_add(read),
             false => 0,
         };
         self.waits.retain(|at| now.since(*at) < WINDOW);
         self.waits.extend(observed.is_blocking.then_some(now));
         is_recent && !observed.is_blocking && observed.report.starved != before.report.starved
+    }
+
+    /// Returns the share of the credit that belongs to the current interval.
+    fn installment(&self, now: Instant) -> u64 {
+        let intervals = self.spent_at.since(now).as_millis() / INTERVAL.as_millis();
+        self.credit.div_ceil(intervals.max(1) as u64)
     }
 
     fn decide(&mut self, now: Instant, is_any_starved: bool, extension: u64) -> Option<Action> {

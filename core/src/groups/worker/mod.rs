@@ -531,7 +531,10 @@ impl GroupWorker {
         }
         self.count_undecodable_values();
         if let Some(state) = self.state() {
-            state.publish(self.version());
+            let has_applied = self.version() != before;
+            if !(has_applied && mutant!(StateNotPublished)) {
+                state.publish(self.version());
+            }
             for query in std::mem::take(&mut self.weak_reads) {
                 self.read(query, self.version());
             }
@@ -619,7 +622,7 @@ impl GroupWorker {
                 break;
             }
             // A caller that receives an outcome must find its effect in the published state.
-            if !mutant!(self.config(), OutcomeBeforeEffect) {
+            if !mutant!(self.config(), OutcomeBeforeEffect) && !mutant!(StateNotPublished) {
                 state.publish(self.version());
             }
             self.handle_output(output);

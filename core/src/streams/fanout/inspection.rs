@@ -34,11 +34,12 @@ impl Fanout {
         Some(cursors.map(|(id, it)| (*id, is_blocking(it))).collect())
     }
 
-    /// Lets the send queue of a subscription accept `messages` messages beyond its capacity.
+    /// Lets the send queue of a subscription accept up to `messages` messages beyond its capacity.
     pub(in super::super) fn extend(&self, id: SubscriptionId, messages: u64) {
         let mut state = self.lock();
         if let Some((send_queue, ..)) = state.parts(id) {
-            send_queue.extension = messages;
+            let max = (self.capacity).extension_max(send_queue.messages(), send_queue.bytes());
+            send_queue.extension = messages.min(max);
         }
         let wakers = std::mem::take(&mut state.senders);
         drop(state);

@@ -8,6 +8,7 @@ use smalti_messaging::streams::history::BLOCK_LEN;
 use smalti_messaging::streams::segment::{FRAME_LEN_MAX, Progress, SEGMENT_LEN, Segment};
 
 use super::*;
+use crate::streams::capacity::BYTES_MAX;
 use crate::streams::wakes::counting_waker;
 
 fn id(n: u64) -> SubscriptionId {

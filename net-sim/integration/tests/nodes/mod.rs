@@ -58,5 +58,7 @@ mod synchronisation;
 mod ticket_calls;
 #[cfg(feature = "long")]
 mod ticket_renewal;
+#[cfg(all(feature = "long", target_os = "linux", target_arch = "x86_64"))]
+mod unmodified;
 #[cfg(feature = "long")]
 mod waits;

@@ -122,6 +122,20 @@ impl Replica {
     }
 }
 
+impl Deployment {
+    /// Configures a node with the network secret and the bootstrap peers of this deployment.
+    pub(in crate::cluster) fn join(
+        &self,
+        builder: NetworkBuilder,
+    ) -> Result<NetworkBuilder, Box<dyn std::error::Error + Send + Sync>> {
+        let mut builder = builder.with_network_secret(NETWORK_SECRET);
+        for name in &self.bootstrap {
+            builder = builder.with_bootstrap(format!("{name}:{PORT}").parse::<BootstrapPeer>()?);
+        }
+        Ok(builder)
+    }
+}
+
 impl fmt::Debug for Replica {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Replica")
@@ -161,12 +175,9 @@ pub(super) async fn run(
     };
     sleep(delay).await;
 
-    let mut builder = NetworkBuilder::new(network)
-        .with_addresses([SocketAddr::from((Ipv4Addr::UNSPECIFIED, PORT))])
-        .with_network_secret(NETWORK_SECRET);
-    for name in &deployment.bootstrap {
-        builder = builder.with_bootstrap(format!("{name}:{PORT}").parse::<BootstrapPeer>()?);
-    }
+    let builder = NetworkBuilder::new(network)
+        .with_addresses([SocketAddr::from((Ipv4Addr::UNSPECIFIED, PORT))]);
+    let mut builder = deployment.join(builder)?;
     if deployment.has_disks {
         builder = builder.with_data_dir("data");
     }

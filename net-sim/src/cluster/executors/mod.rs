@@ -12,14 +12,18 @@ mod turmoil;
 
 use std::time::Duration;
 
+use tokio::runtime::Handle;
+
 use self::on_demand::OnDemandExecutor;
 use self::turmoil::TurmoilExecutor;
 use super::operations::SCRIPT;
+use super::panics::crashing;
 use super::running::run_host;
 use super::simulation::{App, LocalFuture, Simulation};
 use super::state::Run;
 use super::watchdog::Watchdog;
 use crate::NodeIndex;
+use crate::intercept::{Clocks, Readings};
 use crate::time::SimTime;
 
 /// Runs one host from its start until it crashes.
@@ -28,11 +32,17 @@ trait Executor {
     ///
     /// If the host was paused, its clock first jumps to `now`.
     fn step(&mut self, run: &Run, now: SimTime, duration: Duration);
+
+    /// Returns the tokio runtime of the host, if it has been created.
+    fn runtime(&self) -> Option<&Handle>;
 }
 
 /// The parameters with which an executor starts a host.
 struct BootParams {
     now: SimTime,
+    /// The clocks of the host, at which tokio's clock must start. Applications convert between the
+    /// two kinds of `Instant`.
+    readings: Readings,
     /// Seeds `tokio::select!`, if tokio was built with `--cfg tokio_unstable`.
     seed: u64,
     main: LocalFuture<()>,
@@ -72,6 +82,7 @@ impl Executors {
             let label = format!("tokio of {} in boot {}", host.name, host.boot);
             BootParams {
                 now: state.now,
+                readings: Readings::of(&host.clock, state.now),
                 seed: rand::Rng::next_u64(&mut state.streams.stream(&label)),
                 main: Box::pin(async move {
                     probe.register(node);
@@ -89,7 +100,12 @@ impl Executors {
     pub(super) fn stop(&mut self, node: NodeIndex) {
         self.run.lock().wire.close_all(node);
         self.run.lock().select_sockets(node);
-        self.hosts[node.0 as usize].1 = None;
+        if let Some(executor) = self.hosts[node.0 as usize].1.take() {
+            // Destructors may spawn tasks or create timers, which requires a runtime.
+            let runtime = executor.runtime().cloned();
+            let _context = runtime.as_ref().map(Handle::enter);
+            crashing(|| drop(executor));
+        }
         self.run.lock().discard_connections(node);
     }
 
@@ -113,6 +129,7 @@ impl Executors {
             state.step = duration;
             state.select_sockets(node);
             let now = state.now;
+            let _clocks = Clocks::Host(state.host(node).clock, now).enter();
             drop(state);
             self.watchdog.probe.update(node, now);
             executor.step(&self.run, now, duration);
@@ -133,7 +150,7 @@ impl Drop for Executors {
 }
 
 /// Moves the paused clock of a runtime forward without running its tasks.
-fn advance_clock(runtime: &tokio::runtime::Handle, by: Duration) {
+fn advance_clock(runtime: &Handle, by: Duration) {
     let _context = runtime.enter();
     // The first poll moves the clock. The rest of the future only yields.
     let advance = std::pin::pin!(tokio::time::advance(by));

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::task::{Poll, Wake, Waker};
 use std::time::Duration;
 
-use tokio::runtime::{Builder, Runtime, RuntimeMetrics};
+use tokio::runtime::{Builder, Handle, Runtime, RuntimeMetrics};
 
 use super::application::{Application, Signal};
 use super::{BootParams, Executor, advance_clock};
 use crate::cluster::cached_time::CachedTime;
 use crate::cluster::state::Run;
 use crate::cluster::timers::Timers;
+use crate::intercept::Clocks;
 use crate::time::SimTime;
 
 pub(super) struct OnDemandExecutor {
@@ -28,7 +29,15 @@ pub(super) struct OnDemandExecutor {
 }
 
 impl OnDemandExecutor {
-    pub(super) fn new(BootParams { now, seed, main }: BootParams) -> Self {
+    pub(super) fn new(
+        BootParams {
+            now,
+            readings,
+            seed,
+            main,
+        }: BootParams,
+    ) -> Self {
+        let _clocks = Clocks::Fixed(readings).enter();
         let application = Application::new(main);
         let idle = Signal::new();
         let parks = idle.clone();
@@ -66,6 +75,10 @@ impl Executor for OnDemandExecutor {
         while let Some(due) = self.timers.next_before(now + duration) {
             self.run_at(due.max(now).max(self.now));
         }
+    }
+
+    fn runtime(&self) -> Option<&Handle> {
+        Some(self.runtime.handle())
     }
 }
 

@@ -12,6 +12,7 @@ use tokio::runtime::Handle;
 use super::{BootParams, Executor, advance_clock};
 use crate::cluster::alarm::ExecutorInstant;
 use crate::cluster::state::Run;
+use crate::intercept::Clocks;
 use crate::time::SimTime;
 
 pub(super) struct TurmoilExecutor {
@@ -41,6 +42,10 @@ impl TurmoilExecutor {
 
 impl TurmoilHost {
     fn start(boot: BootParams, tick: Duration) -> Self {
+        // Turmoil lets a new runtime sleep for one millisecond.
+        let mut readings = boot.readings;
+        readings.monotonic -= Duration::from_millis(1);
+        let _clocks = Clocks::Fixed(readings).enter();
         let mut sim = turmoil::Builder::new()
             .rng_seed(boot.seed)
             .simulation_duration(Duration::MAX)
@@ -83,5 +88,9 @@ impl Executor for TurmoilExecutor {
         let _ = host.sim.step();
         run.lock().stepped_at = None;
         (host.now, host.clock) = (now + tick, host.clock + tick);
+    }
+
+    fn runtime(&self) -> Option<&Handle> {
+        self.host.as_ref().map(|host| &host.runtime)
     }
 }

@@ -1,6 +1,7 @@
 //! Tests of hosts, faults and failures, with applications on the raw runtime.
 
 mod limits;
+mod mistakes;
 mod nodes;
 
 use std::future::poll_fn;

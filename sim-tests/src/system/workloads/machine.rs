@@ -10,7 +10,7 @@ use smalti_base::id::UniqueId;
 use smalti_base::unique_id;
 use smalti_core::groups::{
     ApplyContext, CommandError, Executed, GroupBuilder, GroupKey, NoOp, Queried, QueryError,
-    Serialized, StateMachine,
+    Serialized, StateMachine, Term,
 };
 use smalti_core::{Consistency, Network, select};
 use smalti_sim::time::SimTime;
@@ -32,6 +32,8 @@ struct Reserve {
     /// A field that only version 1 may apply.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     note: Option<String>,
+    /// The only term in which the command may be applied.
+    term: Option<Term>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -79,6 +81,8 @@ impl<const V: u32> StateMachine for ReservationMachine<V> {
 
     fn apply(&mut self, command: Reserve, context: ApplyContext) -> u64 {
         let Payload(id) = command.id;
+        let is_in_term = command.term.is_none_or(|term| term == context.term);
+        assert!(is_in_term, "command {id} was applied in another term");
         if let Some(delay) = command.expires_in {
             context.set_timer(id, delay).expect("there are few timers");
             self.0.pending.insert(id);
@@ -162,6 +166,20 @@ impl MachineWorkload {
                 return Err(format!("the group has stopped: {reason}").into());
             }
             match self.run.roll(3) {
+                1 if phase() < Phase::Check && self.run.roll(3) == 0 => {
+                    // The term can end during the pause, and most servers do not lead it.
+                    let term = group.status().term;
+                    self.run.pause().await;
+                    let in_term = |command| {
+                        let command = Reserve {
+                            term: Some(term),
+                            ..command
+                        };
+                        group.execute_in_term(term, command)
+                    };
+                    let execute = async |all: Vec<_>| join_all(all.into_iter().map(in_term)).await;
+                    self.execute(replica, V, execute).await;
+                }
                 1.. if phase() < Phase::Check => {
                     self.execute(replica, V, async |all| group.execute_many(all).await)
                         .await;
@@ -226,6 +244,7 @@ impl MachineWorkload {
             id: Payload(id),
             expires_in,
             note: is_new.then(|| "new".to_owned()),
+            term: None,
         }
     }
 

@@ -3,6 +3,7 @@
 mod backups;
 pub(super) mod bursts;
 mod calls;
+mod cells;
 mod clients;
 mod dynamic;
 pub(super) mod intrusion;
@@ -41,6 +42,7 @@ pub(super) enum Feature {
     Backups,
     Ownership,
     Intrusion,
+    Cells,
     /// Rejects the writes of the other features, and is therefore not in [`Self::ALL`].
     Space,
     /// Saturates the links, and is therefore not in [`Self::ALL`].
@@ -52,7 +54,7 @@ pub(super) enum Feature {
 }
 
 impl Feature {
-    pub(super) const ALL: [Self; 12] = [
+    pub(super) const ALL: [Self; 13] = [
         Self::Map,
         Self::Queue,
         Self::Log,
@@ -65,6 +67,7 @@ impl Feature {
         Self::Backups,
         Self::Ownership,
         Self::Intrusion,
+        Self::Cells,
     ];
 
     pub(super) fn add_to(self, simulation: Simulation, run: SystemRun) -> Simulation {
@@ -89,6 +92,7 @@ impl Feature {
             Self::Intrusion => simulation.workload(intrusion::IntrusionWorkload::new(run)),
             Self::Clients => simulation.workload(clients::ClientWorkload::new(run)),
             Self::Workers => simulation.workload(workers::WorkerWorkload::new(run)),
+            Self::Cells => simulation.workload(cells::CellWorkload::new(run)),
             Self::Bursts => simulation.workload(bursts::BurstWorkload::new(run)),
             Self::Space => simulation.workload(space::SpaceWorkload::new(run)),
         }

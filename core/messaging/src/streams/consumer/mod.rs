@@ -131,6 +131,8 @@ pub enum Input {
     /// The local catalog entry has changed, so a producer that rejected this node may accept it
     /// now.
     LocalChanged,
+    /// The node of a producer has accepted the connection for an attempt.
+    Connected(AttemptId),
     /// A producer is at capacity, and has put the consumer on its waiting list.
     Waiting {
         /// The attempt.
@@ -431,7 +433,8 @@ impl ConsumerMachine {
         })
     }
 
-    /// Returns whether a selected producer that is not among `suspects` is still expected to answer.
+    /// Returns whether a selected producer that is not among `suspects` is still expected to
+    /// answer.
     #[must_use]
     pub fn awaits_answer(&self, suspects: &BTreeSet<PeerId>) -> bool {
         self.unanswered.keys().any(|peer| !suspects.contains(peer))
@@ -947,6 +950,13 @@ impl smalti_base::Machine for ConsumerMachine {
                     .collect();
                 for peer in refused {
                     self.set_link(peer, Some(ProducerLink::Standby));
+                }
+            }
+            Input::Connected(attempt) => {
+                // A distant producer needs several round trips, but is not unresponsive.
+                let peer = self.attempts.get(&attempt);
+                if let Some(until) = peer.and_then(|peer| self.unanswered.get_mut(peer)) {
+                    *until = now + ANSWER_TIMEOUT;
                 }
             }
             Input::Waiting { attempt, max } => self.waiting(attempt, max),

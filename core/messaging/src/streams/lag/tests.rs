@@ -164,13 +164,15 @@ fn a_consumer_that_reads_nothing_is_dropped_after_the_timeout_and_a_limited_grac
 }
 
 #[test]
-fn only_the_reads_between_two_batches_extend_the_queue() {
+fn reads_in_batches_extend_the_queue_evenly() {
     let mut stream = Stream::new(None);
     stream.run(|it, tick| {
-        it.slow_reads();
-        it.slow.taken += u64::from(tick > 100);
+        let extension = std::mem::take(&mut it.extension);
+        assert!(tick <= 100 || extension == 10, "{extension} at {tick}");
+        if tick % 50 == 0 {
+            (0..500).for_each(|_| it.slow_reads());
+        }
     });
-    assert_eq!(stream.extension, 99);
 }
 
 #[test]

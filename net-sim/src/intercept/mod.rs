@@ -1,0 +1,127 @@
+//! The simulated replacements for the randomness and the clocks of the operating system.
+//!
+//! The state is thread-local, so runs on different threads are independent, and other threads see
+//! the real system. The module `symbols` redirects the calls of the C library to this state.
+
+#![cfg_attr(
+    not(all(
+        feature = "intercept",
+        target_os = "linux",
+        target_arch = "x86_64",
+        target_env = "gnu"
+    )),
+    allow(dead_code, reason = "only `symbols` reads the state")
+)]
+
+#[cfg(all(
+    feature = "intercept",
+    target_os = "linux",
+    target_arch = "x86_64",
+    target_env = "gnu"
+))]
+mod symbols;
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use rand::Rng;
+
+use crate::cluster::try_now;
+use crate::rng::Streams;
+use crate::time::{NodeClock, SimTime};
+
+/// The reading of the monotonic clock at the start of a run. Applications subtract durations from
+/// an `Instant`, so it must not be close to zero.
+const UPTIME: Duration = Duration::from_secs(30 * 24 * 3_600);
+
+thread_local! {
+    // These have no destructors and never allocate, so the C library can use them at any time.
+    static RANDOM: Cell<Option<u64>> = const { Cell::new(None) };
+    static CLOCKS: Cell<Option<Clocks>> = const { Cell::new(None) };
+}
+
+/// The readings of the two clocks of a machine.
+#[derive(Clone, Copy)]
+pub(crate) struct Readings {
+    pub(crate) monotonic: Duration,
+    /// The time since the Unix epoch.
+    wall: Duration,
+}
+
+impl Readings {
+    pub(crate) fn of(clock: &NodeClock, now: SimTime) -> Self {
+        Self {
+            monotonic: UPTIME + Duration::from_nanos(clock.count(now)),
+            wall: Duration::from_micros(clock.wall(now).as_micros()),
+        }
+    }
+}
+
+/// The source of the time on this thread.
+#[derive(Clone, Copy)]
+pub(crate) enum Clocks {
+    /// The time does not advance, as in a script or a destructor.
+    Fixed(Readings),
+    /// The clock of the host that runs a step, and the start of that step.
+    Host(NodeClock, SimTime),
+}
+
+impl Clocks {
+    /// Returns the clocks of a machine without clock faults.
+    pub(crate) fn exact(now: SimTime) -> Self {
+        Self::Fixed(Readings::of(&NodeClock::new(), now))
+    }
+
+    /// Replaces the clocks of this thread until the guard is dropped.
+    pub(crate) fn enter(self) -> ClocksGuard {
+        ClocksGuard(CLOCKS.replace(Some(self)))
+    }
+}
+
+/// A guard that restores the previous clocks.
+pub(crate) struct ClocksGuard(Option<Clocks>);
+
+impl Drop for ClocksGuard {
+    fn drop(&mut self) {
+        CLOCKS.set(self.0);
+    }
+}
+
+/// A guard that derives the randomness of this thread from a seed.
+pub(crate) struct SeededRandomness(Option<u64>);
+
+impl SeededRandomness {
+    pub(crate) fn enter(seed: u64, label: &str) -> Self {
+        let state = Streams::new(seed).stream(label).next_u64();
+        Self(RANDOM.replace(Some(state)))
+    }
+}
+
+impl Drop for SeededRandomness {
+    fn drop(&mut self) {
+        RANDOM.set(self.0);
+    }
+}
+
+/// Returns the simulated readings, or `None` if the caller must read the real clocks.
+fn readings() -> Option<Readings> {
+    match CLOCKS.get()? {
+        Clocks::Fixed(readings) => Some(readings),
+        Clocks::Host(clock, started_at) => {
+            // Outside a task, tokio measures its busy time, from which the watchdog detects loops.
+            tokio::task::try_id()?;
+            Some(Readings::of(&clock, try_now().unwrap_or(started_at)))
+        }
+    }
+}
+
+/// Returns the next random bytes, or `None` if the caller must use the real generator.
+///
+/// The generator is `SplitMix64` (Steele et al., OOPSLA 2014), whose state is a single word.
+fn random_bytes() -> Option<[u8; 8]> {
+    let state = RANDOM.get()?.wrapping_add(0x9e37_79b9_7f4a_7c15);
+    RANDOM.set(Some(state));
+    let mixed = (state ^ (state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    Some((mixed ^ (mixed >> 31)).to_le_bytes())
+}

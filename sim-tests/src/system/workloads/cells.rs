@@ -1,0 +1,179 @@
+//! Servers swap the value of a `Cell` and race to set a `Once`. After the faults, all servers but
+//! one leave the cell's group concurrently, and then join it again.
+
+use std::cell::{OnceCell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use smalti_core::Network;
+use smalti_core::collections::{Cell, Once, Writer};
+use smalti_sim::{AppResult, Control, Phase, Replica, Workload, reached, sleep, wait_for_phase};
+
+use crate::system::SERVERS;
+use crate::system::run::{Failure, POLL_INTERVAL, PerEpoch, SystemRun, is_server, opening, serve};
+use crate::system::writes::{Confirmation, StrongRead, WriteLedger};
+
+const CELL: &str = "cell";
+const ONCE: &str = "once";
+
+pub(super) struct CellWorkload {
+    run: SystemRun,
+    writes: WriteLedger,
+    /// The values of the cell that a write has replaced. `None` is the initial value.
+    replaced: RefCell<BTreeMap<Option<u64>, Confirmation>>,
+    /// The value of the `Once`.
+    winner: PerEpoch<Option<u64>>,
+    /// The server that does not leave, and the number of servers.
+    keeper: OnceCell<(String, usize)>,
+    /// The servers that have left, and the keeper once it has stopped writing.
+    left: RefCell<BTreeSet<String>>,
+    /// The value that each server has read in the end.
+    finals: RefCell<BTreeMap<String, Option<u64>>>,
+}
+
+impl CellWorkload {
+    pub(super) fn new(run: SystemRun) -> Self {
+        Self {
+            run,
+            writes: WriteLedger::default(),
+            replaced: RefCell::default(),
+            winner: PerEpoch::default(),
+            keeper: OnceCell::new(),
+            left: RefCell::default(),
+            finals: RefCell::default(),
+        }
+    }
+
+    async fn open(&self, network: &Network) -> Result<Writer<Cell<u64>>, smalti_core::Error> {
+        let config = self.run.setup.collection_config();
+        Cell::builder(network, CELL)
+            .with_config(config)
+            .online_writer()
+            .await
+    }
+
+    /// Replaces the value of the cell. No value may be replaced twice.
+    async fn swap(&self, replica: &Replica, cell: &Writer<Cell<u64>>) {
+        let (run, id, epoch) = (&self.run, self.run.unique(), self.run.epoch());
+        let result = match run.roll(2) {
+            0 => cell.write(id).await.map(Some),
+            _ => (cell.compare_exchange(cell.get(), Some(id)).await).map(Result::ok),
+        };
+        match result {
+            Ok(Some(swapped)) => {
+                let generation = Some(swapped.version.generation);
+                let confirmation = Confirmation::new(run, epoch, generation);
+                self.writes.confirm(id, confirmation);
+                self.check_current(swapped.output, run.now(), generation);
+                self.replaced
+                    .borrow_mut()
+                    .insert(swapped.output, confirmation);
+                run.record_progress(CELL, replica);
+            }
+            Ok(None) => {}
+            Err(error) => self.writes.fail(id, error),
+        }
+    }
+
+    /// Checks a value that the cell has had after `since`.
+    fn check_current(
+        &self,
+        value: Option<u64>,
+        since: smalti_sim::time::SimTime,
+        generation: Option<smalti_core::groups::Generation>,
+    ) {
+        value.into_iter().for_each(|id| self.writes.observe(id));
+        let replaced = self.replaced.borrow().get(&value).copied();
+        let is_stale = replaced.is_some_and(|it| it.is_binding(&self.run, since, generation));
+        assert!(!is_stale, "the cell has the replaced value {value:?}");
+    }
+
+    /// Returns the result of a strong read, or `None` if the read has failed.
+    async fn read(&self, cell: &Writer<Cell<u64>>) -> Option<Option<u64>> {
+        let read = StrongRead::begin(&self.run);
+        let view = cell.strong().await.ok()?;
+        let (value, generation) = (view.read().copied(), view.version().map(|it| it.generation));
+        self.check_current(value, read.began, generation);
+        Some(value)
+    }
+
+    async fn set_once(&self, once: &Writer<Once<u64>>) {
+        let (run, id, epoch) = (&self.run, self.run.unique(), self.run.epoch());
+        let value = match once.write(id).await {
+            Ok(result) => result.map_or_else(|existing| existing.output, |_| id),
+            Err(error) => return self.writes.fail(id, error),
+        };
+        self.writes.observe(value);
+        if let Some(mut winner) = self.winner.since(run, epoch) {
+            assert_eq!(*winner.get_or_insert(value), value, "a `Once` has changed");
+        }
+    }
+
+    async fn operate(&self, network: &Network, replica: &Replica) -> Failure {
+        let (run, host) = (&self.run, replica.name());
+        let once = Once::builder(network, ONCE).with_config(run.setup.collection_config());
+        let open = async { futures_util::try_join!(self.open(network), once.online_writer()) };
+        let (mut cell, once) = opening(replica, open).await?;
+        wait_for_phase(Phase::Faults).await;
+        let (keeper, servers) = loop {
+            run.pause().await;
+            match (self.keeper.get(), run.roll(6)) {
+                (Some(keeper), _) => break keeper,
+                (None, 0) => self.set_once(&once).await,
+                (None, 1) => drop(self.read(&cell).await),
+                (None, _) => self.swap(replica, &cell).await,
+            }
+        };
+        if keeper != host {
+            cell.leave().await?;
+            reached("a server left a group");
+        }
+        self.left.borrow_mut().insert(host.to_owned());
+        while self.left.borrow().len() < *servers {
+            sleep(POLL_INTERVAL).await;
+        }
+        if keeper != host {
+            drop(cell);
+            cell = self.open(network).await?;
+        }
+        loop {
+            if let Some(value) = self.read(&cell).await {
+                self.finals.borrow_mut().insert(host.to_owned(), value);
+            }
+            run.pause().await;
+        }
+    }
+}
+
+impl Workload for CellWorkload {
+    const IS_ENDLESS: bool = true;
+
+    async fn process(&self, network: Network, replica: Replica) -> AppResult {
+        match is_server(&replica) {
+            true => serve(&replica, self.operate(&network, &replica)).await,
+            false => Ok(()),
+        }
+    }
+
+    async fn faults(&self, _: &Control, _: Duration) -> AppResult {
+        self.run.contract().require_progress(CELL);
+        Ok(())
+    }
+
+    async fn healed(&self, control: &Control) -> AppResult {
+        self.run.every_server_writes(control, CELL).await
+    }
+
+    async fn check(&self, control: &Control) -> AppResult {
+        let servers = control.deployment(SERVERS).replicas();
+        let keeper = &servers[self.run.roll(servers.len() as u64) as usize];
+        self.keeper.get_or_init(|| (keeper.clone(), servers.len()));
+        let agree = || {
+            let finals = self.finals.borrow();
+            finals.len() == servers.len() && BTreeSet::from_iter(finals.values()).len() == 1
+        };
+        let goal = "all servers rejoin the cell and read the same value";
+        let state = || (self.left.take(), self.finals.take());
+        self.run.eventually(control, goal, agree, state).await
+    }
+}
