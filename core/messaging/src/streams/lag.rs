@@ -261,9 +261,9 @@ impl Watched {
             self.progress_at = now;
         }
         if read > 0 {
-            // Reads can come in batches too, so the credit must last until the next batch.
+            // Reads can come in batches too, so the credit must last until a late next batch.
             let period = now.since(std::mem::replace(&mut self.read_at, now));
-            self.spent_at = now + period.clamp(WINDOW, STALL_TIMEOUT);
+            self.spent_at = now + 2 * period.clamp(WINDOW, STALL_TIMEOUT);
         }
         self.credit = match was_blocking {
             true => self.credit.saturating_add(read),

@@ -16,7 +16,7 @@ use smalti_sim::{
 };
 
 use crate::system::run::{Failure, SystemRun, is_server, opening, serve};
-use crate::system::{READER, SECOND, SERVERS};
+use crate::system::{FAULTS_FOR, READER, SECOND, SERVERS};
 
 const DEVICES: &str = "devices";
 
@@ -82,6 +82,14 @@ pub(super) struct ClientWorkload {
 }
 
 impl ClientWorkload {
+    /// Returns whether the links can carry another round. A member on a slow network never catches
+    /// up at this write rate, so the writer eventually waits for it, as the book advises.
+    fn may_write_bulk(&self) -> bool {
+        let contract = self.run.contract();
+        let is_member_stuck = contract.is_degraded() && !contract.is_settled();
+        contract.can_carry_bulk() && !(is_member_stuck && self.run.elapsed() > 2 * FAULTS_FOR)
+    }
+
     pub(super) fn new(run: SystemRun) -> Self {
         Self {
             run,
@@ -115,8 +123,7 @@ impl ClientWorkload {
             wait_for_phase(Phase::Faults).await;
             while phase() < Phase::Check {
                 sleep(SECOND / 4).await;
-                if self.run.elapsed() >= self.round_at.get() && self.run.contract().can_carry_bulk()
-                {
+                if self.run.elapsed() >= self.round_at.get() && self.may_write_bulk() {
                     // The next round follows this one, unless its server fails.
                     self.round_at.set(self.run.elapsed() + 10 * SECOND);
                     self.run.contract().record_bulk_transfer();

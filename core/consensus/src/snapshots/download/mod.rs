@@ -327,7 +327,10 @@ impl CatchUp {
 
     /// Returns the next chunks to write to the store.
     pub(crate) fn unwritten_part(&self) -> Option<DownloadPart> {
-        self.transfer.received.unwritten_part()
+        // All groups can write a part before any of them learns that space has become low.
+        let disk = &self.transfer.room.disk;
+        let share = disk.room() / 4 / disk.groups.max(1);
+        self.transfer.received.unwritten_part(share)
     }
 
     /// Handles chunks that the store has written.

@@ -88,16 +88,16 @@ impl ReceivedChunks {
         self.buffered_len > self.buffer_len || !self.reused.is_empty()
     }
 
-    /// Returns the next chunks to write. They remain unwritten until they are passed to
-    /// [`part_written`](Self::part_written).
-    pub(super) fn unwritten_part(&self) -> Option<DownloadPart> {
+    /// Returns the next chunks to write, up to the one that reaches `len_max` bytes. They remain
+    /// unwritten until they are passed to [`part_written`](Self::part_written).
+    pub(super) fn unwritten_part(&self, len_max: u64) -> Option<DownloadPart> {
         let (snapshot, _) = self.current.filter(|_| self.needs_write())?;
         let (mut chunks, mut len) = (Vec::new(), 0);
         for digest in self.buffered.iter().chain(&self.reused) {
             let chunk = &self.chunks[digest];
             chunks.push((*digest, chunk.clone()));
             len += chunk.len_bytes();
-            if len >= self.buffer_len.saturating_mul(PART_FACTOR) {
+            if len >= self.buffer_len.saturating_mul(PART_FACTOR).min(len_max) {
                 break;
             }
         }
