@@ -49,6 +49,7 @@ impl Switch {
             id,
             address,
             incoming: incoming.into(),
+            connections: Mutex::default(),
         })
     }
 }
@@ -58,6 +59,16 @@ struct Port {
     id: PeerId,
     address: SocketAddr,
     incoming: AsyncMutex<mpsc::Receiver<Arc<dyn Connection>>>,
+    connections: Mutex<Vec<Weak<dyn Connection>>>,
+}
+
+impl Port {
+    /// Records a connection, so that closing the endpoint closes it.
+    fn track(&self, connection: &Arc<dyn Connection>) {
+        let mut connections = lock(&self.connections);
+        connections.retain(|it| it.strong_count() > 0);
+        connections.push(Arc::downgrade(connection));
+    }
 }
 
 impl Endpoint for Port {
@@ -84,16 +95,31 @@ impl Endpoint for Port {
             let [dialer, acceptor] = Link::pair(self.switch.next_number(), protocol, ends);
             incoming.try_send(acceptor).ok().map(|()| dialer)
         };
-        let connection = addresses.iter().find_map(connect);
+        let connection = addresses
+            .iter()
+            .find_map(connect)
+            .inspect(|it| self.track(it));
         Box::pin(async move { connection.ok_or(DialError::Unreachable { peer, addresses }) })
     }
 
     fn accept(&self) -> BoxFuture<'_, Option<Arc<dyn Connection>>> {
-        Box::pin(async { self.incoming.lock().await.recv().await })
+        Box::pin(async {
+            self.incoming
+                .lock()
+                .await
+                .recv()
+                .await
+                .inspect(|it| self.track(it))
+        })
     }
 
-    fn close(&self, _: CloseCode) -> BoxFuture<'_, ()> {
+    fn close(&self, code: CloseCode) -> BoxFuture<'_, ()> {
         lock(&self.switch.listeners).remove(&self.address);
+        let connections = std::mem::take(&mut *lock(&self.connections));
+        connections
+            .iter()
+            .filter_map(Weak::upgrade)
+            .for_each(|it| it.close(code, ""));
         Box::pin(async {})
     }
 }
@@ -204,8 +230,8 @@ impl Connection for Link {
     }
 
     fn received(&self) -> u64 {
-        // The failure detector needs a sign of life. A peer in this process is alive until it
-        // closes the connection.
+        // The failure detector treats a change as a heartbeat. A peer in this process is alive
+        // until it closes the connection.
         let is_open = !self.shared.closed.initialized();
         self.received.fetch_add(is_open.into(), Ordering::Relaxed)
     }

@@ -200,7 +200,7 @@ impl<'a> Campaign<'a> {
         match command {
             Command::List => self.list(out),
             Command::Run(run) => self.with_selected(&run.scenario, run.shape, |selected| {
-                self.run(run, selected, run_seed, out).map(Ok)
+                self.run(run, selected, run::run_seed_checked, out).map(Ok)
             }),
             Command::CheckDeterminism(run) => {
                 self.with_selected(&run.scenario, run.shape, |selected| {

@@ -4,6 +4,7 @@ use std::io::{self, Write};
 
 use super::arguments::ReplayArguments;
 use super::{Options, Outcome, Scenario, UsageError, run_seed};
+use crate::cluster::determinism::LOG_CHANGES_RUN;
 use crate::cluster::log_to_stderr;
 use crate::names::HostNameMap;
 use crate::runner::Replay;
@@ -36,15 +37,14 @@ pub(super) fn replay(
     for &scenario in selected {
         // The seed has failed in a process whose lazy statics were initialized.
         drop(run_seed(scenario, arguments.seed, &options));
-        let outcome = match &arguments.log {
-            Some(filter) => {
-                let log = log_to_stderr(filter, &HostNameMap::default());
-                tracing::subscriber::with_default(log, || {
-                    run_seed(scenario, arguments.seed, &options)
-                })
+        let outcome = run_seed(scenario, arguments.seed, &options);
+        if let Some(filter) = &arguments.log {
+            let log = log_to_stderr(filter, &HostNameMap::default());
+            let run = || run_seed(scenario, arguments.seed, &options);
+            if tracing::subscriber::with_default(log, run).trace.hash() != outcome.trace.hash() {
+                writeln!(out, "{LOG_CHANGES_RUN}")?;
             }
-            None => run_seed(scenario, arguments.seed, &options),
-        };
+        }
         print(scenario, arguments, &options, &outcome, out)?;
         passed &= outcome.failure.is_none();
     }

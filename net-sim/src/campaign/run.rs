@@ -60,6 +60,18 @@ impl Campaign<'_> {
     }
 }
 
+/// Runs a seed, and repeats it if it fails, because its replay must fail too.
+pub(super) fn run_seed_checked(scenario: &dyn Scenario, seed: u64, options: &Options) -> Outcome {
+    let mut outcome = run_seed(scenario, seed, options);
+    if let Some(cause) = &mut outcome.failure
+        && run_seed(scenario, seed, options).failure.is_none()
+    {
+        *cause += "; a second run of this seed has passed, so this run has initialized a lazy \
+                   static or is not deterministic";
+    }
+    outcome
+}
+
 /// Runs a seed twice, and reports a difference between the traces as its failure.
 pub(super) fn run_seed_twice(scenario: &dyn Scenario, seed: u64, options: &Options) -> Outcome {
     let run = |lines| {

@@ -68,6 +68,8 @@ pub fn shrink_failure(
         return Err(UsageError::FixedFaults { scenario: name });
     }
     let run = |options: &Options| run_seed(scenario, seed, options);
+    // The seed has failed in a process whose lazy statics were initialized.
+    drop(run(options));
     let original = run(options);
     let Some(generated) = original.failure.clone() else {
         return Err(UsageError::Passes {

@@ -85,6 +85,11 @@ pub(super) fn explain(
     };
     let file_name = file_name(name, seed);
     let (repeated, page) = quietly(|| timeline::write(&again, LOG, &test.output_dir, &file_name));
+    let repeated = repeated.or_else(|| {
+        let error = quietly(|| isolated(seed, || again().run().err()))?;
+        text += &format!("{}\n", determinism::LOG_CHANGES_RUN);
+        Some(error)
+    });
     let shrunk = options.zip(repeated);
     text += &match &shrunk {
         Some((_, shrunk)) => describe_shrunk(&error.report, shrunk),

@@ -166,8 +166,17 @@ fn run_checked(
         Some(filter) => {
             // The seed has failed in a process whose lazy statics were initialized.
             drop(quietly(|| run(0..0)));
+            let quiet = quietly(|| run(0..0));
             let log = log_to_stderr(filter, &build().names());
-            tracing::subscriber::with_default(log, || run(0..0))
+            let logged = tracing::subscriber::with_default(log, || run(0..0));
+            let hash = |result: &Result<Report, SimulationError>| match result {
+                Ok(report) => report.trace_hash,
+                Err(error) => error.report.trace_hash,
+            };
+            if hash(&logged) != hash(&quiet) {
+                print_uncaptured(determinism::LOG_CHANGES_RUN);
+            }
+            quiet
         }
         // Panic messages are suppressed here because the final report includes them.
         None if seed == plan.batch.seeds.start => match quietly(|| determinism::run_twice(&run)) {

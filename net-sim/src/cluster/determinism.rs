@@ -170,3 +170,7 @@ fn locate(one: &Trace, other: &Trace, hosts: &[String]) -> Option<Divergence> {
         events: [one, other].map(line),
     })
 }
+
+/// The warning for a run whose trace depends on the log filter.
+pub(crate) const LOG_CHANGES_RUN: &str = "logging changes this run, so its log may not show the \
+    failure; look for a log field or a span that draws a random value or creates a `HashMap`";

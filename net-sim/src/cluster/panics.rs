@@ -23,8 +23,8 @@ thread_local! {
     static WATCHED: RefCell<Option<Option<PanicReport>>> = const { RefCell::new(None) };
     /// Whether panics in runs are recorded without being printed.
     static IS_QUIET: Cell<bool> = const { Cell::new(false) };
-    /// Whether the tasks of a host are being dropped.
-    static IS_CRASHING: Cell<bool> = const { Cell::new(false) };
+    /// While the tasks of a host are being dropped, whether the reason is a crash.
+    static TEARDOWN: Cell<Option<bool>> = const { Cell::new(None) };
     /// The first panic of the current run that was not printed.
     static UNPRINTED: Cell<Option<String>> = const { Cell::new(None) };
 }
@@ -34,7 +34,8 @@ thread_local! {
 /// A crash is a power loss, but the simulator must drop the tasks of the host to free their memory.
 /// Their destructors cannot affect the simulated network or disk, tasks that they spawn never run,
 /// and their panics are ignored. State that the test shares between hosts, such as a fake database,
-/// must ignore writes while this function returns `true`.
+/// must ignore writes while this function returns `true`. It returns `false` for the tasks of a
+/// replica whose application has returned.
 ///
 /// # Examples
 /// ```
@@ -52,14 +53,14 @@ thread_local! {
 /// ```
 #[must_use]
 pub fn is_crashing() -> bool {
-    IS_CRASHING.get()
+    TEARDOWN.get() == Some(true)
 }
 
-/// Calls `drop_tasks` as a crash, and ignores its panics.
-pub(super) fn crashing(drop_tasks: impl FnOnce()) {
-    let was_crashing = IS_CRASHING.replace(true);
+/// Calls `drop_tasks` after a crash or the exit of a process, and ignores its panics.
+pub(super) fn tear_down(is_crash: bool, drop_tasks: impl FnOnce()) {
+    let outer = TEARDOWN.replace(Some(is_crash));
     let _ = std::panic::catch_unwind(AssertUnwindSafe(drop_tasks));
-    IS_CRASHING.set(was_crashing);
+    TEARDOWN.set(outer);
 }
 
 /// Returns whether the caller runs within [`quietly`].
@@ -108,7 +109,7 @@ impl PanicWatch {
         INSTALL.call_once(|| {
             let previous = std::panic::take_hook();
             std::panic::set_hook(Box::new(move |info| {
-                if IS_CRASHING.get() || (record_panic(info) && IS_QUIET.get()) {
+                if TEARDOWN.get().is_some() || (record_panic(info) && IS_QUIET.get()) {
                     print_only_on_abort(info);
                 } else {
                     previous(info);

@@ -98,6 +98,8 @@ pub(super) struct Phases<'a> {
     /// The earliest time at which the current phase can end.
     until: SimTime,
     has_plan_ended: bool,
+    /// Whether all replicas have ever been ready together.
+    was_ready: bool,
     /// The workloads that have not completed the current phase.
     running: Vec<(Rc<dyn AnyWorkload>, LocalFuture<AppResult>)>,
 }
@@ -110,6 +112,7 @@ impl<'a> Phases<'a> {
             phase: Phase::Ready,
             until: SimTime::ZERO,
             has_plan_ended: false,
+            was_ready: false,
             running: Vec::new(),
         };
         {
@@ -133,6 +136,7 @@ impl<'a> Phases<'a> {
     pub(super) fn advance(&mut self, injector: &mut Injector) -> Result<(), Cause> {
         let state = self.run.lock();
         let now = state.now;
+        self.was_ready = self.was_ready || state.unready_replicas().next().is_none();
         if now < self.until || !self.running.is_empty() {
             return Ok(());
         }
@@ -178,9 +182,13 @@ impl<'a> Phases<'a> {
     /// Returns whether the run must not end, because a deployment has never been ready. A script
     /// without a fault plan may test such a deployment.
     pub(super) fn awaits_deployment(&self) -> bool {
-        self.phase == Phase::Ready
-            && (self.simulation.script.is_none() || self.has_faults())
-            && self.run.lock().unready_replicas().next().is_some()
+        let is_replay = self.simulation.schedule.is_some();
+        !self.was_ready && (self.simulation.script.is_none() || self.has_faults() || is_replay)
+    }
+
+    /// Removes the futures of the workloads.
+    pub(super) fn take_running(&mut self) -> Vec<LocalFuture<AppResult>> {
+        self.running.drain(..).map(|(_, future)| future).collect()
     }
 
     /// Returns the time at which the plan ends, assuming that the run is ready by `now`.

@@ -23,7 +23,7 @@ use super::executors::Executors;
 use super::injector::Injector;
 use super::observations::Observations;
 use super::operations::Operations;
-use super::panics::{PanicReport, PanicWatch, with_advice};
+use super::panics::{PanicReport, PanicWatch, tear_down, with_advice};
 use super::phases::{Phase, Phases};
 use super::report::Report;
 use super::runtime::{HostTask, SimRuntime};
@@ -240,6 +240,13 @@ impl<'a> ActiveRun<'a> {
                 recording: state.observations.recording.take(),
             }
         };
+        let clocks = Clocks::exact(now).enter();
+        without_logging(|| {
+            tear_down(true, || {
+                drop((self.script.take(), self.phases.take_running()))
+            })
+        });
+        drop(clocks);
         without_logging(|| drop(self));
         match result {
             Ok(()) => Ok(report),

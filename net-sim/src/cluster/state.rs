@@ -108,6 +108,8 @@ pub(super) struct HostState {
     /// Whether the run waits for the application to return.
     pub(super) awaited: bool,
     pub(super) finished: bool,
+    /// Whether the application of a replica has returned, which ends its process.
+    pub(super) has_exited: bool,
     pub(super) error: Option<Box<dyn std::error::Error + Send + Sync>>,
     /// The time of the last task poll, and the number of polls at that time.
     polled: (SimTime, u32),
@@ -154,6 +156,7 @@ impl HostState {
             executor: None,
             awaited,
             finished: false,
+            has_exited: false,
             error: None,
             polled: (SimTime::ZERO, 0),
             spins: false,
@@ -267,6 +270,7 @@ impl RunState {
         let host = self.host_mut(node);
         host.clock.restart(now);
         host.seeds.clear();
+        host.has_exited = false;
         let boot = BootId {
             node,
             boot: host.boot,

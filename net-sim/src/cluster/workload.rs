@@ -409,8 +409,8 @@ mod tests {
     fn a_timeout_names_the_replica_that_is_not_ready() {
         let simulation = shop(1).workload(SlowStart(60 * SECOND));
         let error = simulation.duration(30 * SECOND).run().unwrap_err();
-        let expected = "shop-0 (the application has closed its readiness gate), the end of the \
-                        ready phase";
+        let expected = "shop-0 to become ready (the application has closed its readiness gate), \
+                        the end of the ready phase";
         assert!(error.to_string().ends_with(expected), "{error}");
     }
 

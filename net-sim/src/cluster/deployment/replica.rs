@@ -207,6 +207,7 @@ pub(super) async fn run(
         result = (deployment.app)(network.clone(), replica.clone()) => result?,
         never = replica.probe(&network, deployment.settings.probe_period) => match never {},
     }
+    run.lock().host_mut(node).has_exited = true;
     run.lock().kill_replica(node);
     // Never return. Returning would drop the node, and a dropped node notifies its peers. A real
     // process cannot do that after it has exited.

@@ -17,7 +17,7 @@ use tokio::runtime::Handle;
 use self::on_demand::OnDemandExecutor;
 use self::turmoil::TurmoilExecutor;
 use super::operations::SCRIPT;
-use super::panics::crashing;
+use super::panics::tear_down;
 use super::running::run_host;
 use super::simulation::{App, LocalFuture, Simulation};
 use super::state::Run;
@@ -104,7 +104,17 @@ impl Executors {
             // Destructors may spawn tasks or create timers, which requires a runtime.
             let runtime = executor.runtime().cloned();
             let _context = runtime.as_ref().map(Handle::enter);
-            crashing(|| drop(executor));
+            let state = self.run.lock();
+            let (clock, has_exited) = (state.host(node).clock, state.host(node).has_exited);
+            // The tasks may have run until the end of the step in which the run has failed.
+            let now = if state.is_over {
+                state.now + state.step
+            } else {
+                state.now
+            };
+            drop(state);
+            let _clocks = Clocks::Fixed(Readings::of(&clock, now)).enter();
+            tear_down(!has_exited, || drop(executor));
         }
         self.run.lock().discard_connections(node);
     }

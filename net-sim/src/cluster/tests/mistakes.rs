@@ -131,3 +131,35 @@ fn a_process_that_never_runs_is_an_error() {
 fn a_closure_that_ignores_its_seed_is_an_error() {
     check(2, |_| Simulation::new(0).client("a", || async { Ok(()) }));
 }
+
+#[test]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "applications spawn tasks with tokio"
+)]
+fn the_exit_of_a_replica_is_not_a_crash() {
+    struct Writer;
+
+    impl Drop for Writer {
+        fn drop(&mut self) {
+            crate::reached(if is_crashing() { "lost" } else { "flushed" });
+        }
+    }
+
+    let app = Deployment::new("app", |_, replica| async move {
+        let writer = Writer;
+        tokio::spawn(async move {
+            let _writer = writer;
+            std::future::pending::<()>().await;
+        });
+        replica.terminated().await;
+        Ok(())
+    });
+    let simulation = Simulation::new(1).deployment(app.replicas(1));
+    let report = simulation.script(|control| async move {
+        control.deployment("app").ready().await.unwrap();
+        control.deployment("app").evict("app-0", SECOND).await;
+    });
+    let coverage = report.run().unwrap().coverage;
+    assert_eq!(Vec::from_iter(coverage.iter()), [("flushed", 1)]);
+}

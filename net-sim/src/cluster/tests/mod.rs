@@ -607,14 +607,12 @@ fn run_twice_detects_nondeterminism() {
     else {
         panic!("{cause}");
     };
-    // The first run does not sleep, and each later run sleeps 10 ms longer. The first two runs
-    // reveal that there is a difference, and two more runs locate it. Those sleep for 20 ms and 30
-    // ms, so the difference is reported at 20 ms.
+    // Only the second run sleeps, so the first one is already finished at time zero.
     assert_eq!(divergence.host.as_deref(), Some("a"));
-    assert_eq!(divergence.time, Duration::from_millis(20).into());
+    assert_eq!(divergence.time, crate::time::SimTime::ZERO);
     let text = cause.to_string();
     assert!(
-        text.contains("on host a at 0.020 s") && text.contains("HashMap"),
+        text.contains("on host a at 0.000 s") && text.contains("HashMap"),
         "{text}"
     );
     assert!(echo_cluster(1, 3).run_twice().is_ok());

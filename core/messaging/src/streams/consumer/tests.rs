@@ -113,10 +113,13 @@ fn unsubscribed(n: u8) -> Output {
 
 /// Advances to the next timeout and returns the outputs.
 fn wait(machine: &mut ConsumerMachine, now: &mut Instant) -> Vec<Output> {
-    let (deadline, _) = machine.poll_timeout().unwrap();
+    let (deadline, reason) = machine.poll_timeout().unwrap();
     *now = deadline;
     machine.handle_timeout(*now);
-    drain(machine)
+    match drain(machine) {
+        outputs if outputs.is_empty() && reason == "answer" => wait(machine, now),
+        outputs => outputs,
+    }
 }
 
 #[test]
