@@ -428,7 +428,7 @@ pub fn seeds() -> Vec<Seed> {
     );
     let report = sharing::Request::Report(ChannelId(3), Report::default());
     add(
-        "report",
+        "subscribe-report",
         &encode(&report).expect("the message can be encoded"),
     );
     add(

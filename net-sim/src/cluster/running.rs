@@ -79,6 +79,9 @@ impl<'a> ActiveRun<'a> {
             return Err(simulation.failed_to_set_up(reason));
         }
         let panics = PanicWatch::begin();
+        #[expect(clippy::disallowed_types, reason = "only the side effect is needed")]
+        // A thread draws the keys of its hash maps once, which would change only its first run.
+        let _ = std::hash::RandomState::new();
         let randomness = SeededRandomness::enter(simulation.seed, "randomness of the system");
         let clocks = Clocks::exact(SimTime::ZERO).enter();
         let streams = Streams::new(simulation.seed);

@@ -271,7 +271,12 @@ pub(super) async fn run_operator(run: &SystemRun, network: &Network) -> Infallib
         let may_be_needed = run.epoch().is_none() || run.contract().was_majority_damaged();
         if run.has_operator.get() && run.roll(10) == 0 {
             let is_allowed = |command: &OperatorCommand| {
-                command.2 == Operation::Delete || (may_be_needed && is_justified(run))
+                // The other workloads abandon a new group that cannot be created (W2).
+                let needs_creation = run.dynamic.is_creation_blocked.get()
+                    && run.setup.features.contains(&Feature::Workers);
+                command.2 == Operation::Delete
+                    || (command.2 == Operation::Create && needs_creation)
+                    || (may_be_needed && is_justified(run))
             };
             let remedies = remedies(run, network).filter(is_allowed);
             run.remedies.borrow_mut().extend(remedies);

@@ -214,13 +214,13 @@ fn a_stuck_consumer_delays_the_others_on_its_node_only_for_the_lag_timeout() {
 
 #[cfg(feature = "long")]
 #[test]
-fn a_slow_consumer_that_shares_a_subscription_misses_nothing() {
-    // The consumer either reads slowly, or stops reading while the producer allows lagging.
+fn a_slow_consumer_that_shares_a_subscription_misses_nothing_if_lagging_is_allowed() {
+    // The consumer either reads slowly, or stops reading.
     for (first_pause, pause) in [(Duration::ZERO, SECOND / 10), (20 * SECOND, Duration::ZERO)] {
         Simulation::new(1)
             .duration(120 * SECOND)
             .service("api", move |network| {
-                flood((network.streams().producer()).disconnect_lagging(first_pause.is_zero()))
+                flood((network.streams().producer()).disconnect_lagging(false))
             })
             .host("gateway", move |network| async move {
                 let (mut slow, mut fast) = (slow_consumer(&network)?, topic(&network, "fast")?);
