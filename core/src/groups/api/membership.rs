@@ -163,7 +163,8 @@ fn explain(refusal: LeaveRefusal) -> Error {
             ErrorKind::Unavailable,
             "the remaining voters would lack a majority; restart or replace the unreachable voters \
              first, or run `smalti group remove`; if voters report missing events, start a member \
-             that has a copy, or run `smalti group declare-lost`",
+             that has a copy, or run `smalti group declare-lost`; if all voters are healthy, the \
+             leader is still verifying its copy, so try again",
         ),
     }
 }

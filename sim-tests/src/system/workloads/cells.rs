@@ -125,7 +125,12 @@ impl CellWorkload {
             }
         };
         if keeper != host {
-            cell.leave().await?;
+            // On a slow disk, the leader can take longer to verify its copy than one call waits.
+            while let Err(error) = cell.leave().await {
+                if !error.is_retryable() {
+                    return Err(error.into());
+                }
+            }
             reached("a server left a group");
         }
         self.left.borrow_mut().insert(host.to_owned());
