@@ -257,6 +257,7 @@ mutants! {
     StateNotPublished: "local reads include a write once it has returned",
     ResumedWatchSkipsChange: "a watch resumes with the first change after its version",
     SnapshotOmitsTimers: "a member that restores a snapshot emits the same events as the others",
+    SessionOutlivesTtl: "the owner of a session that is not renewed loses it after its TTL",
     FencingTokenReused: "each claim of a lease has a higher token than all earlier ones",
     BusyLinkCountsAsStarved: "a consumer is not starved while its own link is busy",
     SilentTopicCountsAsStarved: "a consumer is starved only if it has received messages recently",

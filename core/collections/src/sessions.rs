@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
+use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant, WallTime};
 
 /// The maximum number of sessions in one command.
@@ -168,9 +169,11 @@ impl SessionKeeper {
 
     /// Records the success of an update that was sent at `sent`.
     pub(crate) fn renewed(&mut self, sent: Moment) {
+        // Safety: other nodes may expire the session once its TTL has elapsed.
+        let ttl = self.ttl * if mutant!(SessionOutlivesTtl) { 2 } else { 1 };
         self.deadline = Moment {
-            monotonic: sent.monotonic + self.ttl,
-            wall: sent.wall + self.ttl,
+            monotonic: sent.monotonic + ttl,
+            wall: sent.wall + ttl,
         };
         self.renew_at = sent.monotonic + self.ttl / 3;
     }

@@ -66,7 +66,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::DownloadSpaceUnchecked
         | Mutant::RestoreSpaceUnchecked
         | Mutant::FailedNodeNotAvoided
-        | Mutant::ReleasedWhileHeld
+        | Mutant::SessionOutlivesTtl
         | Mutant::ReceivedMessagesRequestedAgain
         | Mutant::SoleSlowConsumerDropped
         | Mutant::BatchAppliedInPart
@@ -137,6 +137,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::StaleUpdateApplied
         | Mutant::RestoreLowersToken
         | Mutant::LeaseTimedFromReply
+        | Mutant::ReleasedWhileHeld
         | Mutant::SuspendIgnored
         | Mutant::FailedReleaseForgotten
         | Mutant::LeaseOutlivesGeneration
