@@ -84,17 +84,21 @@ def sequence(actors, steps):
 
 def overview():
     parts = []
-    for i, role in enumerate(["Raft leader", "Raft follower", "Raft follower"]):
-        x = 15 + 240 * i
+    for name, x, y, role in [("A", 255, 12, "leader"), ("B", 15, 196, "follower"), ("C", 495, 196, "follower")]:
         parts += [
-            rect(x, 12, 210, 178, GREY, MUTED),
-            text(x + 105, 34, f"Process {'ABC'[i]}", color=MUTED),
-            box(x + 12, 46, 186, 40, AMBER, "Your application"),
-            box(x + 12, 94, 186, 84, BLUE, "Smalti", "streams, calls, collections", role),
-            arrow(x + 105, 180, x + 105, 222, both=True),
+            rect(x, y, 210, 140, GREY, MUTED),
+            text(x + 105, y + 20, f"Process {name}", color=MUTED),
+            box(x + 12, y + 30, 186, 34, AMBER, "Your application"),
+            box(x + 12, y + 72, 186, 56, BLUE, "Smalti", f"Raft {role}"),
         ]
-    parts.append(box(15, 224, 690, 40, GREY, "QUIC: gossip discovery, pub/sub, RPC and Raft replication"))
-    return svg(276, parts)
+    parts += [
+        arrow(253, 112, 140, 194, both=True),
+        arrow(467, 112, 580, 194, both=True),
+        arrow(227, 296, 493, 296, both=True),
+        text(360, 218, "Direct QUIC connections", weight="bold"),
+        text(360, 238, "gossip, pub/sub, RPC, Raft"),
+    ]
+    return svg(348, parts)
 
 
 def architecture():

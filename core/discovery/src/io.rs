@@ -185,7 +185,7 @@ pub enum RequestError {
     Refused(#[from] EntryRefusal),
     /// The peer was unreachable or the sync was interrupted. Entries received until then are
     /// retained.
-    #[error("catalog sync with {peer} failed: {failure}")]
+    #[error("catalog sync with {} failed: {failure}", peer.short())]
     SyncFailed {
         /// The peer.
         peer: PeerId,

@@ -13,7 +13,7 @@ pub enum LinkError {
     #[error(transparent)]
     Dial(#[from] DialError),
     /// The peer rejected the connection.
-    #[error("peer {peer} refuses this node: {code}{}{reason}", if reason.is_empty() { "" } else { ": " })]
+    #[error("peer {} refuses this node: {code}{}{reason}", peer.short(), if reason.is_empty() { "" } else { ": " })]
     Refused {
         /// The peer.
         peer: PeerId,
@@ -23,7 +23,7 @@ pub enum LinkError {
         reason: String,
     },
     /// This node rejected the peer's handshake.
-    #[error("peer {peer} is refused: {error}")]
+    #[error("peer {} is refused: {error}", peer.short())]
     Hello {
         /// The peer.
         peer: PeerId,
@@ -31,7 +31,7 @@ pub enum LinkError {
         error: Box<HelloError>,
     },
     /// The peer connected but did not complete the handshake in time.
-    #[error("handshake with peer {peer} timed out")]
+    #[error("handshake with peer {} timed out", peer.short())]
     HelloTimeout {
         /// The peer.
         peer: PeerId,
@@ -44,13 +44,13 @@ pub enum LinkError {
     #[error("the peer is this node itself")]
     LocalPeer,
     /// The peer repeatedly admitted this node and then closed the connection.
-    #[error("peer {peer} closes every connection right after admitting this node")]
+    #[error("peer {} closes every connection right after admitting this node", peer.short())]
     Unstable {
         /// The peer.
         peer: PeerId,
     },
     /// The peer closed the link without a valid response.
-    #[error("peer {peer} did not respond to the request")]
+    #[error("peer {} did not respond to the request", peer.short())]
     NoResponse {
         /// The peer.
         peer: PeerId,

@@ -179,7 +179,7 @@ impl<E: Datum> OutputConsumerBuilder<E> {
             return Err(shutting_down().into());
         }
         let worker = OutputWorker {
-            client: EventClient::new(groups, credentials, start),
+            client: EventClient::new(groups, name.clone(), credentials, start),
             feed,
             name,
             is_subscribed: false,

@@ -274,7 +274,7 @@ pub enum DialError {
         addresses: Vec<SocketAddr>,
     },
     /// A node with a different id responded.
-    #[error("the node at {address} is not peer {peer}")]
+    #[error("the node at {address} is not peer {}", peer.short())]
     WrongPeer {
         /// The dialed peer.
         peer: PeerId,
@@ -305,7 +305,10 @@ pub enum DialError {
 
 /// Describes the target of a dial for an error message.
 fn describe_target(peer: Option<&PeerId>) -> String {
-    peer.map_or_else(|| "the peer".to_owned(), |peer| format!("peer {peer}"))
+    peer.map_or_else(
+        || "the peer".to_owned(),
+        |peer| format!("peer {}", peer.short()),
+    )
 }
 
 /// The reason why a connection ended.

@@ -694,7 +694,7 @@ pub enum ProducerError<D> {
     /// require [explicit ids](ProducerBuilder::with_stream_id).
     #[error(
         "this node already produces stream {} with type `{existing}` instead of `{requested}`; \
-         set another id with `with_stream_id`", stream.short()
+         set another id with `with_stream_id`", stream.label()
     )]
     TypeDiffers {
         /// The stream.

@@ -22,7 +22,7 @@ use crate::{dashboard, secret};
 const EXIT_CODES: &str = "\
 Exit codes:
   0  success
-  1  the command failed, inspect or top found a problem, or a token is invalid
+  1  the command failed, inspect found a problem, or a token is invalid
   2  the command line is invalid, or the command could not join the network
      (node and dashboard exit with 1 if they fail to start)
 
@@ -83,9 +83,7 @@ impl Arguments {
             Command::Group { command } => (1, command.arguments().observer.common.logging),
             Command::Log { command } => (1, command.observer().common.logging),
             Command::Ticket(ticket) => (1, ticket.logging),
-            // Use the lowest log level, because logs would corrupt the display.
-            Command::Top(top) => (0, top.common.logging),
-            Command::Completions { .. } => (
+            Command::Options | Command::Completions { .. } => (
                 0,
                 LoggingFlags {
                     verbose: 0,
@@ -105,14 +103,12 @@ pub(crate) enum Command {
     /// until Ctrl-C or SIGTERM, and then leaves the network gracefully.
     ///
     /// Example: smalti node -n market --data-dir data --listen 0.0.0.0:4433
-    #[command(after_long_help = EXIT_CODES)]
     Node(NodeArguments),
     /// Print the id that belongs to a node key or an operator key
     ///
     /// Without a key, the command generates a new key and prints it together with its id.
     ///
     /// Example: smalti id --node-key-file operator.key
-    #[command(after_long_help = EXIT_CODES)]
     Id(IdArguments),
     /// Generate a random secret
     ///
@@ -120,7 +116,6 @@ pub(crate) enum Command {
     /// secret, a node key or an operator key.
     ///
     /// Example: (umask 077; smalti secret > network.secret)
-    #[command(after_long_help = EXIT_CODES)]
     Secret(LoggingFlags),
     /// Show the peers, streams, groups and problems of a network
     ///
@@ -128,7 +123,6 @@ pub(crate) enum Command {
     /// only if the command has the credentials of `smalti get`.
     ///
     /// Example: smalti inspect -n market -b "$NODE" --json
-    #[command(after_long_help = EXIT_CODES)]
     Inspect(InspectArguments),
     /// Print the contents of a collection as JSON lines
     ///
@@ -136,7 +130,7 @@ pub(crate) enum Command {
     /// The read is linearizable. It requires the collection's secret and tickets, if any.
     ///
     /// Example: smalti get prices bread -n market -b "$NODE"
-    #[command(after_long_help = EXIT_CODES, allow_negative_numbers = true)]
+    #[command(allow_negative_numbers = true)]
     Get {
         #[command(flatten)]
         options: GetArguments,
@@ -150,7 +144,7 @@ pub(crate) enum Command {
     /// continues at another member after a failure. It fails after 10 s without any member.
     ///
     /// Example: smalti watch prices -n market -b "$NODE"
-    #[command(after_long_help = EXIT_CODES, allow_negative_numbers = true)]
+    #[command(allow_negative_numbers = true)]
     Watch(CollectionArguments),
     /// Set a key of a map, an item of a set, or a cell
     ///
@@ -159,7 +153,7 @@ pub(crate) enum Command {
     /// collection has one. It prints the version of the collection after the write.
     ///
     /// Example: smalti put prices bread 310 -n market -b "$NODE"
-    #[command(after_long_help = EXIT_CODES, allow_negative_numbers = true)]
+    #[command(allow_negative_numbers = true)]
     Put {
         /// The name or group id prefix of the collection
         #[arg(value_name = "COLLECTION")]
@@ -182,7 +176,7 @@ pub(crate) enum Command {
     /// absent, and prints whether it has removed anything.
     ///
     /// Example: smalti remove prices bread -n market -b "$NODE"
-    #[command(after_long_help = EXIT_CODES, allow_negative_numbers = true)]
+    #[command(allow_negative_numbers = true)]
     Remove {
         /// The name or group id prefix of the collection
         #[arg(value_name = "COLLECTION")]
@@ -203,7 +197,7 @@ pub(crate) enum Command {
     /// consumer stops at a message that it cannot decode.
     ///
     /// Example: smalti append orders '{"item":"bread"}' -n market -b "$NODE"
-    #[command(after_long_help = EXIT_CODES, allow_negative_numbers = true)]
+    #[command(allow_negative_numbers = true)]
     Append {
         /// The name or group id prefix of the log
         #[arg(value_name = "LOG")]
@@ -225,26 +219,16 @@ pub(crate) enum Command {
     /// and applies backpressure if its output is slow.
     ///
     /// Example: smalti tap orders --count 10 -n market -b "$NODE"
-    #[command(after_long_help = EXIT_CODES)]
     Tap(TapArguments),
-    /// Monitor a network in the terminal
-    ///
-    /// The display is refreshed every second. Press q to quit.
-    ///
-    /// Example: smalti top -n market -b "$NODE"
-    #[command(after_long_help = EXIT_CODES)]
-    Top(ObserverArguments),
     /// Generate keys, and issue and check tickets (JWT)
     ///
     /// Example: smalti ticket issue --key issuer.pem --node "$ID" --expires-in 12h
-    #[command(after_long_help = EXIT_CODES)]
     Ticket(TicketArguments),
     /// Monitor a network in the browser
     ///
     /// Prints the address of the page, and runs until Ctrl-C.
     ///
     /// Example: smalti dashboard -n market -b "$NODE" --http 127.0.0.1:8090
-    #[command(after_long_help = EXIT_CODES)]
     Dashboard(DashboardArguments),
     /// Manage Raft groups
     ///
@@ -254,7 +238,6 @@ pub(crate) enum Command {
     /// write key and tickets, if any.
     ///
     /// Example: smalti group backup orders orders.backup -n market -b "$NODE"
-    #[command(after_long_help = EXIT_CODES)]
     Group {
         #[command(subcommand)]
         command: Box<GroupCommand>,
@@ -265,11 +248,14 @@ pub(crate) enum Command {
     /// `smalti group`.
     ///
     /// Example: smalti log read orders --last 10 -n market -b "$NODE"
-    #[command(after_long_help = EXIT_CODES)]
     Log {
         #[command(subcommand)]
         command: Box<LogCommand>,
     },
+    /// Show the options for connections and credentials
+    ///
+    /// Example: smalti options
+    Options,
     /// Print a shell completion script
     ///
     /// Example: source <(smalti completions bash)

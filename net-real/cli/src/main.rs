@@ -4,6 +4,7 @@ mod args;
 mod dashboard;
 mod data;
 mod group;
+mod help;
 mod id;
 mod inspect;
 mod log;
@@ -11,19 +12,18 @@ mod node;
 mod observer;
 mod secret;
 mod ticket;
-mod top;
 
 use std::io::Write as _;
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser};
+use clap::CommandFactory;
 use tracing_subscriber::EnvFilter;
 
 use crate::args::{Arguments, Command, Verbosity};
 use crate::data::write::{append, put, remove};
 
 fn main() -> ExitCode {
-    let arguments = Arguments::parse();
+    let arguments = help::parse_arguments();
     if let Some(message) = arguments.renamed_option() {
         return fail(&Failure::Impossible(message.to_owned()), 2);
     }
@@ -73,7 +73,7 @@ fn main() -> ExitCode {
         }
         Command::Secret(_) => exit_code(secret::run()),
         Command::Ticket(arguments) => exit_code_of_check(ticket::run(arguments)),
-        Command::Top(arguments) => exit_code_of_check(runtime.block_on(top::run(arguments))),
+        Command::Options => exit_code(print(&help::shared_options())),
     }
 }
 

@@ -41,7 +41,8 @@ pub(crate) fn trace() {
         };
         tracing_subscriber::fmt()
             .with_env_filter(filter)
-            .with_test_writer()
+            // The test harness does not capture this writer, so `--nocapture` is not needed.
+            .with_writer(std::io::stderr)
             .init();
     });
 }

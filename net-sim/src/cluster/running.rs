@@ -246,8 +246,8 @@ impl<'a> ActiveRun<'a> {
         let clocks = Clocks::exact(now).enter();
         without_logging(|| {
             tear_down(true, || {
-                drop((self.script.take(), self.phases.take_running()))
-            })
+                drop((self.script.take(), self.phases.take_running()));
+            });
         });
         drop(clocks);
         without_logging(|| drop(self));

@@ -1,5 +1,7 @@
 //! Reads a group's events from its members, and fails over between them.
 
+use std::sync::Arc;
+
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::time::Duration;
 use smalti_consensus::clients::Service;
@@ -29,9 +31,14 @@ pub(crate) struct EventClient {
 }
 
 impl EventClient {
-    pub(crate) fn new(groups: Groups, credentials: GroupCredentials, start: EventStart) -> Self {
+    pub(crate) fn new(
+        groups: Groups,
+        name: Arc<str>,
+        credentials: GroupCredentials,
+        start: EventStart,
+    ) -> Self {
         Self {
-            search: MemberSearch::new(groups, credentials),
+            search: MemberSearch::new(groups, name, credentials),
             follower: EventFollower::new(start),
             source: None,
         }
@@ -47,7 +54,12 @@ impl EventClient {
     ) -> Option<EventBatch> {
         let (epoch, next) = (EventEpoch::NONE, offset);
         let start = EventStart::At(EventPosition { epoch, next });
-        let mut client = Self::new(groups.clone(), GroupCredentials::new(group), start);
+        let mut client = Self::new(
+            groups.clone(),
+            groups.name_of(group),
+            GroupCredentials::new(group),
+            start,
+        );
         if client
             .search
             .target

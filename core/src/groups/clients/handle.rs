@@ -116,7 +116,7 @@ impl ClientOptions {
                 // No handle exists before the first gateway has reported the versions.
                 knows_voters: Arc::new(AtomicBool::new(true)),
             });
-            let search = MemberSearch::new(groups.clone(), credentials.clone());
+            let search = MemberSearch::new(groups.clone(), queue.name.clone(), credentials.clone());
             let worker = ClientWorker::new(
                 queue.clone(),
                 state_sender,

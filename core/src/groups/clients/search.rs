@@ -1,6 +1,7 @@
 //! Finds a member of a group that accepts a request, and checks its credentials.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 use smalti_base::id::{Digest, GroupId, PeerId};
@@ -64,16 +65,19 @@ struct PendingRequests {
 
 /// The driver of a [`MemberSelection`].
 pub(super) struct MemberSearch {
+    /// The name of the group, for logs.
+    name: Arc<str>,
     pub(super) target: ClientTarget,
     pub(super) selection: MemberSelection,
     requests: PendingRequests,
 }
 
 impl MemberSearch {
-    pub(super) fn new(groups: Groups, credentials: GroupCredentials) -> Self {
+    pub(super) fn new(groups: Groups, name: Arc<str>, credentials: GroupCredentials) -> Self {
         let group = credentials.group();
         let (keys, gate) = groups.complete(credentials);
         Self {
+            name,
             target: ClientTarget {
                 groups,
                 group,
@@ -142,7 +146,7 @@ impl MemberSearch {
                 Some(Err(_)) => std::future::pending().await,
                 None => warn_limited!(
                     node.tasks,
-                    group = %self.target.group.short(),
+                    group = %self.name,
                     "found no member of the group; check the name and the keys"
                 ),
             }

@@ -10,7 +10,7 @@ use smalti_base::sync::IgnorePoison;
 use tokio::net::TcpListener;
 
 use crate::args::DashboardArguments;
-use crate::observer::{Observer, observe};
+use crate::observer::{Observer, Report, observe};
 use crate::{Failure, print};
 
 /// The self-contained HTML page.
@@ -26,13 +26,14 @@ pub(crate) async fn run(arguments: DashboardArguments) -> Result<(), Failure> {
     let listener = TcpListener::bind(address).await.map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
     let shown = observe(arguments.observer, None, async |observer| {
-        let state = Arc::new(Mutex::new(observer.observe().await.to_json()));
+        let report = observer.observe().await;
+        let state = Arc::new(Mutex::new(report.to_json()));
         print(&format!("http://{address}\n"))?;
         let shown = state.clone();
         let hosts = arguments.allowed_host;
         select! {
             () = http::serve(listener, move |target| answer(target, &hosts, &shown)) => Ok(()),
-            () = refresh_state(observer, &state) => Ok(()),
+            () = refresh_state(observer, report, &state) => Ok(()),
         }
     });
     match shown.await {
@@ -43,11 +44,12 @@ pub(crate) async fn run(arguments: DashboardArguments) -> Result<(), Failure> {
 }
 
 /// Refreshes `state` periodically until the future is dropped.
-async fn refresh_state(observer: &mut Observer, state: &Mutex<String>) {
+async fn refresh_state(observer: &mut Observer, mut report: Report, state: &Mutex<String>) {
     loop {
         observer.sleep(INTERVAL).await;
-        let report = observer.observe().await.to_json();
-        *state.lock().ignore_poison() = report;
+        let earlier = std::mem::replace(&mut report, observer.observe().await);
+        report.retain_failed(earlier);
+        *state.lock().ignore_poison() = report.to_json();
     }
 }
 

@@ -353,7 +353,7 @@ pub(super) fn candidate(group: &Group) -> Result<PeerId, String> {
 /// Returns the group with this id.
 pub(super) fn find(report: &Report, id: GroupId) -> Result<&Group, String> {
     let group = report.groups.iter().find(|it| it.id == id);
-    group.ok_or_else(|| format!("no member of group {} is reachable", id.short()))
+    group.ok_or_else(|| format!("no member of group {} is reachable", id.label()))
 }
 
 /// Returns the voter whose name is `wanted`, or whose id starts with it.
@@ -420,6 +420,7 @@ mod tests {
             leader: has_quorum.then(|| peer(2)),
             term: 4,
             committed: 9,
+            commits_per_s: 0.0,
             voters: vec![peer(1), peer(2), peer(3)],
             missing: (!has_quorum).then(|| vec![peer(3)]),
             collection: None,

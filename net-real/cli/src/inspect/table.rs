@@ -19,11 +19,7 @@ impl Report {
         let functions = self.functions.iter().map(function_row).collect();
         append(&mut text, FUNCTION_COLUMNS, functions);
         let groups = self.groups.iter().flat_map(member_rows).collect();
-        append(
-            &mut text,
-            with_tolerance(MEMBER_COLUMNS, "TOLERATES"),
-            groups,
-        );
+        append(&mut text, MEMBER_COLUMNS, groups);
         let logs = self.groups.iter().flat_map(log_rows).collect();
         append(&mut text, LOG_COLUMNS, logs);
         let disks = self.peers.iter().filter_map(disk_row).collect();
@@ -78,7 +74,7 @@ impl Report {
 }
 
 /// The columns of [`stream_row`].
-pub(crate) const STREAM_COLUMNS: [&str; 7] = [
+const STREAM_COLUMNS: [&str; 7] = [
     "STREAM",
     "PRODUCERS",
     "CONSUMERS",
@@ -89,25 +85,26 @@ pub(crate) const STREAM_COLUMNS: [&str; 7] = [
 ];
 
 /// The columns of [`function_row`].
-pub(crate) const FUNCTION_COLUMNS: [&str; 6] = [
+const FUNCTION_COLUMNS: [&str; 6] = [
     "FUNCTION", "HANDLERS", "CALLERS", "CALLS/S", "MEAN", "REFUSED",
 ];
 
-/// The columns of [`member_row`].
-pub(crate) const MEMBER_COLUMNS: [&str; 7] = [
+/// The columns of [`member_rows`].
+const MEMBER_COLUMNS: [&str; 8] = [
     "GROUP",
     "PEER",
     "ROLE",
     "TERM",
     "COMMITTED",
+    "TOLERATES",
     "BEHIND",
     "STATE",
 ];
 
 /// The columns of [`peer_row`].
-pub(crate) const PEER_COLUMNS: [&str; 6] = ["PEER", "ADDRESS", "RTT", "UP", "TAGS", "STREAMS"];
+const PEER_COLUMNS: [&str; 6] = ["PEER", "ADDRESS", "RTT", "UP", "TAGS", "STREAMS"];
 
-pub(crate) fn peer_row(peer: &Peer) -> [String; 6] {
+fn peer_row(peer: &Peer) -> [String; 6] {
     let address = match peer.addresses.as_slice() {
         _ if peer.relayed => "relayed".to_owned(),
         [] => "-".to_owned(),
@@ -118,14 +115,17 @@ pub(crate) fn peer_row(peer: &Peer) -> [String; 6] {
         peer.id.short(),
         address,
         peer.rtt_us.map_or_else(|| "-".to_owned(), milliseconds),
-        human_duration(Duration::from_millis(peer.uptime_ms)),
+        match peer.answers {
+            true => human_duration(Duration::from_millis(peer.uptime_ms)),
+            false => "down".to_owned(),
+        },
         list(&peer.tags),
         list(&peer.streams),
     ]
 }
 
 /// The columns of [`log_rows`].
-pub(crate) const LOG_COLUMNS: [&str; 8] = [
+const LOG_COLUMNS: [&str; 8] = [
     "LOG",
     "FIRST",
     "NEXT",
@@ -137,7 +137,7 @@ pub(crate) const LOG_COLUMNS: [&str; 8] = [
 ];
 
 /// Returns one row for each consumer group of a log, or a single row if it has none.
-pub(crate) fn log_rows(group: &Group) -> Vec<[String; 8]> {
+fn log_rows(group: &Group) -> Vec<[String; 8]> {
     let Some(log) = &group.log else {
         return Vec::new();
     };
@@ -188,7 +188,7 @@ fn disk_row(peer: &Peer) -> Option<[String; 6]> {
     ])
 }
 
-pub(crate) fn stream_row(stream: &Stream) -> [String; 7] {
+fn stream_row(stream: &Stream) -> [String; 7] {
     [
         shortened(&stream.name),
         stream.producers.len().to_string(),
@@ -200,7 +200,7 @@ pub(crate) fn stream_row(stream: &Stream) -> [String; 7] {
     ]
 }
 
-pub(crate) fn function_row(function: &Function) -> [String; 6] {
+fn function_row(function: &Function) -> [String; 6] {
     [
         shortened(&function.name),
         function.handlers.len().to_string(),
@@ -213,37 +213,36 @@ pub(crate) fn function_row(function: &Function) -> [String; 6] {
     ]
 }
 
-pub(crate) fn member_row(group: &Group, member: &Member) -> [String; 7] {
-    [
-        shortened(&group.name),
-        member.peer.short(),
-        member.role.to_owned(),
-        group.term.to_string(),
-        group.committed.to_string(),
-        member.behind.to_string(),
-        member.state(),
-    ]
-}
-
-/// Returns the rows of a group's members, leader first. Group-wide values appear only in the first
-/// row.
+/// Returns the rows of a group's members, leader first, and of the voters that have not reported.
+/// Group-wide values appear only in the first row.
 fn member_rows(group: &Group) -> Vec<[String; 8]> {
+    let row = |peer: &PeerId, role: &str, behind: String, state: String| {
+        [
+            shortened(&group.name),
+            peer.short(),
+            role.to_owned(),
+            group.term.to_string(),
+            group.committed.to_string(),
+            group.tolerates.to_string(),
+            behind,
+            state,
+        ]
+    };
     let mut members: Vec<&Member> = group.members.iter().collect();
-    members.sort_by_key(|member| (member.role != "leader", member.peer));
-    let row = |it| with_tolerance(member_row(group, it), group.tolerates.to_string());
-    let mut rows: Vec<_> = members.into_iter().map(row).collect();
+    members.sort_by_cached_key(|member| (member.role != "leader", member.peer.short()));
+    let absent = group.voters.iter();
+    let absent = absent.filter(|voter| !members.iter().any(|it| it.peer == **voter));
+    let mut rows: Vec<_> = members
+        .iter()
+        .map(|it| row(&it.peer, it.role, it.behind.to_string(), it.state()))
+        .chain(absent.map(|voter| row(voter, "-", "-".to_owned(), "down".to_owned())))
+        .collect();
     for row in rows.iter_mut().skip(1) {
         for of_group in [0, 3, 4, 5] {
             row[of_group].clear();
         }
     }
     rows
-}
-
-/// Inserts the `TOLERATES` column, for which `smalti top` has no room.
-fn with_tolerance<T>(row: [T; 7], tolerates: T) -> [T; 8] {
-    let [group, peer, role, term, committed, behind, state] = row;
-    [group, peer, role, term, committed, tolerates, behind, state]
 }
 
 /// Appends a table, unless it has no rows.
@@ -398,7 +397,8 @@ no problems
             leader: Some(peer(2)),
             term: 4,
             committed: 1_207,
-            voters: vec![peer(1), peer(2)],
+            commits_per_s: 0.0,
+            voters: vec![peer(1), peer(2), peer(3)],
             missing: None,
             collection: None,
             log: None,
@@ -425,6 +425,7 @@ shop.price  2         1        100      1.250 ms  7
 GROUP   PEER        ROLE      TERM  COMMITTED  TOLERATES  BEHIND  STATE
 prices  0202020202  leader    4     1207       0          0       online
         0101010101  follower                              2       catching up
+        0303030303  -                                     -       down
 
 1 problem:
   0101010101 has not caught up with group prices

@@ -1,6 +1,7 @@
 //! A temporary node that joins a network to inspect it. Every command that queries a network uses
 //! one.
 
+mod problems;
 mod report;
 
 use std::collections::{BTreeMap, BTreeSet};

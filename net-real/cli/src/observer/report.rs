@@ -1,5 +1,5 @@
-//! The results of an inspection, organized by group, stream and function, and the problems found.
-//! `--json` prints this report.
+//! The results of an inspection, organized by group, stream and function. `--json` prints this
+//! report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -14,9 +14,6 @@ use smalti::{FunctionId, GroupId, Network, PeerId, StreamId, Tag};
 use smalti_base::text;
 use smalti_core::internal::raw::{self, CollectionKind};
 use smalti_core::internal::{PeerPath, lasting_peers, path_to};
-
-/// The number of entries by which a member may lag before it is reported as a problem.
-const BEHIND_MAX: u64 = 10_000;
 
 /// Two successive rounds of inspection responses.
 pub(super) struct InspectionResponses<'a> {
@@ -63,10 +60,30 @@ pub(crate) struct Peer {
     /// announce every 15 s on average.
     pub(crate) silent_ms: u64,
     /// Whether the peer responded to the inspection. If not, it is missing from the streams, groups
-    /// and functions.
+    /// and functions. Of a voter that discovery has forgotten, only the id and the name are known.
     pub(crate) answers: bool,
     /// The peer's data directory, if it has one.
     pub(crate) disk: Option<smalti::monitoring::DiskMetrics>,
+}
+
+impl Peer {
+    /// Returns a peer that is not in the catalog.
+    pub(super) fn absent(id: PeerId) -> Self {
+        let label = id.short();
+        Self {
+            id,
+            name: (!id.to_string().starts_with(&label)).then_some(label),
+            addresses: Vec::new(),
+            relayed: false,
+            tags: Vec::new(),
+            streams: Vec::new(),
+            rtt_us: None,
+            uptime_ms: 0,
+            silent_ms: 0,
+            answers: false,
+            disk: None,
+        }
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -108,6 +125,8 @@ pub(crate) struct Group {
     pub(crate) term: u64,
     /// The highest commit index of any member.
     pub(crate) committed: u64,
+    /// The number of Raft entries that are committed per second. An entry can hold many writes.
+    pub(crate) commits_per_s: f64,
     #[serde(skip)]
     pub(crate) generation: Option<smalti::groups::Generation>,
     /// The number of entries that suspended members have discarded, and that no member has.
@@ -290,6 +309,12 @@ impl Report {
             .groups
             .iter_mut()
             .for_each(|it| it.detect_lost_quorum(answer));
+        // Discovery forgets a failed node, but its groups still depend on it.
+        let voters = report.groups.iter().flat_map(|it| it.voters.clone());
+        for voter in voters.collect::<BTreeSet<_>>() {
+            report.add_absent(Peer::absent(voter));
+        }
+        report.peers.sort_by_cached_key(|peer| peer.id.short());
         report.problems = report.find_problems();
         report
             .problems
@@ -297,24 +322,25 @@ impl Report {
         report
     }
 
-    fn find_problems(&self) -> Vec<String> {
-        let unresponsive = self.peers.iter().filter(|peer| !peer.answers);
-        let unresponsive = unresponsive.map(|peer| {
-            let (id, seconds) = (peer.id.short(), peer.silent_ms / 1_000);
-            format!("peer {id} is not responding; it last announced itself {seconds} s ago")
-        });
-        let groups = self.groups.iter().flat_map(Group::problems);
-        let disks = self.peers.iter().filter_map(|peer| {
-            let (id, disk) = (peer.id.short(), peer.disk?);
-            if disk.is_full {
-                return Some(format!(
-                    "peer {id}: disk full, rejecting new data; remove data or enlarge the volume"
-                ));
-            }
-            (disk.damage_found > disk.repairs)
-                .then(|| format!("peer {id}: stored data is damaged and not repaired yet"))
-        });
-        unresponsive.chain(disks).chain(groups).collect()
+    /// Adds the peers of an earlier report as unresponsive if no peer responds now. Discovery
+    /// forgets failed nodes, so the report would otherwise become empty.
+    pub(crate) fn retain_failed(&mut self, earlier: Self) {
+        if self.peers.iter().any(|peer| peer.answers) {
+            return;
+        }
+        for peer in earlier.peers {
+            self.add_absent(Peer {
+                name: peer.name,
+                addresses: peer.addresses,
+                ..Peer::absent(peer.id)
+            });
+        }
+    }
+
+    fn add_absent(&mut self, peer: Peer) {
+        if !self.peers.iter().any(|it| it.id == peer.id) {
+            self.peers.push(peer);
+        }
     }
 
     pub(crate) fn to_json(&self) -> String {
@@ -339,64 +365,6 @@ impl Group {
             self.missing = Some(missing);
         }
     }
-
-    fn problems(&self) -> Vec<String> {
-        let name = &self.name;
-        let lost = self.missing.as_deref();
-        let lost = lost.map(|missing| Unavailable::QuorumLost(missing.into()));
-        let of_member = |member: &Member| {
-            let peer = member.peer.short();
-            let Some(reason) = &member.unavailable else {
-                let behind = member.behind;
-                return (behind > BEHIND_MAX)
-                    .then(|| format!("group {name} on {peer}: {behind} entries behind"));
-            };
-            let remedy = match (reason.code, &lost) {
-                // Skip these reasons, because they result from the lost quorum, which is reported
-                // once for the whole group.
-                ("quorum_lost" | "no_leader" | "catching_up", Some(_)) => return None,
-                ("quorum_lost", None) if member.stranded => {
-                    "this member belongs to an earlier generation; run `smalti group recover`"
-                }
-                // Do not suggest `recover`. The other members have a quorum, so a recovery would
-                // fork the group.
-                ("quorum_lost", None) => "this member is partitioned; check its network",
-                _ => reason.remedy,
-            };
-            let description = &reason.description;
-            Some(format!("group {name} on {peer}: {description}; {remedy}"))
-        };
-        let of_group = lost
-            .iter()
-            .map(|lost| format!("group {name}: {lost}; {}", lost.remedy()));
-        let of_members = self.members.iter().filter_map(of_member);
-        let redundancy = (self.under_replicated && lost.is_none()).then(|| {
-            format!(
-                "group {name}: under-replicated, with {} of its replicas reachable; start the \
-                 missing nodes, or open or host the group on more nodes",
-                self.replicas
-            )
-        });
-        let consumer_groups = self.log.iter().flat_map(|log| &log.consumer_groups);
-        let dead_letters = consumer_groups.filter(|(_, it)| it.dead_letters > 0).map(|(of, it)| {
-            format!(
-                "log {name}: consumer group {of} has dead letters ({}); run `smalti log dead-letters {name}`",
-                it.dead_letters
-            )
-        });
-        let blocking_key = self.log.iter().flat_map(|log| &log.blocking_key).map(|(key, of)| {
-            format!(
-                "log {name}: too many messages wait for the key '{key}' in consumer group {of}, \
-                 which delays other keys; process them, or run `smalti log discard`"
-            )
-        });
-        of_group
-            .chain(redundancy)
-            .chain(of_members)
-            .chain(dead_letters)
-            .chain(blocking_key)
-            .collect()
-    }
 }
 
 fn groups(answers: &InspectionResponses<'_>) -> Vec<Group> {
@@ -419,8 +387,9 @@ fn groups(answers: &InspectionResponses<'_>) -> Vec<Group> {
         // member with the commit index of the previous inspection round.
         let before = answers.first.values().flat_map(|it| &it.groups);
         let before = before.filter(|it| it.group == id);
-        let before = before.map(|it| it.committed.0).max().unwrap_or(0);
+        let before = before.map(|it| it.committed.0).max();
         let committed = members.iter().map(|(_, it)| it.committed.0).max()?;
+        let commits = before.map_or(0, |before| committed.saturating_sub(before));
         let last = members.iter().map(|(_, it)| it.last.0).max()?;
         let written = members
             .iter()
@@ -438,7 +407,7 @@ fn groups(answers: &InspectionResponses<'_>) -> Vec<Group> {
             role: role(it.role),
             online: it.is_online,
             passive: it.is_passive,
-            behind: before.saturating_sub(
+            behind: before.unwrap_or(0).saturating_sub(
                 if it.is_passive {
                     it.committed
                 } else {
@@ -459,6 +428,7 @@ fn groups(answers: &InspectionResponses<'_>) -> Vec<Group> {
             leader: latest.leader,
             term: latest.term.0,
             committed,
+            commits_per_s: commits as f64 / answers.interval.as_secs_f64().max(0.001),
             generation: latest.generation,
             discarded: written.map_or(0, |written| written.0.saturating_sub(last)),
             voters: latest.voters.to_vec(),

@@ -1,7 +1,7 @@
 //! Runs the `smalti` command as real processes on loopback.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use std::io::{BufRead, BufReader, Read};
+use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
@@ -686,28 +686,24 @@ fn network_secret_allows_bootstrap_by_address_alone() {
 }
 
 #[test]
-fn help_names_every_option_and_exit_code() {
-    for command in ["node", "inspect"] {
-        let mut help = String::new();
-        let mut process = smalti(&[command, "--help"])
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
-        process
-            .stdout
-            .take()
-            .unwrap()
-            .read_to_string(&mut help)
-            .unwrap();
-        assert!(process.wait().unwrap().success());
-        for expected in [
-            "--network <NAME>",
-            "SMALTI_BOOTSTRAP",
-            "Exit codes",
-            "SMALTI_LOG",
-        ] {
-            assert!(help.contains(expected), "{help} lacks {expected}");
-        }
+fn the_help_shows_shared_options_and_exit_codes_once() {
+    let help = |arguments: &[&str]| {
+        let output = smalti(arguments).output().unwrap();
+        assert!(output.status.success());
+        text(&output.stdout)
+    };
+    assert!(help(&["--help"]).contains("Exit codes"));
+    assert!(help(&["node", "--help"]).contains("SMALTI_BOOTSTRAP"));
+    let (get, options) = (help(&["get", "--help"]), help(&["options"]));
+    assert!(
+        get.contains("smalti options") && get.contains("--allow-stale"),
+        "{get}"
+    );
+    for shared in ["SMALTI_BOOTSTRAP", "--network-secret", "--group-secret"] {
+        assert!(
+            options.contains(shared) && !get.contains(shared),
+            "{shared}"
+        );
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::time::{Duration, Instant};
 
 use crate::command::{LISTEN, Node, smalti};
 
@@ -67,4 +68,26 @@ fn only_allowed_hosts_are_served() {
         assert!(answer.starts_with(&expected), "{host}: {answer}");
         assert_eq!(answer.contains("peers"), status == 200, "{host}: {answer}");
     }
+}
+
+#[test]
+fn a_network_whose_nodes_have_stopped_is_a_problem() {
+    let node = Node::start(&["-n", "stopped", "--name", "last", LISTEN[0], LISTEN[1]]);
+    let mut command = smalti(&["dashboard", "-n", "stopped", "-b", &node.line]);
+    command.args(LISTEN).args(["--http", "127.0.0.1:0"]);
+    let dashboard = Node::spawn(command);
+    let address = dashboard.line.strip_prefix("http://").expect("it is a URL");
+    // A graceful exit removes the node from the catalog immediately.
+    node.signal("-TERM");
+    let deadline = Instant::now() + Duration::from_secs(60);
+    let state = loop {
+        let state: serde_json::Value = serde_json::from_str(&get(address, "/state")).expect("JSON");
+        if state["peers"][0]["rtt_us"].is_null() && state["peers"][0]["answers"] != true {
+            break state;
+        }
+        assert!(Instant::now() < deadline, "{state}");
+    };
+    let problem = state["problems"][0].as_str().expect("there is a problem");
+    assert!(problem.starts_with("no node is reachable"), "{state}");
+    assert_eq!(state["peers"][0]["name"], "last");
 }

@@ -486,16 +486,6 @@ async fn inspect_shows_how_many_failures_a_group_tolerates() {
 }
 
 #[test]
-fn the_help_lists_only_credentials_under_their_heading() {
-    for arguments in [&["put", "-h"][..], &["log", "drop", "-h"]] {
-        let help = String::from_utf8(smalti(arguments).output().unwrap().stdout).unwrap();
-        let (_, credentials) = help.split_once("Credentials:\n").unwrap();
-        let is_option = |line: &str| line.trim_start().starts_with("--");
-        assert!(credentials.lines().all(is_option), "{help}");
-    }
-}
-
-#[test]
 fn completions_cover_the_subcommands() {
     for shell in ["bash", "zsh", "fish"] {
         let output = smalti(&["completions", shell]).output().unwrap();

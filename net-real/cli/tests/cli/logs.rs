@@ -8,7 +8,6 @@ use smalti::{Network, SecretKey};
 use crate::authorization::{OPERATOR, node};
 use crate::command::bounded;
 use crate::data::{command, fails, output};
-use crate::terminal::InTerminal;
 
 /// Starts a node whose log `orders` has the messages `a` to `d`.
 async fn start() -> (Network, Log<String>) {
@@ -102,12 +101,6 @@ async fn dead_letters_are_shown_requeued_and_dropped() {
         text.contains("consumer group billing has dead letters (3)"),
         "{text}"
     );
-    let top = pty_process::blocking::Command::new(env!("CARGO_BIN_EXE_smalti"));
-    let mut top = InTerminal::start(top.args(command(&node, "top").as_std().get_args()));
-    top.type_in("l");
-    top.sees(&["CONSUMER GROUP", "DEAD", "orders"], &[]);
-    top.type_in("q");
-    top.ends();
     let listed = output(&node, "log dead-letters orders billing").await;
     let first = listed.lines().next().unwrap();
     let start = r#"{"consumer_group":"billing","offset":0,"key":"a","time":"20"#;

@@ -11,6 +11,3 @@ mod peers;
 mod replicas;
 mod secrets;
 mod streams;
-#[path = "../../../../examples/programs/tests/terminal/mod.rs"]
-mod terminal;
-mod top;

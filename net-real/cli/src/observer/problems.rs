@@ -1,0 +1,287 @@
+//! Derives the problems of a network from its report. One cause is reported as one problem.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use smalti::PeerId;
+use smalti::groups::Unavailable;
+
+use super::{Group, Member, Peer, Report};
+
+/// The number of entries by which a member may lag before it is reported as a problem.
+const BEHIND_MAX: u64 = 10_000;
+
+/// The maximum number of names that a problem lists.
+const NAMES_MAX: usize = 8;
+
+impl Report {
+    /// Returns the problems of the nodes, followed by those of the groups.
+    pub(super) fn find_problems(&self) -> Vec<String> {
+        if !self.peers.iter().any(|peer| peer.answers) {
+            let problem = "no node is reachable; check that the nodes are running, and that this \
+                           machine can reach them";
+            return vec![problem.to_owned()];
+        }
+        let down = self.peers.iter().filter(|peer| !peer.answers);
+        let down: BTreeSet<PeerId> = down.map(|peer| peer.id).collect();
+        let (affected, others): (Vec<&Group>, Vec<&Group>) =
+            self.groups.iter().partition(|it| it.is_affected_by(&down));
+        outage(&down, &affected)
+            .into_iter()
+            .chain(self.peers.iter().filter_map(disk_problem))
+            .chain(others.into_iter().filter_map(Group::redundancy_problem))
+            .chain(self.member_problems())
+            .chain(self.groups.iter().flat_map(Group::log_problems))
+            .collect()
+    }
+
+    /// Returns one problem for each reason that members report, with all of its groups and nodes.
+    fn member_problems(&self) -> impl Iterator<Item = String> {
+        let full = self
+            .peers
+            .iter()
+            .filter(|peer| peer.disk.is_some_and(|it| it.is_full));
+        let full: BTreeSet<PeerId> = full.map(|peer| peer.id).collect();
+        let mut causes: BTreeMap<String, (BTreeSet<String>, BTreeSet<String>)> = BTreeMap::new();
+        for group in &self.groups {
+            for member in &group.members {
+                if member.reports("disk_full") && full.contains(&member.peer) {
+                    continue;
+                }
+                if let Some(cause) = group.member_problem(member) {
+                    let (groups, peers) = causes.entry(cause).or_default();
+                    groups.insert(group.name.clone());
+                    peers.insert(member.peer.short());
+                }
+            }
+        }
+        causes.into_iter().map(|(cause, (groups, peers))| {
+            format!("{} on {}: {cause}", counted("group", groups), list(peers))
+        })
+    }
+}
+
+/// Describes the nodes that are down together with their effect on the groups.
+fn outage(down: &BTreeSet<PeerId>, affected: &[&Group]) -> Option<String> {
+    let nodes = counted("node", down.iter().map(PeerId::short).collect());
+    let mut parts = match down.len() {
+        0 => return None,
+        1 => vec![format!("{nodes} is not responding")],
+        _ => vec![format!("{nodes} are not responding")],
+    };
+    let groups = |is_lost: bool| -> BTreeSet<String> {
+        let groups = affected.iter().filter(|it| it.missing.is_some() == is_lost);
+        groups.map(|it| it.name.clone()).collect()
+    };
+    let (lost, degraded) = (groups(true), groups(false));
+    let remedy = match lost.is_empty() {
+        true => "restart, reconnect or replace the affected nodes",
+        false => Unavailable::QuorumLost(down.iter().copied().collect()).remedy(),
+    };
+    for (effect, groups) in [("quorum lost", lost), ("a voter is missing", degraded)] {
+        if !groups.is_empty() {
+            parts.push(format!("{effect} in {}", counted("group", groups)));
+        }
+    }
+    Some(format!("{}; {remedy}", parts.join("; ")))
+}
+
+fn disk_problem(peer: &Peer) -> Option<String> {
+    let (id, disk) = (peer.id.short(), peer.disk?);
+    if disk.is_full {
+        return Some(format!(
+            "node {id}: disk full, rejecting new data; remove data or enlarge the volume"
+        ));
+    }
+    (disk.damage_found > disk.repairs)
+        .then(|| format!("node {id}: stored data is damaged and not repaired yet"))
+}
+
+impl Group {
+    /// Returns whether the nodes in `down` explain the group's lost quorum or missing replica.
+    fn is_affected_by(&self, down: &BTreeSet<PeerId>) -> bool {
+        match &self.missing {
+            Some(missing) => !missing.is_empty() && missing.iter().all(|it| down.contains(it)),
+            None => self.voters.iter().any(|it| down.contains(it)),
+        }
+    }
+
+    fn redundancy_problem(&self) -> Option<String> {
+        let name = &self.name;
+        if let Some(missing) = self.missing.as_deref() {
+            let lost = Unavailable::QuorumLost(missing.into());
+            return Some(format!("group {name}: {lost}; {}", lost.remedy()));
+        }
+        self.under_replicated.then(|| {
+            format!(
+                "group {name}: under-replicated, with {} of its replicas reachable; start the \
+                 missing nodes, or open or host the group on more nodes",
+                self.replicas
+            )
+        })
+    }
+
+    /// Returns the problem of one member with its remedy.
+    fn member_problem(&self, member: &Member) -> Option<String> {
+        let Some(reason) = &member.unavailable else {
+            return (member.behind > BEHIND_MAX)
+                .then(|| format!("more than {BEHIND_MAX} entries behind"));
+        };
+        let remedy = match (reason.code, &self.missing) {
+            // These reasons result from the lost quorum, which is reported for the whole group.
+            ("quorum_lost" | "no_leader" | "catching_up", Some(_)) => return None,
+            ("quorum_lost", None) if member.stranded => {
+                "this member belongs to an earlier generation; run `smalti group recover`"
+            }
+            // Do not suggest `recover`. The other members have a quorum, so a recovery would fork
+            // the group.
+            ("quorum_lost", None) => "this member is partitioned; check its network",
+            _ => reason.remedy,
+        };
+        Some(format!("{}; {remedy}", reason.description))
+    }
+
+    fn log_problems(&self) -> impl Iterator<Item = String> {
+        let name = &self.name;
+        let consumer_groups = self.log.iter().flat_map(|log| &log.consumer_groups);
+        let dead_letters = consumer_groups.filter(|(_, it)| it.dead_letters > 0);
+        let dead_letters = dead_letters.map(move |(of, it)| {
+            format!(
+                "log {name}: consumer group {of} has dead letters ({}); run \
+                 `smalti log dead-letters {name}`",
+                it.dead_letters
+            )
+        });
+        let blocking_key = self.log.iter().flat_map(|log| &log.blocking_key);
+        dead_letters.chain(blocking_key.map(move |(key, of)| {
+            format!(
+                "log {name}: too many messages wait for the key '{key}' in consumer group {of}, \
+                 which delays other keys; process them, or run `smalti log discard`"
+            )
+        }))
+    }
+}
+
+/// Lists the names after `noun` or its plural.
+fn counted(noun: &str, names: BTreeSet<String>) -> String {
+    let ending = if names.len() == 1 { "" } else { "s" };
+    format!("{noun}{ending} {}", list(names))
+}
+
+fn list(names: BTreeSet<String>) -> String {
+    let omitted = names.len().saturating_sub(NAMES_MAX);
+    let shown: Vec<String> = names.into_iter().take(NAMES_MAX).collect();
+    match omitted {
+        0 => shown.join(", "),
+        _ => format!("{} and {omitted} more", shown.join(", ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use smalti::GroupId;
+
+    use super::*;
+    use crate::observer::Reason;
+
+    fn id(byte: u8) -> PeerId {
+        PeerId::from_bytes([byte; 32])
+    }
+
+    /// Returns a report of two groups on three nodes, of which the first `running` respond.
+    fn report(running: u8) -> Report {
+        let member = |byte| Member {
+            peer: id(byte),
+            role: "follower",
+            online: true,
+            passive: false,
+            behind: 0,
+            stranded: false,
+            conflict: None,
+            unavailable: None,
+        };
+        let group = |name: &str| Group {
+            id: GroupId::from(name),
+            name: name.to_owned(),
+            leader: None,
+            term: 1,
+            committed: 1,
+            commits_per_s: 0.0,
+            generation: None,
+            discarded: 0,
+            voters: (1..=3).map(id).collect(),
+            missing: (running == 1).then(|| vec![id(2), id(3)]),
+            collection: None,
+            log: None,
+            retention: smalti::logs::Retention::default(),
+            tolerates: 0,
+            replicas: running.into(),
+            under_replicated: running < 3,
+            leases: None,
+            members: (1..=running).map(member).collect(),
+        };
+        let peer = |byte| Peer {
+            answers: byte <= running,
+            ..Peer::absent(id(byte))
+        };
+        Report {
+            network: String::new(),
+            name: String::new(),
+            settled: true,
+            problems: Vec::new(),
+            peers: (1..=3).map(peer).collect(),
+            streams: Vec::new(),
+            groups: vec![group("orders"), group("prices")],
+            functions: Vec::new(),
+        }
+    }
+
+    #[track_caller]
+    fn assert_one_problem(report: &Report, start: &str) {
+        let problems = report.find_problems();
+        assert!(
+            problems.len() == 1 && problems[0].starts_with(start),
+            "{problems:?}"
+        );
+    }
+
+    #[test]
+    fn an_outage_is_one_problem() {
+        assert!(report(3).find_problems().is_empty());
+        assert_one_problem(
+            &report(2),
+            "node 0303030303 is not responding; a voter is missing in groups orders, prices;",
+        );
+        assert_one_problem(
+            &report(1),
+            "nodes 0202020202, 0303030303 are not responding; quorum lost in groups orders, prices;",
+        );
+        assert_one_problem(&report(0), "no node is reachable");
+    }
+
+    #[test]
+    fn a_network_without_nodes_is_a_problem() {
+        let mut report = report(0);
+        report.peers.clear();
+        assert_one_problem(&report, "no node is reachable");
+    }
+
+    #[test]
+    fn a_reason_that_many_members_report_is_one_problem() {
+        let mut report = report(3);
+        for member in report.groups.iter_mut().flat_map(|it| &mut it.members[..2]) {
+            member.unavailable = Some(Reason::from(&Unavailable::CatchingUp));
+        }
+        assert_one_problem(&report, "groups orders, prices on 0101010101, 0202020202: ");
+    }
+
+    #[test]
+    fn a_quorum_that_is_lost_for_another_reason_is_a_further_problem() {
+        let mut report = report(2);
+        report.groups[0].missing = Some(vec![id(2), id(3)]);
+        let problems = report.find_problems();
+        assert!(
+            problems[1].starts_with("group orders: quorum lost"),
+            "{problems:?}"
+        );
+    }
+}
