@@ -268,12 +268,12 @@ impl Functions {
             }
             Message::Call(call) => {
                 let (caller, (sender, receiver)) = (link.peer(), link.split());
-                let responder = Responder::Own(sender);
+                let responder = Responder::Own(Box::new(sender));
                 match self.server(&call) {
                     Ok(server) => {
                         let admitted =
                             Admitted::NotYet(self.0.tasks.runtime().now(), Box::new(permit));
-                        let (call, request) = (*call, RequestPayload::Unread(receiver));
+                        let request = RequestPayload::Unread(Box::new(receiver));
                         server
                             .serve(
                                 IncomingCall {

@@ -143,7 +143,7 @@ impl InboundCalls {
                     && request.len() <= SHARED_LEN_MAX =>
             {
                 self.unread = id + 1;
-                if let Err(refusal) = self.start(id, *call, request) {
+                if let Err(refusal) = self.start(id, call, request) {
                     self.queue(id, Response::Refused(refusal).into())?;
                 }
             }
@@ -156,7 +156,7 @@ impl InboundCalls {
         Ok(())
     }
 
-    fn start(&mut self, id: CallId, call: Call, request: Bytes) -> Result<(), CallRefusal> {
+    fn start(&mut self, id: CallId, call: Box<Call>, request: Bytes) -> Result<(), CallRefusal> {
         let (server, caller) = (self.functions.server(&call)?, self.sender.peer());
         let arrived = self.functions.0.tasks.runtime().now();
         let admitted = match server.is_authorized(&caller) {

@@ -37,7 +37,7 @@ pub(super) enum SharedOutcome {
 }
 
 struct UnwrittenCall {
-    call: Call,
+    call: Box<Call>,
     deadline: Instant,
     request: Bytes,
     gate: Option<Gate>,
@@ -129,7 +129,7 @@ impl Outbound {
     pub(super) fn start(
         self: &Arc<Self>,
         (peer, gate): (PeerId, Option<Gate>),
-        call: Call,
+        call: Box<Call>,
         deadline: Instant,
         request: Bytes,
     ) -> SharedCall {
@@ -364,7 +364,7 @@ fn take_batch(stream: &mut StreamState, peer: PeerId, now: Instant) -> Vec<Messa
         call.left = deadline.since(now);
         batch.push(Message::Start {
             id,
-            call: Box::new(call),
+            call,
             request,
         });
     }

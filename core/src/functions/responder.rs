@@ -128,7 +128,7 @@ impl SharedResponder {
                 on_wait();
                 crate::select! {
                     _ = &mut self.cancelled => return None,
-                    permit = room.clone().acquire_many_owned(len) => permit.ok()?,
+                    permit = Box::pin(room.clone().acquire_many_owned(len)) => permit.ok()?,
                 }
             }
         };
@@ -171,7 +171,7 @@ impl Drop for SharedResponder {
 
 pub(super) enum Responder {
     Shared(SharedResponder),
-    Own(LinkSender<FunctionProtocol>),
+    Own(Box<LinkSender<FunctionProtocol>>),
 }
 
 impl Responder {
@@ -199,12 +199,18 @@ impl Responder {
     pub(super) async fn send(&mut self, outgoing: Outgoing, on_wait: impl FnOnce()) -> Option<()> {
         let is_small = outgoing.response != Response::Item && outgoing.len() <= SHARED_LEN_MAX;
         match self {
-            Self::Shared(shared) if is_small => return shared.answer(outgoing, on_wait).await,
-            _ => on_wait(),
+            Self::Shared(shared) if is_small => shared.answer(outgoing, on_wait).await,
+            _ => {
+                on_wait();
+                Box::pin(self.send_on_own_stream(outgoing)).await
+            }
         }
+    }
+
+    async fn send_on_own_stream(&mut self, outgoing: Outgoing) -> Option<()> {
         let sender = loop {
             match self {
-                Self::Shared(shared) => *self = Self::Own(shared.move_away().await?),
+                Self::Shared(shared) => *self = Self::Own(Box::new(shared.move_away().await?)),
                 Self::Own(sender) => break sender,
             }
         };
@@ -229,9 +235,6 @@ impl Responder {
     /// Sends a last response, if there is one, and holds the connection open until the caller has
     /// acknowledged the call's stream.
     pub(super) async fn finish(mut self, last: Option<Response>, tasks: &Tasks) {
-        if last.is_none() && matches!(self, Self::Shared(_)) {
-            return;
-        }
         let finish = async {
             if let Some(response) = last {
                 self.send(response.into(), || ()).await?;
@@ -243,6 +246,6 @@ impl Responder {
             Some(())
         };
         // If the response is lost, the caller reports an unknown outcome.
-        let _ = Box::pin(tasks.timeout(FINAL_ACK_TIMEOUT, "end of a call", finish)).await;
+        let _ = tasks.timeout(FINAL_ACK_TIMEOUT, "end of a call", finish).await;
     }
 }

@@ -107,16 +107,18 @@ impl ErasedFunction {
 }
 
 /// A call that a node has received for one of its functions.
+///
+/// Large fields and rare paths are boxed, because each call allocates and copies its task.
 pub(super) struct IncomingCall {
     pub(super) caller: PeerId,
-    pub(super) call: Call,
+    pub(super) call: Box<Call>,
     pub(super) request: RequestPayload,
     pub(super) admitted: Admitted,
 }
 
 pub(super) enum RequestPayload {
     Received(Bytes),
-    Unread(LinkReceiver<FunctionProtocol>),
+    Unread(Box<LinkReceiver<FunctionProtocol>>),
 }
 
 pub(super) enum Admitted {
@@ -186,9 +188,8 @@ impl FunctionServer {
             Ok(prepared) => prepared,
             Err(Some(refusal)) => {
                 self.count_refusal();
-                return responder
-                    .finish(Some(Response::Refused(refusal)), &self.tasks)
-                    .await;
+                let refused = Some(Response::Refused(refusal));
+                return Box::pin(responder.finish(refused, &self.tasks)).await;
             }
             Err(None) => return,
         };
@@ -206,7 +207,9 @@ impl FunctionServer {
             Ok(true) => {
                 drop(slot);
                 self.meter.record(self.tasks.runtime().now().since(started));
-                responder.finish(None, &self.tasks).await;
+                if matches!(responder, Responder::Own(_)) {
+                    Box::pin(responder.finish(None, &self.tasks)).await;
+                }
             }
             Ok(false) if self.runs_to_completion => {
                 drop(responder);
@@ -218,7 +221,7 @@ impl FunctionServer {
             Ok(false) => {}
             Err(panic) => {
                 drop((running, slot));
-                responder.finish(Some(Response::NoReply), &self.tasks).await;
+                Box::pin(responder.finish(Some(Response::NoReply), &self.tasks)).await;
                 resume_unwind(panic);
             }
         }
@@ -251,7 +254,7 @@ impl FunctionServer {
         let request = match request {
             RequestPayload::Received(request) => request,
             RequestPayload::Unread(mut receiver) => crate::select! {
-                read = receiver.recv_payload((call.len as usize).min(PAYLOAD_LEN_MAX)) => read.ok().flatten(),
+                read = Box::pin(receiver.recv_payload((call.len as usize).min(PAYLOAD_LEN_MAX))) => read.ok().flatten(),
                 _ = slot.leaves(&[CallState::Arriving]) => None,
             }
             .ok_or(None)?,

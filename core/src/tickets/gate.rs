@@ -210,7 +210,8 @@ pub(crate) fn while_admitted<F: Future>(
 ) -> impl Future<Output = Option<F::Output>> {
     let revoked = async move {
         match gate {
-            Some(gate) => gate.revoked(peer).await,
+            // The box keeps the futures of calls small if they require no ticket.
+            Some(gate) => Box::pin(gate.revoked(peer)).await,
             None => std::future::pending().await,
         }
         None

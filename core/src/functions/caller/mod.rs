@@ -300,10 +300,7 @@ async fn route(
         let pause = match core.decide(|now, pool, candidates| router.next(now, pool, candidates)) {
             RouterAction::Send(attempt) => {
                 let running = RunningAttempt::new(core, attempt, begun, stalled.clone());
-                let contents = contents.clone();
-                attempts.push(Box::pin(
-                    async move { (attempt, running.send(&contents).await) },
-                ));
+                attempts.push(Box::pin(running.send(contents.clone())));
                 None
             }
             RouterAction::Await => None,

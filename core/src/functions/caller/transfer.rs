@@ -89,10 +89,17 @@ impl RunningAttempt {
 
     /// Sends the request, and waits for the first answer.
     pub(super) async fn send(
+        self,
+        contents: CallContents,
+    ) -> (Attempt, Result<AnsweredAttempt, AttemptError>) {
+        let result = self.exchange(&contents).await;
+        (self.attempt, self.record(result))
+    }
+
+    fn record(
         mut self,
-        contents: &CallContents,
+        result: Result<(HandlerResponse, SentCall), AttemptError>,
     ) -> Result<AnsweredAttempt, AttemptError> {
-        let result = self.exchange(contents).await;
         self.health = match &result {
             Ok((HandlerResponse::Reply(..) | HandlerResponse::End, _)) => Health::Succeeded,
             Ok(_)
@@ -170,7 +177,7 @@ impl RunningAttempt {
         if payload.len() <= SHARED_LEN_MAX && !contents.is_streaming {
             let mut call = (shared.outbound).start(
                 (attempt.peer, self.core.gate.clone()),
-                self.header(contents),
+                Box::new(self.header(contents)),
                 attempt.deadline,
                 payload,
             );
