@@ -17,6 +17,7 @@ use super::responder::{CallEvent, Outbox, Outgoing, Responder, SharedResponder};
 use super::serving::{Admitted, IncomingCall, RequestPayload};
 use crate::connections::LinkError;
 use crate::connections::link::{Link, LinkReceiver, LinkSender, linger_expired};
+use crate::runtime::coop::yield_now;
 use crate::runtime::{Reservation, oneshot};
 use crate::task::optional;
 use smalti_base::id::PeerId;
@@ -27,6 +28,9 @@ const OVERHEAD: usize = 8 << 10;
 const UNSENT_MAX: usize = 1 << 20;
 /// The maximum number of calls that wait for the validation of their caller's tickets.
 const VALIDATING_MAX: usize = 256;
+/// The number of messages after which the reader lets their calls run. The caller can then process
+/// the first replies while this node serves the remaining calls.
+const READ_BATCH: u64 = 32;
 
 /// The calls that a peer has sent on one shared stream.
 struct InboundCalls {
@@ -99,7 +103,7 @@ pub(super) async fn serve(
 impl InboundCalls {
     async fn run(&mut self, charge: &Reservation<PeerId>) -> Result<(), LinkError> {
         let mut drained = pin!(self.functions.0.drained.clone().cancelled_owned());
-        let mut events = Vec::new();
+        let (mut events, mut read) = (Vec::new(), 0_u64);
         loop {
             let (unsent, validating) = (
                 self.sender.unsent(),
@@ -119,6 +123,10 @@ impl InboundCalls {
                 message = optional((unsent < UNSENT_MAX).then(|| self.receiver.recv())) => {
                     let Some(message) = message? else { return Ok(()) };
                     self.handle(message)?;
+                    read += 1;
+                    if read.is_multiple_of(READ_BATCH) {
+                        yield_now().await;
+                    }
                 },
             }
         }

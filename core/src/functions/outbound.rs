@@ -362,11 +362,7 @@ fn take_batch(stream: &mut StreamState, peer: PeerId, now: Instant) -> Vec<Messa
             continue;
         }
         call.left = deadline.since(now);
-        batch.push(Message::Start {
-            id,
-            call,
-            request,
-        });
+        batch.push(Message::Start { id, call, request });
     }
     batch
 }

@@ -246,6 +246,8 @@ impl Responder {
             Some(())
         };
         // If the response is lost, the caller reports an unknown outcome.
-        let _ = tasks.timeout(FINAL_ACK_TIMEOUT, "end of a call", finish).await;
+        let _ = tasks
+            .timeout(FINAL_ACK_TIMEOUT, "end of a call", finish)
+            .await;
     }
 }

@@ -5,6 +5,7 @@
 //! `join_all` does, each pass then polls all of them and completes only 128, which takes quadratic
 //! time. Without any budget, however, a loop of ready operations would starve the other tasks.
 
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
@@ -52,4 +53,17 @@ impl<F: Future + Unpin> Future for Budgeted<F> {
 /// Consumes one unit of the budget, and yields once if none is left.
 pub(crate) fn cooperate() -> impl Future<Output = ()> {
     Budgeted::new(std::future::ready(()))
+}
+
+/// Yields to the executor once.
+pub(crate) async fn yield_now() {
+    let mut has_yielded = false;
+    poll_fn(|cx| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
 }

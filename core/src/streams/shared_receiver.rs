@@ -16,9 +16,9 @@ use smalti_messaging::streams::sharing::{ChannelFrame, ChannelId, Demultiplexer}
 use smalti_messaging::streams::{HANDSHAKE_LEN_MAX, STREAMS_ALPN, SubscribeFrom};
 use tokio_util::sync::CancellationToken;
 
-use super::writer::yield_now;
 use crate::connections::framed::{FrameReadError, FrameReader, write_all};
 use crate::connections::{ConnectionGuard, Connections, LinkError};
+use crate::runtime::coop::yield_now;
 use crate::runtime::{SendStream, StreamError};
 use crate::task::Tasks;
 

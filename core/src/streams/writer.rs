@@ -3,7 +3,6 @@
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::Poll;
 
 use bytes::Bytes;
 use smalti_base::time::Duration;
@@ -21,6 +20,7 @@ use super::request::Event;
 use super::shared::ProducerCore;
 use super::shared_sender::SendChannel;
 use super::subscription_table::SubscriptionCounters;
+use crate::runtime::coop::yield_now;
 use crate::runtime::{TimeSource, oneshot};
 use crate::task::Tasks;
 
@@ -200,17 +200,4 @@ impl SubscriptionSender<'_> {
             control.throttled.store(false, Ordering::Relaxed);
         }
     }
-}
-
-/// Yields to the executor once.
-pub(super) async fn yield_now() {
-    let mut has_yielded = false;
-    poll_fn(|cx| {
-        if std::mem::replace(&mut has_yielded, true) {
-            return Poll::Ready(());
-        }
-        cx.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
 }

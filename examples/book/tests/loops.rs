@@ -127,8 +127,8 @@ mod discovery {
     fn changes_of_peers_are_reported() {
         run(REPLICAS, async |network| {
             let write = async |number: u64| match number % 2 {
-                0 => drop(network.discovery().add_tags("even")),
-                _ => drop(network.discovery().remove_tags("even")),
+                0 => network.discovery().add_tags("even").unwrap(),
+                _ => network.discovery().remove_tags("even"),
             };
             let example = async {
                 watch(network).await;
@@ -174,8 +174,7 @@ mod groups {
                 .with_key(GroupKey::named("leader"))
                 .join()
                 .await?;
-            let next = || progress();
-            repeat(async || Ok(propose(&group, next).await?)).await
+            repeat(async || Ok(propose(&group, progress).await?)).await
         });
     }
 }
