@@ -162,7 +162,7 @@ mod errors {
 }
 
 mod groups {
-    use crate::faults::{progress, repeat, run};
+    use crate::faults::{pause, progress, repeat, run};
 
     example!("groups-propose");
 
@@ -174,7 +174,11 @@ mod groups {
                 .with_key(GroupKey::named("leader"))
                 .join()
                 .await?;
-            repeat(async || Ok(propose(&group, progress).await?)).await
+            let next = async || {
+                pause().await;
+                progress();
+            };
+            repeat(async || Ok(propose(&group, next).await?)).await
         });
     }
 }
