@@ -7,7 +7,7 @@ use smalti_consensus::creation::Waiting;
 
 /// Shorter waits are a normal part of creation, and are not logged.
 const LOGS_AFTER: Duration = Duration::from_secs(1);
-/// Longer waits are logged as warnings.
+/// Longer waits are logged as warnings, unless they [are planned](is_planned).
 const WARNS_AFTER: Duration = Duration::from_secs(10);
 
 /// The reason for which a group waits, and what was logged about it.
@@ -33,11 +33,16 @@ impl WaitTracker {
             (self.since, self.logged) = (None, None);
             return None;
         };
+        let was_planned = self.logged.as_ref().is_some_and(|(it, _)| is_planned(it));
+        if was_planned && !is_planned(&reason) {
+            (self.since, self.logged) = (None, None);
+        }
         let waited = now.since(*self.since.get_or_insert(now));
-        let entry = Some((reason.clone(), waited >= WARNS_AFTER));
+        let is_warning = waited >= WARNS_AFTER && !is_planned(&reason);
+        let entry = Some((reason.clone(), is_warning));
         if waited >= LOGS_AFTER && self.logged != entry {
             self.logged = entry;
-            if waited >= WARNS_AFTER {
+            if is_warning {
                 tracing::warn!(%group, %reason, "still waiting for a group");
             } else {
                 tracing::info!(%group, %reason, "waiting for a group");
@@ -47,10 +52,42 @@ impl WaitTracker {
     }
 
     pub(in crate::groups) fn poll_timeout(&self) -> Option<Instant> {
-        match self.logged {
+        match &self.logged {
             None => Some(self.since? + LOGS_AFTER),
-            Some((_, false)) => Some(self.since? + WARNS_AFTER),
-            Some((_, true)) => None,
+            Some((reason, false)) if !is_planned(reason) => Some(self.since? + WARNS_AFTER),
+            Some(_) => None,
+        }
+    }
+}
+
+/// Returns whether the wait has a fixed duration, and is part of a correct first start.
+const fn is_planned(reason: &Waiting) -> bool {
+    matches!(reason, Waiting::Searching | Waiting::ColdStart(_))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_time_after_a_planned_wait_counts_towards_a_warning() {
+        let (mut tracker, peer) = (WaitTracker::default(), PeerId::from_bytes([1; 32]));
+        for (seconds, reason, warns) in [
+            (0, Waiting::ColdStart(peer), false),
+            (44, Waiting::ColdStart(peer), false),
+            (45, Waiting::Attempt(peer), false),
+            (54, Waiting::Attempt(peer), false),
+            (55, Waiting::Attempt(peer), true),
+        ] {
+            let now = Instant::ZERO + Duration::from_secs(seconds);
+            tracker.reported = Some(reason);
+            tracker.update(now, "orders", None);
+            assert_eq!(
+                matches!(tracker.logged, Some((_, true))),
+                warns,
+                "{seconds}"
+            );
+            assert!(tracker.poll_timeout().is_none_or(|at| at > now));
         }
     }
 }

@@ -7,7 +7,9 @@ mod report;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use futures_util::StreamExt;
 use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
 use smalti::admin::Inspection;
 use smalti::discovery::{BootstrapPeer, Catalog, CatalogWatch, Config, PeerAddr, PeerEntry};
 use smalti::primitives::{Duration, Instant, WallTime};
@@ -343,27 +345,25 @@ async fn join(
     deadline: Instant,
     arguments: &ObserverArguments,
 ) -> Result<(), Failure> {
-    let mut reasons = Vec::new();
-    for peer in &arguments.bootstrap {
-        let timeout = runtime.sleep_until(deadline, "inspect");
-        let synced = smalti::select! {
-            synced = sync_with(network, peer) => synced,
-            () = timeout => Err("timed out".to_owned()),
+    // The attempts are concurrent, so that a failed bootstrap peer does not delay the command.
+    let attempts = arguments.bootstrap.iter().map(async |peer| {
+        let error = smalti::select! {
+            synced = sync_with(network, peer) => synced.err()?,
+            () = runtime.sleep_until(deadline, "inspect") => "timed out".to_owned(),
         };
-        match synced {
-            Ok(()) => return Ok(()),
-            Err(error) => {
-                let reason = dial(peer).await.map_or_else(
-                    |reason| reason,
-                    |_| {
-                        format!(
-                            "the peer is reachable but did not admit this node ({error}); check \
-                             the network name and the network secret"
-                        )
-                    },
-                );
-                reasons.push(format!("{peer}: {reason}"));
-            }
+        let reason = dial(peer).await.err().unwrap_or_else(|| {
+            format!(
+                "the peer is reachable but did not admit this node ({error}); check the network \
+                 name and the network secret"
+            )
+        });
+        Some(format!("{peer}: {reason}"))
+    });
+    let (mut attempts, mut reasons) = (FuturesUnordered::from_iter(attempts), Vec::new());
+    while let Some(failure) = attempts.next().await {
+        match failure {
+            Some(reason) => reasons.push(reason),
+            None => return Ok(()),
         }
     }
     if arguments.common.dht {

@@ -62,7 +62,7 @@ impl Report {
 
 /// Describes the nodes that are down together with their effect on the groups.
 fn outage(down: &BTreeSet<PeerId>, affected: &[&Group]) -> Option<String> {
-    let nodes = counted("node", down.iter().map(PeerId::short).collect());
+    let nodes = list(down.iter().map(PeerId::short).collect());
     let mut parts = match down.len() {
         0 => return None,
         1 => vec![format!("{nodes} is not responding")],
@@ -89,11 +89,11 @@ fn disk_problem(peer: &Peer) -> Option<String> {
     let (id, disk) = (peer.id.short(), peer.disk?);
     if disk.is_full {
         return Some(format!(
-            "node {id}: disk full, rejecting new data; remove data or enlarge the volume"
+            "{id}: disk full, rejecting new data; remove data or enlarge the volume"
         ));
     }
     (disk.damage_found > disk.repairs)
-        .then(|| format!("node {id}: stored data is damaged and not repaired yet"))
+        .then(|| format!("{id}: stored data is damaged and not repaired yet"))
 }
 
 impl Group {
@@ -249,11 +249,11 @@ mod tests {
         assert!(report(3).find_problems().is_empty());
         assert_one_problem(
             &report(2),
-            "node 0303030303 is not responding; a voter is missing in groups orders, prices;",
+            "0303030303 is not responding; a voter is missing in groups orders, prices;",
         );
         assert_one_problem(
             &report(1),
-            "nodes 0202020202, 0303030303 are not responding; quorum lost in groups orders, prices;",
+            "0202020202, 0303030303 are not responding; quorum lost in groups orders, prices;",
         );
         assert_one_problem(&report(0), "no node is reachable");
     }

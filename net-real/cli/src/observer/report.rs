@@ -309,6 +309,9 @@ impl Report {
             .groups
             .iter_mut()
             .for_each(|it| it.detect_lost_quorum(answer));
+        // The consumers of a log or of a group's outputs report the group as a stream.
+        let is_group = |name: &str| report.groups.iter().any(|it| it.name == name);
+        (report.streams).retain(|it| !it.producers.is_empty() || !is_group(&it.name));
         // Discovery forgets a failed node, but its groups still depend on it.
         let voters = report.groups.iter().flat_map(|it| it.voters.clone());
         for voter in voters.collect::<BTreeSet<_>>() {
