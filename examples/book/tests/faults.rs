@@ -40,7 +40,8 @@ impl Workload for Progress {
     }
 }
 
-/// Fails if `example` ever returns, or if fewer than `live` replicas make progress after the faults.
+/// Fails if `example` ever returns, or if fewer than `live` replicas make progress after the
+/// faults.
 pub(crate) fn run(
     live: usize,
     example: impl AsyncFn(&Network) -> AppResult + Copy + Sync + 'static,

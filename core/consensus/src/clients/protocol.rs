@@ -88,7 +88,7 @@ pub enum GatewayRefusal {
     #[error("this node or the member lacks a valid ticket")]
     MissingTicket,
     /// The member has stopped, is behind or sealed, has no leader, or has a stalled disk.
-    #[error("the member has no leader or is not ready; `smalti inspect` reports the reason")]
+    #[error("the member has no quorum, or is not ready; `smalti inspect` reports the reason")]
     Unavailable,
     /// The member stores the group, but its application has not opened the group.
     #[error("the member is passive, because its application has not opened the group")]

@@ -166,7 +166,11 @@ impl GroupWorker {
         let write = Arc::new(move || {
             let disk = disk.as_ref().ok_or(io::ErrorKind::NotFound)?;
             let file = info.file_name();
+            let is_replay = disk.open(&file).is_ok();
             files::replace(&**disk, &file, &info.encode_with(replaced.state.clone()))?;
+            if is_replay {
+                return Ok(());
+            }
             let (group, directory) = (info.name(), disk.describe());
             tracing::warn!(
                 %group,

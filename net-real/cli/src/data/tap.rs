@@ -75,7 +75,7 @@ async fn print_messages(
                     eprintln!("subscribed to {}", peer.short());
                 }
                 Ok(Some(ConsumerEvent::Unsubscribed { peer, .. })) => {
-                    eprintln!("warning: lost producer {}", peer.short());
+                    eprintln!("unsubscribed from {}", peer.short());
                 }
                 Ok(Some(ConsumerEvent::Waiting { peer, max })) => {
                     eprintln!("warning: waiting for {}, which has {max} consumers", peer.short());

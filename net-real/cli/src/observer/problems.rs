@@ -29,13 +29,13 @@ impl Report {
             .into_iter()
             .chain(self.peers.iter().filter_map(disk_problem))
             .chain(others.into_iter().filter_map(Group::redundancy_problem))
-            .chain(self.member_problems())
+            .chain(self.member_problems(&down))
             .chain(self.groups.iter().flat_map(Group::log_problems))
             .collect()
     }
 
     /// Returns one problem for each reason that members report, with all of its groups and nodes.
-    fn member_problems(&self) -> impl Iterator<Item = String> {
+    fn member_problems(&self, down: &BTreeSet<PeerId>) -> impl Iterator<Item = String> {
         let full = self
             .peers
             .iter()
@@ -44,7 +44,8 @@ impl Report {
         let mut causes: BTreeMap<String, (BTreeSet<String>, BTreeSet<String>)> = BTreeMap::new();
         for group in &self.groups {
             for member in &group.members {
-                if member.reports("disk_full") && full.contains(&member.peer) {
+                let has_full_disk = member.reports("disk_full") && full.contains(&member.peer);
+                if has_full_disk || (group.voters.is_empty() && member.awaits(down)) {
                     continue;
                 }
                 if let Some(cause) = group.member_problem(member) {
@@ -68,20 +69,23 @@ fn outage(down: &BTreeSet<PeerId>, affected: &[&Group]) -> Option<String> {
         1 => vec![format!("{nodes} is not responding")],
         _ => vec![format!("{nodes} are not responding")],
     };
-    let groups = |is_lost: bool| -> BTreeSet<String> {
-        let groups = affected.iter().filter(|it| it.missing.is_some() == is_lost);
-        groups.map(|it| it.name.clone()).collect()
-    };
-    let (lost, degraded) = (groups(true), groups(false));
-    let remedy = match lost.is_empty() {
-        true => "restart, reconnect or replace the affected nodes",
-        false => Unavailable::QuorumLost(down.iter().copied().collect()).remedy(),
-    };
-    for (effect, groups) in [("quorum lost", lost), ("a voter is missing", degraded)] {
-        if !groups.is_empty() {
-            parts.push(format!("{effect} in {}", counted("group", groups)));
-        }
+    let mut effects: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
+    for group in affected {
+        let effect = match group.missing {
+            Some(_) => "quorum lost in",
+            None if group.voters.is_empty() => "no running member of",
+            None => "a voter is missing in",
+        };
+        let groups = effects.entry(effect).or_default();
+        groups.insert(group.name.clone());
     }
+    for (effect, groups) in effects.into_iter().rev() {
+        parts.push(format!("{effect} {}", counted("group", groups)));
+    }
+    let remedy = match affected.iter().any(|it| it.missing.is_some()) {
+        true => Unavailable::QuorumLost(down.iter().copied().collect()).remedy(),
+        false => "restart, reconnect or replace the affected nodes",
+    };
     Some(format!("{}; {remedy}", parts.join("; ")))
 }
 
@@ -96,11 +100,20 @@ fn disk_problem(peer: &Peer) -> Option<String> {
         .then(|| format!("{id}: stored data is damaged and not repaired yet"))
 }
 
+impl Member {
+    /// Returns whether the member cannot join its group because of the nodes in `down`.
+    fn awaits(&self, down: &BTreeSet<PeerId>) -> bool {
+        let awaited = self.unavailable.as_ref().map_or(&[][..], |it| &it.awaited);
+        !awaited.is_empty() && awaited.iter().all(|it| down.contains(it))
+    }
+}
+
 impl Group {
     /// Returns whether the nodes in `down` explain the group's lost quorum or missing replica.
     fn is_affected_by(&self, down: &BTreeSet<PeerId>) -> bool {
         match &self.missing {
             Some(missing) => !missing.is_empty() && missing.iter().all(|it| down.contains(it)),
+            None if self.voters.is_empty() => self.members.iter().any(|it| it.awaits(down)),
             None => self.voters.iter().any(|it| down.contains(it)),
         }
     }
@@ -256,6 +269,22 @@ mod tests {
             "0202020202, 0303030303 are not responding; quorum lost in groups orders, prices;",
         );
         assert_one_problem(&report(0), "no node is reachable");
+    }
+
+    #[test]
+    fn a_group_that_waits_for_a_failed_node_is_part_of_the_outage() {
+        let mut report = report(2);
+        let waiting = smalti::groups::Waiting::Members {
+            is_durable: false,
+            members: [id(3)].into(),
+        };
+        let reason = Reason::from(&Unavailable::Forming(Some(waiting)));
+        report.groups[0].voters.clear();
+        report.groups[0].members[0].unavailable = Some(reason);
+        assert_one_problem(
+            &report,
+            "0303030303 is not responding; no running member of group",
+        );
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use serde::Serialize;
 use smalti::admin::{FunctionReport, GroupReport, HistoryReport, Inspection, StreamReport};
 use smalti::discovery::Catalog;
-use smalti::groups::{Conflict, Role, Unavailable};
+use smalti::groups::{Conflict, Role, Unavailable, Waiting};
 use smalti::logs::{LogStats, Retention};
 use smalti::primitives::{Duration, WallTime};
 use smalti::{FunctionId, GroupId, Network, PeerId, StreamId, Tag};
@@ -214,6 +214,9 @@ pub(crate) struct Reason {
     /// Whether the member could create the group if an operator allowed it.
     #[serde(skip)]
     pub(crate) is_candidate: bool,
+    /// The unreachable members of an existing group that the member is waiting to join.
+    #[serde(skip)]
+    pub(crate) awaited: Vec<PeerId>,
     /// The offsets of the first events that the member lacks.
     #[serde(skip)]
     pub(crate) missing_events: Option<std::ops::Range<u64>>,
@@ -226,6 +229,10 @@ impl From<&Unavailable> for Reason {
             description: text::escape(&reason.to_string()),
             remedy: reason.remedy(),
             is_candidate: matches!(reason, Unavailable::Forming(Some(_))),
+            awaited: match reason {
+                Unavailable::Forming(Some(Waiting::Members { members, .. })) => members.to_vec(),
+                _ => Vec::new(),
+            },
             missing_events: match reason {
                 Unavailable::MissingEvents(offsets) => Some(offsets.clone()),
                 _ => None,

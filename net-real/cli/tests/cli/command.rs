@@ -795,7 +795,10 @@ async fn inspect_names_the_voters_that_have_shut_down() {
     let arguments = ["inspect", "-n", "departed", "-b", &bootstrap];
     let mut command = tokio::process::Command::from(smalti(&arguments));
     let table = text(&command.args(LISTEN).output().await.unwrap().stdout);
-    for expected in ["quorum lost: cannot reach gone-", "gone-1", "gone-2"] {
+    for expected in [
+        "1 problem",
+        "gone-1, gone-2 are not responding; quorum lost in",
+    ] {
         assert!(table.contains(expected), "{table}");
     }
     nodes[0].shutdown().await;

@@ -14,7 +14,7 @@ fn sync_with_unreachable_peer_reports_address() {
             let error = network.discovery().sync_with(peer).await.unwrap_err();
             assert_eq!(error.kind(), ErrorKind::Unavailable);
             let message = error.to_string();
-            assert!(message.contains(&absent.to_string()), "{message}");
+            assert!(message.contains(&absent.short()), "{message}");
             assert!(message.contains("192.168.200.200"), "{message}");
             Ok(())
         })
