@@ -5,6 +5,7 @@ use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures_util::future::try_join;
 use smalti_core::Network;
 use smalti_core::collections::{Cell, Once, Writer};
 use smalti_sim::{AppResult, Control, Phase, Replica, Workload, reached, sleep, wait_for_phase};
@@ -112,7 +113,7 @@ impl CellWorkload {
     async fn operate(&self, network: &Network, replica: &Replica) -> Failure {
         let (run, host) = (&self.run, replica.name());
         let once = Once::builder(network, ONCE).with_config(run.setup.collection_config());
-        let open = async { futures_util::try_join!(self.open(network), once.online_writer()) };
+        let open = try_join(self.open(network), once.online_writer());
         let (mut cell, once) = opening(replica, open).await?;
         wait_for_phase(Phase::Faults).await;
         let (keeper, servers) = loop {

@@ -7,7 +7,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::try_join_all;
+use futures_util::future::{try_join_all, try_join3};
 use smalti_core::admin::Backup;
 use smalti_core::collections::{Map, Writer};
 use smalti_core::groups::Unavailable;
@@ -97,11 +97,12 @@ impl SpaceWorkload {
         let map = |name| Files::builder(network, name).with_config(config());
         let journal = Log::builder(network, "journal").with_config(config());
         let locks = Leases::builder(network, LOCKS).with_config(config());
-        let (maps, journal, locks) = futures_util::try_join!(
+        let (maps, journal, locks) = try_join3(
             try_join_all(MAPS.map(|name| map(name).online_writer())),
             journal.online_writer(),
             locks.online_writer(),
-        )?;
+        )
+        .await?;
         Ok(Handles {
             maps,
             journal,
