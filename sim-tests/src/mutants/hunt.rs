@@ -62,6 +62,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::RetentionIgnoresHold
         | Mutant::HeadroomIgnored
         | Mutant::FullDiskNotCompacted
+        | Mutant::FullDiskNotCleaned
         | Mutant::SnapshotTurnIgnored
         | Mutant::DownloadSpaceUnchecked
         | Mutant::RestoreSpaceUnchecked

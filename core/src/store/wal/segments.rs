@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use smalti_base::mutant;
 use smalti_consensus::DiskLimits;
 
 use super::format::{GroupTag, Marker, START, WalPosition, WalRecord, encode, file_id, name_of};
@@ -392,9 +393,11 @@ impl Segments {
         let (oldest, usage) = self.usage.first_key_value()?;
         // The active segment can hold as many dead bytes again.
         let dead_len_max = self.limits.reserve / 8 + live / 32;
+        // Liveness: dead records could otherwise take as much of a full disk as the live ones.
+        let is_tight = self.limits.is_tight() && !mutant!(FullDiskNotCleaned);
         let is_due = sum(|usage| usage.written) > 2 * live + 2 * self.segment_len
             || self.damaged.last() >= Some(oldest)
-            || (self.limits.is_tight() && dead.sum::<u64>() > dead_len_max);
+            || (is_tight && dead.sum::<u64>() > dead_len_max);
         // A commit that does not fit would be repeated forever.
         let fits = usage.live + self.heads_len < self.limits.free;
         (is_due && fits && *oldest < self.active.number).then_some(*oldest)
