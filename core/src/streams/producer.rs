@@ -848,7 +848,7 @@ impl Streams {
             gate: self.0.gates.open(&*name, settings.validators),
             reads_entries: !settings.predicates.is_empty(),
         };
-        let requests = producer_worker::start(
+        let (requests, worker) = producer_worker::start(
             &self.0.tasks,
             &self.0.discovery,
             producer_worker::ProducerWorkerParams {
@@ -877,6 +877,8 @@ impl Streams {
         };
         registry.producers.insert(stream, registered);
         drop(registry);
+        // A stopped executor drops the worker immediately, and its destructor locks the registry.
+        self.0.tasks.spawn("producer", worker);
         Ok(Producer::new(handle))
     }
 

@@ -52,12 +52,12 @@ pub(super) struct ProducerWorkerParams {
     pub(super) meter: Arc<StreamMeter>,
 }
 
-/// Starts the worker, and returns the sender for subscription requests.
+/// Starts the helper tasks, and returns the event queue and the worker, which the caller spawns.
 pub(super) fn start(
     tasks: &Tasks,
     discovery: &Discovery,
     start: ProducerWorkerParams,
-) -> mpsc::Sender<Event> {
+) -> (mpsc::Sender<Event>, impl Future<Output = ()> + Send + use<>) {
     let (events, queue) = mpsc::channel(EVENTS_MAX);
     let ProducerWorkerParams {
         core,
@@ -115,10 +115,10 @@ pub(super) fn start(
         ended: false,
     };
     let driver = tasks.clone();
-    tasks.spawn("producer", async move {
+    let running = async move {
         drive(&driver, machine, worker, queue).await;
-    });
-    events
+    };
+    (events, running)
 }
 
 /// Forwards catalog changes, full-queue notifications and the close signal to the worker.

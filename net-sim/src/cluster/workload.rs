@@ -99,7 +99,7 @@ pub trait Workload: 'static {
     /// running while the application shuts the node down, so its operations can then fail.
     ///
     /// The run does not end until this method has returned in every running process, unless
-    /// [`IS_ENDLESS`](Self::IS_ENDLESS) is set. Without a deployment, the method is never called.
+    /// [`IS_ENDLESS`](Self::IS_ENDLESS) is set. Without a deployment, the run fails.
     fn process(&self, network: Network, replica: Replica) -> impl Future<Output = AppResult> {
         let _ = (network, replica);
         NoProcess

@@ -13,6 +13,7 @@ mod turmoil;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
+use tokio::task::LocalSet;
 
 use self::on_demand::OnDemandExecutor;
 use self::turmoil::TurmoilExecutor;
@@ -114,7 +115,12 @@ impl Executors {
             };
             drop(state);
             let _clocks = Clocks::Fixed(Readings::of(&clock, now)).enter();
-            tear_down(!has_exited, || drop(executor));
+            tear_down(!has_exited, || {
+                // This set receives the tasks of `spawn_local`, and never runs them.
+                let tasks = LocalSet::new();
+                let _local = tasks.enter();
+                drop(executor);
+            });
         }
         self.run.lock().discard_connections(node);
     }

@@ -68,6 +68,23 @@ fn destructors_at_a_crash_have_a_runtime_but_no_effect() {
 }
 
 #[test]
+fn a_destructor_at_a_crash_can_create_a_producer() {
+    struct Session(Network);
+
+    impl Drop for Session {
+        fn drop(&mut self) {
+            drop(self.0.streams().produce::<u64>());
+        }
+    }
+
+    let simulation = Simulation::new(1).service("a", |network| async move {
+        let _session = Session(network);
+        std::future::pending().await
+    });
+    simulation.duration(SECOND).run().unwrap();
+}
+
+#[test]
 fn a_host_is_a_client_of_a_deployment() {
     let servers = Deployment::new("app", |network, _| async move {
         let _map = Map::<u8, u8>::builder(&network, "map")
@@ -107,6 +124,30 @@ fn a_deployment_that_never_becomes_ready_is_an_error() {
     assert_fails(&simulation(), "app-0 to become ready");
     let with_client = simulation().client("user", || async { Ok(()) });
     assert_fails(&with_client, "app-0 to become ready");
+}
+
+#[test]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "applications spawn tasks with tokio"
+)]
+fn destructors_at_a_crash_can_spawn_local_tasks() {
+    struct Writer;
+
+    impl Drop for Writer {
+        fn drop(&mut self) {
+            tokio::task::spawn_local(async { std::process::abort() });
+        }
+    }
+
+    let simulation = Simulation::new(1).service("a", |_| async {
+        tokio::spawn(async {
+            let _writers = [Writer, Writer];
+            std::future::pending::<()>().await;
+        });
+        std::future::pending().await
+    });
+    simulation.duration(SECOND).run().unwrap();
 }
 
 #[test]
