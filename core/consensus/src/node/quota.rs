@@ -27,7 +27,7 @@ impl DiskQuota {
     pub(crate) fn rejects(&self, ctx: &Context, raft: Option<&Raft>, commands: &Commands) -> bool {
         let lacks_space = ctx.limits.disk.level != DiskLevel::Normal
             || COPIES * commands.len_bytes() as u64 > ctx.limits.disk.room_for_data()
-            || raft.is_some_and(|raft| raft.depends_on_full_disk(ctx));
+            || raft.is_some_and(|raft| raft.depends_on_full_disk(ctx, DiskLevel::Low));
         lacks_space && commands.adds_data(self.adds_data)
     }
 
@@ -61,5 +61,7 @@ pub(crate) fn pending_bytes_max(ctx: &Context) -> u64 {
 /// Returns whether this member's disk is exhausted, and the group can commit without it. The member
 /// then stops to replicate data, which leaves space for the node's other groups.
 pub(crate) fn is_left_behind(ctx: &Context, raft: &Raft) -> bool {
-    ctx.limits.disk.level == DiskLevel::Exhausted && !raft.depends_on_full_disk(ctx)
+    // Voters that are merely low on space still replicate, so they do not need this member.
+    ctx.limits.disk.level == DiskLevel::Exhausted
+        && !raft.depends_on_full_disk(ctx, DiskLevel::Exhausted)
 }

@@ -93,18 +93,21 @@ impl Raft {
 
     /// Returns whether `member` is known to use the reserve of its disk.
     pub(crate) fn is_disk_full(&self, ctx: &Context, member: &Member) -> bool {
-        let level = match ctx.peer(member) {
-            Some(peer) => peer.disk,
-            None if *member == self.me => ctx.limits.disk.level,
-            None => return false,
-        };
-        level != DiskLevel::Normal
+        self.disk_level(ctx, member) != DiskLevel::Normal
     }
 
-    /// Returns whether no command can be committed without a voter whose disk is full.
-    pub(crate) fn depends_on_full_disk(&self, ctx: &Context) -> bool {
+    fn disk_level(&self, ctx: &Context, member: &Member) -> DiskLevel {
+        match ctx.peer(member) {
+            Some(peer) => peer.disk,
+            None if *member == self.me => ctx.limits.disk.level,
+            None => DiskLevel::Normal,
+        }
+    }
+
+    /// Returns whether no command can be committed without a voter whose disk has reached `level`.
+    pub(crate) fn depends_on_full_disk(&self, ctx: &Context, level: DiskLevel) -> bool {
         let configuration = self.configuration();
-        let is_full = |voter: &Member| self.is_disk_full(ctx, voter);
+        let is_full = |voter: &Member| self.disk_level(ctx, voter) >= level;
         let is_present = |voter: &Member| *voter == self.me || ctx.is_connected(voter);
         configuration.voters.iter().any(is_full)
             && !configuration.is_quorum(|voter| is_present(voter) && !is_full(voter))
