@@ -127,7 +127,9 @@ impl GroupMember {
         if must_wait {
             return client.postpone(now);
         }
-        client.limit_window(pending_bytes_max(&node.ctx));
+        // Fairness: a full leader drops forwarded commands, so no sender may use its whole limit.
+        let shares = self.raft.configuration().voters.len() as u64 + 1;
+        client.limit_window(pending_bytes_max(&node.ctx).div_ceil(shares));
         client.detect_loss(self.replica().applied().index);
         let outgoing = client.outgoing(now, reachable, self.raft.term());
         let Some(leader) = reachable else {

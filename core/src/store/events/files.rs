@@ -55,12 +55,21 @@ struct OpenFile {
     file: Option<Arc<dyn DiskFile>>,
     /// The group's monotonic time at the first event.
     oldest: u64,
+    /// The size in bytes at which the file is full, whatever the retention.
+    len_max: u64,
     writer: RecordWriter,
 }
 
 /// A file is full at a quarter of the size limit, within these bounds in bytes.
 const FILE_LEN_MIN: u64 = 64 << 10;
 const FILE_LEN_MAX: u64 = 16 << 20;
+
+/// Returns the size in bytes at which a file on `disk` is full. Retention removes only whole files,
+/// so it could not free a small volume that one file has filled.
+fn file_len_max(disk: &dyn Disk) -> u64 {
+    let space = disk.space().ok().flatten();
+    space.map_or(FILE_LEN_MAX, |it| (it.capacity / 32).max(FILE_LEN_MIN))
+}
 
 /// Returns the age limit in microseconds.
 fn age_max(retention: Retention) -> Option<u64> {
@@ -276,6 +285,7 @@ impl EventFiles {
                 let len = open.writer.len();
                 let age = elapsed.saturating_sub(open.oldest);
                 (range.epoch, range.end) == (batch.epoch, batch.first)
+                    && len < open.len_max
                     && !is_full(self.retention, len, range.end - range.first, age)
             });
         if !has_room || !self.reopen(origin)? {
@@ -292,6 +302,7 @@ impl EventFiles {
                     info,
                     file,
                     oldest: elapsed,
+                    len_max: file_len_max(&*self.disk),
                 })
             }
         };

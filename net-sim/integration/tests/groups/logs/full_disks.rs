@@ -1,5 +1,7 @@
 //! Groups whose disks are full.
 
+use std::cell::Cell;
+
 use futures_util::future::{join_all, try_join_all};
 use smalti_core::collections::{Map, MapWriter};
 use smalti_core::groups::{CommandError, Unavailable};
@@ -192,4 +194,39 @@ fn concurrent_writers_of_many_maps_leave_space_for_removals() {
             Ok(())
         });
     }
+}
+
+#[test]
+fn a_lower_retention_frees_a_small_volume() {
+    run(1, async |cluster| {
+        resize(cluster, &MEMBERS, 8);
+        let logs = cluster.open_texts(MEMBERS, Retention::default()).await;
+        let end = fill(&logs[0]).await;
+        let retention = Retention::default().max_bytes(1 << 20);
+        logs[0].set_retention(retention).await?;
+        sleep(15 * SECOND).await;
+        assert!(logs[0].offsets().await?.start > end / 2);
+        logs[0].append(text(end)).await?;
+        Ok(())
+    });
+}
+
+#[test]
+fn the_writers_of_all_voters_share_a_small_volume() {
+    run(1, async |cluster| {
+        resize(cluster, &MEMBERS, 16);
+        let logs = cluster.open_texts(MEMBERS, Retention::default()).await;
+        sleep(15 * SECOND).await;
+        let written = [(); 3].map(|()| Cell::new(0));
+        let write = async |member: usize| {
+            while written.iter().map(Cell::get).sum::<u64>() < 600 {
+                logs[member].append(text(0)).await?;
+                written[member].update(|count| count + 1);
+            }
+            Ok::<_, LogError>(())
+        };
+        try_join_all((0..90).map(|writer| write(writer % 3))).await?;
+        assert!(written.iter().all(|it| it.get() > 100), "{written:?}");
+        Ok(())
+    });
 }
