@@ -56,3 +56,19 @@ tests:
             exp_annotations:
               summary: Consumer group busy of log orders has dead letters
               description: List them with `smalti log dead-letters`, and requeue or drop them.
+  - name: a growing map raises a warning before it fills the disk
+    interval: 1m
+    input_series:
+      - series: smalti_disk_capacity_bytes{job="shop", instance="shop-0"}
+        values: 100+0x10
+      - series: smalti_disk_used_bytes{job="shop", instance="shop-0"}
+        values: 40+0x10
+      - series: smalti_disk_free_bytes{job="shop", instance="shop-0"}
+        values: 60+0x10
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: SmaltiDiskIsFillingUp
+        exp_alerts:
+          - exp_labels: { severity: warn, job: shop, instance: shop-0 }
+            exp_annotations:
+              summary: Only 60% of the volume of shop-0 is free

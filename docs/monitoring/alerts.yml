@@ -97,7 +97,9 @@ groups:
         annotations:
           summary: "The p99 disk write latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
       - alert: SmaltiDiskIsFillingUp
-        expr: smalti_disk_free_bytes / smalti_disk_capacity_bytes < 0.25
+        # A node keeps free the size of its largest group, so one map fills a half-empty volume. If
+        # most of the data is in logs, which need no such headroom, omit the used bytes.
+        expr: smalti_disk_free_bytes / smalti_disk_capacity_bytes < 0.25 + smalti_disk_used_bytes / smalti_disk_capacity_bytes
         for: 5m
         labels:
           severity: warn

@@ -44,7 +44,7 @@ pub struct GroupMetrics {
 /// # Examples
 /// ```
 /// fn is_running_out(disk: &smalti::monitoring::DiskMetrics) -> bool {
-///     disk.space.is_some_and(|space| space.free < space.capacity / 4)
+///     disk.space.is_some_and(|space| space.free < disk.used + space.capacity / 4)
 /// }
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

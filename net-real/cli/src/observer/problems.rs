@@ -93,7 +93,8 @@ fn disk_problem(peer: &Peer) -> Option<String> {
     let (id, disk) = (peer.id.short(), peer.disk?);
     if disk.is_full {
         return Some(format!(
-            "{id}: disk full, rejecting new data; remove data or enlarge the volume"
+            "{id}: disk full, rejecting new data; a node keeps free a reserve plus the size of its \
+             largest snapshot and Raft log; remove data or other files, or enlarge the volume"
         ));
     }
     (disk.damage_found > disk.repairs)
@@ -144,6 +145,10 @@ impl Group {
             ("quorum_lost" | "no_leader" | "catching_up", Some(_)) => return None,
             ("quorum_lost", None) if member.stranded => {
                 "this member belongs to an earlier generation; run `smalti group recover`"
+            }
+            // A voter that cannot write does not reply, and its full disk is reported already.
+            ("quorum_lost", None) if self.members.iter().any(|it| it.reports("disk_full")) => {
+                "first free up space on the members whose disks are full"
             }
             // Do not suggest `recover`. The other members have a quorum, so a recovery would fork
             // the group.
@@ -285,6 +290,19 @@ mod tests {
             &report,
             "0303030303 is not responding; no running member of group",
         );
+    }
+
+    #[test]
+    fn full_disks_are_not_reported_as_a_partition() {
+        let mut report = report(3);
+        let lost = Unavailable::QuorumLost([id(2), id(3)].into());
+        let reasons = [lost, Unavailable::DiskFull, Unavailable::DiskFull];
+        for (member, reason) in report.groups[0].members.iter_mut().zip(&reasons) {
+            member.unavailable = Some(Reason::from(reason));
+        }
+        let problems = report.find_problems().join("\n");
+        assert!(problems.contains("first free up space"), "{problems}");
+        assert!(!problems.contains("network"), "{problems}");
     }
 
     #[test]
