@@ -1,7 +1,9 @@
 //! The removal of dead records.
 
+use smalti_base::{Mutant, assert_noticed};
 use smalti_consensus::{StorageEngine, StorageError};
 use smalti_core::Wal;
+use smalti_sim::disk::DiskFaults;
 
 use crate::storage::crashes::StoreRun;
 use crate::storage::writes::{append, save, with_log};
@@ -41,6 +43,26 @@ fn an_idle_store_returns_the_space_of_a_compacted_log() {
     assert_eq!(names(&run.disk, "snapshot-"), [""; 0]);
     run.disk.crash();
     run.recover().unwrap();
+}
+
+#[test]
+fn dead_records_do_not_use_the_headroom_of_an_idle_group() {
+    fn check(mutant: Option<Mutant>) {
+        Mutant::enable_on_thread(mutant);
+        let (mut run, mut store) = with_log(0, 100, 20_000);
+        let faults = DiskFaults::default().with_capacity_bytes(5_000_000);
+        run.disk.set_faults(faults);
+        for _ in 0..60 {
+            let limits = store.limits();
+            assert!(limits.spare > limits.reserve / 2, "no headroom: {limits:?}");
+            overwrite(&mut run, &mut store, 1).expect("the disk has space");
+            while store.needs_sync() {
+                store.sync().expect("the disk has space");
+            }
+        }
+    }
+    check(None);
+    assert_noticed(&[(Mutant::FullDiskNotCleaned, check, "no headroom")], Some);
 }
 
 /// `recover` asserts that the contents are a prefix of the writes that includes all synced ones.
