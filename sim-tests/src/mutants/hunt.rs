@@ -1,6 +1,6 @@
 //! Searches for a seed that detects each mutant.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use smalti_sim::campaign::{
 };
 
 use super::{Mutants, usage_error};
+use crate::system;
 
 /// The scenario for the consensus state machine.
 const CONSENSUS: &str = "raft-chaos";
@@ -62,7 +63,6 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::RetentionIgnoresHold
         | Mutant::HeadroomIgnored
         | Mutant::FullDiskNotCompacted
-        | Mutant::FullDiskNotCleaned
         | Mutant::SnapshotTurnIgnored
         | Mutant::DownloadSpaceUnchecked
         | Mutant::RestoreSpaceUnchecked
@@ -285,6 +285,8 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::ExpiryNotReported
         | Mutant::SyncIgnoresDigest
         | Mutant::SyncOmitsTombstones
+        // No campaign has idle groups on a full disk.
+        | Mutant::FullDiskNotCleaned
         // No campaign overloads its nodes with many groups.
         | Mutant::ElectionBackoffSkipped
         // At most one in 15,000 runs reaches these cases.
@@ -310,6 +312,12 @@ struct SearchResult {
     /// The part of that time that was spent shrinking failures.
     shrinking: Duration,
     cause: Option<String>,
+}
+
+impl SearchResult {
+    const fn last_seed(&self) -> u64 {
+        self.start * SEED_STRIDE + self.seeds - 1
+    }
 }
 
 /// Runs `campaign mutants`, and returns whether every selected mutant was detected and the same
@@ -386,7 +394,7 @@ pub fn mutants(
             let outcome = match &hunt.cause {
                 Some(cause) => format!(
                     "detected by seed {} of {scenario}: {}",
-                    hunt.start * SEED_STRIDE + hunt.seeds - 1,
+                    hunt.last_seed(),
                     short(cause)
                 ),
                 None => format!("NOT detected by {} seeds of {scenario}", hunt.seeds),
@@ -436,7 +444,7 @@ pub fn mutants(
     for (name, scenario) in scenarios {
         let found: Vec<&SearchResult> = found
             .iter()
-            .filter(|hunt| selected[hunt.mutant].scenario == name)
+            .filter(|hunt| selected[hunt.mutant].scenario == name && hunt.cause.is_some())
             .collect();
         if !found.is_empty() {
             is_good &= unmutated_passes(scenario, arguments, &found, out)?;
@@ -463,6 +471,9 @@ fn hunt(
     loop {
         let seed = start * SEED_STRIDE + seeds;
         seeds += 1;
+        if scenario.name() == SYSTEM && !system::can_detect(seed, mutant) {
+            continue;
+        }
         let cause = if mutant == Mutant::DefaultHashedOrder {
             // This mutant violates only determinism, so two runs of the same seed are compared.
             // `run_seed` would derive the order of hash maps from the seed.
@@ -522,39 +533,27 @@ fn unmutated_passes(
     found: &[&SearchResult],
     out: &mut dyn Write,
 ) -> io::Result<bool> {
-    let (mut seeds, mut failures) = (0, 0);
-    // For each starting seed, rerun all seeds up to the last one that any search needed to detect
-    // its mutant.
-    let count = |start| {
-        let of_start = found.iter().filter(|hunt| hunt.start == start);
-        let shown = of_start.filter(|hunt| hunt.cause.is_some());
-        shown.map(|hunt| hunt.seeds).max().unwrap_or(0)
-    };
-    let counts: Vec<u64> = (0..arguments.starts.get()).map(count).collect();
-    for (first, count) in (0..).step_by(SEED_STRIDE as usize).zip(counts) {
-        if count == 0 {
-            continue;
-        }
-        for_each_seed(
-            &Seeds::up_to(count),
-            arguments.jobs,
-            |offset| run_seed(scenario, first + offset, &Options::default()),
-            |finished| {
-                seeds += 1;
-                let Some(cause) = finished.result.failure else {
-                    return Ok(());
-                };
-                failures += 1;
-                let seed = first + finished.seed;
-                writeln!(
-                    out,
-                    "{} without any mutant, seed {seed} fails: {}",
-                    scenario.name(),
-                    short(&cause)
-                )
-            },
-        )?;
-    }
+    let detecting: BTreeSet<u64> = found.iter().map(|hunt| hunt.last_seed()).collect();
+    let detecting = Vec::from_iter(detecting);
+    let (seeds, mut failures) = (detecting.len() as u64, 0);
+    for_each_seed(
+        &Seeds::up_to(seeds),
+        arguments.jobs,
+        |index| run_seed(scenario, detecting[index as usize], &Options::default()),
+        |finished| {
+            let Some(cause) = finished.result.failure else {
+                return Ok(());
+            };
+            failures += 1;
+            let seed = detecting[finished.seed as usize];
+            writeln!(
+                out,
+                "{} without any mutant, seed {seed} fails: {}",
+                scenario.name(),
+                short(&cause)
+            )
+        },
+    )?;
     writeln!(
         out,
         "{} without any mutant: {seeds} of the same seeds, {failures} failures",

@@ -30,6 +30,7 @@ mod writes;
 
 use std::time::Duration;
 
+use smalti_base::Mutant;
 use smalti_core::Network;
 use smalti_sim::campaign::run_simulation;
 use smalti_sim::{AppResult, Deployment, NodeIndex, Replica, Simulation};
@@ -37,7 +38,7 @@ use smalti_sim::{AppResult, Deployment, NodeIndex, Replica, Simulation};
 use self::operations::DeploymentOperations;
 use self::run::{SystemRun, server_index};
 use self::setup::SystemSetup;
-use self::workloads::{bursts, intrusion, ownership, space};
+use self::workloads::{Feature, bursts, intrusion, ownership, space};
 use crate::values::seed_hash_order;
 use crate::{Nodes, Options, Outcome, Scenario};
 
@@ -87,7 +88,7 @@ impl Scenario for System {
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         seed_hash_order(seed);
-        smalti_base::Mutant::enable_on_thread(options.mutant);
+        Mutant::enable_on_thread(options.mutant);
         let replicas = options.nodes.map(|_| options.nodes(self.nodes()) as usize);
         let setup = SystemSetup::random(seed, replicas);
         Outcome {
@@ -95,6 +96,24 @@ impl Scenario for System {
             ..run_simulation(simulation(&SystemRun::new(setup)), options)
         }
     }
+}
+
+/// Returns whether `seed` has the workload that is required to detect `mutant`.
+pub(crate) fn can_detect(seed: u64, mutant: Mutant) -> bool {
+    let required = match mutant {
+        Mutant::HeadroomIgnored
+        | Mutant::FullDiskNotCompacted
+        | Mutant::SnapshotTurnIgnored
+        | Mutant::DownloadSpaceUnchecked
+        | Mutant::RestoreSpaceUnchecked => Feature::Space,
+        Mutant::SessionOutlivesTtl | Mutant::FencingTokenReused => Feature::Leases,
+        Mutant::TimersFollowWallClock | Mutant::SnapshotOmitsTimers => Feature::Machine,
+        Mutant::ReceivedMessagesRequestedAgain => Feature::Streams,
+        Mutant::SoleSlowConsumerDropped => Feature::Bursts,
+        Mutant::FailedNodeNotAvoided => Feature::Workers,
+        _ => return true,
+    };
+    SystemSetup::random(seed, None).features.contains(&required)
 }
 
 fn simulation(run: &SystemRun) -> Simulation {
