@@ -198,7 +198,7 @@ fn concurrent_writers_of_many_maps_leave_space_for_removals() {
 
 #[test]
 fn a_lower_retention_frees_a_small_volume() {
-    run(1, async |cluster| {
+    run(3, async |cluster| {
         resize(cluster, &MEMBERS, 8);
         let logs = cluster.open_texts(MEMBERS, Retention::default()).await;
         let end = fill(&logs[0]).await;
@@ -213,7 +213,7 @@ fn a_lower_retention_frees_a_small_volume() {
 
 #[test]
 fn the_writers_of_all_voters_share_a_small_volume() {
-    run(1, async |cluster| {
+    run(3, async |cluster| {
         resize(cluster, &MEMBERS, 16);
         let logs = cluster.open_texts(MEMBERS, Retention::default()).await;
         sleep(15 * SECOND).await;
