@@ -20,14 +20,14 @@ const WAITED: &str = "a producer waited for a slow consumer";
 const DROPPED: &str = "a slow consumer that held back another one missed messages";
 pub(in crate::system) const COVERAGE: &[&str] = &[WAITED, DROPPED];
 
-/// The consumer beside the slow one.
+/// The second consumer of a burst, in addition to the slow one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Neighbour {
-    /// It is faster by at most this percentage, and is limited by the same kind of bottleneck.
+    /// A consumer that is faster by at most this percentage, with the same kind of bottleneck.
     Similar(u64),
     /// Its application is this many times as fast.
     Faster(u64),
-    /// It subscribes to a silent topic, and the slow consumer pauses once for this time.
+    /// A subscriber of a silent topic. The slow consumer pauses once for this time.
     Silent(Duration),
 }
 

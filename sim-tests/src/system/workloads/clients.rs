@@ -2,7 +2,7 @@
 //! carry, wrong types, and cancelled writes.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, SelectAll, StreamExt};
@@ -175,16 +175,22 @@ impl ClientWorkload {
                 _ => sleep(SECOND).await,
             }
         };
-        let mut watches = SelectAll::from_iter(IDLE_KEYS.map(|key| client.watch_key(key, since)));
+        let watch = |key| client.watch_key(key, since).map(move |next| (key, next));
+        let mut watches = SelectAll::from_iter(IDLE_KEYS.map(watch));
+        let mut lagged = BTreeSet::new();
         loop {
-            let next = watches.next().await.ok_or("the watches have ended")?;
+            let (key, next) = watches.next().await.ok_or("the watches have ended")?;
             assert!(
                 next.is_err_and(|it| it.contents.is_empty()),
                 "a watch yields another key"
             );
-            let mut lags = self.lags.borrow_mut();
-            lags.push(self.run.elapsed());
-            lags.dedup_by_key(|at| at.as_secs());
+            // One gap makes all watches lag. Each then reads its contents over the saturated link,
+            // so only the first report shows the time of the gap.
+            if lagged.is_empty() || !lagged.insert(key) {
+                lagged = BTreeSet::from([key]);
+                self.lags.borrow_mut().push(self.run.elapsed());
+            }
+            tracing::debug!(key, watches = lagged.len(), "idle watch lagged");
         }
     }
 
