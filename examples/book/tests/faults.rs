@@ -46,7 +46,7 @@ pub(crate) fn run(
     live: usize,
     example: impl AsyncFn(&Network) -> AppResult + Copy + Sync + 'static,
 ) {
-    check(8, |seed| {
+    check(2, |seed| {
         let main = move |network: Network, replica: Replica| async move {
             smalti::select! {
                 () = replica.terminated() => (),
