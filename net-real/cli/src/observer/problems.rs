@@ -293,6 +293,31 @@ mod tests {
     }
 
     #[test]
+    fn a_crashed_client_is_no_problem_once_it_has_restarted() {
+        for (old, new, uptime_ms, problems) in [
+            (Some("agent"), Some("agent"), 900, 0),
+            (Some("agent"), Some("agent"), 1_100, 1),
+            (Some("agent"), Some("other"), 900, 1),
+            (None, None, 900, 1),
+        ] {
+            let mut report = report(3);
+            report.peers.push(Peer {
+                name: old.map(str::to_owned),
+                silent_ms: 1_000,
+                ..Peer::absent(id(4))
+            });
+            report.peers.push(Peer {
+                name: new.map(str::to_owned),
+                uptime_ms,
+                answers: true,
+                ..Peer::absent(id(5))
+            });
+            report.remove_replaced();
+            assert_eq!(report.find_problems().len(), problems, "{:?}", report.peers);
+        }
+    }
+
+    #[test]
     fn full_disks_are_not_reported_as_a_partition() {
         let mut report = report(3);
         let lost = Unavailable::QuorumLost([id(2), id(3)].into());

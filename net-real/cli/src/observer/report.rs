@@ -84,6 +84,13 @@ impl Peer {
             disk: None,
         }
     }
+
+    fn replaces(&self, old: &Self) -> bool {
+        // Two nodes that have run at the same time merely share a name.
+        let has_started_later = self.uptime_ms <= old.silent_ms;
+        let has_same_name = self.name.is_some() && self.name == old.name;
+        self.answers && !old.answers && has_same_name && has_started_later
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -319,6 +326,7 @@ impl Report {
         // The consumers of a log or of a group's outputs report the group as a stream.
         let is_group = |name: &str| report.groups.iter().any(|it| it.name == name);
         (report.streams).retain(|it| !it.producers.is_empty() || !is_group(&it.name));
+        report.remove_replaced();
         // Discovery forgets a failed node, but its groups still depend on it.
         let voters = report.groups.iter().flat_map(|it| it.voters.clone());
         for voter in voters.collect::<BTreeSet<_>>() {
@@ -345,6 +353,16 @@ impl Report {
                 ..Peer::absent(peer.id)
             });
         }
+    }
+
+    /// Removes the failed peers that have restarted under the same name with a new id.
+    pub(super) fn remove_replaced(&mut self) {
+        let replaced = self
+            .peers
+            .iter()
+            .filter(|old| self.peers.iter().any(|new| new.replaces(old)));
+        let replaced: BTreeSet<PeerId> = replaced.map(|peer| peer.id).collect();
+        self.peers.retain(|peer| !replaced.contains(&peer.id));
     }
 
     fn add_absent(&mut self, peer: Peer) {
