@@ -1,28 +1,26 @@
 //! Replaces node ids with host names in logs and error messages.
 
+use std::collections::BTreeMap;
 use std::io::{self, Write};
-use std::sync::Arc;
 
 use smalti_base::id::PeerId;
 
 /// A mapping from the node ids of a run to host names.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct HostNameMap(Arc<[(String, String)]>);
+pub(crate) struct HostNameMap(BTreeMap<PeerId, String>);
 
 impl HostNameMap {
-    pub(crate) fn new<'a>(hosts: impl Iterator<Item = (PeerId, &'a str)>) -> Self {
-        let full_and_short = |(id, name): (PeerId, &str)| {
-            [
-                (id.to_string(), name.to_owned()),
-                (id.short(), name.to_owned()),
-            ]
-        };
-        Self(hosts.flat_map(full_and_short).collect())
+    /// Adds an id of `host`. A host that restarts without its key has several.
+    pub(crate) fn insert(&mut self, id: PeerId, host: &str) {
+        self.0.insert(id, host.to_owned());
     }
 
     /// Returns `text` with each node id replaced by the name of its host.
     pub(crate) fn replace_ids(&self, text: &str) -> String {
-        let named = |text: String, (id, name): &(String, String)| text.replace(id, name);
+        let named = |text: String, (id, name): (&PeerId, &String)| {
+            text.replace(&id.to_string(), name)
+                .replace(&id.short(), name)
+        };
         self.0.iter().fold(text.to_owned(), named)
     }
 }
@@ -50,7 +48,9 @@ mod tests {
     #[test]
     fn full_and_short_ids_are_replaced_with_host_names() {
         let [ann, bob] = [[0xa1; 32], [0xb2; 32]].map(PeerId::from_bytes);
-        let names = HostNameMap::new([(ann, "ann"), (bob, "bob")].into_iter());
+        let mut names = HostNameMap::default();
+        names.insert(ann, "ann");
+        names.insert(bob, "bob");
         let text = format!("{} follows {ann}, not c3c3c3c3c3", bob.short());
         assert_eq!(names.replace_ids(&text), "bob follows ann, not c3c3c3c3c3");
     }

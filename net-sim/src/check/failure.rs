@@ -92,7 +92,10 @@ pub(super) fn explain(
     });
     let shrunk = options.zip(repeated);
     text += &match &shrunk {
-        Some((_, shrunk)) => describe_shrunk(&error.report, shrunk),
+        Some((_, shrunk)) => {
+            let description = describe_shrunk(&error.report, shrunk);
+            shrunk.report.names.replace_ids(&description)
+        }
         None => {
             "the run was not shrunk, because its recorded faults do not reproduce the failure\n"
                 .to_owned()

@@ -126,7 +126,7 @@ fn run_plan(
             let report = explain(&error, || simulation(seed), plan, test);
             format!("{report}{} other seeds passed", tally.passed)
         };
-        return Err(simulation(seed).names().replace_ids(&report));
+        return Err(error.report.names.replace_ids(&report));
     }
     if is_replay {
         return Ok(());
@@ -167,13 +167,9 @@ fn run_checked(
             // The seed has failed in a process whose lazy statics were initialized.
             drop(quietly(|| run(0..0)));
             let quiet = quietly(|| run(0..0));
-            let log = log_to_stderr(filter, &build().names());
+            let log = log_to_stderr(filter, &Report::of(&quiet).names);
             let logged = tracing::subscriber::with_default(log, || run(0..0));
-            let hash = |result: &Result<Report, SimulationError>| match result {
-                Ok(report) => report.trace_hash,
-                Err(error) => error.report.trace_hash,
-            };
-            if hash(&logged) != hash(&quiet) {
+            if Report::of(&logged).trace_hash != Report::of(&quiet).trace_hash {
                 print_uncaptured(determinism::LOG_CHANGES_RUN);
             }
             quiet

@@ -94,6 +94,21 @@ fn lowest_failing_seed_is_reported_with_its_shrunk_run() {
     assert!(report.unwrap_err().contains("stopped at its time limit"));
 }
 
+#[test]
+fn a_failure_names_the_host_of_an_id_that_was_generated_during_the_run() {
+    let report = Output::new().check(&[("SMALTI_SEEDS", "1")], |seed| {
+        let app = |network: smalti::Network, _| async move {
+            Err(format!("the id is {}", network.local().id()).into())
+        };
+        let deployment = crate::Deployment::new("server", app).replicas(1);
+        Simulation::new(seed)
+            .deployment(deployment.with_disks())
+            .script(|control| async move { control.sleep(10 * SECOND).await })
+    });
+    let report = report.unwrap_err();
+    assert!(report.contains("the id is server-0"), "{report}");
+}
+
 /// Returns a simulation with a worker that needs 5 s, or `after_restart` once it has restarted.
 fn worker(after_restart: Duration) -> Simulation {
     let needed = Cell::new(5 * SECOND);

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use super::EnabledOperation;
+use super::{EnabledOperation, SimulationError};
 use crate::Coverage;
 use crate::faults::{FaultEvent, FaultSchedule};
+use crate::names::HostNameMap;
 use crate::runner::Milestone;
 use crate::time::SimTime;
 use crate::timeline::Recording;
@@ -52,9 +53,19 @@ pub struct Report {
     pub(crate) milestones: BTreeSet<Milestone>,
     /// Set if the run was recorded for a timeline.
     pub(crate) recording: Option<Box<Recording>>,
+    /// The host of each node id.
+    pub(crate) names: HostNameMap,
 }
 
 impl Report {
+    /// Returns the report of a run, whether or not it has failed.
+    pub(crate) fn of(result: &Result<Self, SimulationError>) -> &Self {
+        match result {
+            Ok(report) => report,
+            Err(error) => &error.report,
+        }
+    }
+
     /// Returns the faults that had no effect, because they were injected too late or hit an idle
     /// component. Repairs are not included.
     pub fn idle_faults(&self) -> impl Iterator<Item = &FaultEvent> {

@@ -120,6 +120,7 @@ impl<'a> ActiveRun<'a> {
             streams,
             trace,
             hosts: host_states,
+            host_names: simulation.names(),
             names: BTreeMap::new(),
             phase: watch::Sender::new(Phase::Ready),
             requested_faults: Vec::new(),
@@ -241,6 +242,7 @@ impl<'a> ActiveRun<'a> {
                 trace: std::mem::take(&mut state.trace),
                 milestones: std::mem::take(&mut state.observations.milestones),
                 recording: state.observations.recording.take(),
+                names: std::mem::take(&mut state.host_names),
             }
         };
         let clocks = Clocks::exact(now).enter();

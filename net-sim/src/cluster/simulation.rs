@@ -660,9 +660,12 @@ impl Simulation {
     }
 
     /// Returns the mapping from initial node ids to host names.
-    pub(crate) fn names(&self) -> HostNameMap {
-        let hosts = self.hosts.iter();
-        HostNameMap::new(hosts.map(|host| (self.peer_id(&host.name), &*host.name)))
+    pub(super) fn names(&self) -> HostNameMap {
+        let mut names = HostNameMap::default();
+        for host in &self.hosts {
+            names.insert(self.peer_id(&host.name), &host.name);
+        }
+        names
     }
 
     /// Returns the key with which the node of the host first starts.
@@ -919,6 +922,7 @@ impl Simulation {
             trace: Trace::new(),
             milestones: BTreeSet::new(),
             recording: None,
+            names: self.names(),
         };
         SimulationError {
             cause: Cause::Setup(reason),

@@ -26,6 +26,7 @@ use super::phases::Phase;
 use super::wire::Wire;
 use crate::disk::SimDisk;
 use crate::faults::{Fault, FaultEvent, FaultLayer};
+use crate::names::HostNameMap;
 use crate::rng::Streams;
 use crate::time::{NodeClock, SimTime};
 use crate::trace::{EventKind, Trace, digest};
@@ -52,6 +53,8 @@ pub(crate) struct RunState {
     pub(super) faults: FaultLayer,
     pub(super) trace: Trace,
     pub(super) hosts: Vec<HostState>,
+    /// The host of each node id, including the ids that nodes generate during the run.
+    pub(super) host_names: HostNameMap,
     /// The DNS names that were set with `Control::point_dns`.
     pub(super) names: BTreeMap<String, NodeIndex>,
     pub(super) phase: watch::Sender<Phase>,

@@ -1,6 +1,7 @@
 //! An adapter from a [`Simulation`] to a scenario.
 
 use super::{Nodes, Options, Outcome, Scenario};
+use crate::names::HostNameMap;
 use crate::time::SimTime;
 use crate::{Cause, Report, Simulation};
 
@@ -58,8 +59,7 @@ impl<F: Fn(u64) -> Simulation + Sync> Scenario for Simulated<F> {
         if let Err(error) = simulation.require_seed(seed) {
             return Outcome::of(&error.report, Some(&error.cause));
         }
-        let names = simulation.names();
-        let outcome = run_simulation(simulation, options);
+        let (outcome, names) = run_with_names(simulation, options);
         Outcome {
             failure: outcome.failure.map(|cause| names.replace_ids(&cause)),
             ..outcome
@@ -71,11 +71,18 @@ impl<F: Fn(u64) -> Simulation + Sync> Scenario for Simulated<F> {
 /// after the run.
 #[must_use]
 pub fn run_simulation(simulation: Simulation, options: &Options) -> Outcome {
+    run_with_names(simulation, options).0
+}
+
+fn run_with_names(simulation: Simulation, options: &Options) -> (Outcome, HostNameMap) {
     let simulation = options.apply(simulation);
     let checked = simulation.require_replayable();
     match checked.and_then(|()| simulation.run()) {
-        Ok(report) => Outcome::of(&report, None),
-        Err(error) => Outcome::of(&error.report, Some(&error.cause)),
+        Ok(report) => (Outcome::of(&report, None), report.names),
+        Err(error) => (
+            Outcome::of(&error.report, Some(&error.cause)),
+            error.report.names,
+        ),
     }
 }
 

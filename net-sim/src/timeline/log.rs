@@ -8,7 +8,6 @@ use serde::Serialize;
 use smalti_base::sync::IgnorePoison;
 
 use crate::cluster::{TabSeparatedTime, log_filter};
-use crate::names::HostNameMap;
 use crate::time::SimTime;
 
 /// The maximum number of log lines on a page. The limit applies separately to detail lines (`debug`
@@ -105,11 +104,7 @@ impl io::Write for Writer {
 }
 
 /// Calls `run`, and returns its result and the lines that match `filter`, sorted by time.
-pub(super) fn capture<T>(
-    filter: &str,
-    names: &HostNameMap,
-    run: impl FnOnce() -> T,
-) -> (T, Vec<Line>) {
+pub(super) fn capture<T>(filter: &str, run: impl FnOnce() -> T) -> (T, Vec<Line>) {
     let writer = Writer::default();
     let shared = writer.0.clone();
     let subscriber = tracing_subscriber::fmt()
@@ -126,8 +121,5 @@ pub(super) fn capture<T>(
         .chain(captured.others)
         .collect();
     lines.sort_by_key(|line| (line.time, line.number));
-    for line in &mut lines {
-        line.text = names.replace_ids(&line.text);
-    }
     (result, lines)
 }

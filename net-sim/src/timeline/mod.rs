@@ -65,10 +65,9 @@ impl Timeline {
         filter: &str,
         title: &str,
     ) -> (Option<SimulationError>, Self) {
-        let simulation = build();
-        let (names, seed) = (simulation.names(), simulation.seed);
+        let seed = build().seed;
         let run = || isolated(seed, || build().run_for_timeline());
-        let (result, log) = log::capture(filter, &names, run);
+        let (result, mut log) = log::capture(filter, run);
         let (mut report, cause) = match result {
             Ok(report) => (Box::new(report), None),
             Err(SimulationError { cause, report }) => (report, Some(cause)),
@@ -100,6 +99,10 @@ impl Timeline {
             items.push(TimelineItem::at(*at, host, TimelineItemKind::Fault, label));
         }
         items.sort_by_key(|item| item.start);
+        let names = &report.names;
+        for line in &mut log {
+            line.text = names.replace_ids(&line.text);
+        }
         for item in &mut items {
             item.label = names.replace_ids(&item.label);
             item.result = names.replace_ids(&item.result);

@@ -52,6 +52,9 @@ pub(super) fn bind(
         return Err(BindError::Configuration(reason.into()));
     }
     let socket = Socket::bind_first(run, boot, &config.addresses)?;
+    let host = run.lock().host(boot.node).name.clone();
+    let id = config.secret_key.peer_id();
+    run.lock().host_names.insert(id, &host);
     let runtime = quinn_runtime::HostRuntime::new(run, boot, executor);
     let parts = EndpointParts {
         crypto: Arc::new(crypto::provider()),
