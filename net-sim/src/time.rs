@@ -114,7 +114,6 @@ pub const DRIFT_PPM_MAX: i32 = 500_000;
 /// Both clocks are driven by the same oscillator, which may run fast or slow. The monotonic clock
 /// starts at zero when the node starts. The wall clock starts at [`EPOCH`] and can also
 /// [jump](Self::jump).
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub struct NodeClock {
     /// The time at which the drift last changed. `counted` is the oscillator count at that time.

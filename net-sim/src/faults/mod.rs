@@ -38,9 +38,7 @@ use std::time::Duration;
 
 // Smalti's own scenarios also apply the network faults to state machines without sockets.
 #[cfg(any(test, feature = "testing"))]
-#[doc(hidden)]
 pub use layer::Transmission;
-#[doc(hidden)]
 pub use layer::{Copies, FaultLayer};
 pub use plan::{Churn, FaultPlan};
 pub(crate) use plan::{Episode, Targets, reset_clocks};
