@@ -184,6 +184,13 @@ fn deployment(run: &SystemRun, name: &str, replicas: usize) -> Deployment {
             }
             builder
         });
+    // A new server must copy the others' data, which takes minutes on the slowest links.
+    if run.setup.features.contains(&Feature::Space)
+        && let Some(bandwidth) = run.setup.fault_plan().links.bandwidth
+    {
+        let transfer = Duration::from_secs(space::CAPACITY_MAX / bandwidth);
+        deployment = deployment.progress_deadline(120 * SECOND + transfer);
+    }
     if run.setup.shares_dns_cache {
         deployment = deployment.with_shared_dns_cache();
     }

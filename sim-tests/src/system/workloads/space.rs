@@ -31,6 +31,10 @@ const LOCKS: &str = "locks";
 const ACKS: &str = "journal, by acknowledging";
 const WRITES: &str = "files or the journal";
 
+// The range of a volume's size in bytes.
+const CAPACITY_MIN: u64 = 10 << 20;
+pub(in crate::system) const CAPACITY_MAX: u64 = 16 << 20;
+
 /// The size in bytes of a lock's key. The locks of a run then write more than the reserve.
 const KEY_LEN: usize = 4_000;
 
@@ -77,7 +81,7 @@ pub(super) struct SpaceWorkload {
 impl SpaceWorkload {
     pub(super) fn new(run: SystemRun) -> Self {
         Self {
-            capacity: (10 + run.roll(7)) << 20,
+            capacity: CAPACITY_MIN + (run.roll(((CAPACITY_MAX - CAPACITY_MIN) >> 20) + 1) << 20),
             maps: [1, 3, 3][run.roll(3) as usize],
             log_percent: [0, 0, 0, 30, 100][run.roll(5) as usize],
             stage: Cell::new(SpaceStage::Filling),
