@@ -476,6 +476,21 @@ impl Raft {
             && (has_free_seats || self.is_change_ahead(ctx, now))
     }
 
+    /// Returns whether a learner awaits the end of its probation, and this term has been too short
+    /// for that.
+    ///
+    /// Liveness: each leader starts the probation again. If applications keep opening and closing
+    /// the group, the leadership follows them, and the learner would never vote or become ready.
+    pub(super) fn must_finish_probation(&self, ctx: &Context, now: Instant) -> bool {
+        // The further timeout is for the learner's first reply to this leader.
+        let term_min = (PROBATION_TIMEOUTS + 1) * self.config.election_timeout;
+        let is_waiting = |member: &Member| {
+            !self.configuration().is_voter(member) && self.awaits_probation(ctx, now, member)
+        };
+        self.leader_state()
+            .is_some_and(|it| now.since(it.since) < term_min && it.progress.keys().any(is_waiting))
+    }
+
     /// Returns whether a majority of the voters has all retained events. Otherwise, a member that
     /// leaves could delete a copy from which the voters have yet to repair theirs.
     fn has_complete_quorum(&self, ctx: &Context) -> bool {

@@ -85,7 +85,9 @@ impl Raft {
         let caught_up = used
             .into_iter()
             .filter(|it| it.matched.is_some() && is_fast(it));
-        if let Some(target) = best(caught_up).filter(|_| self.may_transfer(now)) {
+        // A passive leader cannot wait, because it fires no timers.
+        let waits = !ctx.is_passive && self.must_finish_probation(ctx, now);
+        if let Some(target) = best(caught_up).filter(|_| !waits && self.may_transfer(now)) {
             self.start_transfer(ctx, now, target);
         }
         has_successor

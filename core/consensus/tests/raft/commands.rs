@@ -142,6 +142,9 @@ impl Interpreter {
             "restorestep" => self.each(&words, Self::restore_step),
             "transfer" => self.transfer(&words),
             "prefer" => self.prefer(&words),
+            "open" | "close" => self.each(&words, |it, node| {
+                it.input(node, [Input::Standby(name == "close")])
+            }),
             "interm" => self.execute_in_term(&words),
             "leave" | "depart" | "recover" | "delete" => {
                 let deadline = self.cluster.now + SHUTDOWN_TIMEOUT;

@@ -135,6 +135,7 @@ scripts! {
         voters_spread_over_the_zones
         five_become_three_before_two_have_stopped
         a_member_on_probation_is_not_ready
+        a_probation_ends_while_the_leadership_follows_the_handles
         a_successor_by_name_replaces_a_voter
         a_change_on_only_one_member_waits_for_its_quorum
         a_crash_loop_does_not_stop_the_group
