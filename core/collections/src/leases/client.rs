@@ -271,11 +271,11 @@ impl Client {
         if !mutant!(self, FailedReleaseForgotten) {
             self.releases.extend(header.releases);
         }
-        // Safety: abandon the session if the failed update was meant to open it. The update may
-        // still be applied later. If this client reused the session, that late update could
-        // recreate the session after it had expired. If the abandoned session does exist in the
-        // table, it expires because it is no longer renewed.
-        if header.renewal.opens.is_some() || self.is_closed {
+        // Liveness: keep the session even if the failed update was meant to open it, so that the
+        // next update releases its requests. That update does not open the session. The client
+        // therefore continues only with a session whose opening has been applied, and a late
+        // opening cannot recreate a session that is in use after it has expired.
+        if self.is_closed {
             self.end_session();
         }
         self.session.failed(now);

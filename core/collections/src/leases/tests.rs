@@ -336,6 +336,26 @@ fn a_renewal_follows_a_failed_update_without_further_requests() {
 }
 
 #[test]
+fn a_failed_first_request_does_not_block_its_retry() {
+    for is_applied in [true, false] {
+        let mut it = Cluster::new(None);
+        it.request(0, 0, 0, 1);
+        let opening = it.command(0).unwrap();
+        let first_session = it.clients[0].session();
+        if is_applied {
+            it.apply(opening);
+        }
+        it.clients[0].completed(it.now, None);
+        assert_eq!(it.events(0), [Event::Failed(0)]);
+
+        it.advance(TTL / 12);
+        assert!(it.lock(0, 1).is_some());
+        assert_eq!(it.table.sessions.len(), 1);
+        assert_ne!(it.clients[0].session(), first_session);
+    }
+}
+
+#[test]
 fn only_the_holder_replaces_the_value_of_a_key() {
     let mut it = Cluster::new(None);
     it.lock(0, 0).unwrap();
