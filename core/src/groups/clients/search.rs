@@ -147,7 +147,7 @@ impl MemberSearch {
                 None => warn_limited!(
                     node.tasks,
                     group = %self.name,
-                    "found no member of the group; check the name and the keys"
+                    "found no member of the group; check that one is running, and its name and keys"
                 ),
             }
             return None;
