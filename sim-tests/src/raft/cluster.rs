@@ -100,9 +100,6 @@ pub(super) struct RaftSetup {
     pub(super) batch_window: Duration,
     /// Whether partitioned nodes still learn that the group has been created.
     pub(super) creation_is_known: bool,
-    /// Whether the bonds of a member end when it has left, as in production. Otherwise, a peer that
-    /// is looking for the member retains its bond, and never receives a hello from the responder.
-    pub(super) leaving_ends_bonds: bool,
     /// The time at which the clients stop.
     pub(super) until: SimTime,
 }
@@ -574,9 +571,9 @@ impl Environment<MemberDriver> for RaftCluster {
             }
             Output::Stopped(StopReason::Left) => {
                 self.devices[number].cancel_sync();
-                if self.setup.leaving_ends_bonds {
-                    self.network.forget(node);
-                }
+                // As in production, a peer needs a new bond to reach the departed member. With the
+                // old one, it would keep reporting the member's last incarnation as connected.
+                self.network.forget(node);
                 self.coverage.reach(rare::LEFT_GROUP);
             }
             _ => {}

@@ -121,7 +121,7 @@ impl BondedNetwork {
         self.pairs[slot].sides[side].bond.is_some()
     }
 
-    /// Drops the bonds of a crashed node.
+    /// Drops the bonds of a node that has crashed or left. Its peers notice that later.
     pub(super) fn forget(&mut self, node: NodeIndex) {
         for other in (0..self.nodes)
             .map(NodeIndex)

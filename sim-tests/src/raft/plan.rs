@@ -151,7 +151,6 @@ impl RaftPlan {
             batch_window: trials::generate_batch_window(streams),
             creation_is_known: chance(rng, 650_000)
                 && !matches!(trials.creation, CreationMode::Partitioned(..)),
-            leaving_ends_bonds: false,
             until,
             config,
         };

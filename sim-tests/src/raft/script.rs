@@ -164,7 +164,6 @@ impl ScriptHeader {
             jobs: super::jobs::JobSettings::generate(&mut at(48)),
             batch_window: unit / 100 * below(rng, 8).saturating_sub(5) as u32,
             creation_is_known: chance(rng, 500_000) && separated == 0,
-            leaving_ends_bonds: true,
             until: SimTime::NEVER,
             config,
         };

@@ -791,8 +791,12 @@ pub(super) fn describe(sim: &RaftSim) -> String {
             voters.push("=>".to_owned());
             voters.extend(status.configuration.new_voters().map(name));
         }
+        let missing = status.quorum_loss.map_or(String::new(), |loss| {
+            let missing = Vec::from_iter(loss.missing.iter().map(name));
+            format!(" missing [{}]", missing.join(","))
+        });
         format!(
-            "{node} {:?} term {} last {} commit {} of {} voters {}",
+            "{node} {:?} term {} last {} commit {} of {} voters {}{missing}",
             status.role,
             status.term,
             status.last,

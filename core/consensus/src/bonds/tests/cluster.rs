@@ -416,6 +416,23 @@ fn shutdown_announces_departure_and_closes_gracefully() {
     assert_eq!(CloseCode::GRACEFUL_SHUTDOWN.as_u32(), 204);
 }
 
+/// A recovery would otherwise wait forever for the incarnation that has left.
+#[test]
+fn leaving_ends_a_bond_that_the_peer_has_requested() {
+    let mut net = BondNetwork::with_groups(31, 2, &[1]);
+    let seek = Input::Seek {
+        group: group(1),
+        peers: [net.ids[0]].into(),
+    };
+    net.run(SECOND * 5);
+    net.input(1, seek);
+    net.leave(0, 1);
+    net.answer_as_departed(0, 1, 1);
+    net.run(SECOND * 5);
+    assert_eq!(losses(&net, 1), [UnbondReason::Departed]);
+    assert!(net.are_bonded(1, 0, 1));
+}
+
 #[test]
 fn departed_node_bonds_only_on_request() {
     let mut net = BondNetwork::with_groups(31, 2, &[1]);
