@@ -9,7 +9,7 @@ use smalti_base::id::StoreId;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
 use smalti_collections::leases::{
-    ClaimId, Client, Event, LeaseOperation, LeaseRequest, Moment, Settings, UpdateReply,
+    ClaimId, Client, Event, Failure, LeaseOperation, LeaseRequest, Moment, Settings, UpdateReply,
 };
 use smalti_collections::remote::{CollectionQuery, CollectionReply};
 use smalti_collections::sessions::SessionId;
@@ -316,7 +316,7 @@ impl LeaseDriver {
             let reason = crate::select! {
                 result = optional(command.as_mut()) => {
                     command = None;
-                    let reply = result.map_err(|error| self.failed(&error)).ok();
+                    let reply = result.map_err(|error| self.failed(&error));
                     let reply = reply.map(|it| (it.version.generation, it.output));
                     self.client.completed(now(&*runtime), reply);
                     None
@@ -379,9 +379,12 @@ impl LeaseDriver {
         }
     }
 
-    fn failed(&mut self, error: &Error) {
+    fn failed(&mut self, error: &Error) -> Failure {
         tracing::debug!(leases = %self.id.label(), %error, "lease command failed");
         self.error = failure(error.kind(), error);
+        Failure {
+            may_have_applied: error.may_have_applied(),
+        }
     }
 
     fn deliver_events(&mut self, is_closing: bool) {

@@ -43,6 +43,13 @@ pub enum Event {
     Released(ClaimId),
 }
 
+/// The failure of a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Failure {
+    /// Whether the group may have applied the command, or may still apply it.
+    pub may_have_applied: bool,
+}
+
 /// The command that is being executed.
 struct InFlight {
     sent: Moment,
@@ -210,8 +217,8 @@ impl Client {
     }
 
     /// Handles the reply to the command in flight, with the generation that has applied the
-    /// command. `None` means that the command has failed, and may or may not have been applied.
-    pub fn completed(&mut self, now: Moment, reply: Option<(Generation, UpdateReply)>) {
+    /// command.
+    pub fn completed(&mut self, now: Moment, reply: Result<(Generation, UpdateReply), Failure>) {
         let Some(InFlight {
             sent,
             header,
@@ -226,9 +233,10 @@ impl Client {
         }
         self.events
             .extend(header.releases.iter().copied().map(Event::Released));
-        self.has_failed = reply.is_none();
-        let Some((generation, reply)) = reply else {
-            return self.failed(now.monotonic, header, requests);
+        self.has_failed = reply.is_err();
+        let (generation, reply) = match reply {
+            Ok(applied) => applied,
+            Err(failure) => return self.failed(now.monotonic, header, requests, failure),
         };
         // Liveness: a new generation may lack acknowledged updates of the session. If the client
         // kept renewing it, a lost release would block its key forever, and a lost request would
@@ -257,7 +265,7 @@ impl Client {
         self.session.renewed(start);
     }
 
-    fn failed(&mut self, now: Instant, header: Header, requests: Vec<ClaimId>) {
+    fn failed(&mut self, now: Instant, header: Header, requests: Vec<ClaimId>, failure: Failure) {
         for id in requests {
             if self.waiting.remove(&id).is_some() {
                 self.events.push_back(Event::Failed(id));
@@ -271,11 +279,12 @@ impl Client {
         if !mutant!(self, FailedReleaseForgotten) {
             self.releases.extend(header.releases);
         }
-        // Liveness: keep the session even if the failed update was meant to open it, so that the
-        // next update releases its requests. That update does not open the session. The client
-        // therefore continues only with a session whose opening has been applied, and a late
-        // opening cannot recreate a session that is in use after it has expired.
-        if self.is_closed {
+        // Liveness: keep a session that the failed update may have opened, so that the next update
+        // releases its requests. Only the first update opens the session, so the client continues
+        // with it only if that update has been applied. A late opening therefore cannot recreate a
+        // session that is in use.
+        let was_never_opened = header.renewal.opens.is_some() && !failure.may_have_applied;
+        if was_never_opened || self.is_closed {
             self.end_session();
         }
         self.session.failed(now);

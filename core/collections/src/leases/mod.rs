@@ -22,5 +22,5 @@ mod table;
 mod tests;
 
 pub use crate::sessions::Moment;
-pub use client::{Client, Event, Settings};
+pub use client::{Client, Event, Failure, Settings};
 pub use table::{ClaimId, Holder, LeaseOperation, LeaseRequest, LeaseTable, Update, UpdateReply};

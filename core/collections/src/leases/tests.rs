@@ -14,6 +14,9 @@ use crate::value::ValueType;
 use crate::{AnyChange, AnyKey, AnyValue};
 
 const TTL: Duration = Duration::from_secs(12);
+const UNKNOWN: Failure = Failure {
+    may_have_applied: true,
+};
 
 struct Cluster {
     table: LeaseTable,
@@ -96,7 +99,7 @@ impl Cluster {
     fn run(&mut self, node: usize) -> Vec<Event> {
         while let Some(operation) = self.command(node) {
             let reply = self.apply(operation);
-            self.clients[node].completed(self.now, Some((self.generation, reply)));
+            self.clients[node].completed(self.now, Ok((self.generation, reply)));
         }
         self.events(node)
     }
@@ -143,7 +146,7 @@ fn expires_only_without_a_renewal(mut it: Cluster) {
     let delayed = it.command(1).unwrap();
     it.lock(0, 1).unwrap();
     it.apply(delayed);
-    it.clients[1].completed(it.now, Some((it.generation, None)));
+    it.clients[1].completed(it.now, Ok((it.generation, None)));
     assert_eq!(it.lock(1, 0), None, "a renewed session survives");
     it.advance(TTL * 5 / 4);
     assert!(token(&it.run(1)).is_some());
@@ -153,7 +156,7 @@ fn a_failed_request_never_holds_a_key(mut it: Cluster) {
     it.lock(0, 0).unwrap();
     it.request(0, 1, 7, 1);
     let delayed = it.command(0).unwrap();
-    it.clients[0].completed(it.now, None);
+    it.clients[0].completed(it.now, Err(UNKNOWN));
     it.advance(TTL / 4);
     assert_eq!(it.run(0), [Event::Failed(1), Event::Released(1)]);
     it.apply(delayed);
@@ -164,7 +167,7 @@ fn a_failed_release_is_retried(mut it: Cluster) {
     it.lock(0, 0).unwrap();
     it.clients[0].release(0);
     it.command(0).unwrap();
-    it.clients[0].completed(it.now, None);
+    it.clients[0].completed(it.now, Err(UNKNOWN));
     it.advance(TTL / 2);
     it.run(0);
     assert!(it.table.queues.is_empty(), "the release is retried");
@@ -196,7 +199,7 @@ fn a_slow_reply_does_not_extend_a_lease(mut it: Cluster) {
     let command = it.command(0).unwrap();
     let reply = it.apply(command);
     it.advance(TTL);
-    it.clients[0].completed(it.now, Some((it.generation, reply)));
+    it.clients[0].completed(it.now, Ok((it.generation, reply)));
     assert_eq!(it.events(0), [], "a late reply grants no lease");
     assert!(
         token(&it.run(0)).is_some(),
@@ -238,7 +241,7 @@ fn commands_are_bounded(mut it: Cluster) {
     let first = it.command(0).unwrap();
     let reply = it.apply(first);
     assert_eq!(it.table.queues.len(), 2, "a command is bounded");
-    it.clients[0].completed(it.now, Some((it.generation, reply)));
+    it.clients[0].completed(it.now, Ok((it.generation, reply)));
     assert_eq!(it.run(0).len(), 8);
 }
 
@@ -325,13 +328,13 @@ fn a_renewal_follows_a_failed_update_without_further_requests() {
     it.lock(0, 0).unwrap();
     it.request(0, 1, 1, 1);
     it.command(0).unwrap();
-    it.clients[0].completed(it.now, None);
+    it.clients[0].completed(it.now, Err(UNKNOWN));
     it.request(0, 2, 2, 1);
     it.advance(TTL / 2);
     assert!(matches!(it.command(0), Some(LeaseOperation::Update(it)) if it.requests.is_empty()));
 
     // The withheld request fails together with the renewal.
-    it.clients[0].completed(it.now, None);
+    it.clients[0].completed(it.now, Err(UNKNOWN));
     assert!(it.events(0).contains(&Event::Failed(2)));
 }
 
@@ -345,7 +348,7 @@ fn a_failed_first_request_does_not_block_its_retry() {
         if is_applied {
             it.apply(opening);
         }
-        it.clients[0].completed(it.now, None);
+        it.clients[0].completed(it.now, Err(UNKNOWN));
         assert_eq!(it.events(0), [Event::Failed(0)]);
 
         it.advance(TTL / 12);
@@ -353,6 +356,35 @@ fn a_failed_first_request_does_not_block_its_retry() {
         assert_eq!(it.table.sessions.len(), 1);
         assert_ne!(it.clients[0].session(), first_session);
     }
+}
+
+#[test]
+fn a_first_request_that_arrives_after_its_withdrawal_expires() {
+    let mut it = Cluster::new(None);
+    it.request(0, 0, 0, 1);
+    let delayed = it.command(0).unwrap();
+    it.clients[0].completed(it.now, Err(UNKNOWN));
+    it.advance(TTL / 12);
+    it.run(0);
+    it.apply(delayed);
+    assert_eq!(it.lock(0, 1), None);
+    it.advance(TTL * 5 / 4);
+    assert!(matches!(it.run(0)[..], [Event::Granted(1, _)]));
+}
+
+#[test]
+fn a_rejected_first_request_needs_no_withdrawal() {
+    let mut it = Cluster::new(None);
+    it.request(0, 0, 0, 1);
+    it.command(0).unwrap();
+    let rejected = Failure {
+        may_have_applied: false,
+    };
+    it.clients[0].completed(it.now, Err(rejected));
+    it.advance(TTL);
+    assert!(it.command(0).is_none());
+    it.clients[0].close();
+    assert!(it.clients[0].is_finished());
 }
 
 #[test]
