@@ -98,9 +98,12 @@ impl Scenario for System {
     }
 }
 
-/// Returns whether `seed` has the workload that is required to detect `mutant`.
+/// Returns whether `seed` has the setup that is required to detect `mutant`.
 pub(crate) fn can_detect(seed: u64, mutant: Mutant) -> bool {
+    let setup = SystemSetup::random(seed, None);
     let required = match mutant {
+        // A sync must still be pending when the write has been acknowledged and the power fails.
+        Mutant::WriteAssumedDurable => return setup.is_durable() && setup.disk_slowdown > 100,
         Mutant::HeadroomIgnored
         | Mutant::FullDiskNotCompacted
         | Mutant::SnapshotTurnIgnored
@@ -113,7 +116,7 @@ pub(crate) fn can_detect(seed: u64, mutant: Mutant) -> bool {
         Mutant::FailedNodeNotAvoided => Feature::Workers,
         _ => return true,
     };
-    SystemSetup::random(seed, None).features.contains(&required)
+    setup.features.contains(&required)
 }
 
 fn simulation(run: &SystemRun) -> Simulation {
