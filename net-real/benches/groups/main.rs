@@ -534,7 +534,7 @@ fn leader_crashes() {
     let (runtime, network, group) =
         members.remove(leader_index.expect("the group should have a leader"));
     let start = Instant::now();
-    runtime.shutdown_background();
+    drop(runtime);
     let (survivor, _, survivors) = &members[0];
     survivor.block_on(async {
         survivors

@@ -76,7 +76,7 @@ pub(crate) async fn run(bootstrap: &PeerAddr) -> Result<()> {
     let number = crashed.number;
     println!("   Crashing the leader, node {number}, and submitting one more increment.");
     let started = Instant::now();
-    crashed.crash();
+    crashed.crash().await?;
     // The command waits for the election and is then applied exactly once.
     members[0].1.execute(Add(1)).await?;
     expected += 1;

@@ -38,8 +38,11 @@ impl Node {
     }
 
     /// Stops the node without notifying its peers, as if its process had been killed.
-    pub(crate) fn crash(&mut self) {
-        self.runtime = Executor(None);
+    pub(crate) async fn crash(&mut self) -> Result<()> {
+        // Dropping the runtime waits for its thread. After `shutdown_background`, the node could
+        // still serve a request.
+        let runtime = self.runtime.0.take();
+        Ok(tokio::task::spawn_blocking(|| drop(runtime)).await?)
     }
 }
 
