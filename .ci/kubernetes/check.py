@@ -98,7 +98,9 @@ class Load:
         (workload,) = items("apis/apps/v1", "statefulsets") or items("apis/apps/v1", "deployments")
         status, wanted = workload["status"], workload["spec"]["replicas"]
         counts = {status.get(field, 0) for field in ("replicas", "readyReplicas", "updatedReplicas")}
-        counts |= {len(self.ready), len(items("api/v1", "pods"))}
+        # Deletions use `--wait=false`, because kubectl can wait forever for a pod whose name is reused.
+        pods = items("api/v1", "pods")
+        counts |= {len(self.ready), len(pods), sum("deletionTimestamp" not in it["metadata"] for it in pods)}
         is_writing = self.acknowledged_at and time.monotonic() - self.acknowledged_at[-1] < 1
         is_current = status.get("observedGeneration") == workload["metadata"]["generation"]
         return is_current and counts == {wanted} and (not wanted or is_writing)
