@@ -47,9 +47,10 @@ impl DownloadRoom {
         };
         let added = len.saturating_sub(self.replaced_len);
         // The added data must leave space for the next snapshot of any group. That space may
-        // include the reserve, so that a node can replace a full one of the same size.
+        // include the reserve, so that a node can replace a full one of the same size. The added
+        // bytes count as the first ones received, because the others may use the headroom.
         let keeps_headroom = rest.saturating_add(added) <= disk.free.saturating_add(slack)
-            && rest.min(added) <= disk.spare.saturating_add(slack);
+            && rest.saturating_sub(self.replaced_len) <= disk.spare.saturating_add(slack);
         (rest <= disk.room().saturating_sub(margin) && (keeps_headroom || may_free))
             || (may_free && rest <= disk.free / 2)
     }
@@ -371,4 +372,34 @@ fn is_valid(manifest: &Manifest, generation: Generation) -> bool {
         && manifest.configured_at <= manifest.position.index
         && manifest.configuration.is_valid()
         && (1..=CHUNKS_MAX).contains(&manifest.chunks.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::{DiskLimits, DownloadRoom};
+
+    proptest! {
+        #[test]
+        fn a_download_does_not_stop_fitting_because_of_its_own_bytes(
+            free in 0..1000_u64,
+            reserve in 0..200_u64,
+            replaced_len in 0..400_u64,
+            largest_other in 0..400_u64,
+        ) {
+            let after = |received: u64| {
+                let free = free - received;
+                let spare = free.saturating_sub(replaced_len.max(largest_other));
+                let disk = DiskLimits { free, spare, reserve, ..DiskLimits::default() };
+                DownloadRoom { disk, replaced_len }
+            };
+            // The allowance for small snapshots shrinks with the free space, so they are excluded.
+            let lens = (reserve / 4..free).step_by(7);
+            for len in lens.filter(|len| after(0).fits(*len, None)) {
+                let failed = (0..len).find(|it| !after(*it).fits(len, Some(*it)));
+                prop_assert_eq!(failed, None, "a snapshot of {} bytes", len);
+            }
+        }
+    }
 }
