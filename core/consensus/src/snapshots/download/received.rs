@@ -23,6 +23,7 @@ pub(super) struct ReceivedChunks {
     /// memory, because the consensus task reads the snapshot's header.
     current: Option<((Position, Digest), Digest)>,
     chunks: BTreeMap<Digest, Chunk>,
+    len_bytes: u64,
     /// The chunks in memory that have not been written, in order of arrival.
     buffered: VecDeque<Digest>,
     buffered_len: u64,
@@ -37,6 +38,7 @@ impl ReceivedChunks {
             buffer_len,
             current: None,
             chunks: BTreeMap::new(),
+            len_bytes: 0,
             buffered: VecDeque::new(),
             buffered_len: 0,
             reused: VecDeque::new(),
@@ -55,12 +57,18 @@ impl ReceivedChunks {
             match previous.remove(digest) {
                 Some(Chunk::Memory(bytes)) => self.insert(*digest, bytes),
                 Some(stored) if number > 0 => {
+                    self.len_bytes += stored.len_bytes();
                     self.chunks.insert(*digest, stored);
                     self.reused.push_back(*digest);
                 }
                 _ => {}
             }
         }
+    }
+
+    /// Returns the total size of the chunks.
+    pub(super) const fn len_bytes(&self) -> u64 {
+        self.len_bytes
     }
 
     pub(super) fn contains(&self, digest: &Digest) -> bool {
@@ -75,6 +83,7 @@ impl ReceivedChunks {
             self.buffered.push_back(digest);
             self.buffered_len += bytes.len() as u64;
         }
+        self.len_bytes += bytes.len() as u64;
         self.chunks.insert(digest, Chunk::Memory(bytes));
     }
 

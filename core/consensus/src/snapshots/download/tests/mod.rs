@@ -1,3 +1,4 @@
+mod room;
 mod serving;
 mod snapshots;
 mod swarm;
