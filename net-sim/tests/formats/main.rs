@@ -74,9 +74,7 @@ fn save(folder: &Path, files: &Files) -> io::Result<()> {
     // This fails if the folder exists, so a frozen version is never overwritten.
     fs::create_dir(folder)?;
     for (name, contents) in files {
-        let path = folder.join(name);
-        fs::create_dir_all(path.parent().expect("the path is in the folder"))?;
-        fs::write(path, contents)?;
+        fs::write(folder.join(name), contents)?;
     }
     Ok(())
 }

@@ -27,6 +27,8 @@ use crate::application::{Application, Extras};
 const NETWORK: &str = "formats";
 const HOST: &str = "node";
 const DIRECTORY: &str = "data";
+/// The [`Files`] of the data directory. Their names are too long for a checkout on Windows.
+const ARCHIVE: &str = "data.postcard";
 const BACKUP: &str = "groups.backup";
 
 /// The unit in bytes in which the unused end of a segment is removed.
@@ -99,9 +101,10 @@ pub(crate) fn write() -> Outcome<Files> {
         }
         // The node saves its snapshots and its known peers in the background.
         sleep(Duration::from_secs(6)).await;
-        let mut files = copy(&control.disk(HOST));
+        let archive = postcard::to_stdvec(&copy(&control.disk(HOST)))?;
+        let mut files = of_node.borrow_mut();
+        files.insert(ARCHIVE.to_owned(), archive);
         files.insert(BACKUP.to_owned(), backup);
-        of_node.replace(files);
         Ok(())
     })?;
     Ok(written.take())
@@ -123,10 +126,14 @@ fn copy(disk: &SimDisk) -> Files {
     files
 }
 
+/// Returns the files of the data directory in the fixtures of one version.
+fn unpack(fixtures: &Files) -> Files {
+    postcard::from_bytes(&fixtures[ARCHIVE]).expect("the archive is intact")
+}
+
 /// Starts a node on the data directory in `files`, and checks its contents.
 pub(crate) fn open_directory(files: &Files) -> Outcome {
-    let mut files = files.clone();
-    files.retain(|name, _| name.starts_with(DIRECTORY));
+    let files = unpack(files);
     check_files(&files)?;
     run(files, async |network, _| {
         let application = Application::open(&network).await?;
@@ -244,7 +251,7 @@ fn intact_records_of_an_unknown_kind_are_not_treated_as_damage() {
             payload[start..].fill(u8::MAX);
         }
     }
-    let files = &crate::frozen()[&crate::current_version()];
+    let files = &unpack(&crate::frozen()[&crate::current_version()]);
     assert_eq!(load_changed(files.clone(), |_| {}), Ok(()));
     let changes: [fn(&mut [u8]); 3] = [
         |payload| payload[0] = 100,
