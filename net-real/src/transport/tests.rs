@@ -155,23 +155,6 @@ async fn restarted_node_resets_connections_from_before_its_crash() {
 }
 
 #[tokio::test]
-async fn unresponsive_peer_times_out() {
-    let settings = Settings {
-        idle_timeout: Duration::from_millis(200),
-        keep_alive_interval: Duration::from_millis(50),
-        ..Tuning::default().into()
-    };
-    let runtime = QuicRuntime::new();
-    let a = runtime
-        .bind_with(config("a", vec![loopback()]), settings)
-        .unwrap();
-    let b = bind("b");
-    let (connection, _accepted) = connect(&*a, &*b, "b").await;
-    b.socket.release();
-    assert_eq!(connection.closed().await, ConnectionError::TimedOut);
-}
-
-#[tokio::test]
 async fn connection_migrates_to_the_dialers_new_address() {
     let (a, b) = (bind("a"), bind("b"));
     let (connection, accepted) = connect(&*a, &*b, "b").await;

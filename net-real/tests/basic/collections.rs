@@ -2,28 +2,17 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use std::time::Duration;
 
 use smalti::collections::{CollectionConfig, Map, Set};
 use smalti::declare::{CollectionDef, CollectionReader, CollectionWriter, ReaderOf, WriterOf};
 use smalti::discovery::Config;
-use smalti::groups::{ConsensusConfig, GroupKey, Storage};
+use smalti::groups::{GroupKey, Storage};
 use smalti::{Network, NetworkBuilder, StoreId, collection, unique_id};
 
-async fn bounded<T>(future: impl Future<Output = T>) -> T {
-    let bounded = tokio::time::timeout(Duration::from_secs(60), future).await;
-    bounded.expect("timed out")
-}
+use crate::nodes::{bounded, consensus_config};
 
-/// Returns a configuration with short timeouts, to keep the tests fast.
-fn quick() -> CollectionConfig {
-    CollectionConfig::default().with_consensus_config(
-        ConsensusConfig::default()
-            .with_heartbeat_interval(Duration::from_millis(50))
-            .with_heartbeat_jitter(Duration::from_millis(20))
-            .with_election_timeout(Duration::from_millis(400))
-            .with_election_timeout_jitter(Duration::from_millis(200)),
-    )
+fn collection_config() -> CollectionConfig {
+    CollectionConfig::default().with_consensus_config(consensus_config())
 }
 
 fn builder(bootstrap: Option<&Network>) -> NetworkBuilder {
@@ -46,7 +35,7 @@ impl CollectionDef for Prices {
     const ID: StoreId = unique_id!("prices");
 
     fn config() -> CollectionConfig {
-        quick()
+        collection_config()
     }
 }
 
@@ -98,7 +87,7 @@ async fn durable_map_survives_a_restart_and_rejects_other_types() {
     let name = format!("collections-{}", std::process::id());
     let scratch = CollectionScratchDir(PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(name));
     let start = || builder(None).with_data_dir(scratch.0.clone()).build();
-    let durable = || quick().with_storage(Storage::Durable);
+    let durable = || collection_config().with_storage(Storage::Durable);
     let network = start().await.unwrap();
     let opened = Map::<u32, String>::builder(&network, "durable")
         .with_config(durable())
@@ -136,13 +125,13 @@ async fn durable_map_survives_a_restart_and_rejects_other_types() {
 async fn collection_with_a_secret_is_separate_from_one_without() {
     let first = builder(None).build().await.unwrap();
     let second = builder(Some(&first)).build().await.unwrap();
-    let secret = || quick().with_secret(GroupKey::from_bytes([7; 32]));
+    let secret = || collection_config().with_secret(GroupKey::from_bytes([7; 32]));
     let closed = Set::<u8>::builder(&first, "guests")
         .with_config(secret())
         .online_writer();
     let closed = bounded(closed).await.unwrap();
     let open = Set::<u8>::builder(&second, "guests")
-        .with_config(quick())
+        .with_config(collection_config())
         .online_writer();
     let open = bounded(open).await.unwrap();
     bounded(closed.insert(1)).await.unwrap();

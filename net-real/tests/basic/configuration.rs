@@ -3,10 +3,14 @@
 use std::fmt::Debug;
 
 use serde::de::DeserializeOwned;
+use smalti::backend::QuicRuntime;
 use smalti::env::FromEnv;
 use smalti::groups::{BondsConfig, ConsensusConfig};
 use smalti::network::Config;
 use smalti::{NetworkBuilder, SecretKey, discovery};
+use smalti_core::runtime::Transport;
+
+use crate::nodes::bounded;
 
 const PAGE: &str = include_str!("../../../docs/src/configuration.md");
 
@@ -102,10 +106,15 @@ async fn a_node_starts_from_variables() {
             let _ = events.recv().await;
         }
     };
-    let limit = std::time::Duration::from_secs(30);
-    assert_eq!(second.clock().timeout(limit, discovered).await, Some(2));
+    assert_eq!(bounded(discovered).await, 2);
     second.shutdown().await;
     first.shutdown().await;
+}
+
+#[tokio::test]
+async fn the_host_name_is_known() {
+    let name = QuicRuntime::new().host_name().unwrap();
+    assert!(!name.is_empty() && name == name.trim(), "{name:?}");
 }
 
 #[test]

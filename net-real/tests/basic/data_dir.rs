@@ -2,9 +2,11 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use std::time::Duration;
 
 use smalti::{Network, NetworkBuilder, SecretKey};
+use tracing::instrument::WithSubscriber;
+
+use crate::nodes::bounded;
 
 /// A directory that is removed when the test ends.
 struct NodeScratchDir(PathBuf);
@@ -30,11 +32,6 @@ impl Drop for NodeScratchDir {
     }
 }
 
-async fn bounded<T>(future: impl Future<Output = T>) -> T {
-    let bounded = tokio::time::timeout(Duration::from_secs(30), future).await;
-    bounded.expect("timed out")
-}
-
 #[tokio::test]
 async fn data_directory_preserves_the_node_key() {
     let scratch = NodeScratchDir::new("key");
@@ -46,6 +43,23 @@ async fn data_directory_preserves_the_node_key() {
         assert_eq!(again.local().id(), id);
         bounded(again.shutdown()).await;
     }
+}
+
+#[tokio::test]
+async fn only_windows_warns_about_a_data_directory() {
+    let scratch = NodeScratchDir::new("warning");
+    std::fs::create_dir_all(&scratch.0).unwrap();
+    let log = scratch.0.join("log");
+    let writer = std::fs::File::create(&log).unwrap();
+    // With only one subscriber, `tracing` would disable an event that another test reaches first.
+    let _second = tracing::Dispatch::new(tracing_subscriber::registry());
+    let subscriber = tracing_subscriber::fmt().with_writer(writer).finish();
+    let build = scratch.node().with_data_dir(scratch.0.join("data")).build();
+    let node = bounded(build.with_subscriber(subscriber)).await.unwrap();
+    bounded(node.shutdown()).await;
+    let log = std::fs::read_to_string(log).unwrap();
+    let warnings = log.matches("no disk reserve").count();
+    assert_eq!(warnings, usize::from(cfg!(windows)), "{log}");
 }
 
 #[tokio::test]

@@ -1,13 +1,12 @@
 //! Discovery using a private DHT on loopback.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use mainline::Testnet;
 use smalti::{Network, backend::QuicRuntime};
 use tokio::net::UdpSocket;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+use crate::nodes::TIMEOUT;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_with_the_same_network_secret_discover_each_other_using_the_dht() {

@@ -5,10 +5,7 @@ use std::time::Duration;
 use smalti::Network;
 use smalti::discovery::{Config, PeerAddr};
 
-async fn bounded<T>(future: impl Future<Output = T>) -> T {
-    let bounded = tokio::time::timeout(Duration::from_secs(30), future).await;
-    bounded.expect("timed out")
-}
+use crate::nodes::bounded;
 
 #[tokio::test]
 async fn a_node_needs_neither_peers_nor_configuration() {

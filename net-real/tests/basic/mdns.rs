@@ -1,11 +1,9 @@
 //! Local discovery using mDNS on the loopback interface.
 
-use std::time::Duration;
-
 use smalti::Network;
 use smalti::collections::Map;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+use crate::nodes::bounded;
 
 async fn node(network: &str) -> Network {
     let builder = Network::builder(network).with_addresses([([127, 0, 0, 1], 0).into()]);
@@ -31,7 +29,7 @@ async fn nodes_discover_each_other_by_network_name_using_mdns() {
         assert_eq!(of_a.strong().await.unwrap().len(), 2);
         assert!(of_a.take_generation_changes().is_empty());
     };
-    tokio::time::timeout(TIMEOUT, met).await.unwrap();
+    bounded(met).await;
     assert_eq!(a.discovery().catalog().peers_count(), 1);
     assert_eq!(stranger.discovery().catalog().peers_count(), 0);
     for node in [a, b, stranger] {

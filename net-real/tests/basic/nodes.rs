@@ -1,14 +1,18 @@
 //! Helper functions that start nodes.
 
+use std::panic::Location;
 use std::sync::Once;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use serde::{Deserialize, Serialize};
 use smalti::discovery::Config;
+use smalti::groups::ConsensusConfig;
 use smalti::*;
 
-/// The timeout of every wait in these tests. No test should come close to it.
-const TIMEOUT: Duration = Duration::from_secs(20);
+/// The timeout of every wait in these tests. It only detects hangs, so it must not expire on a busy
+/// machine. Test a deadline of the product in the simulator instead.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Trade {
@@ -23,11 +27,25 @@ pub(crate) fn trade(number: u64) -> Trade {
     }
 }
 
+/// Awaits `future`, and panics with `description` if it hangs.
 pub(crate) async fn soon<T>(description: &str, future: impl Future<Output = T>) -> T {
     match tokio::time::timeout(TIMEOUT, future).await {
         Ok(output) => output,
         Err(_) => panic!("timed out waiting for: {description}"),
     }
+}
+
+/// Awaits `future`, and panics with the caller's location if it hangs.
+#[track_caller]
+pub(crate) fn bounded<T>(future: impl Future<Output = T>) -> impl Future<Output = T> {
+    let caller = Location::caller();
+    let limited = async { tokio::time::timeout(TIMEOUT, future).await };
+    limited.map(move |output| output.unwrap_or_else(|_| panic!("timed out at {caller}")))
+}
+
+/// Returns the default configuration, except that a strong read times out only if it hangs.
+pub(crate) fn consensus_config() -> ConsensusConfig {
+    ConsensusConfig::default().with_query_timeout(TIMEOUT)
 }
 
 /// Enables logging if `TEST_TRACE` is set to `on`, to `trace` for all levels, or to a filter.

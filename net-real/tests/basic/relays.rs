@@ -8,10 +8,9 @@ use std::time::{Duration, Instant};
 use smalti::{Network, NetworkBuilder};
 use tokio::time::timeout;
 
+use crate::nodes::TIMEOUT;
 use crate::router::{InboundPolicy, Nat};
 
-/// The timeout of each step of the test.
-const TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval between messages while the test waits, which leaves CPU time for other tests.
 const PACE: Duration = Duration::from_millis(20);
 

@@ -7,6 +7,9 @@
 //!
 //! `cargo test -p smalti --test costs -- --include-ignored --nocapture` prints the counts.
 
+// The paused clock advances whenever the nodes are idle, so loopback must deliver synchronously.
+#![cfg(target_os = "linux")]
+
 mod backend;
 mod cluster;
 

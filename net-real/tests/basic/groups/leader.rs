@@ -4,7 +4,7 @@ use super::{bounded, shut_down, three};
 
 #[tokio::test]
 async fn is_elected() {
-    let members = three().await;
+    let members = bounded(three()).await;
     for (network, group) in &members {
         bounded(group.when().online()).await.unwrap();
         let leader = group

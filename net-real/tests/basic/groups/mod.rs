@@ -5,23 +5,19 @@ mod leader;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use smalti::ErrorKind;
 use smalti::discovery::Config;
 use smalti::groups::{
-    ApplyContext, CommandError, ConsensusConfig, Group, GroupBuilder, GroupKey, QueryError,
-    Serialized, StateMachine, Stopped, Storage,
+    ApplyContext, CommandError, Group, GroupBuilder, GroupKey, QueryError, Serialized,
+    StateMachine, Stopped, Storage,
 };
 use smalti::{
     Consistency::Strong, Consistency::Weak, Network, NetworkBuilder, UniqueId, unique_id,
 };
 
-async fn bounded<T>(future: impl Future<Output = T>) -> T {
-    let bounded = tokio::time::timeout(Duration::from_secs(60), future).await;
-    bounded.expect("timed out")
-}
+use crate::nodes::{bounded, consensus_config};
 
 /// A state machine that maintains a sum and panics on request.
 #[derive(Default)]
@@ -66,15 +62,6 @@ impl StateMachine for Sum {
     }
 }
 
-/// Returns a configuration with short timeouts, to keep the tests fast.
-fn quick() -> ConsensusConfig {
-    ConsensusConfig::default()
-        .with_heartbeat_interval(Duration::from_millis(50))
-        .with_heartbeat_jitter(Duration::from_millis(20))
-        .with_election_timeout(Duration::from_millis(400))
-        .with_election_timeout_jitter(Duration::from_millis(200))
-}
-
 fn builder(bootstrap: Option<&Network>) -> NetworkBuilder {
     crate::nodes::trace();
     let mut config = Config::builder();
@@ -90,7 +77,7 @@ fn builder(bootstrap: Option<&Network>) -> NetworkBuilder {
 fn group_of(network: &Network) -> GroupBuilder<Sum> {
     let group = network.groups().with_key(GroupKey::from_bytes([1; 32]));
     let group = group.with_state_machine(Sum::default());
-    group.with_consensus_config(quick())
+    group.with_consensus_config(consensus_config())
 }
 
 /// Starts three nodes and waits until all of them are voters of one group.
@@ -156,7 +143,11 @@ async fn state_machine_panic_stops_the_group_but_not_the_node() {
     );
     // Other groups on the same node are unaffected.
     let other = network.groups().with_key(GroupKey::from_bytes([2; 32]));
-    let other = other.with_consensus_config(quick()).join().await.unwrap();
+    let other = other
+        .with_consensus_config(consensus_config())
+        .join()
+        .await
+        .unwrap();
     bounded(other.when().is_leader())
         .await
         .expect("still running");
@@ -206,7 +197,7 @@ async fn join_rejects_invalid_configurations() {
             .to_string()
             .contains("requires a data directory")
     );
-    let config = quick().with_max_voters(0);
+    let config = consensus_config().with_max_voters(0);
     let impossible = group_of(&network).with_consensus_config(config).join();
     assert!(
         impossible

@@ -4,7 +4,6 @@
 
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::BytesMut;
 use smalti::streams::{Criteria, Datum, Raw};
@@ -20,16 +19,7 @@ use smalti_messaging::streams::{
 };
 
 use crate::hostile::raw_peer::{Dialer, NETWORK, loopback, write};
-
-/// The timeout of every wait in these tests. No test should come close to it.
-const TIMEOUT: Duration = Duration::from_secs(20);
-
-async fn soon<T>(description: &str, future: impl Future<Output = T>) -> T {
-    match tokio::time::timeout(TIMEOUT, future).await {
-        Ok(output) => output,
-        Err(_) => panic!("timed out waiting for: {description}"),
-    }
-}
+use crate::nodes::soon;
 
 async fn node() -> Network {
     let node = Network::builder(NETWORK)

@@ -310,7 +310,7 @@ fn message(group: GroupId) -> Vec<u8> {
     frame(&[&[5], &group.as_bytes()[..], &[3], b"abc"].concat())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn a_wrong_key_is_refused_and_then_closed() {
     let pair = Pair::new().await;
     pair.assert_tolerates(1, async |attacker: Attacker| {
@@ -325,7 +325,7 @@ async fn a_wrong_key_is_refused_and_then_closed() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn a_proof_of_another_connection_is_refused() {
     let pair = Pair::new().await;
     pair.assert_tolerates(0, async |attacker: Attacker| {
@@ -341,7 +341,7 @@ async fn a_proof_of_another_connection_is_refused() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn reflected_proof_is_refused() {
     let pair = Pair::new().await;
     let discovery = pair.node.network.discovery().clone();
@@ -365,7 +365,7 @@ async fn reflected_proof_is_refused() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn a_message_without_a_bond_closes_the_link() {
     let pair = Pair::new().await;
     pair.assert_tolerates(1, async |attacker: Attacker| {
@@ -376,7 +376,7 @@ async fn a_message_without_a_bond_closes_the_link() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn garbage_from_a_bonded_member_closes_its_link() {
     let pair = Pair::new().await;
     // An invalid item, and an item whose payload is longer than its frame.
@@ -393,7 +393,7 @@ async fn garbage_from_a_bonded_member_closes_its_link() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn invalid_group_message_from_a_bonded_member_closes_its_link() {
     let pair = Pair::new().await;
     pair.assert_tolerates(1, async |attacker: Attacker| {
@@ -407,7 +407,7 @@ async fn invalid_group_message_from_a_bonded_member_closes_its_link() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn offer_for_an_unknown_group_is_refused_as_not_member() {
     let pair = Pair::new().await;
     pair.assert_tolerates(0, async |mut attacker: Attacker| {
@@ -421,7 +421,7 @@ async fn offer_for_an_unknown_group_is_refused_as_not_member() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn a_wrong_proof_of_the_write_key_is_refused_and_then_closed() {
     let pair = Pair::with_write_key(Some(WRITE_KEY)).await;
     pair.assert_tolerates(1, async |attacker: Attacker| {
@@ -436,7 +436,7 @@ async fn a_wrong_proof_of_the_write_key_is_refused_and_then_closed() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn a_proof_of_the_write_key_of_another_connection_is_refused() {
     let pair = Pair::with_write_key(Some(WRITE_KEY)).await;
     pair.assert_tolerates(0, async |attacker: Attacker| {
@@ -464,7 +464,7 @@ async fn a_proof_of_the_write_key_of_another_connection_is_refused() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn a_peer_without_the_write_key_can_send_no_message() {
     let pair = Pair::with_write_key(Some(WRITE_KEY)).await;
     pair.assert_tolerates(1, async |attacker: Attacker| {
@@ -494,6 +494,7 @@ impl Member {
         let bonds = BondsConfig::default().with_second_dial_delay(Duration::from_secs(3_600));
         let config = Config::builder().with_bootstrap(Vec::from_iter(bootstrap));
         let network = NetworkBuilder::new("the network")
+            .no_auto_bootstrap()
             .with_addresses(loopback())
             .with_secret_key(SecretKey::from(name))
             .with_discovery(config)

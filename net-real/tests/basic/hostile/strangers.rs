@@ -1,8 +1,7 @@
 //! Tests a node against peers that violate the protocol. Each such peer receives a close code, and
-//! other peers are unaffected.
+//! other peers are unaffected. The simulator tests the deadlines, in `nodes/slow_peers.rs`.
 
 use std::future::poll_fn;
-use std::process::Command;
 use std::sync::Arc;
 
 use rand_chacha::ChaCha8Rng;
@@ -11,10 +10,8 @@ use smalti::backend::QuicRuntime;
 use smalti_base::id::SecretKey;
 use smalti_base::wire::CloseCode;
 use smalti_base::wire::{Alpn, PeerAddr};
-use smalti_core::discovery::Config;
-use smalti_core::monitoring::RefusalReason;
 use smalti_core::runtime::{
-    Connection, ConnectionError, DialError, EndpointConfig, StreamError, Transport, Tuning,
+    Connection, ConnectionError, DialError, EndpointConfig, Transport, Tuning,
 };
 use smalti_core::{Network, NetworkBuilder};
 
@@ -29,6 +26,7 @@ const PROTOCOLS: [Alpn; 4] = [
 
 async fn node() -> Network {
     NetworkBuilder::new(NETWORK)
+        .no_auto_bootstrap()
         .with_addresses(loopback())
         .build_on(Arc::new(QuicRuntime::new()))
         .await
@@ -42,7 +40,7 @@ async fn close_code(connection: &Arc<dyn Connection>) -> CloseCode {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn an_unknown_protocol_is_refused_in_the_handshake() {
     let node = node().await;
     let dialer = Dialer::new(&node).await;
@@ -61,7 +59,7 @@ async fn an_unknown_protocol_is_refused_in_the_handshake() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn a_refusal_contains_only_a_code_on_every_protocol() {
     let node = node().await;
     let dialer = Dialer::new(&node).await;
@@ -77,7 +75,7 @@ async fn a_refusal_contains_only_a_code_on_every_protocol() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn a_stranger_that_is_dialed_does_not_receive_the_network_id() {
     let secret_key = SecretKey::from("stranger");
     let config = EndpointConfig {
@@ -88,6 +86,7 @@ async fn a_stranger_that_is_dialed_does_not_receive_the_network_id() {
     };
     let stranger = QuicRuntime::new().bind(config).await.unwrap();
     let node = NetworkBuilder::new(NETWORK)
+        .no_auto_bootstrap()
         .with_addresses(loopback())
         .with_bootstrap(PeerAddr::new(secret_key.peer_id(), stranger.addresses()))
         .build_on(Arc::new(QuicRuntime::new()))
@@ -105,36 +104,7 @@ async fn a_stranger_that_is_dialed_does_not_receive_the_network_id() {
     assert_eq!(close_code(&connection).await, CloseCode::NOT_ADMITTED);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn incomplete_requests_are_evicted_or_time_out() {
-    let node = node().await;
-    let dialer = Dialer::new(&node).await;
-    let connection = dialer.dial_admitted(Alpn::new("/smalti/admin/1")).await;
-    // 600 requests of 60 KiB exceed the budget of one peer.
-    let mut request = vec![0; 60 << 10];
-    request[..4].copy_from_slice(&(64_u32 << 10).to_le_bytes());
-    let mut streams = Vec::new();
-    for _ in 0..600 {
-        let mut stream = connection.open().await.unwrap();
-        write(&mut stream.0, &request).await;
-        streams.push(stream);
-    }
-    let mut codes = Vec::new();
-    for (_, recv) in &mut streams {
-        match poll_fn(|cx| recv.poll_read(cx, &mut Vec::new(), 1)).await {
-            Err(StreamError::Reset(code)) => codes.push(code),
-            other => panic!("{other:?}"),
-        }
-    }
-    // On a slow machine, the oldest requests time out before the budget is exhausted.
-    let is_refusal = |code| [CloseCode::TOO_MANY, CloseCode::TIMED_OUT].contains(code);
-    assert!(codes.iter().all(is_refusal), "{codes:?}");
-    let timeouts = codes.iter().filter(|it| **it == CloseCode::TIMED_OUT);
-    assert!(timeouts.count() > 0);
-    assert!(node.metrics().read().refusals[&RefusalReason::RequestTimeout] > 0);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn invalid_hello_is_closed_with_the_matching_code() {
     let node = node().await;
     let dialer = Dialer::new(&node).await;
@@ -162,20 +132,7 @@ async fn invalid_hello_is_closed_with_the_matching_code() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_that_stalls_is_closed_after_the_hello_timeout() {
-    let node = node().await;
-    let dialer = Dialer::new(&node).await;
-    let (connection, _stream) = dialer.dial_and_write(PROTOCOLS[0], &[40, 0, 0, 0, 1]).await;
-    let idle = dialer
-        .dial(PROTOCOLS[1])
-        .await
-        .expect("the node can be dialled");
-    assert_eq!(close_code(&connection).await, CloseCode::TIMED_OUT);
-    assert_eq!(close_code(&idle).await, CloseCode::TIMED_OUT);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn garbage_after_the_hello_is_closed_with_its_code_and_counted() {
     let node = node().await;
     let dialer = Dialer::new(&node).await;
@@ -206,13 +163,15 @@ async fn garbage_after_the_hello_is_closed_with_its_code_and_counted() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg(target_os = "linux")]
+#[tokio::test]
 async fn others_are_served_while_a_thousand_hostile_streams_hang() {
     // The test measures the memory of its process, so other tests must not run in that process.
     const CHILD: &str = "SMALTI_TEST_CHILD";
     if std::env::var_os(CHILD).is_none() {
         let name = "hostile::strangers::others_are_served_while_a_thousand_hostile_streams_hang";
-        let mut child = Command::new(std::env::current_exe().expect("the binary has a path"));
+        let mut child =
+            std::process::Command::new(std::env::current_exe().expect("the binary has a path"));
         let child = child.args(["--exact", name]).env(CHILD, "1").output();
         let output = child.expect("the binary starts").stdout;
         let output = String::from_utf8_lossy(&output);
@@ -242,10 +201,10 @@ async fn others_are_served_while_a_thousand_hostile_streams_hang() {
         "both ends of 100 stalled connections used {grown} bytes"
     );
 
-    let config = Config::builder().with_bootstrap(node.local().addr());
     let other = NetworkBuilder::new(NETWORK)
+        .no_auto_bootstrap()
         .with_addresses(loopback())
-        .with_discovery(config)
+        .with_bootstrap(node.local().addr())
         .build_on(Arc::new(QuicRuntime::new()))
         .await
         .expect("loopback has a free port");
@@ -258,6 +217,7 @@ async fn others_are_served_while_a_thousand_hostile_streams_hang() {
 }
 
 /// Returns the resident memory of this process, which includes both ends of all connections.
+#[cfg(target_os = "linux")]
 fn resident_bytes() -> u64 {
     let status =
         std::fs::read_to_string("/proc/self/status").expect("/proc/self/status is readable");

@@ -5,6 +5,8 @@ mod leases;
 mod local_delivery;
 mod local_discovery;
 mod locks;
+mod scripted_peer;
+mod slow_peers;
 mod stream_history;
 mod stream_sinks;
 mod stream_start;
@@ -58,7 +60,7 @@ mod synchronisation;
 mod ticket_calls;
 #[cfg(feature = "long")]
 mod ticket_renewal;
-#[cfg(all(feature = "long", target_os = "linux", target_arch = "x86_64"))]
+#[cfg(all(feature = "long", target_os = "linux", target_env = "gnu"))]
 mod unmodified;
 #[cfg(feature = "long")]
 mod waits;
