@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::{MAIN_SEPARATOR, Path, PathBuf};
 use std::process::Command;
 
 /// The maximum number of lines of a source file, without comments and unit tests.
@@ -12,7 +12,7 @@ const LINES_MAX: usize = 800;
 const GENERATED: [&str; 6] = [".git", "target", "corpus", "artifacts", "coverage", "book"];
 
 /// The suffixes of source file names.
-const SOURCES: [&str; 4] = [".rs", ".toml", ".md", ".ci/run"];
+const SOURCES: [&str; 5] = [".rs", ".toml", ".md", ".sh", ".ci/run"];
 
 /// The folders in `core` that hold the sans-IO crates.
 const PROTOCOL_CRATES: [&str; 5] = ["base", "discovery", "messaging", "consensus", "collections"];
@@ -32,8 +32,8 @@ fn root() -> PathBuf {
     root.to_owned()
 }
 
-/// Returns all files under `folder` whose paths end with one of `endings`.
-fn files(folder: &str, endings: &[&str]) -> Vec<File> {
+/// Returns the paths of all files under `folder`, relative to the root and with forward slashes.
+fn paths(folder: &str) -> Vec<String> {
     let root = root();
     let mut folders = vec![root.join(folder)];
     let mut found = Vec::new();
@@ -51,11 +51,22 @@ fn files(folder: &str, endings: &[&str]) -> Vec<File> {
             let path = file
                 .strip_prefix(&root)
                 .expect("the path should be under the root");
-            let path = path.to_string_lossy().into_owned();
-            if file.is_file() && endings.iter().any(|ending| path.ends_with(ending)) {
-                let text = fs::read_to_string(&file).expect("a source file should be UTF-8");
-                found.push(File { path, text });
+            if file.is_file() {
+                found.push(path.to_string_lossy().replace(MAIN_SEPARATOR, "/"));
             }
+        }
+    }
+    found
+}
+
+/// Returns all files under `folder` whose paths end with one of `endings`.
+fn files(folder: &str, endings: &[&str]) -> Vec<File> {
+    let mut found = Vec::new();
+    for path in paths(folder) {
+        if endings.iter().any(|ending| path.ends_with(ending)) {
+            let text = fs::read_to_string(root().join(&path));
+            let text = text.expect("a source file should be UTF-8");
+            found.push(File { path, text });
         }
     }
     assert!(
@@ -332,7 +343,15 @@ fn no_unfinished_work_markers() {
     }
 }
 
-/// `.ci/run` runs all ignored tests, so the attribute cannot disable a test that fails.
+/// Git on Windows limits a path to 260 characters, including the directory of the checkout.
+#[test]
+fn paths_are_short_enough_for_windows() {
+    let mut paths = paths(".");
+    paths.retain(|path| path.len() > 150);
+    assert_eq!(paths, [""; 0]);
+}
+
+/// `.ci/run long` runs all ignored tests, so the attribute cannot disable a test that fails.
 #[test]
 fn tests_are_ignored_only_because_they_are_slow() {
     let attribute = concat!("#[", "ignore");

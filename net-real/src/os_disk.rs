@@ -22,7 +22,7 @@ const LARGE_FILE_LEN: u64 = 16 << 20;
 pub struct OsDisk {
     directory: PathBuf,
     /// The open directory, so that a lack of descriptors cannot interrupt a change before it is
-    /// durable. Other platforms than Unix cannot open a directory, and need no explicit sync.
+    /// durable. Windows cannot open a directory as a file, so its changes are not synced there.
     handle: Option<File>,
     /// Holds the lock.
     _lock: File,
@@ -159,8 +159,10 @@ impl Disk for OsDisk {
     }
 
     fn usage(&self) -> io::Result<u64> {
-        // A file may be removed between the two calls.
-        let files = fs::read_dir(&self.directory)?.filter_map(|it| it.ok()?.metadata().ok());
+        // A file may be removed between the two calls. On Windows, the size in a directory entry is
+        // stale while the file is open.
+        let entries = fs::read_dir(&self.directory)?;
+        let files = entries.filter_map(|it| fs::symlink_metadata(it.ok()?.path()).ok());
         Ok(files.map(|file| file.len()).sum())
     }
 

@@ -219,12 +219,15 @@ impl Transport for QuicRuntime {
         })
     }
 
-    /// Reads the kernel's host name on Linux, and `COMPUTERNAME` or `HOSTNAME` on other systems.
+    #[cfg(unix)]
     fn host_name(&self) -> Option<String> {
-        let name = std::fs::read_to_string("/proc/sys/kernel/hostname")
-            .or_else(|_| std::env::var("COMPUTERNAME"))
-            .or_else(|_| std::env::var("HOSTNAME"));
-        Some(name.ok()?.trim().to_owned())
+        let system = rustix::system::uname();
+        Some(system.nodename().to_str().ok()?.to_owned())
+    }
+
+    #[cfg(windows)]
+    fn host_name(&self) -> Option<String> {
+        std::env::var("COMPUTERNAME").ok()
     }
 
     fn record_name(&self, entry: &PeerEntry) {
@@ -365,6 +368,12 @@ impl Stores for QuicRuntime {
         network: NetworkId,
         provided: Option<SecretKey>,
     ) -> BoxFuture<'_, Result<OpenStore, StorageError>> {
+        if cfg!(windows) {
+            tracing::warn!(
+                directory = %directory.display(),
+                "on Windows, a node has no disk reserve and may lose writes in a power failure"
+            );
+        }
         let opening = run_blocking(self, "open the store", move || {
             open_store(directory, &network, provided.as_ref())
         });

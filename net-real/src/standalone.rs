@@ -17,12 +17,15 @@
 use std::io;
 
 use smalti_core::network::Network;
+#[cfg(unix)]
 use tokio::signal::unix::{Signal, SignalKind, signal};
+#[cfg(windows)]
+use tokio::signal::windows::{CtrlC, CtrlClose, ctrl_c, ctrl_close};
 
 /// Waits for Ctrl-C or SIGTERM, and then shuts the node down gracefully.
 ///
 /// A second signal completes the future immediately. The future also completes if the node is shut
-/// down by other means.
+/// down by other means. On Windows, closing the console has the effect of SIGTERM.
 ///
 /// This call installs the signal handlers immediately, before the future is polled. Call it before
 /// you announce that the node is running. A signal that arrives before the call kills the process,
@@ -73,17 +76,32 @@ async fn stopped(network: &Network) {
     while events.recv().await.is_some() {}
 }
 
-/// Listeners for Ctrl-C and SIGTERM.
+/// Listeners for Ctrl-C, and for SIGTERM or the closing of the console.
 struct Signals {
+    #[cfg(unix)]
     interrupt: Signal,
+    #[cfg(unix)]
     terminate: Signal,
+    #[cfg(windows)]
+    interrupt: CtrlC,
+    #[cfg(windows)]
+    terminate: CtrlClose,
 }
 
 impl Signals {
+    #[cfg(unix)]
     fn new() -> io::Result<Self> {
         Ok(Self {
             interrupt: signal(SignalKind::interrupt())?,
             terminate: signal(SignalKind::terminate())?,
+        })
+    }
+
+    #[cfg(windows)]
+    fn new() -> io::Result<Self> {
+        Ok(Self {
+            interrupt: ctrl_c()?,
+            terminate: ctrl_close()?,
         })
     }
 

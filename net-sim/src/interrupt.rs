@@ -90,12 +90,12 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 #[cfg(test)]
+#[cfg(unix)]
 pub(crate) mod tests {
     use super::*;
 
     /// Reruns the calling test in a child process that executes `work`, and returns the standard
     /// error of the child. `work` must end with [`press_ctrl_c`].
-    #[cfg(unix)]
     pub(crate) fn stderr_after_interrupt(work: impl FnOnce()) -> String {
         use std::os::unix::process::ExitStatusExt;
 
@@ -116,7 +116,6 @@ pub(crate) mod tests {
     }
 
     /// Sends `SIGINT` to this process and never returns.
-    #[cfg(unix)]
     pub(crate) fn press_ctrl_c() -> ! {
         signal_hook::low_level::raise(signal_hook::consts::SIGINT).unwrap();
         loop {
@@ -125,7 +124,6 @@ pub(crate) mod tests {
     }
 
     #[test]
-    #[cfg(unix)]
     fn interrupt_terminates_the_process_even_if_stderr_is_blocked() {
         let output = stderr_after_interrupt(|| {
             let _guard = InterruptMessage::register(|| "never read".to_owned());

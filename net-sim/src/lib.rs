@@ -44,17 +44,18 @@
 //! # Guarantees
 //!
 //! - If the applications are deterministic, the same simulation with the same seed always produces
-//!   the same trace.
+//!   the same trace on the same platform.
 //! - Time is simulated, so the speed and load of the machine do not affect the trace.
 //! - Simulated nodes use neither the real network nor the real disk.
 //! - A run that passes shows only that its seed found no failure. Simulation is not exhaustive.
 //!
 //! # Keeping an application deterministic
 //!
-//! On Linux on x86-64, the default feature `intercept` makes `HashMap`, `rand::rng()`,
-//! `Uuid::new_v4`, `SystemTime` and `Instant` follow the seed and the clock of the host. Without
-//! that feature, an application must avoid them. It must never start threads, use real files or
-//! sockets, or use `tokio::select!` without `biased;`.
+//! On 64-bit Linux with glibc, the default feature `intercept` makes `HashMap`, `rand::rng()`,
+//! `Uuid::new_v4`, `SystemTime` and `Instant` follow the seed and the clock of the host. On macOS,
+//! this requires the feature `intercept-macos`. Without interception, an application must avoid
+//! them, and the first simulation of a process prints a notice. An application must never start
+//! threads, use real files or sockets, or use `tokio::select!` without `biased;`.
 //!
 //! `tokio::spawn` and `tokio::time` are allowed, because they use the executor of the host, whose
 //! clock is simulated. Runs are faster [without tokio's timers](Simulation::without_tokio_timers).

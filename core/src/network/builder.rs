@@ -402,6 +402,9 @@ impl NetworkBuilder {
     /// time. It is bound to the network and the key with which it was created, so the node fails to
     /// start with another network or [another key](Self::with_secret_key). The node reads all
     /// stored data when it starts, so the startup time grows with the size of the directory.
+    ///
+    /// On Windows, the node warns that it has no disk reserve and may lose writes in a power
+    /// failure.
     pub fn with_data_dir(mut self, directory: impl Into<PathBuf>) -> Self {
         self.data_dir = Some(directory.into());
         self

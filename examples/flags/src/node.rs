@@ -14,7 +14,6 @@ use smalti::env::FromEnv;
 use smalti::network::Config;
 use smalti::{Network, NetworkBuilder, PeerId};
 use tokio::net::TcpListener;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tracing_subscriber::EnvFilter;
 
@@ -54,8 +53,7 @@ pub async fn run(
     open: impl AsyncFnOnce(&Network) -> Result<Router, BoxError>,
 ) -> Result<(), BoxError> {
     start_logging();
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut stop = std::pin::pin!(stop_signal()?);
     let mut defaults = Config::default();
     defaults.listen = vec![(Ipv4Addr::UNSPECIFIED, 4_433).into()];
     defaults.prometheus_addr = Some((Ipv4Addr::UNSPECIFIED, 9_464).into());
@@ -66,11 +64,10 @@ pub async fn run(
     let network = builder.build().await?;
 
     let result = smalti::select! {
-        _ = terminate.recv() => Ok(()),
-        _ = interrupt.recv() => Ok(()),
+        _ = &mut stop => Ok(()),
         // The port is closed until the node has caught up.
         routes = open(&network) => match routes {
-            Ok(routes) => serve(routes, &options, terminate, interrupt).await,
+            Ok(routes) => serve(routes, &options, stop).await,
             Err(error) => Err(error),
         },
     };
@@ -78,6 +75,36 @@ pub async fn run(
     // Otherwise, they would see the stop as a crash.
     network.shutdown().await;
     result
+}
+
+/// The signal that has stopped the node.
+#[derive(PartialEq)]
+enum Stop {
+    /// SIGTERM, or the closing of the console on Windows.
+    Terminate,
+    /// Ctrl-C.
+    Interrupt,
+}
+
+/// Installs the signal handlers, and returns a future that waits for the first signal.
+fn stop_signal() -> std::io::Result<impl Future<Output = Stop>> {
+    #[cfg(unix)]
+    use tokio::signal::unix::{SignalKind, signal};
+
+    #[cfg(unix)]
+    let mut terminate = signal(SignalKind::terminate())?;
+    #[cfg(unix)]
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    #[cfg(windows)]
+    let mut terminate = tokio::signal::windows::ctrl_close()?;
+    #[cfg(windows)]
+    let mut interrupt = tokio::signal::windows::ctrl_c()?;
+    Ok(async move {
+        smalti::select! {
+            _ = terminate.recv() => Stop::Terminate,
+            _ = interrupt.recv() => Stop::Interrupt,
+        }
+    })
 }
 
 fn start_logging() {
@@ -93,8 +120,7 @@ fn start_logging() {
 async fn serve(
     routes: Router,
     options: &NodeOptions,
-    mut terminate: Signal,
-    mut interrupt: Signal,
+    stop: impl Future<Output = Stop>,
 ) -> Result<(), BoxError> {
     let port = options.http.port;
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await;
@@ -110,13 +136,10 @@ async fn serve(
     let (close, closed) = tokio::sync::oneshot::channel::<()>();
     let server = axum::serve(listener, routes).with_graceful_shutdown(async { _ = closed.await });
     let stopping = async {
-        smalti::select! {
-            // A load balancer sends requests until it notices that the node is stopping.
-            _ = terminate.recv() => {
-                start_draining.send_replace(true);
-                tokio::time::sleep(Duration::from_secs(options.drain_seconds)).await;
-            },
-            _ = interrupt.recv() => {},
+        // A load balancer sends requests until it notices that the node is stopping.
+        if stop.await == Stop::Terminate {
+            start_draining.send_replace(true);
+            tokio::time::sleep(Duration::from_secs(options.drain_seconds)).await;
         }
         drop(close);
         tokio::time::sleep(REQUEST_TIMEOUT).await;

@@ -134,15 +134,15 @@ pub fn run_with_output<A: Parser>(
     let program = arguments.first().cloned().unwrap_or_default();
     let parsed = match A::try_parse_from(arguments) {
         Ok(parsed) => parsed,
-        Err(error) => {
-            let code = if error.use_stderr() {
-                USAGE_ERROR
-            } else {
-                PASSED
-            };
-            return match error.print() {
+        Err(error) if error.use_stderr() => {
+            // `Error::print` would bypass the output capture of the test harness.
+            eprint!("{error}");
+            return Ok(USAGE_ERROR);
+        }
+        Err(help) => {
+            return match help.print() {
                 Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error),
-                Ok(()) | Err(_) => Ok(code),
+                Ok(()) | Err(_) => Ok(PASSED),
             };
         }
     };

@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::path::{Path, PathBuf};
 
 use super::plan::CheckPlan;
+use super::shell::Shell;
 use super::{LOG, regressions};
 use crate::cluster::{determinism, quietly, variation};
 use crate::faults::{Fault, FaultSchedule, LinkFaults};
@@ -17,7 +18,9 @@ use crate::{Cause, Report, Simulation, SimulationError, timeline};
 
 /// The command that runs a test, and the directory for the files that describe its failure.
 pub(super) struct Test {
-    pub(super) command: String,
+    /// The arguments of `cargo`.
+    pub(super) arguments: String,
+    pub(super) shell: Shell,
     pub(super) output_dir: PathBuf,
 }
 
@@ -36,7 +39,8 @@ impl Test {
         let target = program.ancestors().nth(3).filter(|_| is_built_by_cargo);
         let target = target.map_or_else(std::env::temp_dir, Path::to_owned);
         Self {
-            command: format!("cargo test{package}{name}"),
+            arguments: format!("test{package}{name}"),
+            shell: Shell::NATIVE,
             output_dir: target.join("smalti-sim"),
         }
     }
@@ -111,8 +115,9 @@ pub(super) fn explain(
     if !settings.is_empty() {
         text += &format!("defaults varied by this seed: {}\n", settings.join(" "));
     }
-    let command = &test.command;
-    text += &format!("replay the full run: SMALTI_SEED={seed} {command}\n");
+    let command = |variable, value: &str| test.shell.cargo(variable, value, &test.arguments);
+    let full = command("SMALTI_SEED", &seed.to_string());
+    text += &format!("replay the full run: {full}\n");
     if let Some((options, _)) = shrunk {
         let file = test.output_dir.join(format!("{file_name}.json"));
         let replay = Replay {
@@ -122,8 +127,8 @@ pub(super) fn explain(
         };
         text += &match replay.save(&file) {
             Ok(()) => format!(
-                "replay the shrunk run: SMALTI_REPLAY={} {command}\n",
-                file.display()
+                "replay the shrunk run: {}\n",
+                command("SMALTI_REPLAY", &file.to_string_lossy())
             ),
             Err(error) => format!("{error}\n"),
         };

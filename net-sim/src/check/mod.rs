@@ -3,6 +3,7 @@
 mod failure;
 mod plan;
 mod regressions;
+mod shell;
 #[cfg(test)]
 mod tests;
 

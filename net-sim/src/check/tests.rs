@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::plan::tests::plan;
+use super::shell::Shell;
 use super::*;
 use crate::faults::{Churn, FaultPlan};
 use crate::{operation_enabled, reached, sleep};
@@ -34,7 +35,8 @@ impl Output {
         simulation: impl Fn(u64) -> Simulation + Sync,
     ) -> Result<(), String> {
         let test = Test {
-            command: "cargo test".to_owned(),
+            arguments: "test".to_owned(),
+            shell: Shell::Posix,
             output_dir: self.0.clone(),
         };
         let variables = [variables, &[("SMALTI_LOG", "off")]].concat();
@@ -78,13 +80,14 @@ fn lowest_failing_seed_is_reported_with_its_shrunk_run() {
     let report = output.check(&[], fails_late).unwrap_err();
     let failure = "failed at 0.000 s: the application of host alice failed: overdrawn";
     let file = output.file("it-balances-3.json");
+    let replay = Shell::Posix.cargo("SMALTI_REPLAY", &file, "test");
     for line in [
         &format!("seed 3 {failure}"),
         "shrunk to 0 of 0 faults, 1 of 9 operations",
         "  0.000 s alice: withdraw",
         &format!("the shrunk run {failure}"),
         "replay the full run: SMALTI_SEED=3 cargo test",
-        &format!("replay the shrunk run: SMALTI_REPLAY={file} cargo test"),
+        &format!("replay the shrunk run: {replay}"),
         "3 other seeds passed",
     ] {
         assert!(report.lines().any(|found| found == line), "{report}");

@@ -21,7 +21,7 @@ the usual causes are:
   - threads, `spawn_blocking`, real files or real sockets
   - state that outlives a run, such as a `static`: create it inside the closure of `check`
   - `HashMap` or `rand::rng()` in `run_twice`: use `check`
-  - `HashMap`, randomness or `std::time` without the feature `intercept`, or not on Linux on x86-64
+  - `HashMap`, randomness or `std::time` if the simulator has reported them as not simulated
   - version 0.2 of `getrandom`, which `rand` 0.8 uses";
 
 const FIRST_RUN_CAUSE: &str = "\

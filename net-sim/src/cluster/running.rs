@@ -33,7 +33,7 @@ use super::warm_start::WarmStart;
 use super::wire::Wire;
 use crate::disk::SimDisk;
 use crate::faults::{Fault, FaultLayer, FaultPlan, FaultSchedule, LinkFaults};
-use crate::intercept::{Clocks, ClocksGuard, SeededRandomness};
+use crate::intercept::{Clocks, ClocksGuard, SeededRandomness, print_notice_once};
 use crate::rng::Streams;
 use crate::time::{SimTime, whole_millis};
 use crate::trace::{EventKind, Trace};
@@ -78,6 +78,7 @@ impl<'a> ActiveRun<'a> {
         if let Some(reason) = simulation.setup_error() {
             return Err(simulation.failed_to_set_up(reason));
         }
+        print_notice_once();
         let panics = PanicWatch::begin();
         #[expect(clippy::disallowed_types, reason = "only the side effect is needed")]
         // A thread draws the keys of its hash maps once, which would change only its first run.

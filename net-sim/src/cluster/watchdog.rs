@@ -161,7 +161,7 @@ impl Watchdog {
 )]
 fn observe(probe: &ProgressProbe, stopped: &Receiver<Infallible>, run: &str, hosts: &[Arc<str>]) {
     let mut watch = StepWatch::new(probe.sample());
-    while stopped.recv_timeout(watch.interval) == Err(RecvTimeoutError::Timeout) {
+    while is_running_after(watch.interval, stopped) {
         let sample = probe.sample();
         let report = |blocked: Duration, consequence: &str| {
             let host = hosts.get(sample.host.0 as usize);
@@ -187,6 +187,14 @@ fn observe(probe: &ProgressProbe, stopped: &Receiver<Infallible>, run: &str, hos
             }
         }
     }
+}
+
+/// Waits for `interval`, and returns `false` if the run ends first.
+#[expect(clippy::disallowed_methods, reason = "the watchdog uses real time")]
+fn is_running_after(interval: Duration, stopped: &Receiver<Infallible>) -> bool {
+    // Windows rounds the timeout of a channel up to about 15 ms, whereas `sleep` is precise.
+    std::thread::sleep(INTERVAL_MIN);
+    stopped.recv_timeout(interval - INTERVAL_MIN) == Err(RecvTimeoutError::Timeout)
 }
 
 /// Reports a busy loop and makes the executor return. This must run in a task on `node`.

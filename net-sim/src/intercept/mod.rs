@@ -4,20 +4,27 @@
 //! the real system. The module `symbols` redirects the calls of the C library to this state.
 
 #![cfg_attr(
-    not(all(
-        feature = "intercept",
-        target_os = "linux",
-        target_arch = "x86_64",
-        target_env = "gnu"
+    not(any(
+        all(
+            feature = "intercept",
+            target_os = "linux",
+            target_env = "gnu",
+            target_pointer_width = "64"
+        ),
+        all(feature = "intercept-macos", target_os = "macos")
     )),
     allow(dead_code, reason = "only `symbols` reads the state")
 )]
 
-#[cfg(all(
-    feature = "intercept",
-    target_os = "linux",
-    target_arch = "x86_64",
-    target_env = "gnu"
+mod notice;
+#[cfg(any(
+    all(
+        feature = "intercept",
+        target_os = "linux",
+        target_env = "gnu",
+        target_pointer_width = "64"
+    ),
+    all(feature = "intercept-macos", target_os = "macos")
 ))]
 mod symbols;
 
@@ -26,6 +33,7 @@ use std::time::Duration;
 
 use rand::Rng;
 
+pub(crate) use self::notice::print_notice_once;
 use crate::cluster::try_now;
 use crate::rng::Streams;
 use crate::time::{NodeClock, SimTime};

@@ -34,7 +34,8 @@ pub(crate) fn names() -> Vec<String> {
 fn entries(folder: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).expect("a folder of scripts can be read");
     let paths = entries.map(|entry| entry.expect("its entries can be read").path());
-    paths.collect()
+    // The Finder of macOS adds a hidden file to each folder that it shows.
+    paths.filter(|path| !stem(path).starts_with('.')).collect()
 }
 
 fn stem(path: &Path) -> String {

@@ -2,7 +2,6 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Seek as _, SeekFrom};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use smalti::PeerId;
@@ -273,12 +272,14 @@ async fn write_all(
 struct PartialFile(PathBuf);
 
 impl PartialFile {
-    /// Creates a file next to `path` that only this user can read.
+    /// Creates a file next to `path`. On Unix, only this user can read it.
     fn create(path: &Path) -> io::Result<(tokio::fs::File, Self)> {
         let mut partial = path.as_os_str().to_owned();
         partial.push(format!(".{}.partial", std::process::id()));
         let mut options = OpenOptions::new();
-        let options = options.write(true).create_new(true).mode(0o600);
+        options.write(true).create_new(true);
+        #[cfg(unix)]
+        std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
         Ok((options.open(&partial)?.into(), Self(partial.into())))
     }
 
@@ -288,8 +289,12 @@ impl PartialFile {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
         std::fs::rename(&self.0, path)?;
-        let directory = path.parent().filter(|it| !it.as_os_str().is_empty());
-        File::open(directory.unwrap_or(Path::new(".")))?.sync_all()
+        // Windows cannot open a directory as a file.
+        if cfg!(unix) {
+            let directory = path.parent().filter(|it| !it.as_os_str().is_empty());
+            File::open(directory.unwrap_or(Path::new(".")))?.sync_all()?;
+        }
+        Ok(())
     }
 }
 

@@ -3,6 +3,7 @@
 
 mod problems;
 mod report;
+mod signals;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,7 +19,6 @@ use smalti_base::id::record_node_name;
 use smalti_base::wire::Alpn;
 use smalti_core::internal::{CLI_TAG, LinkError, lasting_peers};
 use smalti_core::runtime::{DialError, EndpointConfig, TimeSource, Transport, Tuning};
-use tokio::signal::unix::{SignalKind, signal};
 
 #[cfg(test)]
 pub(crate) use self::report::Reason;
@@ -118,16 +118,7 @@ async fn run<R>(
     group: Option<&str>,
     task: impl AsyncFnOnce(&mut Observer) -> Result<R, Failure>,
 ) -> Result<R, Failure> {
-    let kinds = [
-        SignalKind::interrupt(),
-        SignalKind::terminate(),
-        SignalKind::hangup(),
-    ];
-    let [interrupt, terminate, hangup] = kinds.map(signal);
-    let mut interrupt = interrupt.map_err(Failure::Signals)?;
-    let mut terminate = terminate.map_err(Failure::Signals)?;
-    let mut hangup = hangup.map_err(Failure::Signals)?;
-
+    let interruption = signals::interruption().map_err(Failure::Signals)?;
     let runtime = Arc::new(runtime(&arguments.common));
     let config = Config::builder()
         .with_bootstrap(arguments.bootstrap.clone())
@@ -155,9 +146,7 @@ async fn run<R>(
     };
     let result = smalti::select! {
         result = running => result,
-        _ = interrupt.recv() => Err(Failure::Interrupted),
-        _ = terminate.recv() => Err(Failure::Interrupted),
-        _ = hangup.recv() => Err(Failure::Interrupted),
+        () = interruption => Err(Failure::Interrupted),
     };
     network.shutdown().await;
     result

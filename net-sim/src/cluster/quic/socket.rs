@@ -30,23 +30,21 @@ impl AsyncUdpSocket for Socket {
         metas: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
         ready!(self.poll_readable(cx));
-        let mut count = 0;
-        for (buffer, meta) in buffers.iter_mut().zip(metas) {
-            let Some((addr, packet)) = self.receive() else {
-                break;
-            };
-            let len = packet.len().min(buffer.len());
-            buffer[..len].copy_from_slice(&packet[..len]);
-            *meta = RecvMeta {
-                addr,
-                len,
-                stride: len,
-                ecn: None,
-                dst_ip: None,
-            };
-            count += 1;
-        }
-        Poll::Ready(Ok(count))
+        // Quinn offers 32 buffers on Linux and one on other systems. Filling only the first gives
+        // the events the same order everywhere.
+        let Some((addr, packet)) = self.receive() else {
+            return Poll::Ready(Ok(0));
+        };
+        let len = packet.len().min(buffers[0].len());
+        buffers[0][..len].copy_from_slice(&packet[..len]);
+        metas[0] = RecvMeta {
+            addr,
+            len,
+            stride: len,
+            ecn: None,
+            dst_ip: None,
+        };
+        Poll::Ready(Ok(1))
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
