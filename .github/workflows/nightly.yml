@@ -105,7 +105,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          # The `upgrade` step builds the baseline commit.
+          # `upgrade` builds the baseline commit, and the number of commits is the seed of `nemesis`.
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/setup

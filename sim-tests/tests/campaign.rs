@@ -1,6 +1,6 @@
 //! Tests the `campaign` binary, and the guarantees that the book attributes to `system`.
 //!
-//! The steps `campaign` and `determinism` of `.ci/run` run the other scenarios.
+//! The steps `campaign`, `long_campaign` and `determinism` of `.ci/run` run the other scenarios.
 
 use std::process::{Command, Output};
 

@@ -1,5 +1,5 @@
 //! Measures how long nodes behind real NATs take to connect through a relay and to switch to a
-//! direct path. `.ci/nats` sets up the NATs.
+//! direct path. `.ci/nat-traversal` sets up the NATs.
 
 use std::error::Error;
 use std::net::{IpAddr, SocketAddr};

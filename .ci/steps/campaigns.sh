@@ -1,0 +1,145 @@
+# shellcheck shell=bash
+# Steps that run seeded campaigns and the fuzzers.
+
+# The seeds of the short campaigns.
+readonly SEEDS=0..4 SEEDS_OF_RAFT=0..30 SEEDS_OF_SYSTEM=0..20
+readonly SCENARIOS=(system discovery-churn overlay-churn overlay-steady clocks groups-slow-links)
+readonly RAFT_SCENARIOS=(raft-chaos raft-rolled-back raft-meetings raft-small)
+readonly LARGE_SCENARIOS=(overlay-scale streams-crowd groups-late-node)
+# One scenario for each level of simulation.
+readonly REPLAYED=(discovery-churn overlay-churn raft-chaos system)
+
+campaign() {
+    local scenario
+    "$FAST/campaign" run system --seeds "$SEEDS_OF_SYSTEM"
+    for scenario in "${SCENARIOS[@]:1}"; do
+        "$FAST/campaign" run "$scenario" --seeds "$SEEDS"
+    done
+    # Only every third seed of this scenario has packet faults without churn.
+    "$FAST/campaign" run discovery-churn --seeds 4..12
+    for scenario in "${RAFT_SCENARIOS[@]}"; do
+        "$FAST/campaign" run "$scenario" --seeds "$SEEDS_OF_RAFT"
+    done
+}
+
+# Checks that a seed gives the same run in another process, and alongside other seeds.
+determinism() {
+    local scenario
+    for scenario in "${SCENARIOS[@]}"; do
+        "$FAST/campaign" check-determinism "$scenario" --seeds 0..1
+    done
+    "$FAST/campaign" check-determinism raft-chaos --seeds 0..30
+    same_traces "$FAST" "in another process"
+}
+
+# Checks that a seed gives the same run with less optimisation.
+unoptimised() {
+    cargo build --locked -p smalti-sim-tests --bin campaign
+    same_traces target/debug "in debug"
+}
+
+# Compares the traces of the campaign binary in a directory with those of the optimised build.
+same_traces() {
+    local scenario
+    for scenario in "${REPLAYED[@]}"; do
+        trace "$FAST" "$scenario" >"$LOGS/first"
+        trace "$1" "$scenario" >"$LOGS/second"
+        same_trace "$scenario $2" "$LOGS/first" "$LOGS/second"
+    done
+}
+
+# Prints all events of one seed, and their hash.
+trace() {
+    "$1/campaign" replay "$2" --seed 1 --dump | grep -E '^ *[0-9]+ [0-9]+\.[0-9]{9} |^trace hash:'
+}
+
+# Fails with the first event in which two traces differ.
+same_trace() {
+    if cmp -s "$2" "$3"; then
+        echo "$1: the same $(($(wc -l <"$2") - 1)) events, $(tail -n 1 "$2")"
+        return
+    fi
+    echo "$1: the traces differ, starting here" >&2
+    diff "$2" "$3" | awk '/^</ && !once++ || /^>/ && !then++' >&2 || true
+    return 1
+}
+
+# Compares the trace hashes of a few seeds of every scenario with those of another commit. A move or
+# a rename must not change any hash. The other commit's binary is cached in target/hashes.
+hashes() {
+    local commit other scenario seed before after differences=0
+    commit=$(git rev-parse --verify "${1:?usage: .ci/run hashes REVISION}^{commit}")
+    other=target/hashes/campaign-$commit
+    if [[ ! -x $other ]]; then
+        mkdir "$LOGS/source"
+        # Cargo detects changes by modification time, so the extracted files get the current time.
+        git archive "$commit" | tar -xm -C "$LOGS/source"
+        cargo build --locked --profile long -p smalti-sim-tests --bin campaign \
+            --config 'profile.long.inherits="dev"' --config profile.long.opt-level=1 \
+            --manifest-path "$LOGS/source/Cargo.toml" --target-dir target/hashes/build
+        cp target/hashes/build/long/campaign "$other"
+    fi
+    if [[ -z ${CAMPAIGN-} ]]; then
+        programs
+    fi
+    for scenario in "${SCENARIOS[@]}" "${RAFT_SCENARIOS[@]}" "${LARGE_SCENARIOS[@]}"; do
+        for seed in 0 1 2; do
+            before=$(trace_hash "$other" "$scenario" "$seed")
+            after=$(trace_hash "${CAMPAIGN:-$FAST/campaign}" "$scenario" "$seed")
+            if [[ $before == "$after" ]]; then
+                echo "$scenario, seed $seed: same ($after)"
+            else
+                echo "$scenario, seed $seed: DIFFERENT ($before before, $after now)"
+                differences=$((differences + 1))
+            fi
+            [[ " ${LARGE_SCENARIOS[*]} " != *" $scenario "* ]] || break
+        done
+    done
+    ((differences == 0))
+}
+
+trace_hash() {
+    "$1" replay "$2" --seed "$3" | sed -n 's/^trace hash: //p' | grep .
+}
+
+# Searches the campaigns for a seed that detects each deliberate bug.
+mutants() {
+    programs
+    "$FAST/campaign" mutants --starts 1
+}
+
+long_campaign() {
+    programs
+    local scenario
+    for scenario in "${SCENARIOS[@]}" "${RAFT_SCENARIOS[@]}"; do
+        "$FAST/campaign" run "$scenario" --seeds 0..300
+    done
+    for scenario in overlay-scale streams-crowd; do
+        "$FAST/campaign" run "$scenario" --seeds 0..1
+    done
+}
+
+# Runs libFuzzer on each target in FUZZ_TARGETS for FUZZ_SECONDS. The defaults are all targets and
+# 30 s. A failing input is saved in fuzz/artifacts.
+fuzz() {
+    command -v c++ >/dev/null || install g++
+    local host target targets
+    host=$(rustc --print host-tuple)
+    # These are the coverage flags of cargo-fuzz. With --target, they do not apply to build scripts.
+    local flags=(-Cllvm-args=-sanitizer-coverage-{level=4,inline-8bit-counters,pc-table,trace-compares})
+    # Without optimisation, the instrumented code is slow and overflows the targets' small stacks.
+    CARGO_PROFILE_LONG_OPT_LEVEL=2 RUSTFLAGS="--cfg fuzzing -Cpasses=sancov-module ${flags[*]}" \
+        cargo build --locked --profile long -p smalti-fuzz --bins --target "$host" --target-dir target/fuzz
+    read -ra targets <<<"${FUZZ_TARGETS:-$(basename -s .rs fuzz/fuzz_targets/*.rs | xargs)}"
+    for target in "${targets[@]}"; do
+        # libFuzzer adds its inputs to the first directory.
+        mkdir -p "target/fuzz/corpus/$target" "fuzz/artifacts/$target"
+        if ! "target/fuzz/$host/long/$target" "target/fuzz/corpus/$target" "fuzz/corpus/$target" \
+            -max_total_time="${FUZZ_SECONDS:-30}" -timeout=120 \
+            -artifact_prefix="fuzz/artifacts/$target/" 2>"$LOGS/fuzz"; then
+            tail -n 400 "$LOGS/fuzz" >&2
+            return 1
+        fi
+        echo "$target: $(grep DONE "$LOGS/fuzz")"
+    done
+}

@@ -1,0 +1,105 @@
+# shellcheck shell=bash
+# Steps that build the workspace and run its tests.
+
+# The packages whose tests all run in `slow_tests`, so that `long_tests` need not optimise them.
+readonly WITHOUT_LONG_TESTS=(--exclude=smalti-{base,discovery,messaging,consensus,collections,core,sim})
+
+# The README's first command.
+quickstart() {
+    cargo run --locked -p smalti-examples
+}
+
+# The README's second command, which runs the quick tier.
+quick_tests() {
+    cargo test --locked --no-fail-fast 2>&1 | tee "$LOGS/quick_tests"
+    if grep -aE '(^|\.\.\. )error:' "$LOGS/quick_tests"; then
+        echo "the tests have passed, but these lines look like failures" >&2
+        return 1
+    fi
+}
+
+# Builds the binaries for the following steps. Including an example gives the dependencies the same
+# features as in the `long_tests` step, so Cargo reuses that build.
+programs() {
+    cargo build "${LONG[@]}" --bin={smalti,campaign,nemesis,paths,flags,tdx-example} \
+        --example={bootstrap,group-chat,telemetry,variant}
+}
+
+# Runs the binaries of the quick tier again, with their slow tests and all seeds. Building them with
+# optimisation would take longer than it saves.
+slow_tests() {
+    SMALTI_TIER=long cargo test --locked --no-fail-fast -- --include-ignored 2>&1 | tee "$LOGS/slow_tests"
+}
+
+# Runs the tests of all other packages, and of the default members that have optional tests.
+long_tests() {
+    # Some tests run examples.
+    programs
+    SMALTI_TIER=long cargo test "${LONG[@]}" "${WITHOUT_LONG_TESTS[@]}" --no-fail-fast --tests \
+        -- --include-ignored 2>&1 | tee "$LOGS/long_tests"
+}
+
+# Runs the CLI against real nodes, which is a cheap part of `long_tests`.
+cli_tests() {
+    cargo test "${LONG[@]}" --test cli 2>&1 | tee "$LOGS/cli_tests"
+}
+
+# Runs the examples of the API reference, the README and the book.
+doctests() {
+    cargo test "${LONG[@]}" --no-fail-fast --doc 2>&1 | tee "$LOGS/doctests"
+}
+
+# Tests the errors of options whose feature is disabled. This rebuilds most dependencies.
+disabled_features() {
+    cargo check --locked -p smalti --no-default-features
+    cargo test --locked -p smalti --no-default-features --test basic features::
+    # Without the simulator's feature `intercept`, an unmodified application must not repeat.
+    if cargo test --locked -p smalti-sim-integration --no-default-features --features long \
+        an_unmodified_service >"$LOGS/intercept" 2>&1; then
+        echo "the test of the feature intercept passes without it" >&2
+        return 1
+    fi
+    grep 'not deterministic\|do not repeat' "$LOGS/intercept"
+    [[ $(grep -c 'are not simulated' "$LOGS/intercept") == 1 ]]
+}
+
+# Searches the large configurations of the protocol models.
+large_models() {
+    SMALTI_LARGE_MODELS=1 cargo test --locked --release -p smalti-consensus --test integration models:: -- --include-ignored
+}
+
+# Checks that 500 groups recover from an overload that saturates their links.
+many_groups() {
+    SMALTI_OVERLOAD_GROUPS=500 cargo test "${LONG[@]}" --test integration groups::overload::all_groups_recover -- --nocapture
+}
+
+# Adds a member to a group with more than 4 GiB of state. Requires 15 GB of disk and 5 GB of memory.
+huge_state() {
+    cargo test "${LONG[@]}" --bench huge_state
+}
+
+# Measures how many of 100 seeds detect each bug of the shop example, and runs 500 seeds without a
+# bug.
+shop() {
+    SHOP_SEEDS=100 SMALTI_SEEDS=0..500 cargo test --locked --release -p shop -- --show-output | grep -E ' seeds|^test '
+}
+
+# Runs the loops of the book under faults, with more seeds than the `long_tests` step.
+book_loops() {
+    SMALTI_SEEDS=0..8 cargo test "${LONG[@]}" --test integration loops::
+}
+
+# Checks that the seed determines the order of an unbiased `select!`.
+seeded_select() {
+    RUSTFLAGS="--cfg tokio_unstable" cargo test --locked --target-dir target/unstable -p smalti-sim --lib executors:: -- --include-ignored
+}
+
+# The steps overlap, so the sum of their counts would be misleading.
+counts() {
+    local name
+    for name in quick_tests cli_tests slow_tests long_tests doctests; do
+        [[ -e $LOGS/$name ]] || continue
+        awk -v name="$name" '/^test result:/ { passed += $4; failed += $6 }
+            END { printf "%s: %d passed, %d failed\n", name, passed, failed }' "$LOGS/$name"
+    done
+}
