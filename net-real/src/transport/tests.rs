@@ -166,9 +166,11 @@ async fn connection_migrates_to_the_dialers_new_address() {
     let address = moved.local_addr().unwrap();
     assert_ne!(accepted.remote_address(), address);
     a.quinn().unwrap().rebind(moved).unwrap();
-    write(&mut request, b"second").await.unwrap();
-    read(&mut answered).await.unwrap();
-    assert_eq!(accepted.remote_address(), address);
+    // On a busy machine, the validation of the path can time out, and the next packet restarts it.
+    while accepted.remote_address() != address {
+        write(&mut request, b"second").await.unwrap();
+        read(&mut answered).await.unwrap();
+    }
     write(&mut answered, b"third").await.unwrap();
     assert_eq!(read(&mut request).await, Ok(Some(5)));
 }

@@ -34,8 +34,11 @@ async fn request(address: SocketAddr, path: &str, header: &str) -> (TcpStream, S
     (stream, String::from_utf8_lossy(&status[9..]).into_owned())
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn idle_clients_are_evicted_and_do_not_block_a_probe() {
+    // A paused clock does not advance while a blocking task runs, so only a hang can time out.
+    let (_running, ended) = std::sync::mpsc::channel::<()>();
+    tokio::task::spawn_blocking(move || ended.recv_timeout(crate::nodes::TIMEOUT));
     let address = server().await;
     let test = async {
         let mut idle = Vec::new();

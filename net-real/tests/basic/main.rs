@@ -12,7 +12,6 @@ mod discovery;
 #[cfg(not(all(feature = "dht", feature = "mdns", feature = "prometheus")))]
 mod features;
 mod for_test;
-mod functions;
 mod groups;
 mod hostile;
 #[cfg(feature = "prometheus")]

@@ -242,10 +242,6 @@ async fn idle_clients_do_not_block_other_requests() {
     for _ in 0..40 {
         unresponsive.push(TcpStream::connect(address).await.unwrap());
     }
-    let answered = tokio::time::timeout(Duration::from_secs(15), get(&network, "/livez")).await;
-    assert_eq!(
-        answered.expect("idle clients do not block the probe").0,
-        200
-    );
+    assert_eq!(soon("the probe", get(&network, "/livez")).await.0, 200);
     soon("the end", network.shutdown()).await;
 }

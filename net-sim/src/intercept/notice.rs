@@ -1,5 +1,11 @@
 //! Reports that the interception is missing, because a seed could otherwise miss a bug unnoticed.
 
+#![expect(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "a real thread tests whether these calls are intercepted"
+)]
+
 use std::sync::Once;
 use std::thread;
 
@@ -30,11 +36,6 @@ pub(crate) fn print_notice_once() {
 
 /// Returns whether the standard library reads the simulated state. The target and the features do
 /// not prove that, because it also depends on the linker and on the version of the library.
-#[expect(
-    clippy::disallowed_methods,
-    clippy::disallowed_types,
-    reason = "it tests whether these calls are intercepted"
-)]
 fn is_intercepted() -> bool {
     let readings = Readings::of(&NodeClock::new(), SimTime::ZERO);
     let _clocks = Clocks::Fixed(readings).enter();

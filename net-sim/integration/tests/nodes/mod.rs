@@ -5,6 +5,7 @@ mod leases;
 mod local_delivery;
 mod local_discovery;
 mod locks;
+mod overloaded_calls;
 mod scripted_peer;
 mod slow_peers;
 mod stream_history;

@@ -1,7 +1,6 @@
 //! Tests the deadlines and the budget for peers that never complete a hello or a request.
 
 #![expect(
-    clippy::disallowed_methods,
     clippy::disallowed_types,
     reason = "the peer uses tokio's clock, which is simulated"
 )]
@@ -65,7 +64,7 @@ fn an_incomplete_or_missing_hello_times_out() {
         for connection in [stalled, idle] {
             match connection.closed().await {
                 ConnectionError::ClosedByPeer { code, .. } => {
-                    assert_eq!(code, CloseCode::TIMED_OUT)
+                    assert_eq!(code, CloseCode::TIMED_OUT);
                 }
                 other => return Err(other.into()),
             }
