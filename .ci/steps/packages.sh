@@ -46,7 +46,7 @@ external_crate() (
     cargo check --workspace --all-features --target-dir ../check
     cd "$application"
     cargo test -- --nocapture 2>&1 | tee "$LOGS/external"
-    file=$(sed -n 's/.*SMALTI_REPLAY=\([^ ]*\) .*/\1/p' "$LOGS/external")
+    file=$(sed -n 's/.*SMALTI_REPLAY=\([^ ]*\) .*/\1/p' "$LOGS/external" | tr -d "'")
     SMALTI_REPLAY=$file SMALTI_LOG=off cargo test --test http -- --exact racy
 )
 

@@ -4,15 +4,16 @@
 # The toolchains and their target directories.
 readonly CROSS=$PWD/target/platforms
 readonly ARM=aarch64-unknown-linux-gnu MACOS=aarch64-apple-darwin WINDOWS=x86_64-pc-windows-gnu
-# The quick tier, the CLI and the examples of the README. The excluded packages require Linux.
+# The quick tier, the CLI and the examples of the README. The excluded packages require Unix.
 readonly PORTABLE=(--locked --workspace --lib --bins --tests --examples
     --exclude={smalti-sim-tests,smalti-fuzz,tdx-example})
 
-# Checks that Smalti compiles for macOS and Windows without warnings, and tests it on emulated ARM.
+# Checks that Smalti compiles for the other platforms without warnings, and tests it on emulated ARM.
 platforms() {
     install_cross_toolchains
     check_macos
     check_windows
+    cross cargo check --target "$ARM" "${PORTABLE[@]}"
     test_arm
 }
 
@@ -29,9 +30,11 @@ install_cross_toolchains() {
         python3 -m pip --version &>/dev/null || install python3-pip
         python3 -m pip install --quiet --target "$CROSS/python" ziglang==0.14.1 cargo-zigbuild==0.24.1
     fi
-    if [[ -d $CROSS/rust ]]; then
+    if [[ $("$CROSS/rust/bin/rustc" --version 2>/dev/null) == "rustc $version "* ]]; then
         return
-    elif command -v micromamba >/dev/null; then
+    fi
+    rm -rf "$CROSS/rust"
+    if command -v micromamba >/dev/null; then
         micromamba create --yes --quiet --prefix "$CROSS/rust" --channel conda-forge --no-deps \
             rust{,-src,-std-{x86_64-unknown-linux-gnu,"$ARM","$MACOS"}}="$version"
     else
