@@ -2,9 +2,9 @@
 # Steps that run seeded campaigns and the fuzzers.
 
 # The seeds of the short campaigns.
-readonly SEEDS=0..4 SEEDS_OF_RAFT=0..30 SEEDS_OF_SYSTEM=0..20
+readonly SEEDS=0..4 SEEDS_OF_SYSTEM=0..20
 readonly SCENARIOS=(system discovery-churn overlay-churn overlay-steady clocks groups-slow-links)
-readonly RAFT_SCENARIOS=(raft-chaos raft-rolled-back raft-meetings raft-small)
+readonly RAFT_SCENARIOS=(raft-chaos raft-small)
 readonly LARGE_SCENARIOS=(overlay-scale streams-crowd groups-late-node)
 # One scenario for each level of simulation.
 readonly REPLAYED=(discovery-churn overlay-churn raft-chaos system)
@@ -17,9 +17,9 @@ campaign() {
     done
     # Only every third seed of this scenario has packet faults without churn.
     "$FAST/campaign" run discovery-churn --seeds 4..12
-    for scenario in "${RAFT_SCENARIOS[@]}"; do
-        "$FAST/campaign" run "$scenario" --seeds "$SEEDS_OF_RAFT"
-    done
+    "$FAST/campaign" run raft-chaos --seeds 0..30
+    # With fewer seeds, a campaign does not check its required coverage points.
+    "$FAST/campaign" run raft-small --seeds 0..1000
 }
 
 # Checks that a seed gives the same run in another process, and alongside other seeds.
@@ -28,7 +28,9 @@ determinism() {
     for scenario in "${SCENARIOS[@]}"; do
         "$FAST/campaign" check-determinism "$scenario" --seeds 0..1
     done
-    "$FAST/campaign" check-determinism raft-chaos --seeds 0..30
+    for scenario in "${RAFT_SCENARIOS[@]}"; do
+        "$FAST/campaign" check-determinism "$scenario" --seeds 0..30
+    done
     same_traces "$FAST" "in another process"
 }
 
@@ -111,35 +113,40 @@ mutants() {
 long_campaign() {
     programs
     local scenario
-    for scenario in "${SCENARIOS[@]}" "${RAFT_SCENARIOS[@]}"; do
+    for scenario in "${SCENARIOS[@]}"; do
         "$FAST/campaign" run "$scenario" --seeds 0..300
     done
+    "$FAST/campaign" run raft-chaos --seeds 0..1000
+    "$FAST/campaign" run raft-small --seeds 0..5000
     for scenario in overlay-scale streams-crowd; do
         "$FAST/campaign" run "$scenario" --seeds 0..1
     done
 }
 
-# Runs libFuzzer on each target in FUZZ_TARGETS for FUZZ_SECONDS. The defaults are all targets and
-# 30 s. A failing input is saved in fuzz/artifacts.
+# Runs libFuzzer on each target in FUZZ_TARGETS for FUZZ_SECONDS, and prunes its corpus. The defaults
+# are all targets and 30 s. A failing input is saved in fuzz/artifacts.
 fuzz() {
     command -v c++ >/dev/null || install g++
-    local host target targets
-    host=$(rustc --print host-tuple)
-    # These are the coverage flags of cargo-fuzz. With --target, they do not apply to build scripts.
-    local flags=(-Cllvm-args=-sanitizer-coverage-{level=4,inline-8bit-counters,pc-table,trace-compares})
-    # Without optimisation, the instrumented code is slow and overflows the targets' small stacks.
-    CARGO_PROFILE_LONG_OPT_LEVEL=2 RUSTFLAGS="--cfg fuzzing -Cpasses=sancov-module ${flags[*]}" \
-        cargo build --locked --profile long -p smalti-fuzz --bins --target "$host" --target-dir target/fuzz
+    local target targets
     read -ra targets <<<"${FUZZ_TARGETS:-$(basename -s .rs fuzz/fuzz_targets/*.rs | xargs)}"
     for target in "${targets[@]}"; do
-        # libFuzzer adds its inputs to the first directory.
-        mkdir -p "target/fuzz/corpus/$target" "fuzz/artifacts/$target"
-        if ! "target/fuzz/$host/long/$target" "target/fuzz/corpus/$target" "fuzz/corpus/$target" \
-            -max_total_time="${FUZZ_SECONDS:-30}" -timeout=120 \
-            -artifact_prefix="fuzz/artifacts/$target/" 2>"$LOGS/fuzz"; then
-            tail -n 400 "$LOGS/fuzz" >&2
-            return 1
-        fi
-        echo "$target: $(grep DONE "$LOGS/fuzz")"
+        case $target in
+            raft) fuzzer_detects raft CommitOldTermByCount ;;
+            catalog_merge) fuzzer_detects catalog_merge TransitTimeIgnored ;;
+        esac
+        fuzz/run "$target" --seconds "${FUZZ_SECONDS:-30}"
+        fuzz/run "$target" --prune
     done
+}
+
+# Checks that a target finds a deliberate bug from an empty corpus.
+fuzzer_detects() {
+    if fuzz/run "$1" --mutant "$2" -seed=1 -runs=2000 "-artifact_prefix=$LOGS/" >"$LOGS/fuzz" ||
+        ! grep -q '^replay:' "$LOGS/fuzz"; then
+        cat "$LOGS/fuzz"
+        echo "$1 has not detected $2" >&2
+        return 1
+    fi
+    rm "$(awk '/^replay:/ { print $NF }' "$LOGS/fuzz")"{,.log}
+    echo "$1 has detected $2"
 }

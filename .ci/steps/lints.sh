@@ -14,7 +14,8 @@ workflows() {
     prebuilt actionlint
     prebuilt shellcheck
     actionlint .github/workflows/*.yml
-    shellcheck --external-sources --check-sourced .ci/{run,nat-traversal} examples/tdx/{image,init,launcher}
+    shellcheck --external-sources --check-sourced .ci/{run,nat-traversal} fuzz/{run,instrument} \
+        examples/tdx/{image,init,launcher}
 }
 
 # Checks the licences, sources and security advisories of all dependencies.

@@ -23,6 +23,7 @@ jobs:
         include:
           - { scenario: system, time: 60m }
           - { scenario: raft-chaos, time: 60m }
+          - { scenario: raft-small, time: 60m }
           - { scenario: all, time: 4m }
     runs-on: ubuntu-24.04
     timeout-minutes: 150
@@ -67,7 +68,8 @@ jobs:
           path: target/fuzz/corpus
           key: corpus-${{ github.run_id }}
           restore-keys: corpus-
-      - run: FUZZ_SECONDS=300 .ci/run fuzz
+      - name: Fuzz each target, and prune its corpus
+        run: FUZZ_SECONDS=300 .ci/run fuzz
       - uses: actions/upload-artifact@v4
         if: failure()
         with:

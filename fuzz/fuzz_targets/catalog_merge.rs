@@ -1,9 +1,14 @@
-//! Run with `cargo fuzz run -s none catalog_merge`. Without `cargo fuzz`, this binary executes the
-//! body on the files that are passed as arguments.
+//! Run with `fuzz/run catalog_merge` or `cargo fuzz run -s none catalog_merge`.
+//! Without libFuzzer, this binary executes the body on the files that are passed as arguments.
 #![cfg_attr(fuzzing, no_main)]
 
 #[cfg(fuzzing)]
 libfuzzer_sys::fuzz_target!(|data: &[u8]| smalti_fuzz::catalog_merge::run(data));
+
+#[cfg(fuzzing)]
+libfuzzer_sys::fuzz_mutator!(|buffer: &mut [u8], len: usize, len_max: usize, seed: u32| {
+    smalti_fuzz::catalog_merge::TARGET.mutate(buffer, len, len_max, seed)
+});
 
 #[cfg(not(fuzzing))]
 fn main() -> std::process::ExitCode {

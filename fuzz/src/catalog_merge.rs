@@ -12,16 +12,19 @@ mod pool;
 use model::Model;
 use nodes::CatalogNode;
 use pool::{PEERS, POOL};
+use rand::{Rng, RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
 use smalti_base::Mutant;
 use smalti_base::time::Duration;
-use smalti_discovery::{Aged, Command, RequestError, SyncMessage};
+use smalti_discovery::{Aged, Command, RequestError, SyncMessage, VerifiedEntry};
 use smalti_sim::campaign::catch;
 
 use crate::Seed;
+use crate::actions::{Failure, ScheduleTarget};
 use crate::script::Script;
 
 /// The length of an action in bytes: its kind, its node, an entry and a duration.
-pub const ACTION_LEN: usize = 4;
+const ACTION_LEN: usize = 4;
 
 /// The number of nodes whose catalogs are checked.
 const NODES: usize = 3;
@@ -31,31 +34,58 @@ const ACTIONS_MAX: usize = 64;
 /// transit time and of the purge age.
 const SECONDS: [i64; 10] = [0, 0, 1, 10, 11, 100, 150, 290, 299, 300];
 
+/// The format and the checks of the target.
+pub const TARGET: ScheduleTarget = ScheduleTarget {
+    name: "catalog_merge",
+    header_len: 0,
+    action_len: ACTION_LEN,
+    actions_max: ACTIONS_MAX,
+    generate,
+    check,
+    trace: None,
+};
+
 /// Runs the target on one input.
 ///
 /// # Panics
-/// Panics if a node differs from the model.
+/// Prints a report and panics if a node differs from the model.
 pub fn run(input: &[u8]) {
-    play(input, None);
+    TARGET.run(input);
 }
 
-/// Runs one input with a deliberate bug, or without one.
-///
-/// # Errors
-/// Returns the description of the check that has failed.
-pub fn check(input: &[u8], mutant: Option<Mutant>) -> Result<(), String> {
-    catch(|| play(input, mutant))
+/// Generates a random input. Each input uses a random subset of the kinds of actions, as in swarm
+/// testing, because some actions hide the effects of others.
+fn generate(seed: u64) -> Vec<u8> {
+    let mut rng = ChaCha8Rng::seed_from_u64(seed);
+    let mut kinds = vec![0; rng.random_range(2..=16)];
+    rng.fill_bytes(&mut kinds);
+    let mut input = vec![0; ACTION_LEN * rng.random_range(16..=ACTIONS_MAX)];
+    rng.fill_bytes(&mut input);
+    for action in input.chunks_mut(ACTION_LEN) {
+        action[0] = kinds[rng.random_range(0..kinds.len())];
+    }
+    input
 }
 
-fn play(input: &[u8], mutant: Option<Mutant>) {
+fn check(input: &[u8], mutant: Option<Mutant>) -> Result<(), Failure> {
+    let mut actions = Vec::new();
+    catch(|| play(input, mutant, &mut actions)).map_err(|cause| Failure {
+        input: input.to_vec(),
+        actions,
+        cause: POOL.with_names(cause),
+    })
+}
+
+fn play(input: &[u8], mutant: Option<Mutant>, report: &mut Vec<String>) {
     let mut cluster = CatalogCluster {
         now: 0,
+        report,
         nodes: (0..NODES)
             .map(|node| CatalogNode::new(node, mutant))
             .collect(),
         models: vec![Model::default(); NODES],
     };
-    for action in input.chunks(ACTION_LEN).take(ACTIONS_MAX) {
+    for action in input.chunks_exact(ACTION_LEN).take(ACTIONS_MAX) {
         cluster.act(&mut Script::new(action));
         cluster.check();
     }
@@ -70,14 +100,16 @@ fn play(input: &[u8], mutant: Option<Mutant>) {
 }
 
 /// The nodes and their reference models.
-struct CatalogCluster {
+struct CatalogCluster<'a> {
     /// The time in seconds.
     now: i64,
     nodes: Vec<CatalogNode>,
     models: Vec<Model>,
+    /// One line for each action. The caller owns the lines, because a failed check panics.
+    report: &'a mut Vec<String>,
 }
 
-impl CatalogCluster {
+impl CatalogCluster<'_> {
     fn act(&mut self, script: &mut Script<'_>) {
         let kind = script.below(12);
         let node = script.below(NODES);
@@ -86,6 +118,7 @@ impl CatalogCluster {
         let seconds = SECONDS[script.below(SECONDS.len())];
         match kind {
             0..=3 => {
+                self.note(format_args!("gossip {facts} to n{node}, {seconds}s old"));
                 self.nodes[node].gossip(Aged {
                     entry: entry.clone(),
                     age_ms: seconds as u32 * 1_000,
@@ -93,33 +126,47 @@ impl CatalogCluster {
                 self.models[node].offer(self.now, *facts, seconds);
             }
             4 => {
+                self.note(format_args!("feed {facts} to n{node}"));
                 let result = self.nodes[node].request(Command::Feed(entry.clone()));
                 let is_accepted = self.models[node].offer(self.now, *facts, 0);
-                assert_eq!(result.is_ok(), is_accepted, "{facts:?}: {result:?}");
+                assert!(
+                    result.is_ok() == is_accepted,
+                    "a node must accept the same entries as the model, but n{node} returns {result:?}"
+                );
             }
             5 | 6 => self.advance(seconds),
             7 | 8 => self.synchronise(node, (node + 1 + choice % (NODES - 1)) % NODES),
             9 => {
+                self.note(format_args!("remove p{} from n{node}", facts.peer));
                 let result = self.nodes[node].request(Command::Remove(*entry.id()));
                 assert_eq!(result, Ok(()));
                 self.models[node].remove(self.now, facts.peer);
             }
             10 => {
+                self.note(format_args!("feed an entry of another network to n{node}"));
                 let result = self.nodes[node].request(Command::Feed(POOL.foreign.clone()));
                 assert!(
                     matches!(result, Err(RequestError::Refused(_))),
-                    "{result:?}"
+                    "a node must refuse an entry of another network, but n{node} returns {result:?}"
                 );
             }
             _ => {
+                self.note(format_args!(
+                    "gossip an entry of another process of n{node} to n{node}"
+                ));
                 let own = &POOL.own[node];
                 self.nodes[node].receive_own_entry(&own[choice % own.len()]);
             }
         }
     }
 
+    fn note(&mut self, text: std::fmt::Arguments<'_>) {
+        self.report.push(format!("{:5}s  {text}", self.now));
+    }
+
     /// Advances the clock of all nodes.
     fn advance(&mut self, seconds: i64) {
+        self.note(format_args!("wait {seconds}s"));
         self.now += seconds;
         for node in &mut self.nodes {
             node.advance(Duration::from_secs(seconds.unsigned_abs()));
@@ -128,6 +175,7 @@ impl CatalogCluster {
 
     /// Exchanges the catalogs of two nodes.
     fn synchronise(&mut self, dialer: usize, acceptor: usize) {
+        self.note(format_args!("synchronise n{dialer} with n{acceptor}"));
         let [a, b] = self
             .nodes
             .get_disjoint_mut([dialer, acceptor])
@@ -154,19 +202,41 @@ impl CatalogCluster {
                     let facts = expected.filter(|facts| facts.is_tombstone == is_tombstone)?;
                     Some(&POOL.entries[facts.index].1)
                 };
-                let context = format!("peer {peer} at {} s", self.now);
-                assert_eq!(catalog.get_signed(id), entry(false), "entry of {context}");
+                assert!(
+                    catalog.get_signed(id) == entry(false),
+                    "a catalog must have the same entries as the model, but {} has {} instead of {}",
+                    node.id,
+                    describe(catalog.get_signed(id)),
+                    describe(entry(false))
+                );
                 let departure = entry(true).map(|tombstone| *tombstone.incarnation());
-                assert_eq!(
-                    catalog.departure_of(id),
-                    departure,
-                    "tombstone of {context}"
+                assert!(
+                    catalog.departure_of(id) == departure,
+                    "a catalog must have the same tombstones as the model, but {} differs for \
+                     {id}; expected {}",
+                    node.id,
+                    describe(entry(true))
                 );
                 let reported = node.reported.get(id).map(|entry| entry.tags());
-                let tags = entry(false).map(|entry| entry.tags());
-                assert_eq!(reported, tags, "events about {context}");
+                assert!(
+                    reported == entry(false).map(|entry| entry.tags()),
+                    "events must report every change of a catalog, but {} has not reported that \
+                     it has {} for {id}",
+                    node.id,
+                    describe(entry(false))
+                );
             }
         }
+    }
+}
+
+fn describe(entry: Option<&VerifiedEntry>) -> String {
+    let Some(entry) = entry else {
+        return "none".to_owned();
+    };
+    match POOL.entries.iter().find(|(_, known)| known == entry) {
+        Some((facts, _)) => facts.to_string(),
+        None => format!("{entry:?}"),
     }
 }
 
@@ -184,10 +254,8 @@ pub(crate) fn session() -> Vec<SyncMessage> {
     nodes::synchronise(a, b)
 }
 
-/// Returns a script with every kind of action. The inputs that detect the deliberate bugs are the
-/// rest of the corpus.
+/// Returns a generated input. The inputs that detect the deliberate bugs are the rest of the corpus.
 #[must_use]
 pub fn seeds() -> Vec<Seed> {
-    let actions = (0..24).flat_map(|kind| [kind, kind / 2, kind * 5, kind]);
-    vec![("all-actions".to_owned(), actions.collect())]
+    vec![("generated".to_owned(), generate(0))]
 }

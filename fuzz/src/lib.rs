@@ -1,12 +1,12 @@
 //! Fuzz targets for Smalti.
 //!
-//! Each module is one target. Its `run` function is the target's body, which depends only on the
-//! input bytes and panics if a property is violated. Its `seeds` function returns the initial
-//! corpus.
+//! Each module except [`actions`] is one target. Its `run` function is the target's body, which
+//! panics if a property is violated. Its `seeds` function returns the initial corpus.
 //!
 //! libFuzzer calls the bodies from `fuzz_targets/`. Ordinary tests call them with the corpus and
 //! with seeded random inputs, so that every test run executes each body a bounded number of times.
 
+pub mod actions;
 pub mod bonds;
 pub mod catalog_merge;
 pub mod collections;

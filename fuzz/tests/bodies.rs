@@ -17,7 +17,7 @@ const READ: usize = 2_000;
 const SCRIPTS: usize = 200;
 /// The number of iterations for store files, which take tens of milliseconds per input.
 const FILES: usize = 100;
-/// The number of iterations for the `raft` target, which takes about 100 ms per input.
+/// The number of iterations for the `raft` target, which takes about 50 ms per input.
 const CLUSTERS: usize = 20;
 /// The number of iterations for the `hostile_member` target.
 const GROUPS: usize = 300;

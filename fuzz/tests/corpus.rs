@@ -31,8 +31,8 @@ fn corpus_has_the_seeds_of_this_version() {
         let committed = read(&folder);
         assert!(
             committed == expected,
-            "{name}: the seeds are out of date. Run {REWRITE}=1 cargo test -p smalti-fuzz corpus \
-             and commit the result. Differing seeds: {:?}",
+            "{name}: the seeds are out of date. Run {REWRITE}=1 cargo test --profile fuzz \
+             -p smalti-fuzz corpus and commit the result. Differing seeds: {:?}",
             differing(&committed, &expected)
         );
     }

@@ -3,3 +3,4 @@
 mod bodies;
 mod corpus;
 mod mutants;
+mod reports;

@@ -3,17 +3,26 @@
 //! A [`Scenario`] defines a cluster, a workload with faults, and the invariants that must hold
 //! during and after the run. Each run is a deterministic function of its seed.
 
+#[cfg(feature = "all-scenarios")]
 pub mod cluster;
+#[cfg(feature = "all-scenarios")]
 pub mod deployments;
+#[cfg(feature = "all-scenarios")]
 pub mod groups;
 pub mod mutants;
+#[cfg(feature = "all-scenarios")]
 pub mod overlay;
+#[cfg(feature = "all-scenarios")]
 pub mod processes;
 pub mod raft;
 pub mod sans_io;
+#[cfg(feature = "all-scenarios")]
 pub mod system;
+#[cfg(feature = "all-scenarios")]
 pub mod transport_suite;
+#[cfg(feature = "all-scenarios")]
 mod values;
+#[cfg(feature = "all-scenarios")]
 pub mod versions;
 
 use smalti_sim::Coverage;
@@ -21,17 +30,24 @@ use smalti_sim::campaign::{Nodes, Options, Outcome, Scenario};
 
 /// All scenarios, in listing order.
 pub static SCENARIOS: &[&dyn Scenario] = &[
+    #[cfg(feature = "all-scenarios")]
     &system::System,
+    #[cfg(feature = "all-scenarios")]
     &cluster::DiscoveryChurn,
+    #[cfg(feature = "all-scenarios")]
     &cluster::Clocks,
+    #[cfg(feature = "all-scenarios")]
     &cluster::Crowd,
+    #[cfg(feature = "all-scenarios")]
     &overlay::Scale,
+    #[cfg(feature = "all-scenarios")]
     &overlay::OverlayChurn,
     &raft::RaftChaos,
-    &raft::RolledBack,
-    &raft::Meetings,
     &raft::Small,
+    #[cfg(feature = "all-scenarios")]
     &groups::Late,
+    #[cfg(feature = "all-scenarios")]
     &groups::SLOW_LINKS,
+    #[cfg(feature = "all-scenarios")]
     &overlay::Steady,
 ];

@@ -80,6 +80,8 @@ mutants! {
         "voters change only after an entry of the leader's term has committed",
     TwoConfigurationsAtOnce: "voters change only after the previous change has committed",
     ConfigurationInForceOnCommit: "a configuration change takes effect when it is appended",
+    InheritedChangeAbandoned: "a new leader completes the joint configuration of its predecessor",
+    CommitBeyondAppend: "a follower commits only entries that are known to match the leader's",
     SnapshotOverNewerLog: "a snapshot at or below the commit index is ignored",
     TruncateBelowCommit: "committed entries are never truncated",
     AppliedTwice: "a command is applied at most once",

@@ -22,6 +22,19 @@ pub(super) struct EntryFacts {
     pub(super) is_tombstone: bool,
 }
 
+impl std::fmt::Display for EntryFacts {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { peer, process, .. } = self;
+        let (run, sequence) = self.version;
+        let kind = if self.is_tombstone {
+            "tombstone"
+        } else {
+            "entry"
+        };
+        write!(f, "{kind} {run}.{sequence} of p{peer} (process {process})")
+    }
+}
+
 /// An entry that a node has accepted.
 #[derive(Clone, Copy, Debug)]
 struct Acceptance {

@@ -34,6 +34,20 @@ pub(super) struct Pool {
 }
 
 impl Pool {
+    /// Replaces the ids in `text` with names such as `n0` for a node and `p0` for a peer.
+    pub(super) fn with_names(&self, mut text: String) -> String {
+        let nodes = self.own.iter().map(|entries| *entries[0].id()).collect();
+        for (prefix, ids) in [('n', &nodes), ('p', &self.peers)] {
+            for (index, id) in ids.iter().enumerate() {
+                let name = format!("{prefix}{index}");
+                text = text
+                    .replace(&id.to_string(), &name)
+                    .replace(&id.short(), &name);
+            }
+        }
+        text
+    }
+
     fn new() -> Self {
         let names: Vec<_> = (0..PEERS).map(|peer| format!("peer {peer}")).collect();
         let mut entries = Vec::new();

@@ -53,6 +53,9 @@ impl Campaign<'_> {
             print_totals(name, &tally, out)?;
             seeds += tally.seeds();
             failures += tally.failed.len() as u64 + check_exemptions(scenario, &tally, out)?;
+            if options.nodes.is_none() && tally.seeds() >= SAMPLE_SIZE_MIN {
+                failures += check_required_points(scenario, &tally, out)?;
+            }
         }
         let [seeds_text, failures_text] = [counted(seeds, "seed"), counted(failures, "failure")];
         writeln!(out, "{seeds_text}, {failures_text}")?;
@@ -106,6 +109,26 @@ fn print_totals(name: &str, tally: &Tally, out: &mut impl Write) -> io::Result<(
         writeln!(out, "{line}")?;
     }
     Ok(())
+}
+
+/// Prints the required coverage points that no seed has reached, and returns their number.
+fn check_required_points(
+    scenario: &dyn Scenario,
+    tally: &Tally,
+    out: &mut impl Write,
+) -> io::Result<u64> {
+    let name = scenario.name();
+    let mut unreached = 0;
+    for point in scenario.required_points() {
+        if tally.coverage.count(point) == 0 {
+            writeln!(
+                out,
+                "{name} failed, because no seed reached a required point: {point}"
+            )?;
+            unreached += 1;
+        }
+    }
+    Ok(unreached)
 }
 
 /// Prints how many seeds have reached each exemption, and returns the number of exemptions that

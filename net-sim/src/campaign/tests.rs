@@ -321,6 +321,10 @@ impl Scenario for Excused {
         &[]
     }
 
+    fn required_points(&self) -> &'static [&'static str] {
+        &["a seed below 1,000"]
+    }
+
     fn exemptions(&self) -> &'static [(&'static str, u32)] {
         self.0
     }
@@ -330,6 +334,9 @@ impl Scenario for Excused {
         outcome
             .coverage
             .reach_times("an excuse", 5 * u64::from(seed.is_multiple_of(10)));
+        if seed < 1_000 {
+            outcome.coverage.reach("a seed below 1,000");
+        }
         outcome
     }
 }
@@ -355,4 +362,26 @@ fn campaign_fails_if_too_many_runs_are_exempt() {
     // A campaign of fewer than 1,000 seeds may exceed the limit by chance, so it passes.
     let (code, text) = run(few, "campaign run excused --seeds 0..900");
     assert_eq!(code, 0, "{text}");
+}
+
+#[test]
+fn campaign_fails_if_no_seed_reaches_a_required_point() {
+    for (options, fails) in [
+        ("--seeds 999..1999", false),
+        ("--seeds 1000..2000", true),
+        ("--seeds 1000..1010", false),
+        ("--seeds 1000..2000 --nodes 2", false),
+    ] {
+        let mut out = Vec::new();
+        let line = format!("campaign run excused {options}");
+        let arguments = line.split_whitespace().map(OsString::from);
+        let code = run_arguments(arguments, &[&Excused(&[])], &mut out).unwrap();
+        let text = String::from_utf8(out).unwrap();
+        assert_eq!(code, u8::from(fails), "{options}: {text}");
+        assert_eq!(
+            text.contains("required point: a seed below"),
+            fails,
+            "{text}"
+        );
+    }
 }

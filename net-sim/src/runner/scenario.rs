@@ -31,6 +31,15 @@ pub trait Scenario: Sync {
     /// reached.
     fn coverage_points(&self) -> &'static [&'static str];
 
+    /// Returns the coverage points without which the scenario misses its purpose. The default is
+    /// none.
+    ///
+    /// A campaign of at least 1,000 seeds fails if no seed has reached one of these points, unless
+    /// it overrides the number of nodes.
+    fn required_points(&self) -> &'static [&'static str] {
+        &[]
+    }
+
     /// Returns the exemptions of the scenario. An exemption is a coverage point that causes a run
     /// to skip some checks. The default is none.
     ///

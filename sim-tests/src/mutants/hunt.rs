@@ -11,16 +11,10 @@ use smalti_sim::campaign::{
 };
 
 use super::{Mutants, usage_error};
-use crate::system;
 
-/// The scenario for the consensus state machine.
+/// The scenario for the consensus state machine under a heavy load.
 const CONSENSUS: &str = "raft-chaos";
-/// The scenario for members whose stores were rolled back.
-const ROLLED_BACK: &str = "raft-rolled-back";
-/// The scenario for the merge of two generations.
-const MERGES: &str = "raft-meetings";
-/// The scenario for bugs that the other scenarios detect either rarely, or only in runs with many
-/// operations.
+/// The scenario for bugs that require a fault at a particular moment, a merge or a rollback.
 const SMALL: &str = "raft-small";
 /// The scenario for full nodes.
 const SYSTEM: &str = "system";
@@ -76,17 +70,19 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::SnapshotOmitsTimers
         | Mutant::FencingTokenReused
         | Mutant::ProducerSequenceIgnored => Some(SYSTEM),
-        Mutant::RunsComparedByNumberOnly => Some(ROLLED_BACK),
-        Mutant::SnapshotOverNewerLog
+        Mutant::RunsComparedByNumberOnly
+        | Mutant::InheritedChangeAbandoned
+        | Mutant::CommitBeyondAppend
+        | Mutant::SnapshotOverNewerLog
         | Mutant::SealNotRevalidated
         | Mutant::PromiseDigestNotChecked
-        | Mutant::VoteForRolledBack => Some(SMALL),
-        Mutant::AppliedAfterSeal
+        | Mutant::VoteForRolledBack
+        | Mutant::AppliedAfterSeal
         | Mutant::ReadWhileSealed
         | Mutant::DurableLoserDiscarded
         | Mutant::ReplacedWithoutBackup
         | Mutant::BackupNotAwaited
-        | Mutant::LeavesBeforeCommit => Some(MERGES),
+        | Mutant::LeavesBeforeCommit => Some(SMALL),
         Mutant::OutcomeBeforeEffect
         | Mutant::MissingEventsNotReported
         | Mutant::DamagedDataDiscarded
@@ -359,6 +355,10 @@ pub fn mutants(
     let mut selected = Vec::new();
     for (mutant, rule) in requested {
         match chosen.or(scenario_of(mutant)) {
+            Some(scenario) if !scenarios.contains_key(scenario) => {
+                let cause = format!("{mutant:?} requires the feature all-scenarios");
+                return Ok(Err(usage_error(&cause)));
+            }
             Some(scenario) => selected.push(SelectedMutant {
                 mutant,
                 rule,
@@ -471,7 +471,8 @@ fn hunt(
     loop {
         let seed = start * SEED_STRIDE + seeds;
         seeds += 1;
-        if scenario.name() == SYSTEM && !system::can_detect(seed, mutant) {
+        #[cfg(feature = "all-scenarios")]
+        if scenario.name() == SYSTEM && !crate::system::can_detect(seed, mutant) {
             continue;
         }
         let cause = if mutant == Mutant::DefaultHashedOrder {

@@ -1,10 +1,5 @@
-//! The Raft scenarios, which check safety under faults and liveness after the faults end.
-//!
-//! - `raft-chaos` injects every kind of fault.
-//! - `raft-rolled-back` injects fewer faults, and rolls back the store of one member.
-//! - `raft-meetings` starts with two generations that were created independently.
-//! - `raft-small` combines these with few members and few operations. The fuzzer also runs it, with
-//!   decisions from its input.
+//! The scenario `raft-chaos`, which injects faults at random times under a heavy load, and the
+//! checks with which every Raft scenario ends.
 
 use rand::Rng;
 use smalti_sim::campaign::catch;
@@ -15,7 +10,7 @@ use smalti_sim::time::SimTime;
 use super::cluster::{RaftCluster, RaftEvent, RaftSetup, RaftSim};
 use super::plan::{MEMBERS_MAX, RaftPlan};
 use super::settle::{heal, wait_until_settled};
-use super::{history, rare, sparse};
+use super::{history, peers, rare, sparse};
 use crate::sans_io::EventLoop;
 use crate::{Nodes, Options, Outcome, Scenario};
 
@@ -47,6 +42,10 @@ impl Scenario for RaftChaos {
         rare::ALL
     }
 
+    fn required_points(&self) -> &'static [&'static str] {
+        rare::OF_LIMITS
+    }
+
     fn exemptions(&self) -> &'static [(&'static str, u32)] {
         rare::EXCUSES
     }
@@ -58,113 +57,14 @@ impl Scenario for RaftChaos {
     }
 }
 
-/// The scenario `raft-rolled-back`.
-pub struct RolledBack;
-
-impl Scenario for RolledBack {
-    fn name(&self) -> &'static str {
-        "raft-rolled-back"
-    }
-
-    fn description(&self) -> &'static str {
-        "a member restarts from an old copy of its store, and the other members must detect the \
-         rollback"
-    }
-
-    fn nodes(&self) -> Nodes {
-        Nodes {
-            min: 3,
-            ..RaftChaos.nodes()
-        }
-    }
-
-    fn coverage_points(&self) -> &'static [&'static str] {
-        rare::OF_ROLLED_BACK
-    }
-
-    fn exemptions(&self) -> &'static [(&'static str, u32)] {
-        rare::EXCUSES
-    }
-
-    fn run(&self, seed: u64, options: &Options) -> Outcome {
-        let streams = Streams::new(seed);
-        let plan = RaftPlan::generate(&streams, options).with_rollbacks(&streams);
-        run_plan(seed, &streams, &plan, options)
-    }
-}
-
-/// The scenario `raft-meetings`.
-pub struct Meetings;
-
-impl Scenario for Meetings {
-    fn name(&self) -> &'static str {
-        "raft-meetings"
-    }
-
-    fn description(&self) -> &'static str {
-        "two independently created generations of a group meet, usually over slow links, and \
-         merge"
-    }
-
-    fn nodes(&self) -> Nodes {
-        Nodes {
-            min: 2,
-            ..RaftChaos.nodes()
-        }
-    }
-
-    fn coverage_points(&self) -> &'static [&'static str] {
-        rare::OF_MEETINGS
-    }
-
-    fn exemptions(&self) -> &'static [(&'static str, u32)] {
-        rare::EXCUSES_OF_MEETINGS
-    }
-
-    fn run(&self, seed: u64, options: &Options) -> Outcome {
-        let streams = Streams::new(seed);
-        let plan = RaftPlan::generate_meeting(&streams, options);
-        run_plan(seed, &streams, &plan, options)
-    }
-}
-
-/// The scenario `raft-small`.
-pub struct Small;
-
-impl Scenario for Small {
-    fn name(&self) -> &'static str {
-        "raft-small"
-    }
-
-    fn description(&self) -> &'static str {
-        "the faults of the other three Raft scenarios with few operations, so that failing runs \
-         are short"
-    }
-
-    fn nodes(&self) -> Nodes {
-        Nodes {
-            default: 3,
-            ..RolledBack.nodes()
-        }
-    }
-
-    fn coverage_points(&self) -> &'static [&'static str] {
-        rare::OF_SMALL
-    }
-
-    fn exemptions(&self) -> &'static [(&'static str, u32)] {
-        rare::EXCUSES_OF_MEETINGS
-    }
-
-    fn run(&self, seed: u64, options: &Options) -> Outcome {
-        let streams = Streams::new(seed);
-        run_plan(
-            seed,
-            &streams,
-            &RaftPlan::generate_small(&streams, options),
-            options,
-        )
-    }
+/// The network in which the group must be available after the faults have ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FinalNetwork {
+    Healthy,
+    /// The network is healthy at first, and then only partially connected.
+    Sparse,
+    /// A random minority fails permanently. If that minority is empty, the network becomes sparse.
+    FaultyMinority,
 }
 
 fn run_plan(seed: u64, streams: &Streams, plan: &RaftPlan, options: &Options) -> Outcome {
@@ -174,7 +74,7 @@ fn run_plan(seed: u64, streams: &Streams, plan: &RaftPlan, options: &Options) ->
     let stop_at = options.limit.map(SimTime::from).filter(|at| *at < until);
     let outcome = run_cluster(seed, &plan.setup, options, |sim| {
         inject_faults(sim, plan, &schedule, stop_at.unwrap_or(until));
-        stop_at.is_none().then_some(plan.breaks_minority)
+        stop_at.is_none().then_some(plan.final_network)
     });
     Outcome {
         generated: plan.describe(),
@@ -184,12 +84,12 @@ fn run_plan(seed: u64, streams: &Streams, plan: &RaftPlan, options: &Options) ->
 
 /// Runs `fault_phase` on a new cluster, and then checks that the group recovers.
 ///
-/// `fault_phase` returns whether a minority stays faulty, or `None` to end the run immediately.
+/// `fault_phase` returns `None` to end the run immediately.
 pub(super) fn run_cluster(
     seed: u64,
     setup: &RaftSetup,
     options: &Options,
-    fault_phase: impl FnOnce(&mut RaftSim) -> Option<bool>,
+    fault_phase: impl FnOnce(&mut RaftSim) -> Option<FinalNetwork>,
 ) -> Outcome {
     let streams = &Streams::new(seed);
     let mut sim = EventLoop::new(seed, RaftCluster::new(streams, setup.clone()));
@@ -197,10 +97,10 @@ pub(super) fn run_cluster(
     let mut faults = Vec::new();
     let mut measured = Vec::new();
     let result = catch(|| {
-        let breaks_minority = fault_phase(&mut sim);
+        let final_network = fault_phase(&mut sim);
         faults.extend_from_slice(sim.recorded_faults());
-        breaks_minority.map_or(Ok(()), |breaks_minority| {
-            check_recovery(&mut sim, setup, breaks_minority, streams, &mut measured)
+        final_network.map_or(Ok(()), |final_network| {
+            check_recovery(&mut sim, setup, final_network, streams, &mut measured)
         })
     });
     if faults.is_empty() {
@@ -221,7 +121,7 @@ pub(super) fn run_cluster(
         coverage,
         failure: match result {
             Ok(Ok(())) => None,
-            Ok(Err(cause)) | Err(cause) => Some(cause),
+            Ok(Err(cause)) | Err(cause) => Some(peers::with_node_names(&cause)),
         },
         ..Outcome::default()
     }
@@ -231,15 +131,12 @@ pub(super) fn run_cluster(
 fn inject_faults(sim: &mut RaftSim, plan: &RaftPlan, schedule: &FaultSchedule, end: SimTime) {
     sim.add_faults(schedule);
     let (environment, ctx) = sim.environment_mut();
-    environment.begin(plan.clients_at, ctx);
+    environment.begin(ctx);
     for (at, node) in &plan.leaves {
         ctx.schedule(*at, RaftEvent::Leave(*node));
     }
     for (at, node) in &plan.shutdowns {
         ctx.schedule(*at, RaftEvent::ShutDown(*node));
-    }
-    if let Some(rollbacks) = &plan.rollbacks {
-        rollbacks.begin(ctx);
     }
     for (at, node) in plan.forced_recoveries() {
         ctx.schedule(*at, RaftEvent::ForceRecovery(*node));
@@ -258,14 +155,14 @@ fn inject_faults(sim: &mut RaftSim, plan: &RaftPlan, schedule: &FaultSchedule, e
 fn check_recovery(
     sim: &mut RaftSim,
     setup: &RaftSetup,
-    breaks_minority: bool,
+    final_network: FinalNetwork,
     streams: &Streams,
     measured: &mut Vec<String>,
 ) -> Result<(), String> {
     let mut rng = streams.stream("settle");
-    let broken = heal(sim, breaks_minority, &mut rng);
+    let broken = heal(sim, final_network, &mut rng);
     let available = wait_until_settled(sim, &broken, &setup.preferences, &mut rng, measured)?;
-    if broken.is_empty() {
+    if broken.is_empty() && final_network != FinalNetwork::Healthy {
         sparse::check_availability(sim, &available, &mut streams.stream("sparse"))?;
     }
     let (environment, _) = sim.environment_mut();

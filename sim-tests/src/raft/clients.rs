@@ -112,7 +112,7 @@ struct RaftClient {
 
 /// The clients of all nodes.
 pub(super) struct RaftClients {
-    workload: RaftWorkload,
+    pub(super) workload: RaftWorkload,
     clients: Vec<RaftClient>,
     pub(super) calls: Vec<WriteCall>,
     pub(super) reads: Vec<ReadCall>,
@@ -441,9 +441,9 @@ impl RaftClients {
     }
 
     /// Schedules the first operation of every node.
-    pub(super) fn begin(&self, at: SimTime, ctx: &mut RaftContext) {
+    pub(super) fn begin(&self, ctx: &mut RaftContext) {
         for node in 0..self.clients.len() as u32 {
-            ctx.schedule(at, RaftEvent::Client(NodeIndex(node)));
+            ctx.schedule(ctx.now(), RaftEvent::Client(NodeIndex(node)));
         }
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
-use smalti_base::id::GroupId;
+use smalti_base::id::{GroupId, Incarnation};
 use smalti_base::time::WallTime;
 use smalti_base::unique_id;
 use smalti_consensus::group::DepartedReply;
@@ -15,9 +15,10 @@ use smalti_consensus::testing::{
 };
 use smalti_consensus::{
     Config, Creation, Discarded, Envelope, Event, Generation, GenerationPhase, Index, Input, JobId,
-    LeadershipPreference, Member, Message, Outcome, Output, StopReason, Storage, StorageError,
-    Vote,
+    LeadershipPreference, Member, Message, Outcome, Output, ReplicationLimits, StopReason, Storage,
+    StorageError, Vote,
 };
+use smalti_core::internal::InternalSettings;
 use smalti_sim::faults::Fault;
 use smalti_sim::rng::Streams;
 use smalti_sim::time::SimTime;
@@ -28,6 +29,7 @@ use super::clients::{CallOutcome, RaftClients, RaftWorkload, WriteCall, submit};
 use super::disk::Device;
 use super::driven::MemberDriver;
 use super::jobs::JobSettings;
+use super::moments::{Moment, Moments};
 use super::network::{BondHandshake, BondRules, BondedNetwork, InFlightMessage};
 use super::recoveries::{self, RecoveryPromises, Successors};
 use super::rollbacks::RollbackState;
@@ -62,10 +64,6 @@ pub(super) enum RaftEvent {
     ShutDown(NodeIndex),
     /// An operator forces a recovery on the node.
     ForceRecovery(NodeIndex),
-    /// The node's store is copied.
-    CopyStore(NodeIndex),
-    /// The node's store is rolled back to the copy.
-    RolledBack(NodeIndex),
     /// The environment updates bonds and discovery.
     Poll,
 }
@@ -104,6 +102,12 @@ pub(super) struct RaftSetup {
     pub(super) until: SimTime,
 }
 
+impl RaftSetup {
+    pub(super) fn replication_limits(&self) -> ReplicationLimits {
+        *self.config.clone().replication_mut()
+    }
+}
+
 /// The environment.
 pub(super) struct RaftCluster {
     pub(super) setup: RaftSetup,
@@ -114,6 +118,9 @@ pub(super) struct RaftCluster {
     pub(super) harness: Harness,
     pub(super) successors: Successors,
     pub(super) coverage: Coverage,
+    pub(super) moments: Moments,
+    /// The incarnations of all nodes, in the order of their first hellos.
+    pub(super) incarnations: Vec<Incarnation>,
     /// The time since which each node has been allowed to create the group.
     candidates: BTreeMap<NodeIndex, SimTime>,
     /// The nodes that have received SIGTERM since their last start.
@@ -156,6 +163,8 @@ impl RaftCluster {
             harness,
             successors: Successors::default(),
             coverage: Coverage::default(),
+            moments: Moments::default(),
+            incarnations: Vec::new(),
             candidates: BTreeMap::new(),
             stopping: BTreeSet::new(),
             is_healed: false,
@@ -169,9 +178,9 @@ impl RaftCluster {
     }
 
     /// Schedules the first occurrence of each periodic event.
-    pub(super) fn begin(&self, clients_at: SimTime, ctx: &mut RaftContext) {
+    pub(super) fn begin(&self, ctx: &mut RaftContext) {
         ctx.schedule(SimTime::ZERO, RaftEvent::Poll);
-        self.clients.begin(clients_at, ctx);
+        self.clients.begin(ctx);
     }
 
     pub(super) fn config(&self) -> &Config {
@@ -331,9 +340,9 @@ impl RaftCluster {
     /// Delivers a message to a member. If the member has left the group, the message goes to the
     /// responder that answers on its behalf.
     fn arrived(&mut self, packet: InFlightMessage, ctx: &mut RaftContext) {
-        if !self.network.accepts(&packet) {
+        let Some(packet) = self.network.receive(packet, ctx) else {
             return;
-        }
+        };
         let InFlightMessage {
             from, to, envelope, ..
         } = packet;
@@ -374,9 +383,30 @@ impl RaftCluster {
         ctx.deliver(node, input);
     }
 
+    /// Changes the speed of a disk. If the disk becomes faster, so do its operations in progress,
+    /// which would otherwise extend the fault into the liveness check.
+    fn set_slowdown(&mut self, node: NodeIndex, slowdown: u32, ctx: &mut RaftContext) {
+        let device = &mut self.devices[node.0 as usize];
+        let before = std::mem::replace(&mut device.slowdown, slowdown);
+        if slowdown >= before || !ctx.is_up(node) {
+            return;
+        }
+        // The earlier of the two completions of an operation takes effect.
+        let boot = ctx.boot(node);
+        let sync = device
+            .sync_in_progress()
+            .map(|id| RaftEvent::Synced(node, boot, id));
+        let jobs = self.harness.node(&peers::peer(node)).jobs();
+        let jobs = jobs.map(|(id, _)| RaftEvent::JobDue(node, boot, id));
+        for completion in sync.into_iter().chain(jobs) {
+            ctx.schedule(ctx.now() + device.latency(&mut self.job_rng), completion);
+        }
+    }
+
     /// Inspects a message before it is sent.
     fn inspect_message(&mut self, node: NodeIndex, to: NodeIndex, envelope: &Envelope) {
         self.stores.record_run(node, envelope.run);
+        self.moments.observe_message(node, to, &envelope.message);
         let voter = Member {
             peer: peers::peer(node),
             incarnation: envelope.from,
@@ -416,6 +446,9 @@ impl RaftCluster {
                 is_granted: false,
                 ..
             }) => self.coverage.reach(rare::PRE_VOTE_REFUSED),
+            Message::Hello(_) if !self.incarnations.contains(&envelope.from) => {
+                self.incarnations.push(envelope.from);
+            }
             Message::TimeoutNow { term } => {
                 self.watches[to.0 as usize].transfer_term = Some(*term);
             }
@@ -438,6 +471,7 @@ impl RaftCluster {
             Event::Restored(_) => {
                 self.watches[node.0 as usize].fetches_from = None;
                 self.coverage.reach(rare::RESTORED);
+                self.moments.record(Moment::Restore, node);
             }
             Event::Voting(true) => {
                 self.coverage.reach(rare::PROMOTED);
@@ -625,8 +659,6 @@ impl Environment<MemberDriver> for RaftCluster {
                     submit(node, Input::Recover, &mut self.harness, ctx);
                 }
             }
-            RaftEvent::CopyStore(node) => self.copy_store(node, ctx),
-            RaftEvent::RolledBack(node) => self.rolled_back(node, ctx),
             RaftEvent::Poll => {
                 self.poll(ctx);
                 ctx.schedule(ctx.now() + POLL_INTERVAL, RaftEvent::Poll);
@@ -639,7 +671,7 @@ impl Environment<MemberDriver> for RaftCluster {
         match fault {
             Fault::Crash(node) => self.crashed(*node),
             Fault::FailSync(node) => self.devices[disk(node)].fails_next_sync = true,
-            Fault::SlowDisk(node, times) => self.devices[disk(node)].slowdown = *times,
+            Fault::SlowDisk(node, times) => self.set_slowdown(*node, *times, ctx),
             Fault::FillDisk(node) => self.devices[disk(node)].is_full = true,
             Fault::FreeDisk(node) => self.devices[disk(node)].is_full = false,
             Fault::Links(_) => self.network.restart_handshakes(),
@@ -701,7 +733,7 @@ impl Environment<MemberDriver> for RaftCluster {
     }
 
     fn describe(input: &Input) -> String {
-        format!("{input:?}")
+        peers::with_node_names(&format!("{input:?}"))
     }
 }
 

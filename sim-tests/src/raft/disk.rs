@@ -60,6 +60,11 @@ impl Device {
         Some((delay * self.slowdown.max(1), self.syncs))
     }
 
+    /// Returns the id of the sync in progress.
+    pub(super) fn sync_in_progress(&self) -> Option<u64> {
+        self.syncing.map(|_| self.syncs)
+    }
+
     /// Returns the duration of a job that uses the disk.
     pub(super) fn latency(&self, rng: &mut ChaCha8Rng) -> Duration {
         between(rng, self.latency.0, self.latency.1) * self.slowdown.max(1)

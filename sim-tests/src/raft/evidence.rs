@@ -32,6 +32,9 @@ use super::watch::Watch;
 pub(super) struct Evidence {
     /// The incarnation that each peer last announced on its current bond.
     known: [Option<Incarnation>; NODES_MAX],
+    /// The newest incarnation that each peer has announced on that bond. It differs from `known`
+    /// after a delayed hello, which a member ignores if it knows that the sender has ended.
+    newest: [Option<Incarnation>; NODES_MAX],
     /// The last known run of each peer.
     runs: [Option<Run>; NODES_MAX],
     /// The granted votes, as the term, whether it is a pre-vote, and the voter.
@@ -100,9 +103,13 @@ impl Evidence {
         input: &InputSummary,
         watch: &StatusBefore<'_>,
         status: &Status<'_>,
+        incarnations: &[Incarnation],
     ) {
         match input {
-            InputSummary::Bond(peer) => self.known[slot(peer)] = None,
+            InputSummary::Bond(peer) => {
+                self.known[slot(peer)] = None;
+                self.newest[slot(peer)] = None;
+            }
             InputSummary::Message(letter) => {
                 if let MessageSummary::Append { term, end } = letter.summary {
                     let appended = self.appended.entry(term).or_default();
@@ -111,6 +118,9 @@ impl Evidence {
                 if matches!(letter.summary, MessageSummary::Hello) {
                     let slot = slot(&letter.from.peer);
                     self.known[slot] = Some(letter.from.incarnation);
+                    let announced = [self.known[slot], self.newest[slot]];
+                    let mut all = incarnations.iter().copied();
+                    self.newest[slot] = all.rfind(|it| announced.contains(&Some(*it)));
                     self.runs[slot] = Some(letter.run);
                 } else if !self.must_ignore(letter, watch, status) {
                     self.record_message(letter, status);
@@ -138,7 +148,9 @@ impl Evidence {
             .iter()
             .flatten()
             .any(|me| letter.to == Some(me.incarnation));
-        let is_present = self.known[slot(&letter.from.peer)] == Some(letter.from.incarnation);
+        let slot = slot(&letter.from.peer);
+        let is_present =
+            [self.known[slot], self.newest[slot]].contains(&Some(letter.from.incarnation));
         let is_ours = letter.generation.is_some()
             && [watch.generation, status.generation].contains(&letter.generation);
         let is_for_any = matches!(
@@ -210,6 +222,7 @@ pub(super) struct StepChecker<'a> {
     watch: &'a Watch,
     ledger: &'a Ledger,
     successors: &'a Successors,
+    incarnations: &'a [Incarnation],
 }
 
 impl RaftCluster {
@@ -220,6 +233,7 @@ impl RaftCluster {
             watch: &self.watches[node.0 as usize],
             ledger: &self.harness.ledger,
             successors: &self.successors,
+            incarnations: &self.incarnations,
         }
     }
 }
@@ -252,7 +266,7 @@ impl StepChecker<'_> {
             self.check_no_effect(letter, &status, evidence.answers);
         }
         for input in machine.inputs() {
-            evidence.record_input(input, &seen, &status);
+            evidence.record_input(input, &seen, &status, self.incarnations);
         }
         self.check_election(machine, evidence);
         self.check_acknowledgements(evidence);

@@ -60,7 +60,7 @@ impl RaftCluster {
         ctx: &mut RaftContext,
     ) {
         let rng = &mut self.job_rng;
-        let delay = if ctx.now() < self.setup.until && chance(rng, self.setup.jobs.stall_ppm) {
+        let delay = if !self.is_healed && chance(rng, self.setup.jobs.stall_ppm) {
             self.coverage.reach(rare::JOB_STALLED);
             between(rng, Duration::ZERO, 2 * self.setup.config.election_timeout)
         } else if matches!(job, Job::Compute(_)) {
@@ -90,7 +90,7 @@ impl RaftCluster {
         let fails = match job.map(|(_, job)| job) {
             None | Some(Job::Compute(_)) => false,
             Some(Job::ReadChunk(..) | Job::ReadEvents(_)) => {
-                ctx.now() < self.setup.until && chance(&mut self.job_rng, READ_FAILURE_PPM)
+                !self.is_healed && chance(&mut self.job_rng, READ_FAILURE_PPM)
             }
             Some(_) => device.fails_job(),
         };

@@ -31,6 +31,8 @@ pub(super) struct BondRules {
     /// The time after which a group is notified that a bonded peer is unreachable. With `None`, the
     /// group receives no reachability notifications.
     pub(super) unreachable_after: Option<Duration>,
+    /// Whether a partition also affects the messages that were sent before it began.
+    pub(super) partitions_stop_in_flight: bool,
     /// The probability that a new bond replaces the previous one without an `Unbonded` input, in
     /// parts per million.
     pub(super) replaced_ppm: u32,
@@ -65,6 +67,8 @@ struct DirectedPath {
     last_arrival: (u32, SimTime),
     /// The messages that a partition holds back.
     held: VecDeque<(u32, Envelope)>,
+    /// The messages that were in flight when the partition began. They precede `held`.
+    stopped: Vec<InFlightMessage>,
 }
 
 /// A message in flight.
@@ -134,6 +138,7 @@ impl BondedNetwork {
             pair.handshake_deadline = None;
             let path = &mut self.paths[(node.0 * self.nodes + other.0) as usize];
             path.held.clear();
+            path.stopped.clear();
         }
     }
 
@@ -329,8 +334,13 @@ impl BondedNetwork {
     /// Sends the messages that a partition has held back, if the partition has ended.
     fn release(&mut self, from: NodeIndex, to: NodeIndex, ctx: &mut RaftContext) {
         let slot = (from.0 * self.nodes + to.0) as usize;
-        if self.paths[slot].held.is_empty() || ctx.faults().is_partitioned(from, to) {
+        let path = &mut self.paths[slot];
+        let is_empty = path.held.is_empty() && path.stopped.is_empty();
+        if is_empty || ctx.faults().is_partitioned(from, to) {
             return;
+        }
+        for packet in path.stopped.drain(..) {
+            ctx.schedule(ctx.now(), RaftEvent::Arrived(packet));
         }
         for (bond, envelope) in std::mem::take(&mut self.paths[slot].held) {
             self.stream(from, to, bond, envelope, ctx);
@@ -354,9 +364,26 @@ impl BondedNetwork {
         ctx.schedule(at, RaftEvent::Arrived(packet));
     }
 
+    /// Handles a message at the end of its path, and returns it if it is delivered now.
+    pub(super) fn receive(
+        &mut self,
+        packet: InFlightMessage,
+        ctx: &mut RaftContext,
+    ) -> Option<InFlightMessage> {
+        let InFlightMessage { from, to, .. } = packet;
+        if self.rules.partitions_stop_in_flight && ctx.faults().is_partitioned(from, to) {
+            if self.rules.delivery == DeliveryMode::Streams {
+                let path = &mut self.paths[(from.0 * self.nodes + to.0) as usize];
+                path.stopped.push(packet);
+            }
+            return None;
+        }
+        self.accepts(&packet).then_some(packet)
+    }
+
     /// Returns whether the receiver accepts a message. The receiver must have a bond with the
     /// sender. In the delivery mode `Streams`, this must be the bond on which the message was sent.
-    pub(super) fn accepts(&self, packet: &InFlightMessage) -> bool {
+    fn accepts(&self, packet: &InFlightMessage) -> bool {
         let (slot, side) = self.slot(packet.to, packet.from);
         let bond = self.pairs[slot].sides[side].bond;
         bond.is_some_and(|bond| {

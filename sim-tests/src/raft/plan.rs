@@ -4,17 +4,17 @@ use std::time::Duration;
 
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
-use smalti_consensus::{Config, LeadershipPreference, Storage};
+use smalti_consensus::{Config, LeadershipPreference, ReplicationLimits, Storage};
 use smalti_core::internal::InternalSettings;
 use smalti_sim::NodeIndex;
 use smalti_sim::faults::{Churn, Fault, FaultEvent, FaultPlan, FaultSchedule, Latency, LinkFaults};
 use smalti_sim::rng::{MILLION, Streams, below, between, chance};
 use smalti_sim::time::SimTime;
 
+use super::chaos::FinalNetwork;
 use super::clients::RaftWorkload;
 use super::cluster::{RaftSetup, creation_delay};
 use super::network::{BondRules, DeliveryMode};
-use super::rollbacks::Rollbacks;
 use super::trials::{self, CreationMode, ExtraFaults};
 use super::{settings, sparse};
 use crate::Options;
@@ -27,9 +27,6 @@ const FAULT_PHASE: Duration = Duration::from_secs(25);
 
 /// The probability that all members but one leave, in parts per million.
 const EXODUS_PPM: u32 = 50_000;
-
-/// The maximum number of commands and reads in a small run.
-const FEW_OPERATIONS: u64 = 40;
 
 /// The plan for disk faults and power failures.
 #[derive(Clone, Copy, Debug, Default)]
@@ -51,58 +48,18 @@ pub(super) struct RaftPlan {
     trials: ExtraFaults,
     /// The start of the fault phase.
     faults_from: SimTime,
-    /// The time at which the clients start.
-    pub(super) clients_at: SimTime,
     /// The start time of each node.
     pub(super) starts: Vec<SimTime>,
     /// The nodes that leave the group, and when.
     pub(super) leaves: Vec<(SimTime, NodeIndex)>,
     /// The durable nodes that shut down gracefully, and when.
     pub(super) shutdowns: Vec<(SimTime, NodeIndex)>,
-    /// Whether some nodes stay faulty until the end of the run.
-    pub(super) breaks_minority: bool,
-    /// The rollbacks of one node's store.
-    pub(super) rollbacks: Option<Rollbacks>,
+    pub(super) final_network: FinalNetwork,
 }
 
 impl RaftPlan {
     /// Generates a plan. The seed determines everything that `options` does not specify.
     pub(super) fn generate(streams: &Streams, options: &Options) -> Self {
-        Self::generate_with(streams, options, ExtraFaults::generate)
-    }
-
-    /// Generates a plan in which the two sides of a partition create separate generations and then
-    /// reconnect.
-    pub(super) fn generate_meeting(streams: &Streams, options: &Options) -> Self {
-        Self::generate_with(streams, options, ExtraFaults::generate_meeting)
-    }
-
-    /// Generates a plan of any kind with few members and few operations.
-    pub(super) fn generate_small(streams: &Streams, options: &Options) -> Self {
-        let rng = &mut streams.stream("plan/kind");
-        let (sampled, kind) = ([3, 3, 5][below(rng, 3) as usize], below(rng, 5));
-        // Runs that lose a majority use five voters. With three, only one member would survive, and
-        // survivors could never disagree.
-        let voters = if kind == 3 { 5 } else { sampled };
-        let options = &Options {
-            nodes: options.nodes.or(Some(voters)),
-            ..options.clone()
-        };
-        let plan = match kind {
-            0 => Self::generate(streams, options),
-            1 => Self::generate(streams, options).with_rollbacks(streams),
-            2 => Self::generate_meeting(streams, options),
-            3 => Self::generate_with(streams, options, ExtraFaults::generate_losses),
-            _ => Self::generate_with(streams, options, ExtraFaults::generate_alone),
-        };
-        plan.with_few_operations(streams)
-    }
-
-    fn generate_with(
-        streams: &Streams,
-        options: &Options,
-        generate_trials: fn(&Streams, u32, &mut Config) -> ExtraFaults,
-    ) -> Self {
         let mut rng = streams.stream("plan");
         let rng = &mut rng;
         let sampled = [3, 3, 3, 5, 5, 7][below(rng, 6) as usize];
@@ -115,7 +72,7 @@ impl RaftPlan {
         let members = (voters + extra).min(MEMBERS_MAX);
         let mut config = generate_config(rng, voters);
         let is_calm = chance(rng, 500_000);
-        let trials = generate_trials(streams, members, &mut config);
+        let trials = ExtraFaults::generate(streams, members, &mut config);
         config.mutant = options.mutant;
         let faults_from = if is_calm || trials.creation != CreationMode::Together {
             SimTime::from(creation_delay(&config) * 4 + Duration::from_millis(500))
@@ -180,11 +137,12 @@ impl RaftPlan {
             disk_faults,
             trials,
             faults_from,
-            clients_at: SimTime::ZERO,
             starts,
             leaves,
-            breaks_minority: chance(rng, 400_000),
-            rollbacks: None,
+            final_network: match chance(rng, 400_000) {
+                true => FinalNetwork::FaultyMinority,
+                false => FinalNetwork::Sparse,
+            },
         }
     }
 
@@ -198,64 +156,6 @@ impl RaftPlan {
         self
     }
 
-    /// Adds rollbacks of one member's store, and removes the faults that would make other members
-    /// lose state.
-    pub(super) fn with_rollbacks(mut self, streams: &Streams) -> Self {
-        let config = &mut self.setup.config;
-        config.storage = Storage::Durable;
-        config.recover_after = None;
-        self.trials.forced_recoveries.clear();
-        // Disable the slow creator too, because that fault ends with a crash.
-        self.trials.slow_creator = None;
-        self.disk_faults.failures = None;
-        self.disk_faults.full = None;
-        self.leaves.clear();
-        self.shutdowns.clear();
-        self.breaks_minority = false;
-        let fault_phase = (self.faults_from, self.setup.until);
-        let unit = config.election_timeout;
-        self.rollbacks = Some(Rollbacks::generate(
-            streams,
-            self.setup.nodes,
-            unit,
-            fault_phase,
-        ));
-        self
-    }
-
-    /// Limits the plan to a few operations, which begin around a fault, a node's start or the end
-    /// of a partition. Half of the plans also take a snapshot every few entries.
-    fn with_few_operations(mut self, streams: &Streams) -> Self {
-        let rng = &mut streams.stream("plan/small");
-        let config = &mut self.setup.config;
-        if chance(rng, 500_000) {
-            config.snapshot_interval = 1 + below(rng, 4);
-            *config.log_window_mut() = below(rng, config.snapshot_interval * 2);
-        }
-        let unit = config.election_timeout;
-        let workload = &mut self.setup.workload;
-        workload.operations_max = FEW_OPERATIONS;
-        // The operations span between 0.5 and 32 election timeouts.
-        workload.every = unit * (1 << below(rng, 7)) / 2 * self.setup.nodes / FEW_OPERATIONS as u32;
-        let mut any_of = |times: &[SimTime]| {
-            times
-                .get(below(rng, times.len().max(1) as u64) as usize)
-                .copied()
-        };
-        let begin = match self.trials.creation {
-            CreationMode::Partitioned(.., meet_at) => {
-                any_of(&[meet_at, meet_at + unit, meet_at + unit * 2])
-            }
-            CreationMode::Alone => any_of(&self.starts[1..]),
-            CreationMode::Together => {
-                let events = self.schedule(streams).events;
-                any_of(&events.iter().map(|event| event.at).collect::<Vec<_>>())
-            }
-        };
-        self.clients_at = begin.unwrap_or(self.faults_from);
-        self
-    }
-
     pub(super) fn describe(&self) -> Vec<String> {
         vec![
             format!("{:?}", self.setup),
@@ -263,14 +163,13 @@ impl RaftPlan {
             format!("{:?}", self.disk_faults),
             format!("{:?}", self.trials),
             format!(
-                "no faults until {}, starts at {:?}, clients from {}",
-                self.faults_from, self.starts, self.clients_at
+                "no faults until {}, starts at {:?}",
+                self.faults_from, self.starts
             ),
             format!(
-                "leaves {:?}, shutdowns {:?}, faulty minority {}",
-                self.leaves, self.shutdowns, self.breaks_minority
+                "leaves {:?}, shutdowns {:?}, final network {:?}",
+                self.leaves, self.shutdowns, self.final_network
             ),
-            format!("{:?}", self.rollbacks),
         ]
     }
 
@@ -387,10 +286,6 @@ impl RaftPlan {
         schedule
             .events
             .extend(self.trials.first_faults(links, self.setup.until));
-        if let Some(rollbacks) = &self.rollbacks {
-            schedule.events.retain(|event| rollbacks.allow(event));
-            schedule.events.extend(rollbacks.faults());
-        }
         schedule.events.sort_by_key(|event| event.at);
         if calm > Duration::ZERO {
             // Packet loss and delay also start with the fault phase.
@@ -457,7 +352,28 @@ pub(super) fn generate_config(rng: &mut impl Rng, voters: u32) -> Config {
     if chance(rng, 300_000) {
         *config.session_bytes_max_mut() = 8 << below(rng, 6);
     }
+    if chance(rng, 600_000) {
+        *config.replication_mut() = generate_limits(rng);
+    }
     config
+}
+
+/// Lowers about half of the limits of replication to a few entries, which have about 100 bytes each.
+fn generate_limits(rng: &mut impl Rng) -> ReplicationLimits {
+    let mut vary = |default: usize, lowest: usize| match chance(rng, 500_000) {
+        true => lowest << below(rng, 4),
+        false => default,
+    };
+    let default = ReplicationLimits::DEFAULT;
+    ReplicationLimits {
+        append_bytes: vary(default.append_bytes, 100),
+        append_entries: vary(default.append_entries, 1),
+        probe_bytes: vary(default.probe_bytes, 50),
+        in_flight_bytes: vary(default.in_flight_bytes, 200),
+        in_flight_appends: vary(default.in_flight_appends, 1),
+        backlog_bytes: vary(default.backlog_bytes, 50),
+        catch_up_entries: vary(default.catch_up_entries as usize, 2) as u64,
+    }
 }
 
 /// Occasionally schedules all members but one to leave in quick succession.
@@ -501,13 +417,11 @@ pub(super) fn generate_bonds(rng: &mut impl Rng, config: &Config) -> BondRules {
         DeliveryMode::Streams
     };
     let idle_timeout = between(rng, unit / 2, unit * 10);
-    // Enable reachability reports in half of the runs. The choice is derived from `idle_timeout`
-    // instead of a new random number, so that existing seeds still produce the same plans.
-    let reports_reachability = idle_timeout.subsec_nanos().is_multiple_of(2);
     BondRules {
         delivery,
         idle_timeout,
-        unreachable_after: reports_reachability.then_some(unit / 4),
+        unreachable_after: chance(rng, 500_000).then_some(unit / 4),
+        partitions_stop_in_flight: chance(rng, 500_000),
         replaced_ppm: if chance(rng, 300_000) { 500_000 } else { 0 },
     }
 }

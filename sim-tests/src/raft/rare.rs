@@ -76,6 +76,15 @@ pub(super) const AVAILABLE_IN_SPARSE_NETWORK: &str =
 pub(super) const DEPARTED_RESPONDED: &str = "a departed member responded to a message";
 pub(super) const MAJORITY_LOST: &str = "a generation lost its majority permanently";
 pub(super) const MINORITY_BROKEN: &str = "some nodes stayed faulty until the end";
+pub(super) const SPLIT_APPEND: &str = "the entries for a follower did not fit in one append";
+pub(super) const EMPTY_PROBE: &str = "the entries of a probe were too large to be sent";
+pub(super) const FULL_WINDOW: &str = "the window of in-flight appends was full";
+pub(super) const BACKLOG: &str = "a backlog of appends required a separate heartbeat";
+pub(super) const FAR_BEHIND: &str = "a follower was too far behind to catch up from the leader";
+
+/// The coverage points of the limits of replication, which both scenarios must reach.
+pub(super) const OF_LIMITS: &[&str] =
+    &[SPLIT_APPEND, EMPTY_PROBE, FULL_WINDOW, BACKLOG, FAR_BEHIND];
 
 /// The coverage points of `raft-chaos`.
 pub(super) const ALL: &[&str] = &[
@@ -136,8 +145,8 @@ pub(super) const ALL: &[&str] = &[
     MINORITY_BROKEN,
 ];
 
-/// The coverage points of `raft-rolled-back`.
-pub(super) const OF_ROLLED_BACK: &[&str] = &[
+/// The coverage points of `raft-small`.
+pub(super) const OF_SMALL: &[&str] = &[
     TAIL_AT_ELECTION,
     TRUNCATED,
     RESTORED,
@@ -147,10 +156,6 @@ pub(super) const OF_ROLLED_BACK: &[&str] = &[
     ROLLED_BACK,
     ROLLED_BACK_VOTE,
     ROLLED_BACK_COUNTED,
-];
-
-/// The coverage points of `raft-meetings`.
-pub(super) const OF_MEETINGS: &[&str] = &[
     SEALED,
     WINNER_CHOSEN,
     LOSER_CHOSEN,
@@ -159,16 +164,6 @@ pub(super) const OF_MEETINGS: &[&str] = &[
     DISCARDED_WITH_DATA,
     DISCARDED_EARLY,
     CALL_DISCARDED,
-    INEFFECTIVE_SEAL,
-    MERGED,
-];
-
-/// The coverage points of `raft-small`, which require only a few operations.
-pub(super) const OF_SMALL: &[&str] = &[
-    TAIL_AT_ELECTION,
-    TRUNCATED,
-    RESTORED,
-    ROLLED_BACK_VOTE,
     INEFFECTIVE_SEAL,
     MERGED,
     RECOVERED,
@@ -181,14 +176,5 @@ pub(super) const EXCUSES: &[(&str, u32)] = &[
     (AVAILABILITY_UNCLEAR, 10_000),
     (TOO_FEW_TO_CREATE, 10_000),
     (MAJORITY_LOST, 10_000),
-    (RECOVERED_WITH_UNKNOWN_VOTERS, 10_000),
-];
-
-/// The exemptions for scenarios in which majorities crash more often.
-pub(super) const EXCUSES_OF_MEETINGS: &[(&str, u32)] = &[
-    (CAUGHT_IN_CHANGE, 5_000),
-    (AVAILABILITY_UNCLEAR, 10_000),
-    (TOO_FEW_TO_CREATE, 10_000),
-    (MAJORITY_LOST, 30_000),
     (RECOVERED_WITH_UNKNOWN_VOTERS, 10_000),
 ];

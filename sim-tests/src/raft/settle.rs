@@ -14,6 +14,7 @@ use smalti_sim::faults::{Fault, FaultEvent};
 use smalti_sim::rng::{below, chance};
 use smalti_sim::time::SimTime;
 
+use super::chaos::FinalNetwork;
 use super::clients::{CallOutcome, WriteCall};
 use super::cluster::{RaftEvent, RaftSim, creation_delay};
 use super::driven::MemberDriver;
@@ -29,11 +30,11 @@ const MERGE_TIMEOUTS: u32 = 2 * (2 + 2) * 8;
 /// The interval at which the checks poll the group.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Ends all faults. If `breaks_minority` is set, the function then crashes or partitions a minority
-/// of the nodes for the rest of the run, and returns those nodes.
+/// Ends all faults. For [`FinalNetwork::FaultyMinority`], the function then crashes or partitions a
+/// minority of the nodes for the rest of the run, and returns those nodes.
 pub(super) fn heal(
     sim: &mut RaftSim,
-    breaks_minority: bool,
+    final_network: FinalNetwork,
     rng: &mut ChaCha8Rng,
 ) -> BTreeSet<NodeIndex> {
     sim.environment_mut().0.is_healed = true;
@@ -63,7 +64,7 @@ pub(super) fn heal(
             sim.apply(Fault::Restart(node));
         }
     }
-    let broken = if breaks_minority {
+    let broken = if final_network == FinalNetwork::FaultyMinority {
         minority(sim, rng)
     } else {
         BTreeSet::new()
@@ -711,7 +712,8 @@ fn check_unavailable(
     }
 }
 
-/// Checks that all members reach the same state within the limit, with no pending calls.
+/// Checks that all members reach the same state within the limit, with no pending calls and no
+/// change of the voters in progress.
 fn wait_for_convergence(
     sim: &mut RaftSim,
     survivor: &LiveGeneration,
@@ -757,6 +759,9 @@ fn divergence(
         }
         if environment.clients.has_pending(node) {
             return Some(format!("{node} has pending calls or reads"));
+        }
+        if status.configuration.is_joint() {
+            return Some(format!("{node} is still in a joint configuration"));
         }
         let acked = environment.harness.ledger.find(&survivor.generation);
         let acked = acked.map_or(Index::ZERO, |agreed| agreed.acked);

@@ -120,56 +120,6 @@ impl ExtraFaults {
         }
     }
 
-    /// Generates the faults for a run in which the two sides of a partition create separate
-    /// generations and then reconnect, usually with high latency.
-    pub(super) fn generate_meeting(streams: &Streams, members: u32, config: &mut Config) -> Self {
-        let mut extra = Self::generate(streams, members, config);
-        let unit = config.election_timeout;
-        let rng = &mut streams.stream("plan/meeting");
-        let creation = split_members(rng, members, config);
-        let is_far = chance(rng, 800_000);
-        extra.slow_reconnect = match &creation {
-            CreationMode::Partitioned(.., from) if is_far => {
-                Some(SlowReconnect::generate(rng, unit, *from))
-            }
-            _ => None,
-        };
-        extra.creation = creation;
-        // Crash majorities in some runs, so that members may crash after they have appended a
-        // `Sealed` entry and before they learn that it has committed.
-        extra.majorities = chance(rng, 600_000).then(|| generate_majorities(rng, unit));
-        extra.slow_creator = None;
-        extra
-    }
-
-    /// Generates the faults for an in-memory group that repeatedly loses its majority.
-    pub(super) fn generate_losses(streams: &Streams, members: u32, config: &mut Config) -> Self {
-        config.storage = Storage::InMemory;
-        let extra = Self::generate(streams, members, config);
-        let unit = config.election_timeout;
-        let rng = &mut streams.stream("plan/losses");
-        // Make the delay short, so that a recovery without proof can start before a recovery with
-        // proof has completed.
-        config.recover_after = chance(rng, 750_000).then(|| between(rng, unit, unit * 3));
-        Self {
-            majorities: Some(generate_majorities(rng, unit)),
-            ..extra
-        }
-    }
-
-    /// Generates the faults for a durable group whose only initial member has a slow disk.
-    pub(super) fn generate_alone(streams: &Streams, members: u32, config: &mut Config) -> Self {
-        config.storage = Storage::Durable;
-        let extra = Self::generate(streams, members, config);
-        let rng = &mut streams.stream("plan/alone");
-        Self {
-            creation: CreationMode::Alone,
-            slow_reconnect: None,
-            slow_creator: Some(generate_slow_creator(rng, config.election_timeout)),
-            ..extra
-        }
-    }
-
     /// Returns the start time of a node that would otherwise start at `at`.
     pub(super) fn start(
         &self,
@@ -223,14 +173,6 @@ impl SlowReconnect {
             latency: Latency::constant(between(rng, unit / 2, unit * 3 / 2)),
             until: from + unit * 10 + between(rng, Duration::ZERO, unit * 20),
         }
-    }
-}
-
-/// Generates the timing of frequent majority crashes.
-fn generate_majorities(rng: &mut ChaCha8Rng, unit: Duration) -> Churn {
-    Churn {
-        every: between(rng, unit, unit * 6),
-        lasts: between(rng, unit, unit * 4),
     }
 }
 

@@ -4,13 +4,16 @@ use std::collections::BTreeSet;
 
 use smalti_base::id::{Incarnation, PeerId};
 use smalti_consensus::testing::Registers;
-use smalti_consensus::{Generation, GenerationPhase, Index, Position, Role, Status, Term};
+use smalti_consensus::{
+    Generation, GenerationPhase, Index, Position, ReachedLimits, Role, Status, Term,
+};
 use smalti_sim::NodeIndex;
 use smalti_sim::time::SimTime;
 
 use super::cluster::RaftCluster;
 use super::driven::MemberDriver;
 use super::evidence::Evidence;
+use super::moments::Moment;
 use super::peers::peer;
 use super::rare;
 
@@ -30,6 +33,8 @@ pub(super) struct Watch {
     pub(super) missing_peers: BTreeSet<PeerId>,
     /// Whether the member reports a lost quorum without any member that could still return.
     pub(super) reports_permanent_loss: bool,
+    /// The limits of replication that have been reported as coverage points.
+    reached_limits: ReachedLimits,
 }
 
 impl Watch {
@@ -78,6 +83,7 @@ impl RaftCluster {
         self.watches[node.0 as usize].evidence = evidence;
         if status.generation.is_some() {
             self.report_coverage(node, machine, &status);
+            self.report_limits(node, machine.reached_limits());
         }
         for (read, version) in self.harness.finish_check(machine) {
             let state = self.harness.node(&peer(node)).state(machine);
@@ -92,6 +98,7 @@ impl RaftCluster {
     /// Reports the coverage points of a step. Call this before the harness stores the new status.
     fn report_coverage(&mut self, node: NodeIndex, machine: &MemberDriver, status: &Status<'_>) {
         let seen = &self.harness.node(&peer(node)).seen;
+        self.moments.observe_step(node, seen, status);
         let term_at_last = machine.entry(seen.last.index).map(|entry| entry.term);
         if status.last != seen.last
             && seen.last != Position::ZERO
@@ -99,6 +106,7 @@ impl RaftCluster {
             && term_at_last != Some(seen.last.term)
         {
             self.coverage.reach(rare::TRUNCATED);
+            self.moments.record(Moment::Truncation, node);
         }
         match (seen.phase, status.phase) {
             (GenerationPhase::Sealed(_), GenerationPhase::Open) => {
@@ -106,6 +114,7 @@ impl RaftCluster {
             }
             (before, now @ GenerationPhase::Sealed(_)) if before != now => {
                 self.coverage.reach(rare::SEALED);
+                self.moments.record(Moment::Seal, node);
             }
             _ => {}
         }
@@ -114,6 +123,22 @@ impl RaftCluster {
             self.report_election_coverage(node, status);
         } else if is_same_term && !matches!(status.role, Role::Leader | Role::Stopped) {
             self.coverage.reach(rare::STEPPED_DOWN);
+        }
+    }
+
+    /// Reports each limit of replication once per run of a node.
+    fn report_limits(&mut self, node: NodeIndex, now: ReachedLimits) {
+        let before = std::mem::replace(&mut self.watches[node.0 as usize].reached_limits, now);
+        for (point, is_new) in [
+            (rare::SPLIT_APPEND, now.split_append && !before.split_append),
+            (rare::EMPTY_PROBE, now.empty_probe && !before.empty_probe),
+            (rare::FULL_WINDOW, now.full_window && !before.full_window),
+            (rare::BACKLOG, now.backlog && !before.backlog),
+            (rare::FAR_BEHIND, now.far_behind && !before.far_behind),
+        ] {
+            if is_new {
+                self.coverage.reach(point);
+            }
         }
     }
 

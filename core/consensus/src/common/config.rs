@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::ReplicationLimits;
+
 /// The maximum number of old or new voters in a configuration.
 pub const VOTERS_MAX: usize = 7;
 
@@ -180,6 +182,9 @@ pub struct Config {
     /// than 64 MiB. Default: 1 MiB.
     #[serde(skip)]
     pub(crate) session_bytes_max: u32,
+    /// The limits of log replication.
+    #[serde(skip)]
+    pub(crate) replication: ReplicationLimits,
     /// The time after which an in-memory group that has lost its quorum forces a recovery without
     /// its unreachable voters. A durable group with this setting fails to open, because only an
     /// operator may recover durable data.
@@ -231,6 +236,7 @@ impl Default for Config {
             log_window: 16_384,
             sessions_max: 4_096,
             session_bytes_max: 1 << 20,
+            replication: ReplicationLimits::DEFAULT,
             recover_after: None,
             blocking_apply: false,
             inline_bytes_max: 1 << 20,
@@ -247,6 +253,7 @@ internal_settings! {
         log_window: u64, log_window_mut, with_log_window;
         sessions_max: u32, sessions_max_mut, with_sessions_max;
         session_bytes_max: u32, session_bytes_max_mut, with_session_bytes_max;
+        replication: ReplicationLimits, replication_mut, with_replication;
     }
 }
 

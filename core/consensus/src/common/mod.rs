@@ -10,6 +10,7 @@ mod deletions;
 mod effects;
 mod entry;
 pub(crate) mod events;
+mod flow_control;
 mod io;
 mod jobs;
 mod limits;
@@ -47,6 +48,7 @@ pub use entry::{
     Payload, SessionId, SessionOwner,
 };
 pub(crate) use entry::{CommandKind, SEQUENCE_MAX};
+pub use flow_control::{ReachedLimits, ReplicationLimits};
 pub use io::{
     CallId, Discarded, Event, Input, LeaveRefusal, Outcome, Output, ReadError, ReadId, Recovery,
     Rejection, Replaced, StopReason, TransferError, WriteId,

@@ -31,7 +31,7 @@ use self::slowness::Slowness;
 use crate::{
     Capabilities, Config, Configuration, Deletions, Envelope, Event, Generation, HardState,
     Identity, Index, Intent, Job, LocalName, Member, MemberOptions, Message, NodeLimits, Output,
-    Recovered, Replaced, Run, Storage, Term, WriteId,
+    ReachedLimits, Recovered, Replaced, Run, Storage, Term, WriteId,
 };
 
 /// The maximum number of departed members that are recorded. Each new departure also removes the
@@ -58,6 +58,7 @@ pub(crate) struct Context {
     pub(crate) departed: BTreeSet<Member>,
     pub(crate) names: Names,
     pub(crate) slowness: Slowness,
+    pub(crate) reached_limits: ReachedLimits,
     pub(crate) outputs: VecDeque<Output>,
     /// The last announced state of each disconnected voter.
     absent_voters: BTreeMap<Member, RaftPeer>,
@@ -135,6 +136,7 @@ impl Context {
             peers: BTreeMap::new(),
             departed: BTreeSet::new(),
             names: Names::new(identity.peer, name),
+            reached_limits: ReachedLimits::default(),
             slowness: Slowness::default(),
             outputs: VecDeque::new(),
             absent_voters: BTreeMap::new(),

@@ -143,6 +143,12 @@ impl GroupMachine {
         &self.node.ctx.config
     }
 
+    /// Returns the effects that the limits of replication have had since the node started.
+    #[must_use]
+    pub const fn reached_limits(&self) -> crate::ReachedLimits {
+        self.node.ctx.reached_limits
+    }
+
     /// Returns the log entry at `index`, or `None` if the log does not contain it.
     #[must_use]
     pub fn entry(&self, index: Index) -> Option<&Entry> {

@@ -191,6 +191,12 @@ impl Raft {
         }
         let current = self.log.configuration().clone();
         let next = if current.is_joint() {
+            // Any leader must complete the change, or the voters could never change again.
+            if mutant!(self.config, InheritedChangeAbandoned)
+                && self.log.term_at(self.log.configured_at()) != Some(self.term)
+            {
+                return false;
+            }
             current.completed()
         } else {
             self.cancel_stale_removals(ctx, now);

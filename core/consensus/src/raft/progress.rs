@@ -4,17 +4,7 @@ use std::collections::VecDeque;
 
 use smalti_base::time::Instant;
 
-use crate::{Index, Run};
-
-/// The size of the in-flight entries, in bytes, at which no further append is sent to a member. It
-/// allows 55 MB/s at a round-trip time of 150 ms, and bounds the memory that a slow member holds.
-const IN_FLIGHT_BYTES_MAX: usize = 8 << 20;
-
-/// The maximum number of in-flight appends per member, which bounds the overhead of small appends.
-const IN_FLIGHT_MAX: usize = 1_024;
-
-/// The size of the in-flight entries, in bytes, that can noticeably delay the next append.
-const BACKLOG_BYTES: usize = 64 << 10;
+use crate::{Index, ReplicationLimits, Run};
 
 /// The mode in which entries are sent to a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -122,11 +112,12 @@ impl Progress {
     }
 
     /// Returns whether flow control allows another append.
-    pub(crate) fn may_send(&self) -> bool {
+    pub(crate) fn may_send(&self, limits: &ReplicationLimits) -> bool {
         match self.state {
             ProgressState::Probe { sent } => !sent,
             ProgressState::Replicate => {
-                self.in_flight_bytes < IN_FLIGHT_BYTES_MAX && self.in_flight.len() < IN_FLIGHT_MAX
+                self.in_flight_bytes < limits.in_flight_bytes
+                    && self.in_flight.len() < limits.in_flight_appends
             }
             ProgressState::CatchingUp => false,
         }
@@ -147,13 +138,13 @@ impl Progress {
 
     /// Returns whether an append may reach the member late, because many bytes are in flight or the
     /// member has not answered the last periodic heartbeat.
-    pub(crate) const fn may_be_congested(&self) -> bool {
-        self.has_backlog() || self.round < self.heartbeat_round
+    pub(crate) const fn may_be_congested(&self, limits: &ReplicationLimits) -> bool {
+        self.has_backlog(limits) || self.round < self.heartbeat_round
     }
 
     /// Returns whether enough bytes are in flight to delay other messages.
-    pub(crate) const fn has_backlog(&self) -> bool {
-        self.in_flight_bytes >= BACKLOG_BYTES
+    pub(crate) const fn has_backlog(&self, limits: &ReplicationLimits) -> bool {
+        self.in_flight_bytes >= limits.backlog_bytes
     }
 
     /// Records a periodic heartbeat in `round`. Allows another probe, because one that is still
@@ -216,6 +207,8 @@ impl Progress {
 mod tests {
     use super::*;
 
+    const LIMITS: ReplicationLimits = ReplicationLimits::DEFAULT;
+
     fn progress() -> Progress {
         Progress::new(Instant::ZERO, Index(10))
     }
@@ -223,9 +216,9 @@ mod tests {
     #[test]
     fn one_probe_is_in_flight_until_the_logs_match() {
         let mut progress = progress();
-        assert!(progress.may_send());
+        assert!(progress.may_send(&LIMITS));
         progress.sent(Index(10), 0);
-        assert!(!progress.may_send());
+        assert!(!progress.may_send(&LIMITS));
         assert!(progress.rejected(Index(10), Index(4), false));
         assert_eq!(progress.next, Index(5));
         progress.sent(Index(8), 0);
@@ -243,20 +236,20 @@ mod tests {
         let mut progress = progress();
         progress.sent(Index(10), 0);
         progress.heartbeat(1);
-        assert!(progress.may_send());
+        assert!(progress.may_send(&LIMITS));
     }
 
     #[test]
     fn in_flight_appends_are_limited() {
         let mut progress = progress();
         progress.matched(Index(10));
-        for last in 11..11 + IN_FLIGHT_MAX as u64 {
-            assert!(progress.may_send());
+        for last in 11..11 + LIMITS.in_flight_appends as u64 {
+            assert!(progress.may_send(&LIMITS));
             progress.sent(Index(last), 0);
         }
-        assert!(!progress.may_send());
+        assert!(!progress.may_send(&LIMITS));
         progress.matched(Index(12));
-        assert!(progress.may_send());
+        assert!(progress.may_send(&LIMITS));
     }
 
     #[test]
@@ -264,14 +257,14 @@ mod tests {
         let mut progress = progress();
         progress.matched(Index(10));
         for last in 11..27 {
-            assert!(progress.may_send());
-            progress.sent(Index(last), IN_FLIGHT_BYTES_MAX / 16);
+            assert!(progress.may_send(&LIMITS));
+            progress.sent(Index(last), LIMITS.in_flight_bytes / 16);
         }
-        assert!(!progress.may_send() && progress.may_be_congested());
+        assert!(!progress.may_send(&LIMITS) && progress.may_be_congested(&LIMITS));
         progress.matched(Index(11));
-        assert!(progress.may_send());
+        assert!(progress.may_send(&LIMITS));
         progress.matched(Index(26));
-        assert!(!progress.may_be_congested());
+        assert!(!progress.may_be_congested(&LIMITS));
     }
 
     #[test]
@@ -279,9 +272,9 @@ mod tests {
         let mut progress = progress();
         progress.sent(Index(10), 0);
         progress.rejected(Index(10), Index(10), false);
-        assert!(!progress.may_send());
+        assert!(!progress.may_send(&LIMITS));
         progress.heartbeat(1);
-        assert!(progress.may_send());
+        assert!(progress.may_send(&LIMITS));
     }
 
     #[test]

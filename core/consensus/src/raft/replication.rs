@@ -10,19 +10,8 @@ use super::state::{Raft, RoleState};
 use crate::context::Context;
 use crate::{
     Append, AppendOutcome, AppendReply, Entry, Envelope, Index, Member, Message, Output, Position,
-    Term,
+    ReplicationLimits, Term,
 };
-
-/// The approximate maximum size of the entries in one append, in bytes.
-const APPEND_BYTES: usize = 512 << 10;
-/// The maximum size of the entries in a probe, in bytes. A probe is repeated until it is answered,
-/// so a large one would fill a slow link with copies.
-const PROBE_BYTES: usize = 4 << 10;
-/// The maximum number of entries in one append.
-const APPEND_ENTRIES: usize = 4_096;
-/// A follower that lacks more entries than this fetches them from all members, and not only from
-/// the leader.
-const CATCH_UP_ENTRIES: u64 = 1_024;
 
 impl Raft {
     // ---- The leader ----
@@ -34,6 +23,7 @@ impl Raft {
         let interval = self.jittered_heartbeat(ctx, now);
         let (commit, last, first_retained) = (self.commit, self.last(), self.log.first_retained());
         let is_quiet = self.is_quiet(now);
+        let limits = &self.config.replication;
         let RoleState::Leader(leading) = &mut self.state else {
             return;
         };
@@ -114,26 +104,30 @@ impl Raft {
             if !is_connected {
                 continue;
             }
-            let (was_congested, first_output) = (progress.may_be_congested(), ctx.outputs.len());
+            let was_congested = progress.may_be_congested(limits);
+            let first_output = ctx.outputs.len();
             if is_heartbeat {
                 progress.heartbeat(round);
             }
             let can_wait = can_wait(progress);
             let mut is_sent = false;
-            while progress.may_send() && (progress.next <= last || !is_sent) {
+            while progress.may_send(limits) && (progress.next <= last || !is_sent) {
                 let is_probe = matches!(progress.state, ProgressState::Probe { .. });
                 let has_entries = progress.next <= last;
                 let has_new_commit = progress.sent_commit < commit;
                 if !(has_entries || is_probe || is_heartbeat || is_round || has_new_commit) {
                     break;
                 }
-                let (previous, mut entries) = previous_and_entries(&self.log, progress.next, last);
+                let (previous, mut entries) =
+                    previous_and_entries(&self.log, progress.next, last, limits);
                 let bytes = entries.iter().map(Entry::size).sum();
-                if is_probe && bytes > PROBE_BYTES {
+                if is_probe && bytes > limits.probe_bytes {
+                    ctx.reached_limits.empty_probe = true;
                     entries.clear();
                 }
                 progress.next = previous.index.next();
                 let end = Index(previous.index.0 + entries.len() as u64);
+                ctx.reached_limits.split_append |= !entries.is_empty() && end < last;
                 if is_probe || !entries.is_empty() {
                     progress.sent(end, bytes);
                 }
@@ -142,9 +136,12 @@ impl Raft {
                 ctx.outputs
                     .push_back(append(member, previous, entries, progress.state, can_wait));
             }
+            ctx.reached_limits.full_window |=
+                progress.state == ProgressState::Replicate && progress.next <= last;
             // A backlog that begins in this turn also delays the reply, for example if a large
             // command wakes a quiescent group. The heartbeat must then precede the appends.
-            if is_heartbeat && (was_congested || progress.has_backlog()) {
+            if is_heartbeat && (was_congested || progress.has_backlog(limits)) {
+                ctx.reached_limits.backlog |= progress.has_backlog(limits);
                 let heartbeat = send(member, Message::Heartbeat { term, round });
                 ctx.outputs.insert(first_output, heartbeat);
             }
@@ -352,12 +349,14 @@ impl Raft {
             return false;
         }
         let (round, can_wait) = (append.round, append.can_wait);
+        let lag = append.commit.0.saturating_sub(self.last().index.0);
+        let is_far_behind = lag > self.config.replication.catch_up_entries;
         // Catch up from other members if the log is far behind, or if the leader has compacted the
         // missing entries. That includes a conflict at the leader's last compacted entry, because
         // the leader cannot probe any earlier entry.
         let is_gap = append.first_retained > append.previous.index
             || append.first_retained > self.last().index.next()
-            || append.commit.0 > self.last().index.0.saturating_add(CATCH_UP_ENTRIES);
+            || is_far_behind;
         let outcome = self.accept_append(ctx, append);
         let outcome = match outcome {
             Some(AppendOutcome::Conflict {
@@ -388,7 +387,9 @@ impl Raft {
             // a crash.
             ctx.send_durably(from.peer, reply);
         }
-        is_gap && matches!(outcome, AppendOutcome::Conflict { .. })
+        let must_catch_up = is_gap && matches!(outcome, AppendOutcome::Conflict { .. });
+        ctx.reached_limits.far_behind |= must_catch_up && is_far_behind;
+        must_catch_up
     }
 
     /// Runs the consistency check and appends the entries from the current leader. Returns `None`
@@ -448,7 +449,11 @@ impl Raft {
         }
         // The logs are only known to match up to the end of this append. Later entries may come
         // from an older leader.
-        self.commit = self.commit.max(commit.min(end));
+        let matched = match mutant!(self.config, CommitBeyondAppend) {
+            true => self.last().index,
+            false => end,
+        };
+        self.commit = self.commit.max(commit.min(matched));
         if mutant!(self.config, FetchedAcknowledged) {
             return Some(AppendOutcome::Matched(self.last().index));
         }
@@ -514,12 +519,17 @@ fn position_or_base(log: &Log, index: Index) -> Position {
 
 /// Returns the position before `next`, and the entries from `next` to `last` that fit in one
 /// append. Returns the base and no entries if the previous entry was compacted.
-fn previous_and_entries(log: &Log, next: Index, last: Index) -> (Position, Vec<Entry>) {
+fn previous_and_entries(
+    log: &Log,
+    next: Index,
+    last: Index,
+    limits: &ReplicationLimits,
+) -> (Position, Vec<Entry>) {
     let previous = position_or_base(log, next.previous());
     let entries = if previous.index == next.previous() {
         let count = last.next().0.saturating_sub(next.0);
         let count = usize::try_from(count).unwrap_or(usize::MAX);
-        log.slice(next, APPEND_BYTES, count.min(APPEND_ENTRIES))
+        log.slice(next, limits.append_bytes, count.min(limits.append_entries))
     } else {
         Vec::new()
     };
