@@ -10,6 +10,9 @@ use smalti_base::Mutant;
 use smalti_sim::shrink::{kind_of, minimize};
 use smalti_sim::trace::digest;
 
+/// The cause of a failure in which two runs of an input differ.
+pub(crate) const NOT_DETERMINISTIC: &str = "the same input produced two different traces";
+
 /// The maximum number of runs with which a failure is shrunk.
 const SHRINK_RUNS_MAX: u32 = 2_000;
 /// The width of a report in characters.
@@ -85,7 +88,7 @@ impl ScheduleTarget {
         let file = format!(
             "artifacts/{}/shrunk-{:08x}",
             self.name,
-            digest(&failure.input) as u32
+            digest(&(&failure.input, *MUTANT)) as u32
         );
         let option = MUTANT.map(|mutant| format!(" --mutant {mutant:?}"));
         let option = option.unwrap_or_default();
@@ -113,6 +116,10 @@ impl ScheduleTarget {
     /// Removes and simplifies actions for as long as the input violates the same rule.
     #[must_use]
     pub fn shrink(&self, mut failure: Failure, mutant: Option<Mutant>) -> Failure {
+        if failure.cause == NOT_DETERMINISTIC {
+            // Two short runs are often equal by chance, so a shrunk input would not replay.
+            return failure;
+        }
         let kind = kind_of(&failure.cause);
         let mut runs = 0;
         let mut reproduces = |input: &[u8], smallest: &mut Failure| {

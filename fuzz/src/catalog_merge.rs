@@ -15,6 +15,7 @@ use pool::{PEERS, POOL};
 use rand::{Rng, RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use smalti_base::Mutant;
+use smalti_base::id::Incarnation;
 use smalti_base::time::Duration;
 use smalti_discovery::{Aged, Command, RequestError, SyncMessage, VerifiedEntry};
 use smalti_sim::campaign::catch;
@@ -212,9 +213,10 @@ impl CatalogCluster<'_> {
                 let departure = entry(true).map(|tombstone| *tombstone.incarnation());
                 assert!(
                     catalog.departure_of(id) == departure,
-                    "a catalog must have the same tombstones as the model, but {} differs for \
-                     {id}; expected {}",
+                    "a catalog must have the same tombstones as the model, but {} has {} instead \
+                     of {}",
                     node.id,
+                    describe_departure(catalog.departure_of(id)),
                     describe(entry(true))
                 );
                 let reported = node.reported.get(id).map(|entry| entry.tags());
@@ -228,6 +230,12 @@ impl CatalogCluster<'_> {
             }
         }
     }
+}
+
+fn describe_departure(incarnation: Option<Incarnation>) -> String {
+    let mut tombstones = POOL.entries.iter().filter(|(facts, _)| facts.is_tombstone);
+    let tombstone = tombstones.find(|(_, entry)| Some(*entry.incarnation()) == incarnation);
+    describe(tombstone.map(|(_, entry)| entry))
 }
 
 fn describe(entry: Option<&VerifiedEntry>) -> String {

@@ -8,7 +8,7 @@ use smalti_sim::campaign::Options;
 use smalti_sim_tests::raft::RaftSchedule;
 
 use crate::Seed;
-use crate::actions::{Failure, ScheduleTarget};
+use crate::actions::{Failure, NOT_DETERMINISTIC, ScheduleTarget};
 
 /// One in this many inputs runs twice, to check that the run is deterministic.
 const REPEAT_EVERY: u8 = 16;
@@ -47,7 +47,7 @@ fn check(input: &[u8], mutant: Option<Mutant>) -> Result<(), Failure> {
     let cause = match outcome.failure {
         Some(cause) => cause,
         None if repeats && schedule.run(&options).trace.hash() != outcome.trace.hash() => {
-            "the same input produced two different traces".to_owned()
+            NOT_DETERMINISTIC.to_owned()
         }
         None => return Ok(()),
     };

@@ -18,10 +18,11 @@ pub(super) fn with_node_names(text: &str) -> String {
     let mut text = text.to_owned();
     for peer in &*PEERS {
         let short = peer.short();
+        let name = node(peer).to_string();
+        text = text.replace(&format!("{:?}", node(peer)), &name);
         if !text.contains(&short) {
             continue;
         }
-        let name = node(peer).to_string();
         let debug = format!("Member {{ peer: {short}, incarnation: ");
         text = replace_id(&text, &debug, " }", &name);
         text = replace_id(&text, &format!("{short}/"), "", &name);

@@ -144,6 +144,10 @@ impl RaftSchedule {
             }
             Some(player.finish())
         });
+        if outcome.failure.is_some() {
+            let seconds = outcome.simulated.as_secs_f64();
+            generated.push(format!("{seconds:7.3}s  a check fails"));
+        }
         outcome.measured.push(format!("{setup:?}"));
         Outcome {
             generated,
