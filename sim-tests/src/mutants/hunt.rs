@@ -73,6 +73,8 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         Mutant::RunsComparedByNumberOnly
         | Mutant::InheritedChangeAbandoned
         | Mutant::CommitBeyondAppend
+        | Mutant::PromotedLearnerRefusesVote
+        | Mutant::PromiseBroken
         | Mutant::SnapshotOverNewerLog
         | Mutant::SealNotRevalidated
         | Mutant::PromiseDigestNotChecked

@@ -131,7 +131,7 @@ impl Moments {
                 }
             }
             _ if now.leader.is_some() && now.last != before.last => {
-                self.record(Moment::Append, node)
+                self.record(Moment::Append, node);
             }
             _ => {}
         }

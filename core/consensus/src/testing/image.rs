@@ -115,7 +115,8 @@ impl Image {
             !is_first
                 || (before.term, before.vote, before.generation)
                     == (now.term, now.vote, now.generation),
-            "a restart writes {now:?} over {before:?}"
+            "the term, the vote and the generation must survive, but a restart writes {now:?} over \
+             {before:?}"
         );
         assert!(
             now.term >= before.term,
