@@ -132,7 +132,8 @@ impl CatalogCluster<'_> {
                 let is_accepted = self.models[node].offer(self.now, *facts, 0);
                 assert!(
                     result.is_ok() == is_accepted,
-                    "a node must accept the same entries as the model, but n{node} returns {result:?}"
+                    "a node must accept the same entries as the model, but n{node} returns \
+                     {result:?}"
                 );
             }
             5 | 6 => self.advance(seconds),
@@ -205,7 +206,8 @@ impl CatalogCluster<'_> {
                 };
                 assert!(
                     catalog.get_signed(id) == entry(false),
-                    "a catalog must have the same entries as the model, but {} has {} instead of {}",
+                    "a catalog must have the same entries as the model, but {} has {} instead \
+                     of {}",
                     node.id,
                     describe(catalog.get_signed(id)),
                     describe(entry(false))
@@ -262,7 +264,7 @@ pub(crate) fn session() -> Vec<SyncMessage> {
     nodes::synchronise(a, b)
 }
 
-/// Returns a generated input. The inputs that detect the deliberate bugs are the rest of the corpus.
+/// Returns a generated input. The inputs that detect the deliberate bugs complete the corpus.
 #[must_use]
 pub fn seeds() -> Vec<Seed> {
     vec![("generated".to_owned(), generate(0))]

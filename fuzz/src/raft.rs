@@ -68,7 +68,7 @@ fn trace(input: &[u8], mutant: Option<Mutant>) -> Vec<String> {
     [&outcome.measured, outcome.trace.lines()].concat()
 }
 
-/// Returns a generated input. The inputs that detect the deliberate bugs are the rest of the corpus.
+/// Returns a generated input. The inputs that detect the deliberate bugs complete the corpus.
 #[must_use]
 pub fn seeds() -> Vec<Seed> {
     vec![("generated".to_owned(), generate(0))]

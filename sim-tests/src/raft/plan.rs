@@ -358,7 +358,7 @@ pub(super) fn generate_config(rng: &mut impl Rng, voters: u32) -> Config {
     config
 }
 
-/// Lowers about half of the limits of replication to a few entries, which have about 100 bytes each.
+/// Lowers about half of the limits of replication to a few entries of about 100 bytes each.
 fn generate_limits(rng: &mut impl Rng) -> ReplicationLimits {
     let mut vary = |default: usize, lowest: usize| match chance(rng, 500_000) {
         true => lowest << below(rng, 4),

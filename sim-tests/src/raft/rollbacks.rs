@@ -5,8 +5,8 @@
 //! cannot detect this itself. However, the other members remember the member's latest run (one
 //! start of its process). They detect the rollback because the restored store has no record of that
 //! run. The group is therefore safe only if the latest run began after the copy was made, all other
-//! members know of it, and they remember it until the member is demoted. A member remembers only the
-//! voters of its own configuration, so all members must also agree on whether the node votes.
+//! members know of it, and they remember it until the member is demoted. A member remembers only
+//! the voters in its configuration, so all members must also agree on whether the node votes.
 //! Scenarios must ensure these conditions.
 
 use smalti_consensus::Run;
