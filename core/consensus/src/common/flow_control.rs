@@ -12,7 +12,7 @@ pub struct ReplicationLimits {
     /// answered, so a large one would fill a slow link with copies.
     pub probe_bytes: usize,
     /// The size of the in-flight entries, in bytes, at which no further append is sent to a member.
-    /// It bounds the memory that a slow member holds.
+    /// This limit bounds the memory that the leader uses for a slow member.
     pub in_flight_bytes: usize,
     /// The maximum number of in-flight appends per member, which bounds the overhead of small
     /// appends.
