@@ -89,11 +89,6 @@ book_loops() {
     SMALTI_SEEDS=0..8 cargo test "${LONG[@]}" --test integration loops::
 }
 
-# Checks that the seed determines the order of an unbiased `select!`.
-seeded_select() {
-    RUSTFLAGS="--cfg tokio_unstable" cargo test --locked --target-dir target/unstable -p smalti-sim --lib executors:: -- --include-ignored
-}
-
 # The steps overlap, so the sum of their counts would be misleading.
 counts() {
     local name

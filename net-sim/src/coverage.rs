@@ -1,8 +1,12 @@
 //! Coverage points, which record that a run reached an important but rare state.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Mutex;
+
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::cluster::CurrentRun;
+use crate::interrupt::lock;
 use crate::runner::Milestones;
 
 /// Records that the current run has reached a coverage point, such as a failover during a transfer.
@@ -36,8 +40,9 @@ pub fn reached(state: &'static str) {
 /// assert_eq!(coverage.count("retry"), 1);
 /// assert_eq!(coverage.unreached().collect::<Vec<_>>(), ["failover"]);
 /// ```
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Coverage {
+    #[serde(deserialize_with = "deserialize_points")]
     points: BTreeMap<&'static str, u64>,
     pub(crate) milestones: Milestones,
 }
@@ -127,6 +132,21 @@ impl Coverage {
         all.filter(|(_, times)| **times == 0)
             .map(|(state, _)| *state)
     }
+}
+
+/// Reads the counters of another process. Each distinct name is allocated once and never freed.
+fn deserialize_points<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<BTreeMap<&'static str, u64>, D::Error> {
+    static NAMES: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
+    let mut points = BTreeMap::new();
+    for (name, count) in BTreeMap::<String, u64>::deserialize(deserializer)? {
+        let mut names = lock(&NAMES);
+        let name = names.get(&*name).copied().unwrap_or_else(|| name.leak());
+        names.insert(name);
+        points.insert(name, count);
+    }
+    Ok(points)
 }
 
 #[cfg(test)]

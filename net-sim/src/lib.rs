@@ -112,7 +112,7 @@ pub mod trace;
 
 use std::fmt;
 
-pub use check::check;
+pub use check::{check, check_isolated};
 #[doc(inline)]
 pub use cluster::net;
 pub use cluster::{

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 
+use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
 
 /// A mapping from the node ids of a run to host names.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct HostNameMap(BTreeMap<PeerId, String>);
 
 impl HostNameMap {

@@ -24,6 +24,8 @@
 use std::hash::Hasher;
 use std::ops::Range;
 
+use serde::{Deserialize, Serialize};
+
 use crate::NodeIndex;
 use crate::time::SimTime;
 
@@ -60,7 +62,7 @@ pub enum EventKind {
 }
 
 /// The trace of one run.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Trace {
     hash: u64,
     events: u64,

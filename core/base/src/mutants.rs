@@ -52,6 +52,7 @@ macro_rules! mutants {
         /// them.
         #[cfg(feature = "testing")]
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+        #[derive(serde::Serialize, serde::Deserialize)]
         pub enum Mutant {
             $(#[doc = concat!("Violates the rule that ", $rule, ".")] $name,)*
         }

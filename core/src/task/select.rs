@@ -13,7 +13,8 @@ use std::task::Poll;
 /// can replay it deterministically.
 ///
 /// The macro accepts two to six branches of the form `pattern = future => expression`, separated by
-/// commas. The patterns must be irrefutable.
+/// commas. As in tokio, the comma after a block is optional. The patterns must be irrefutable, and
+/// tokio's preconditions and `else` branch are not supported.
 ///
 /// A branch that is always ready starves the branches below it. Put cancellation first and the
 /// busiest branch last.
@@ -35,6 +36,39 @@ use std::task::Poll;
 /// ```
 #[macro_export]
 macro_rules! select {
+    (biased; $($branches:tt)*) => {
+        $crate::__select_parse!([] $($branches)*)
+    };
+    ($($branches:tt)*) => {
+        $crate::__select_parse!([] $($branches)*)
+    };
+}
+
+/// Moves one branch at a time into the brackets, and ends each with a comma.
+///
+/// A block must be matched before an expression. Otherwise, a following pattern such as `()` would
+/// be parsed as a call of the block.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! __select_parse {
+    ([$($parsed:tt)*]) => {
+        $crate::__select_poll!($($parsed)*)
+    };
+    ([$($parsed:tt)*] $p:pat = $f:expr => { $($b:tt)* }, $($rest:tt)*) => {
+        $crate::__select_parse!([$($parsed)* $p = $f => { $($b)* },] $($rest)*)
+    };
+    ([$($parsed:tt)*] $p:pat = $f:expr => { $($b:tt)* } $($rest:tt)*) => {
+        $crate::__select_parse!([$($parsed)* $p = $f => { $($b)* },] $($rest)*)
+    };
+    ([$($parsed:tt)*] $p:pat = $f:expr => $b:expr $(, $($rest:tt)*)?) => {
+        $crate::__select_parse!([$($parsed)* $p = $f => $b,] $($($rest)*)?)
+    };
+}
+
+/// Polls the parsed branches of [`select!`](crate::select).
+#[doc(hidden)]
+#[macro_export]
+macro_rules! __select_poll {
     ($p0:pat = $f0:expr => $b0:expr, $p1:pat = $f1:expr => $b1:expr $(,)?) => {{
         let first = $crate::__select::of2(::std::pin::pin!($f0), ::std::pin::pin!($f1)).await;
         match first {
@@ -159,6 +193,21 @@ mod tests {
             }
         };
         assert_eq!(taken.now_or_never(), Some("first"));
+    }
+
+    #[test]
+    fn the_comma_after_a_block_is_optional() {
+        let taken = async {
+            crate::select! {
+                biased;
+                () = pending() => { 1 }
+                () = pending() => { 2 },
+                () = pending() => 3,
+                [number] = ready([4]) => { number }
+                (a, b) = ready((2, 3)) => { a + b }
+            }
+        };
+        assert_eq!(taken.now_or_never(), Some(4));
     }
 
     #[test]

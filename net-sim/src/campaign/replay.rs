@@ -4,8 +4,9 @@ use std::io::{self, Write};
 
 use super::arguments::ReplayArguments;
 use super::{Options, Outcome, Scenario, UsageError, run_seed};
-use crate::cluster::determinism::LOG_CHANGES_RUN;
-use crate::cluster::log_to_stderr;
+use crate::cluster::determinism::explain_logged_run;
+use crate::cluster::{log_to_sink, log_to_stderr};
+use crate::isolation::Isolation;
 use crate::names::HostNameMap;
 use crate::runner::Replay;
 
@@ -40,9 +41,12 @@ pub(super) fn replay(
         let outcome = run_seed(scenario, arguments.seed, &options);
         if let Some(filter) = &arguments.log {
             let log = log_to_stderr(filter, &HostNameMap::default());
-            let run = || run_seed(scenario, arguments.seed, &options);
-            if tracing::subscriber::with_default(log, run).trace.hash() != outcome.trace.hash() {
-                writeln!(out, "{LOG_CHANGES_RUN}")?;
+            let run = || run_seed(scenario, arguments.seed, &options).trace.hash();
+            let expected = outcome.trace.hash();
+            if tracing::subscriber::with_default(log, run) != expected {
+                let logged = || tracing::subscriber::with_default(log_to_sink(filter), run);
+                let cause = explain_logged_run(expected, &run, &logged, Isolation::Thread);
+                writeln!(out, "{cause}")?;
             }
         }
         print(scenario, arguments, &options, &outcome, out)?;

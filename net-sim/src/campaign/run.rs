@@ -7,6 +7,7 @@ use super::{Campaign, Options, Outcome, Scenario, run_seed};
 use crate::Seeds;
 use crate::cluster::determinism;
 use crate::interrupt::InterruptMessage;
+use crate::isolation::Isolation;
 use crate::runner::{Batch, Tally};
 use crate::seeds::new_seeds;
 
@@ -83,7 +84,7 @@ pub(super) fn run_seed_twice(scenario: &dyn Scenario, seed: u64, options: &Optio
     };
     let mut outcome = run(determinism::RECORDED);
     if let Err(cause) = determinism::compare(&outcome.trace, &[], &|lines| run(lines).trace) {
-        outcome.failure = Some(cause.to_string());
+        outcome.failure = Some(cause.explain(Isolation::Thread));
     }
     outcome
 }

@@ -77,11 +77,13 @@ pub fn shrink_failure(
             seed,
         });
     };
-    search(&original, options, &run, &|runs| runs >= runs_max).ok_or(UsageError::NotReproduced {
-        scenario: name,
-        seed,
-        generated,
-    })
+    search(&original, options, &run, &|found| found.runs >= runs_max).ok_or(
+        UsageError::NotReproduced {
+            scenario: name,
+            seed,
+            generated,
+        },
+    )
 }
 
 #[cfg(test)]
@@ -152,6 +154,7 @@ mod tests {
             let all = (0..100).map(|number| OperationId {
                 host: NodeIndex(0),
                 boot: 0,
+                point: None,
                 number,
             });
             let allowed = |id: &OperationId| {

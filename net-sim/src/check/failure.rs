@@ -3,23 +3,21 @@
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
 
-use super::plan::CheckPlan;
+use super::listing::describe_shrunk;
+use super::plan::{CheckPlan, ShrinkLimit};
+use super::run::{Ending, Purpose, RepeatError, RunSummary, Runner};
 use super::shell::Shell;
 use super::{LOG, regressions};
-use crate::cluster::{determinism, quietly, variation};
-use crate::faults::{Fault, FaultSchedule, LinkFaults};
 use crate::interrupt::print_uncaptured;
-use crate::isolation::isolated;
-use crate::runner::{Options, Outcome, Replay, run_simulation};
-use crate::shrink::search::search;
+use crate::runner::{Options, REPORT_INTERVAL, Replay};
+use crate::shrink::search::{ShrunkRun, search};
 use crate::stopwatch::Stopwatch;
 use crate::time::SimTime;
-use crate::{Cause, Report, Simulation, SimulationError, timeline};
 
 /// The command that runs a test, and the directory for the files that describe its failure.
 pub(super) struct Test {
-    /// The arguments of `cargo`.
-    pub(super) arguments: String,
+    /// The arguments of `cargo`, or `None` for a call from `main`, whose command is unknown.
+    pub(super) arguments: Option<String>,
     pub(super) shell: Shell,
     pub(super) output_dir: PathBuf,
 }
@@ -31,113 +29,167 @@ impl Test {
     /// temporary directory otherwise.
     pub(super) fn current(name: Option<&str>) -> Self {
         let package = std::env::var("CARGO_PKG_NAME").ok();
-        let package = package.map(|name| format!(" -p {name}"));
-        let name = name.map(|name| format!(" -- --exact {name}"));
-        let [package, name] = [package, name].map(Option::unwrap_or_default);
+        let package = package.map_or_else(String::new, |name| format!(" -p {name}"));
+        // Without this option, the replay of an ignored test would run nothing and pass.
+        let is_ignored =
+            std::env::args_os().any(|it| it == "--ignored" || it == "--include-ignored");
+        let ignored = if is_ignored { " --include-ignored" } else { "" };
         let program = std::env::current_exe().unwrap_or_default();
         let is_built_by_cargo = program.parent().is_some_and(|dir| dir.ends_with("deps"));
         let target = program.ancestors().nth(3).filter(|_| is_built_by_cargo);
         let target = target.map_or_else(std::env::temp_dir, Path::to_owned);
         Self {
-            arguments: format!("test{package}{name}"),
+            arguments: name.map(|name| format!("test{package} -- --exact {name}{ignored}")),
             shell: Shell::NATIVE,
             output_dir: target.join("smalti-sim"),
         }
     }
+
+    /// Returns the command that runs the test with one environment variable.
+    fn command(&self, variable: &str, value: &str) -> String {
+        match &self.arguments {
+            Some(arguments) => self.shell.cargo(variable, value, arguments),
+            None => format!("run the program with {variable}={value}"),
+        }
+    }
 }
 
-/// Saves the seed, shrinks the failure, writes a replay file and a timeline, and returns the report
-/// for the user.
+/// Saves the seed, shrinks the failure, writes a replay file and a timeline, and returns the lines
+/// of the report that follow the cause.
 pub(super) fn explain(
-    error: &SimulationError,
-    simulation: impl Fn() -> Simulation + Sync,
+    seed: u64,
+    failed: &RunSummary,
+    runner: &Runner<'_>,
     plan: &CheckPlan,
     test: &Test,
 ) -> String {
-    let (seed, name) = (error.report.seed, &plan.batch.name);
-    let mut text = format!("seed {seed} {}\n", describe_failure(error));
-    let repeat = |events| isolated(seed, || simulation().run_recording(events));
-    // If the failure does not reproduce, a shrunk run and a replay command would be misleading. A
-    // busy loop is exempt, because the number of its events depends on when it was stopped.
-    if !matches!(error.cause, Cause::BusyLoop { .. })
-        && let Err(cause) = quietly(|| determinism::repeat(&error.report, &repeat))
+    // If the failure does not reproduce, a shrunk run and a replay command would be misleading.
+    if failed.ending == Ending::Regular
+        && let Err(error) = runner.repeat(seed, &plan.options, failed)
     {
-        return format!("{text}{cause}\n");
+        let reason = match error {
+            RepeatError::Differs(found) => found.explain(runner.isolation()),
+            RepeatError::NoTrace(second) => format!("a second run {}", describe_failure(&second)),
+        };
+        return failed.names.replace_ids(&reason) + "\n";
     }
     // Save the seed first, because the user may interrupt shrinking.
-    let saved = save_seed(plan, seed);
-    let limit = plan.shrinking;
-    print_uncaptured(&format!(
-        "{name}: seed {seed} failed; shrinking for up to {} s",
-        limit.as_secs()
-    ));
-    let (begun, timed_out) = (Stopwatch::start(), Cell::new(false));
-    let is_exhausted = |_| {
-        timed_out.set(begun.elapsed() >= limit);
-        timed_out.get()
-    };
-    let original = Outcome::of(&error.report, Some(&error.cause));
-    let run =
-        |options: &Options| quietly(|| isolated(seed, || run_simulation(simulation(), options)));
-    let shrunk = search(&original, &plan.options, &run, &is_exhausted);
-    let options = shrunk.map(|shrunk| shrunk.options(&plan.options));
-    let again = || {
-        options
-            .as_ref()
-            .unwrap_or(&plan.options)
-            .apply(simulation())
-    };
-    let file_name = file_name(name, seed);
-    let (repeated, page) = quietly(|| timeline::write(&again, LOG, &test.output_dir, &file_name));
-    let repeated = repeated.or_else(|| {
-        let error = quietly(|| isolated(seed, || again().run().err()))?;
-        text += &format!("{}\n", determinism::LOG_CHANGES_RUN);
-        Some(error)
-    });
-    let shrunk = options.zip(repeated);
-    text += &match &shrunk {
-        Some((_, shrunk)) => {
-            let description = describe_shrunk(&error.report, shrunk);
-            shrunk.report.names.replace_ids(&description)
+    let saved = save_seed(plan, seed).unwrap_or_default();
+    let replay_full = test.command("SMALTI_SEED", &seed.to_string());
+    let replay_full = format!("replay the full run: {replay_full}\n");
+    // Shrinking starts from the faults and the operations in the report of the run.
+    if failed.ending == Ending::Lost {
+        return replay_full + &saved;
+    }
+    let Shrinking { options, advice } = shrink(seed, failed, runner, plan);
+    let file = test.output_dir.join(file_name(&plan.batch.name, seed));
+    let page = file.with_extension("html");
+    let shown = options.as_ref().unwrap_or(&plan.options);
+    let quiet = runner.run(seed, shown, Purpose::Repeat);
+    let logged = runner.run(seed, shown, Purpose::Timeline { file: page.clone() });
+    let options = options.as_ref().filter(|_| quiet.outcome.failure.is_some());
+
+    let mut text = match options {
+        Some(_) => {
+            let events = describe_shrunk(failed, &quiet);
+            format!("{events}the shrunk run {}\n", describe_failure(&quiet))
         }
         None => {
             "the run was not shrunk, because its recorded faults do not reproduce the failure\n"
                 .to_owned()
         }
     };
-    if timed_out.get() {
-        text += &format!(
-            "shrinking stopped at its time limit of {} s; to shrink further, set SMALTI_SHRINK=5m\n",
-            limit.as_secs()
-        );
+    let are_regular = quiet.ending == Ending::Regular && logged.ending == Ending::Regular;
+    if are_regular && logged.hash() != quiet.hash() {
+        text += &format!("{}\n", runner.explain_logged_run(seed, shown, LOG, &quiet));
     }
-    let settings = variation::describe(&simulation().variation());
+    text += &advice.unwrap_or_default();
+    let settings = &failed.outcome.generated;
     if !settings.is_empty() {
         text += &format!("defaults varied by this seed: {}\n", settings.join(" "));
     }
-    let command = |variable, value: &str| test.shell.cargo(variable, value, &test.arguments);
-    let full = command("SMALTI_SEED", &seed.to_string());
-    text += &format!("replay the full run: {full}\n");
-    if let Some((options, _)) = shrunk {
-        let file = test.output_dir.join(format!("{file_name}.json"));
+    text += &replay_full;
+    if let Some(options) = options {
         let replay = Replay {
-            name: name.clone(),
+            name: plan.batch.name.clone(),
             seed,
-            options,
+            options: options.clone(),
         };
-        text += &match replay.save(&file) {
-            Ok(()) => format!(
-                "replay the shrunk run: {}\n",
-                command("SMALTI_REPLAY", &file.to_string_lossy())
-            ),
-            Err(error) => format!("{error}\n"),
-        };
+        text += &save_replay(&replay, &file.with_extension("json"), test);
     }
-    text += &match page {
-        Ok(page) => format!("timeline: {}\n", page.display()),
-        Err(error) => format!("failed to write the timeline: {error}\n"),
+    let lost = logged
+        .outcome
+        .failure
+        .filter(|_| logged.ending == Ending::Lost);
+    text += &match logged.timeline_error.or(lost) {
+        None => format!("timeline: {}\n", page.display()),
+        Some(error) => format!("failed to write the timeline: {error}\n"),
     };
-    text + &saved.unwrap_or_default()
+    text + &saved
+}
+
+/// The result of shrinking.
+struct Shrinking {
+    /// The options of the shrunk run, or `None` if the failure was not reproduced.
+    options: Option<Options>,
+    /// The line for the report if shrinking has stopped at its limit.
+    advice: Option<String>,
+}
+
+/// Shrinks a failure, and prints the progress.
+fn shrink(seed: u64, failed: &RunSummary, runner: &Runner<'_>, plan: &CheckPlan) -> Shrinking {
+    let name = &plan.batch.name;
+    let ShrinkLimit { time, attempts } = plan.shrinking;
+    let attempts = match attempts {
+        0 => String::new(),
+        _ => format!(" or {attempts} attempts, whichever takes longer"),
+    };
+    print_uncaptured(&format!(
+        "{name}: seed {seed} failed; shrinking for up to {} s{attempts}",
+        time.as_secs()
+    ));
+    let begun = Stopwatch::start();
+    let next_report = Cell::new(REPORT_INTERVAL);
+    let stopped_after = Cell::new(None);
+    let is_exhausted = |found: &ShrunkRun| {
+        let elapsed = begun.elapsed();
+        if plan.shrinking.is_reached(elapsed, found.runs) {
+            stopped_after.set(Some(found.runs));
+            return true;
+        }
+        if elapsed >= next_report.get() {
+            next_report.set(elapsed + REPORT_INTERVAL);
+            let operations = found.operations.iter().filter(|id| id.point.is_none());
+            print_uncaptured(&format!(
+                "{name}: {} faults and {} operations remain after {} attempts",
+                found.faults.events.len(),
+                operations.count(),
+                found.runs
+            ));
+        }
+        false
+    };
+    let run = |options: &Options| runner.run(seed, options, Purpose::Repeat).outcome;
+    let shrunk = search(&failed.outcome, &plan.options, &run, &is_exhausted);
+    let minutes = (begun.elapsed().as_secs() * 5).div_ceil(60).max(1);
+    Shrinking {
+        options: shrunk.map(|shrunk| shrunk.options(&plan.options)),
+        advice: stopped_after.get().map(|attempts| {
+            format!(
+                "shrinking stopped at its limit after {attempts} attempts; to shrink further, set \
+                 SMALTI_SHRINK={minutes}m\n"
+            )
+        }),
+    }
+}
+
+/// Saves a replay file, and returns the line for the report.
+fn save_replay(replay: &Replay, file: &Path, test: &Test) -> String {
+    let command = test.command("SMALTI_REPLAY", &file.to_string_lossy());
+    match replay.save(file) {
+        Ok(()) => format!("replay the shrunk run: {command}\n"),
+        Err(error) => format!("{error}\n"),
+    }
 }
 
 /// Saves the seed unless that is disabled, and returns the line for the report.
@@ -152,12 +204,15 @@ fn save_seed(plan: &CheckPlan, seed: u64) -> Option<String> {
     Some(format!("the seed is saved in {path}\n"))
 }
 
-fn describe_failure(error: &SimulationError) -> String {
-    format!(
-        "failed at {} s: {}",
-        error.report.time.format_seconds(),
-        error.cause
-    )
+/// Describes the time and the cause of a failure.
+pub(super) fn describe_failure(failed: &RunSummary) -> String {
+    let cause = failed.outcome.failure.as_deref().unwrap_or_default();
+    let cause = failed.names.replace_ids(cause);
+    let time = SimTime::from(failed.outcome.simulated).format_seconds();
+    match failed.ending {
+        Ending::Regular | Ending::BusyLoop => format!("failed at {time} s: {cause}"),
+        Ending::Lost | Ending::InvalidTest => format!("failed: {cause}"),
+    }
 }
 
 /// Returns the base name of the files for this test and seed.
@@ -165,37 +220,4 @@ fn file_name(test: &str, seed: u64) -> String {
     let words = test.split(|letter: char| !letter.is_alphanumeric());
     let words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
     format!("{}-{seed}", words.join("-"))
-}
-
-/// Lists the faults and operations that precede the failure of the `shrunk` run.
-fn describe_shrunk(original: &Report, shrunk: &SimulationError) -> String {
-    let Report {
-        hosts, operations, ..
-    } = &*shrunk.report;
-    let FaultSchedule { links, events } = FaultSchedule::from_recorded(&shrunk.report.faults);
-    let mut lines = Vec::new();
-    // Shrinking retains packet faults only if the failure requires them.
-    if links != LinkFaults::default().with_latency(links.latency) {
-        lines.push((SimTime::ZERO, Fault::Links(links).to_string()));
-    }
-    for event in &events {
-        lines.push((event.at, event.fault.describe(hosts)));
-    }
-    for operation in operations {
-        let host = hosts.get(operation.id.host.0 as usize);
-        let host = host.map_or("script", String::as_str);
-        lines.push((operation.at, format!("{host}: {}", operation.text)));
-    }
-    lines.sort_by_key(|(at, _)| *at);
-    let mut text = format!(
-        "shrunk to {} of {} faults, {} of {} operations\n",
-        events.len(),
-        FaultSchedule::from_recorded(&original.faults).events.len(),
-        operations.len(),
-        original.operations.len(),
-    );
-    for (at, line) in lines {
-        text += &format!("  {} s {line}\n", at.format_seconds());
-    }
-    text + &format!("the shrunk run {}\n", describe_failure(shrunk))
 }

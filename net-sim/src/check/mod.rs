@@ -1,8 +1,11 @@
 //! Runs a simulation for many seeds, as one test.
 
 mod failure;
+mod isolated;
+mod listing;
 mod plan;
 mod regressions;
+mod run;
 mod shell;
 #[cfg(test)]
 mod tests;
@@ -10,13 +13,15 @@ mod tests;
 use std::convert::Infallible;
 use std::sync::Mutex;
 
-use self::failure::{Test, explain};
+use self::failure::{Test, describe_failure, explain};
+pub use self::isolated::check_isolated;
 use self::plan::CheckPlan;
-use crate::cluster::{determinism, log_to_stderr, quietly};
+use self::run::{Ending, Purpose, RepeatError, RunSummary, Runner};
+use crate::Simulation;
+use crate::cluster::determinism;
 use crate::interrupt::{lock, print_uncaptured};
-use crate::isolation::isolated;
-use crate::runner::Outcome;
-use crate::{Cause, Report, Simulation, SimulationError};
+use crate::isolation::Isolation;
+use crate::runner::Options;
 
 /// The log filter that is used if `SMALTI_LOG` is not set.
 const LOG: &str = "debug";
@@ -25,6 +30,9 @@ const LOG: &str = "debug";
 ///
 /// `simulation` is called for every run, on a new thread, and must pass its argument to
 /// [`Simulation::new`]. If hosts share state, create that state inside the closure.
+///
+/// All runs share this process. To test an application, prefer [`check_isolated`], with which
+/// plain `tokio::select!`, statics and more third-party crates are deterministic.
 ///
 /// # Examples
 /// ```
@@ -45,10 +53,10 @@ const LOG: &str = "debug";
 /// # Output
 ///
 /// The panic message contains the lowest failing seed and the command that replays it. `check` also
-/// spends up to 20 s shrinking the failed run, by removing the random faults and the
-/// [operations](crate::operation_enabled) that the failure does not require. The shrunk run is
-/// saved as a replay file and as a timeline page. To detect nondeterministic applications, the
-/// first seed runs twice.
+/// shrinks the failed run, by removing the random faults and the
+/// [operations](crate::operation_enabled) that the failure does not require. Shrinking stops after
+/// 20 s or 60 attempts, whichever takes longer. The shrunk run is saved as a replay file and as a
+/// timeline page. To detect nondeterministic applications, the first seed runs twice.
 ///
 /// A failing seed is added to `smalti-regressions.txt` in the directory of the package. Later runs
 /// of the same test start with its saved seeds, so commit this file.
@@ -72,7 +80,7 @@ const LOG: &str = "debug";
 /// | `SMALTI_FOR=10m` | Runs new random seeds for this long, in `s`, `m` or `h` |
 /// | `SMALTI_JOBS=4` | Runs this many seeds in parallel (default: one per core) |
 /// | `SMALTI_REGRESSIONS=FILE` | Saves failing seeds in this file, or nowhere if it is `off` |
-/// | `SMALTI_SHRINK=5m` | Sets the time limit for shrinking |
+/// | `SMALTI_SHRINK=5m` | Shrinks for at most this long, regardless of the number of attempts |
 ///
 /// # Panics
 /// Panics if a run fails, if `count` is zero, or if an environment variable has an invalid value.
@@ -81,53 +89,53 @@ const LOG: &str = "debug";
 /// seeds.
 #[track_caller]
 pub fn check(count: u64, simulation: impl Fn(u64) -> Simulation + Sync) {
-    check_seeds(count, &simulation);
+    check_seeds(count, &Runner::Threads(&simulation));
 }
 
 /// Implements [`check`]. It is not generic, so that it is not compiled again for each test.
 #[track_caller]
-fn check_seeds(count: u64, simulation: &(dyn Fn(u64) -> Simulation + Sync)) {
+fn check_seeds(count: u64, runner: &Runner<'_>) {
     assert!(count > 0, "`check` requires at least one seed");
     let thread = std::thread::current();
     let name = thread.name().filter(|name| *name != "main");
     let variable = |name: &str| std::env::var(name).ok();
     let plan = CheckPlan::read(name.unwrap_or("simulation"), count, variable);
-    let result = plan.and_then(|plan| run_plan(&plan, count, &Test::current(name), simulation));
+    let result = plan.and_then(|plan| run_plan(&plan, count, &Test::current(name), runner));
     if let Err(report) = result {
         panic!("{report}");
     }
 }
 
 /// Runs seeds until one fails or the plan is complete. Returns the report if the test has failed.
-fn run_plan(
-    plan: &CheckPlan,
-    count: u64,
-    test: &Test,
-    simulation: &(dyn Fn(u64) -> Simulation + Sync),
-) -> Result<(), String> {
-    let errors = Mutex::new(Vec::new());
-    let run = |seed| match run_checked(plan, seed, || simulation(seed)) {
-        Ok(report) => Outcome::of(&report, None),
-        Err(error) => {
-            let outcome = Outcome::of(&error.report, Some(&error.cause));
-            lock(&errors).push((seed, error));
-            outcome
+fn run_plan(plan: &CheckPlan, count: u64, test: &Test, runner: &Runner<'_>) -> Result<(), String> {
+    let failures = Mutex::new(Vec::new());
+    let run = |seed| {
+        let summary = match &plan.log {
+            Some(filter) => replay(runner, seed, &plan.options, filter),
+            None if seed == plan.batch.seeds.start => run_twice(runner, seed, &plan.options),
+            None => runner.run(seed, &plan.options, Purpose::Test),
+        };
+        let outcome = summary.outcome.clone();
+        if outcome.failure.is_some() {
+            lock(&failures).push((seed, summary));
         }
+        outcome
     };
     let Ok(tally) = plan.batch.run(run, |_, _| Ok::<_, Infallible>(()));
     let is_replay = plan.log.is_some();
     // Report the failing seed that started first, which does not depend on the number of threads.
-    let errors = std::mem::take(&mut *lock(&errors)).into_iter();
-    let first = errors.min_by_key(|(seed, _)| (!plan.batch.first.contains(seed), *seed));
-    if let Some((seed, error)) = first {
-        let is_final = matches!(error.cause, Cause::NotReplayable { .. } | Cause::Setup(_));
-        let report = if is_replay || is_final {
-            error.to_string()
-        } else {
-            let report = explain(&error, || simulation(seed), plan, test);
-            format!("{report}{} other seeds passed", tally.passed)
-        };
-        return Err(error.report.names.replace_ids(&report));
+    let failures = std::mem::take(&mut *lock(&failures)).into_iter();
+    let first = failures.min_by_key(|(seed, _)| (!plan.batch.first.contains(seed), *seed));
+    if let Some((seed, failed)) = first {
+        let failure = format!("seed {seed} {}", describe_failure(&failed));
+        if is_replay || failed.ending == Ending::InvalidTest {
+            return Err(failure);
+        }
+        let details = explain(seed, &failed, runner, plan, test);
+        return Err(format!(
+            "{failure}\n{details}{} other seeds passed",
+            tally.passed
+        ));
     }
     if is_replay {
         return Ok(());
@@ -147,47 +155,51 @@ fn run_plan(
     ))
 }
 
-/// Runs one seed, and repeats the first seed of the plan to check determinism.
-///
-/// Each run calls `build`, so that no run inherits the state of another.
-fn run_checked(
-    plan: &CheckPlan,
-    seed: u64,
-    build: impl Fn() -> Simulation + Sync,
-) -> Result<Report, SimulationError> {
-    let run = |events| {
-        isolated(seed, || {
-            let simulation = plan.options.apply(build());
-            simulation.require_seed(seed)?;
-            simulation.require_replayable()?;
-            simulation.run_recording(events)
-        })
+/// Runs a seed, and repeats it to check determinism if it passes.
+fn run_twice(runner: &Runner<'_>, seed: u64, options: &Options) -> RunSummary {
+    let recorded = Options {
+        lines: determinism::RECORDED,
+        ..options.clone()
     };
-    match &plan.log {
-        Some(filter) => {
-            // The seed has failed in a process whose lazy statics were initialized.
-            drop(quietly(|| run(0..0)));
-            let quiet = quietly(|| run(0..0));
-            let log = log_to_stderr(filter, &Report::of(&quiet).names);
-            let logged = tracing::subscriber::with_default(log, || run(0..0));
-            if Report::of(&logged).trace_hash != Report::of(&quiet).trace_hash {
-                print_uncaptured(determinism::LOG_CHANGES_RUN);
-            }
-            quiet
-        }
-        // Panic messages are suppressed here because the final report includes them.
-        None if seed == plan.batch.seeds.start => match quietly(|| determinism::run_twice(&run)) {
-            // The first run has initialized a lazy static, which no replay repeats.
-            Err(SimulationError {
-                cause:
-                    Cause::NotReplayable {
-                        is_first_run_only: true,
-                        ..
-                    },
-                ..
-            }) => quietly(|| run(0..0)),
-            result => result,
-        },
-        None => quietly(|| run(0..0)),
+    let first = runner.run(seed, &recorded, Purpose::Test);
+    if first.outcome.failure.is_some() {
+        return first;
     }
+    let isolation = runner.isolation();
+    match runner.repeat(seed, options, &first) {
+        Ok(()) => first,
+        Err(RepeatError::NoTrace(second)) => *second,
+        // The first run has initialized a lazy static, which no replay repeats.
+        Err(RepeatError::Differs(found))
+            if found.is_first_run_only && isolation == Isolation::Thread =>
+        {
+            runner.run(seed, options, Purpose::Repeat)
+        }
+        Err(RepeatError::Differs(found)) => {
+            let cause = first.names.replace_ids(&found.explain(isolation));
+            RunSummary::without_report(Ending::InvalidTest, cause)
+        }
+    }
+}
+
+/// Runs a seed without a log and then with one, and returns the first result.
+fn replay(runner: &Runner<'_>, seed: u64, options: &Options, filter: &str) -> RunSummary {
+    if runner.isolation() == Isolation::Thread {
+        // The seed has failed in a process whose lazy statics were initialized.
+        runner.run(seed, options, Purpose::Repeat);
+    }
+    let quiet = runner.run(seed, options, Purpose::Repeat);
+    let purpose = Purpose::Log {
+        filter: filter.to_owned(),
+        names: quiet.names.clone(),
+    };
+    let logged = runner.run(seed, options, purpose);
+    if quiet.ending != Ending::Regular || logged.hash() == quiet.hash() {
+        return quiet;
+    }
+    if logged.ending == Ending::Lost {
+        return logged;
+    }
+    print_uncaptured(&runner.explain_logged_run(seed, options, filter, &quiet));
+    quiet
 }

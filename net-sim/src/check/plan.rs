@@ -9,8 +9,24 @@ use crate::Seeds;
 use crate::runner::{Batch, Options, Replay, parse_duration};
 use crate::seeds::{new_seeds, parse_range};
 
-/// The default time limit for shrinking.
-const SHRINKING: Duration = Duration::from_secs(20);
+/// The effort after which shrinking stops. Both limits must be reached.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ShrinkLimit {
+    pub(super) time: Duration,
+    pub(super) attempts: u32,
+}
+
+impl ShrinkLimit {
+    /// The number of attempts gives a slow test or an unoptimised build a useful report too.
+    const DEFAULT: Self = Self {
+        time: Duration::from_secs(20),
+        attempts: 60,
+    };
+
+    pub(super) fn is_reached(self, elapsed: Duration, attempts: u32) -> bool {
+        elapsed >= self.time && attempts >= self.attempts
+    }
+}
 
 /// The seeds to run and the settings for running them.
 #[derive(Debug)]
@@ -20,8 +36,7 @@ pub(super) struct CheckPlan {
     pub(super) options: Options,
     /// The log filter, which is set only if a single seed is replayed.
     pub(super) log: Option<String>,
-    /// The time limit for shrinking a failure.
-    pub(super) shrinking: Duration,
+    pub(super) shrinking: ShrinkLimit,
     /// The file in which failing seeds are saved.
     pub(super) regressions: Option<PathBuf>,
 }
@@ -66,7 +81,10 @@ impl CheckPlan {
             },
             options: Options::default(),
             log: None,
-            shrinking: shrinking.unwrap_or(SHRINKING),
+            shrinking: shrinking.map_or(ShrinkLimit::DEFAULT, |time| ShrinkLimit {
+                time,
+                attempts: 0,
+            }),
             regressions: None,
         };
         let mut replayed = environment.parse("SMALTI_SEED", |text| {
@@ -128,6 +146,16 @@ pub(super) mod tests {
         let one = plan(&[("SMALTI_SEED", "17"), ("SMALTI_SEEDS", "5..9")]).unwrap();
         assert!(one.batch.first.iter().eq(&[17]) && one.batch.seeds.is_empty());
         assert_eq!(one.log.as_deref(), Some(LOG));
+    }
+
+    #[test]
+    fn shrinking_has_sixty_attempts_unless_a_time_is_set() {
+        let seconds = Duration::from_secs;
+        let default = plan(&[]).unwrap().shrinking;
+        assert!(!default.is_reached(seconds(500), 59) && !default.is_reached(seconds(19), 500));
+        assert!(default.is_reached(seconds(20), 60));
+        let timed = plan(&[("SMALTI_SHRINK", "5s")]).unwrap().shrinking;
+        assert!(timed.is_reached(seconds(5), 1) && !timed.is_reached(seconds(4), 500));
     }
 
     #[test]

@@ -6,7 +6,7 @@ use rand_chacha::ChaCha8Rng;
 use smalti_core::buggify::BuggifyPoint;
 
 use super::current::CurrentRun;
-use super::operations::operation_enabled;
+use super::operations::buggify_enabled;
 use super::state::RunState;
 use crate::rng::chance;
 
@@ -47,7 +47,7 @@ pub(super) fn decide(point: BuggifyPoint) -> bool {
         BuggifyPoint::Application(_) => run.lock().draw(point),
         _ => run.lock().draw_if_enabled(point),
     };
-    fires && operation_enabled(format_args!("buggify: {}", profile(point).0))
+    fires && buggify_enabled(profile(point).0)
 }
 
 impl RunState {

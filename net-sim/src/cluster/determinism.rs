@@ -1,9 +1,9 @@
 //! Detects and explains nondeterministic runs.
 
-use std::fmt;
 use std::ops::Range;
 
 use super::{Cause, Report, SCRIPT, Simulation, SimulationError};
+use crate::isolation::Isolation;
 use crate::time::SimTime;
 use crate::trace::{CHECKPOINT_EVERY, Trace};
 
@@ -14,19 +14,26 @@ const ATTEMPTS: usize = 6;
 /// can be located without additional runs.
 pub(crate) const RECORDED: Range<u64> = 0..CHECKPOINT_EVERY;
 
-const CAUSES: &str = "\
-the usual causes are:
-  - `tokio::select!`: add `biased;`, or build with `RUSTFLAGS=\"--cfg tokio_unstable\"`
-  - several receivers of one `tokio::sync::watch` channel, which wake in random order
-  - threads, `spawn_blocking`, real files or real sockets
-  - state that outlives a run, such as a `static`: create it inside the closure of `check`
-  - `HashMap` or `rand::rng()` in `run_twice`: use `check`
-  - `HashMap`, randomness or `std::time` if the simulator has reported them as not simulated
-  - version 0.2 of `getrandom`, which `rand` 0.8 uses";
+/// The table of the crates that are known to diverge or to hang.
+pub(crate) const CRATES_TABLE: &str = "the table in the book's chapter \"Third-party crates\"";
+
+const SHARED_PROCESS_CAUSE: &str = "\
+use `check_isolated`, which starts a new process for each run; plain `tokio::select!`, \
+`tokio::sync::watch`, a mutable `static`, and crates such as `backon` and `uuid` require it";
 
 const FIRST_RUN_CAUSE: &str = "\
-only the first run differs, and all later runs were identical; it has probably initialized a lazy \
-static that uses randomness or a `HashMap`, so initialize that static before the simulation";
+use `check_isolated`, which starts a new process for each run; only the first run differs, so it \
+has probably initialized a lazy static that uses randomness or a `HashMap`";
+
+const OTHER_CAUSES: &str = "\
+in a new process, the usual causes are:
+  - threads, `spawn_blocking`, real files or real sockets
+  - a hasher that is seeded with addresses, as in `hashbrown` and `ahash`
+  - version 0.2 of `getrandom`, which `rand` 0.8 uses
+  - `HashMap`, randomness or `std::time` if the simulator has reported them as not simulated";
+
+const LOG_CHANGES_RUN: &str = "logging changes this run, so its log may not show the failure; look \
+    for a log field or a span that draws a random value or creates a `HashMap`";
 
 /// The first event in which two runs of the same seed differ.
 #[derive(Clone, Debug)]
@@ -40,37 +47,43 @@ pub struct Divergence {
     pub events: [String; 2],
 }
 
-/// Formats the message of [`Cause::NotReplayable`].
-pub(super) fn explain(
-    events: &Range<u64>,
-    divergence: Option<&Divergence>,
-    is_first_run_only: bool,
-    f: &mut fmt::Formatter<'_>,
-) -> fmt::Result {
-    write!(f, "the run is not deterministic: ")?;
-    match divergence {
-        Some(Divergence { host, time, events }) => {
-            let host = host
-                .as_deref()
-                .map_or("in the script".to_owned(), |it| format!("on host {it}"));
-            writeln!(
-                f,
-                "two runs of this seed first differ {host} at {} s",
-                time.format_seconds()
-            )?;
-            writeln!(f, "  one run:   {}\n  other run: {}", events[0], events[1])?;
-        }
-        None => writeln!(
-            f,
-            "two runs of this seed differ between events {} and {}",
-            events.start, events.end
-        )?,
+/// The evidence that the runs of a seed differ. The fields are those of [`Cause::NotReplayable`].
+pub(crate) struct Nondeterminism {
+    pub(super) first_divergence: Range<u64>,
+    pub(super) divergence: Option<Box<Divergence>>,
+    pub(crate) is_first_run_only: bool,
+}
+
+impl Nondeterminism {
+    /// Describes the first difference, and the causes that are possible despite `isolation`.
+    pub(crate) fn explain(&self, isolation: Isolation) -> String {
+        let difference = match self.divergence.as_deref() {
+            Some(Divergence { host, time, events }) => {
+                let host = host.as_deref();
+                let host = host.map_or("in the script".to_owned(), |it| format!("on host {it}"));
+                let time = time.format_seconds();
+                let [one, other] = events;
+                format!("first differ {host} at {time} s\n  one run:   {one}\n  other run: {other}")
+            }
+            None => {
+                let Range { start, end } = self.first_divergence;
+                format!("differ between events {start} and {end}")
+            }
+        };
+        let causes = match isolation {
+            Isolation::Thread if self.is_first_run_only => FIRST_RUN_CAUSE.to_owned(),
+            _ => usual_causes(isolation),
+        };
+        format!("the run is not deterministic: two runs of this seed {difference}\n{causes}")
     }
-    f.write_str(if is_first_run_only {
-        FIRST_RUN_CAUSE
-    } else {
-        CAUSES
-    })
+}
+
+fn usual_causes(isolation: Isolation) -> String {
+    let others = format!("{OTHER_CAUSES}\nfor workarounds, see {CRATES_TABLE}");
+    match isolation {
+        Isolation::Thread => format!("{SHARED_PROCESS_CAUSE}\n{others}"),
+        Isolation::Process => others,
+    }
 }
 
 impl Simulation {
@@ -98,26 +111,24 @@ impl Simulation {
     }
 }
 
-/// Runs a seed from the beginning, and records the given events as text.
-pub(crate) type RunSeed<'a> = &'a dyn Fn(Range<u64>) -> Result<Report, SimulationError>;
-
-/// Runs a seed twice, and fails if the traces differ.
-pub(crate) fn run_twice(run: RunSeed<'_>) -> Result<Report, SimulationError> {
-    let report = run(RECORDED)?;
-    match repeat(&report, run) {
+/// Runs a simulation twice, and fails if the traces differ.
+pub(super) fn run_twice(simulation: &Simulation) -> Result<Report, SimulationError> {
+    let report = simulation.run_recording(RECORDED)?;
+    let repeat = |events| match simulation.run_recording(events) {
+        Ok(report) => report.trace,
+        Err(error) => error.report.trace,
+    };
+    match compare(&report.trace, &report.hosts, &repeat) {
         Ok(()) => Ok(report),
-        Err(cause) => Err(SimulationError {
-            cause,
+        Err(found) => Err(SimulationError {
+            cause: Cause::NotReplayable {
+                first_divergence: found.first_divergence,
+                divergence: found.divergence,
+                is_first_run_only: found.is_first_run_only,
+            },
             report: Box::new(report),
         }),
     }
-}
-
-/// Repeats the run that produced `first`, and fails if the trace differs.
-pub(crate) fn repeat(first: &Report, run: RunSeed<'_>) -> Result<(), Cause> {
-    compare(&first.trace, &first.hosts, &|recorded| {
-        run(recorded).map_or_else(|error| error.report.trace, |report| report.trace)
-    })
 }
 
 /// Fails if `run` produces another trace than `first`. The argument of `run` selects the events to
@@ -126,7 +137,7 @@ pub(crate) fn compare(
     first: &Trace,
     hosts: &[String],
     run: &dyn Fn(Range<u64>) -> Trace,
-) -> Result<(), Cause> {
+) -> Result<(), Nondeterminism> {
     let second = run(RECORDED);
     let Some(first_divergence) = first.first_divergence(&second) else {
         return Ok(());
@@ -143,7 +154,7 @@ pub(crate) fn compare(
     });
     let is_recorded = first.lines().len() as u64 == first.events().min(RECORDED.end);
     let located = is_recorded.then(|| locate(first, &second, hosts));
-    Err(Cause::NotReplayable {
+    Err(Nondeterminism {
         first_divergence,
         divergence: located.flatten().or(found).map(Box::new),
         is_first_run_only,
@@ -171,6 +182,19 @@ fn locate(one: &Trace, other: &Trace, hosts: &[String]) -> Option<Divergence> {
     })
 }
 
-/// The warning for a run whose trace depends on the log filter.
-pub(crate) const LOG_CHANGES_RUN: &str = "logging changes this run, so its log may not show the \
-    failure; look for a log field or a span that draws a random value or creates a `HashMap`";
+/// Explains why a run with a log has differed from the run without one, whose hash is `expected`.
+///
+/// `quiet` and `logged` repeat the two runs and return their hashes. Logging is the cause only if
+/// every quiet run repeats and every logged run differs.
+pub(crate) fn explain_logged_run(
+    expected: u64,
+    quiet: &dyn Fn() -> u64,
+    logged: &dyn Fn() -> u64,
+    isolation: Isolation,
+) -> String {
+    if (0..ATTEMPTS).all(|_| quiet() == expected) && (0..ATTEMPTS).all(|_| logged() != expected) {
+        return LOG_CHANGES_RUN.to_owned();
+    }
+    let causes = usual_causes(isolation);
+    format!("the run is not deterministic, so its log may not show the failure\n{causes}")
+}

@@ -4,8 +4,9 @@ use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
 
-use super::determinism::{Divergence, explain};
+use super::determinism::{Divergence, Nondeterminism};
 use super::{Phase, Report};
+use crate::isolation::Isolation;
 
 /// The error for a failed run, with the report of the run up to the failure.
 #[derive(Debug)]
@@ -131,5 +132,10 @@ fn not_replayable(
     is_first_run_only: &bool,
     f: &mut fmt::Formatter<'_>,
 ) -> fmt::Result {
-    explain(events, divergence.as_deref(), *is_first_run_only, f)
+    let found = Nondeterminism {
+        first_divergence: events.clone(),
+        divergence: divergence.clone(),
+        is_first_run_only: *is_first_run_only,
+    };
+    f.write_str(&found.explain(Isolation::Thread))
 }

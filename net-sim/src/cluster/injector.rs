@@ -144,7 +144,7 @@ impl Injector {
 
     /// Plans the faults from now until `until`, by which time all of them are repaired.
     pub(super) fn plan(&mut self, state: &RunState, streams: &Streams, until: SimTime) {
-        let is_server = |node: &NodeIndex| !state.host(*node).is_client;
+        let is_server = |node: &NodeIndex| !state.host(*node).is_spared;
         let servers = state.hosts_in_use().filter(is_server).count() as u32;
         self.nodes = state.hosts_in_use().count() as u32;
         let length = until.since(state.now).into();
@@ -262,8 +262,6 @@ impl Injector {
 
     /// Aims the next crash. If one of the `triggers` from the last step is selected, the crash is
     /// moved to just after that trigger, on the trigger's host.
-    ///
-    /// Only Smalti nodes report triggers, so a client host is never a target.
     pub(super) fn aim(&mut self, now: SimTime, triggers: &[(NodeIndex, Trigger)]) {
         if triggers.is_empty() {
             return;
@@ -313,7 +311,7 @@ impl Injector {
 
 /// Returns whether the fault of `episode` would have an effect on `host`.
 fn can_be_victim(host: &HostState, episode: &Episode) -> bool {
-    if host.fenced || host.is_client {
+    if host.fenced || host.is_spared {
         return false;
     }
     let is_terminating = host.replica.as_ref().map(ReplicaState::is_terminating);

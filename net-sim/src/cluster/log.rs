@@ -6,6 +6,7 @@ use std::sync::Arc;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::FormatTime;
+use tracing_subscriber::fmt::writer::BoxMakeWriter;
 
 use super::current::CurrentRun;
 use crate::names::{HostNameMap, NamedLog};
@@ -50,11 +51,20 @@ pub(crate) fn log_to_stderr(
     names: &HostNameMap,
 ) -> impl tracing::Subscriber + Send + Sync + use<> {
     let names = names.clone();
+    log_to(filter, BoxMakeWriter::new(move || NamedLog(names.clone())))
+}
+
+/// Returns a subscriber that formats each line and discards it.
+pub(crate) fn log_to_sink(filter: &str) -> impl tracing::Subscriber + Send + Sync + use<> {
+    log_to(filter, BoxMakeWriter::new(std::io::sink))
+}
+
+fn log_to(filter: &str, writer: BoxMakeWriter) -> impl tracing::Subscriber + Send + Sync + use<> {
     tracing_subscriber::fmt()
         .with_timer(SimulatedTime)
         .with_env_filter(log_filter(filter))
         .with_ansi(false)
-        .with_writer(move || NamedLog(names.clone()))
+        .with_writer(writer)
         .finish()
 }
 

@@ -79,9 +79,13 @@ impl RunState {
         let hosts = || (0..).map(NodeIndex).zip(&self.hosts);
         for (node, host) in hosts() {
             recording.set_boot(self.now, node, host.boot, host.fenced);
+            if !recording.has_run(node) {
+                continue;
+            }
             let paused = host.paused.then_some("paused");
             recording.set_condition(self.now, node, TimelineItemKind::Paused, paused);
-            let unreachable = hosts().filter_map(|(other, HostState { name, .. })| {
+            let others = hosts().filter(|(other, _)| recording.has_run(*other));
+            let unreachable = others.filter_map(|(other, HostState { name, .. })| {
                 let is_blocked = |from, to| self.faults.is_partitioned(from, to);
                 match (is_blocked(node, other), is_blocked(other, node)) {
                     (true, true) => Some(name.to_string()),

@@ -20,12 +20,17 @@ pub struct OperationId {
     pub host: NodeIndex,
     /// The number of times that the host had restarted.
     pub boot: u32,
-    /// The number of earlier operations that the host requested in this boot.
+    /// A hash of the name of the [buggify](smalti_core::buggify()) point that has fired, or `None`
+    /// for an operation of the application.
+    ///
+    /// Each point has separate numbers, so that skipping it does not renumber other operations.
+    pub point: Option<u64>,
+    /// The number of earlier operations with the same host, boot and point.
     pub number: u32,
 }
 
 /// An operation for which [`operation_enabled`] returned `true`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EnabledOperation {
     /// The identifier of the operation.
     pub id: OperationId,
@@ -35,10 +40,16 @@ pub struct EnabledOperation {
     pub text: String,
 }
 
+impl EnabledOperation {
+    pub(crate) const fn is_buggify(&self) -> bool {
+        self.id.point.is_some()
+    }
+}
+
 /// The operations of a run.
 pub(super) struct Operations {
-    /// The number of operations requested in each boot of each host.
-    requested: BTreeMap<(NodeIndex, u32), u32>,
+    /// The number of operations requested in each sequence, by the id of its first operation.
+    requested: BTreeMap<OperationId, u32>,
     /// The enabled operations, or `None` if all operations are enabled.
     allowed: Option<BTreeSet<OperationId>>,
     pub(super) done: Vec<EnabledOperation>,
@@ -79,6 +90,15 @@ impl Operations {
 /// # }
 /// ```
 pub fn operation_enabled(operation: impl fmt::Display) -> bool {
+    request(None, &operation)
+}
+
+/// Records that the buggify point `name` fires, unless shrinking skips it.
+pub(super) fn buggify_enabled(name: &str) -> bool {
+    request(Some(digest(name)), &format_args!("buggify: {name}"))
+}
+
+fn request(point: Option<u64>, operation: &dyn fmt::Display) -> bool {
     let Some(run) = CurrentRun::get() else {
         return true;
     };
@@ -89,10 +109,16 @@ pub fn operation_enabled(operation: impl fmt::Display) -> bool {
         let (host, boot) = state
             .current_host()
             .map_or((SCRIPT, 0), |host| (host, state.host(host).boot));
-        let requested = state.operations.requested.entry((host, boot)).or_default();
+        let first = OperationId {
+            host,
+            boot,
+            point,
+            number: 0,
+        };
+        let requested = state.operations.requested.entry(first).or_default();
         let number = *requested;
         *requested += 1;
-        let id = OperationId { host, boot, number };
+        let id = OperationId { number, ..first };
         let allowed = state.operations.allowed.as_ref();
         if allowed.is_some_and(|allowed| !allowed.contains(&id)) {
             return false;

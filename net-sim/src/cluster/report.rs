@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{EnabledOperation, SimulationError};
+use super::EnabledOperation;
 use crate::Coverage;
 use crate::faults::{FaultEvent, FaultSchedule};
 use crate::names::HostNameMap;
@@ -58,14 +58,6 @@ pub struct Report {
 }
 
 impl Report {
-    /// Returns the report of a run, whether or not it has failed.
-    pub(crate) fn of(result: &Result<Self, SimulationError>) -> &Self {
-        match result {
-            Ok(report) => report,
-            Err(error) => &error.report,
-        }
-    }
-
     /// Returns the faults that had no effect, because they were injected too late or hit an idle
     /// component. Repairs are not included.
     pub fn idle_faults(&self) -> impl Iterator<Item = &FaultEvent> {

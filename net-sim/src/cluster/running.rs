@@ -93,7 +93,7 @@ impl<'a> ActiveRun<'a> {
             .iter()
             .map(|host| {
                 let mut state = HostState::new(host.name.clone(), host.awaited, &streams);
-                state.is_client = host.is_client;
+                state.is_spared = host.is_client || simulation.spared.contains(&*host.name);
                 state.retains_key = simulation.has_stable_keys || host.is_listed;
                 state
             })
@@ -267,7 +267,8 @@ impl<'a> ActiveRun<'a> {
     fn step(&mut self) -> Result<bool, Cause> {
         let now = self.run.lock().now;
         let _clocks = Clocks::exact(now).enter();
-        let triggers = std::mem::take(&mut self.run.lock().observations.triggers);
+        let mut triggers = std::mem::take(&mut self.run.lock().observations.triggers);
+        triggers.retain(|(node, _)| !self.run.lock().host(*node).is_spared);
         self.injector.aim(now, &triggers);
         self.phases.advance(&mut self.injector)?;
         self.inject_due();

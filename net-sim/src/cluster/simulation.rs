@@ -79,7 +79,7 @@ pub(super) struct HostSpec {
 ///
 /// The seed, the hosts and the faults determine a run. The run ends when the application of every
 /// [host](Self::host) has returned `Ok` and the script has finished, or at the first failure. Use
-/// [`check`](crate::check()) to run a simulation for many seeds.
+/// [`check_isolated`](crate::check_isolated) to run a simulation for many seeds.
 ///
 /// # Examples
 /// ```
@@ -111,6 +111,8 @@ pub struct Simulation {
     pub(super) uses_local_discovery: bool,
     /// The hosts that are behind a NAT.
     nats: Vec<(String, Nat)>,
+    /// The hosts that the fault plan never crashes, in addition to the clients.
+    pub(super) spared: BTreeSet<String>,
     pub(super) coverage_points: Vec<&'static str>,
     pub(super) states_may_differ: bool,
     pub(super) has_tokio_timers: bool,
@@ -159,6 +161,7 @@ impl Simulation {
             operations: None,
             uses_local_discovery: false,
             nats: Vec::new(),
+            spared: BTreeSet::new(),
             coverage_points: Vec::new(),
             states_may_differ: false,
             has_tokio_timers: true,
@@ -501,6 +504,28 @@ impl Simulation {
         self.faults(plan)
     }
 
+    /// Exempts the host `name` from the crashes, pauses, slowdowns and disk faults of the plan.
+    ///
+    /// Use this method for the host that drives the test, such as a Smalti client of a deployment.
+    /// A restart would discard its expectations and repeat its requests. The host still experiences
+    /// network faults, clock drift and [rare outcomes](FaultPlan::buggify), and a script can crash
+    /// it. The run fails if no host has this name.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_sim::Simulation;
+    /// let simulation = Simulation::new(7)
+    ///     .service("server", |_network| std::future::pending())
+    ///     .host("customer", |_network| async { Ok(()) })
+    ///     .swarm_faults()
+    ///     .spare("customer");
+    /// ```
+    #[must_use]
+    pub fn spare(mut self, name: &str) -> Self {
+        self.spared.insert(name.to_owned());
+        self
+    }
+
     /// Sets the time at which the fault plan ends. The default is half of the
     /// [`duration`](Self::duration), unless [`faults_for`](Self::faults_for) applies.
     ///
@@ -791,7 +816,7 @@ impl Simulation {
     /// ```
     pub fn run_twice(&self) -> Result<Report, SimulationError> {
         self.require_replayable()?;
-        determinism::run_twice(&|events| self.run_recording(events))
+        determinism::run_twice(self)
     }
 
     /// Adds a host for which the simulator starts no node.
@@ -895,6 +920,11 @@ impl Simulation {
             && let Some(reason) = self.workloads.unused_process()
         {
             return Some(reason);
+        }
+        if let Some(name) = self.spared.iter().find(|name| self.address(name).is_none()) {
+            return Some(format!(
+                "cannot spare {name:?}, because no host has this name"
+            ));
         }
         let mut names = BTreeSet::new();
         let name = &self

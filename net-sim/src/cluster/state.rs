@@ -95,8 +95,8 @@ pub(super) struct HostState {
     /// Whether the node restarts with its first key, because that key is configured or stored on
     /// the disk.
     pub(super) retains_key: bool,
-    /// Whether the host has no node, so that a fault plan never selects it as a victim.
-    pub(super) is_client: bool,
+    /// Whether the fault plan never selects the host as a victim.
+    pub(super) is_spared: bool,
     /// Whether the node has opened a data directory.
     pub(super) has_data_dir: bool,
     /// Set if the host belongs to a deployment.
@@ -150,7 +150,7 @@ impl HostState {
             boot: 0,
             fenced: false,
             retains_key: false,
-            is_client: false,
+            is_spared: false,
             has_data_dir: false,
             replica: None,
             paused: false,

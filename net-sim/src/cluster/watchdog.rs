@@ -15,9 +15,11 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 
+use super::determinism::CRATES_TABLE;
 use super::{CurrentRun, SCRIPT, Simulation};
 use crate::NodeIndex;
 use crate::interrupt::{lock, print_uncaptured};
+use crate::isolation::child;
 use crate::time::SimTime;
 
 /// The interval between two samples. It drops to `INTERVAL_MIN` while rounds are being counted.
@@ -29,12 +31,10 @@ const INTERVAL_MIN: Duration = Duration::from_micros(50);
 /// never reported, however slow the machine is, and an endless loop is always reported.
 const ROUNDS_MAX: u32 = 10_000;
 /// The real time for which code may run without yielding before a warning is printed.
-const WARN_AFTER: Duration = Duration::from_secs(10);
+pub(crate) const WARN_AFTER: Duration = Duration::from_secs(10);
 /// The real time after which code that does not yield terminates the process. No other remedy
 /// exists, because a thread cannot be stopped.
 const EXIT_AFTER: Duration = Duration::from_secs(300);
-/// The exit code of a failed test binary.
-const EXIT_CODE: i32 = 101;
 
 /// Observes one run. The observing thread exits when this value is dropped.
 pub(super) struct Watchdog {
@@ -83,6 +83,26 @@ struct Sample {
     busy_time: Option<Duration>,
 }
 
+impl Sample {
+    fn is_in_step_of(self, other: Self) -> bool {
+        self.host == other.host && self.now == other.now
+    }
+
+    fn describe(self, hosts: &[Arc<str>]) -> String {
+        let host = hosts.get(self.host.0 as usize);
+        let host = host.map_or("the script".to_owned(), |name| format!("host {name}"));
+        format!("{host} at {} s", self.now.format_seconds())
+    }
+}
+
+/// Describes a run that has spent the real time `blocked` in `step`.
+pub(crate) fn describe_hang(step: &str, blocked: Duration) -> String {
+    format!(
+        "is stuck: {step} has not yielded for {blocked:?} of real time; look for a loop without \
+         `await`, a blocking call, or a crate that waits for the real clock (see {CRATES_TABLE})"
+    )
+}
+
 /// The observations of the current step.
 struct StepWatch {
     last: Sample,
@@ -113,7 +133,7 @@ impl StepWatch {
     /// Adds a sample that was taken `interval` after the previous one.
     fn add(&mut self, sample: Sample) -> Option<Alert> {
         let last = std::mem::replace(&mut self.last, sample);
-        if sample.host != last.host || sample.now != last.now {
+        if !sample.is_in_step_of(last) {
             *self = Self::new(sample);
             return None;
         }
@@ -161,29 +181,33 @@ impl Watchdog {
 )]
 fn observe(probe: &ProgressProbe, stopped: &Receiver<Infallible>, run: &str, hosts: &[Arc<str>]) {
     let mut watch = StepWatch::new(probe.sample());
+    let is_child = child::expected_call().is_some();
+    if is_child {
+        child::report_progress(watch.last.describe(hosts));
+    }
     while is_running_after(watch.interval, stopped) {
         let sample = probe.sample();
+        if is_child && !sample.is_in_step_of(watch.last) {
+            child::report_progress(sample.describe(hosts));
+        }
         let report = |blocked: Duration, consequence: &str| {
-            let host = hosts.get(sample.host.0 as usize);
-            let host = host.map_or("the script".to_owned(), |name| format!("host {name}"));
-            print_uncaptured(&format!(
-                "{run} is stuck at {} s: {host} has not yielded for {blocked:?} of real time; look \
-                 for a busy loop without `await`, or a blocking call; {consequence}",
-                sample.now.format_seconds()
-            ));
+            let hang = describe_hang(&sample.describe(hosts), blocked);
+            print_uncaptured(&format!("{run} {hang}; {consequence}"));
         };
         match watch.add(sample) {
             None => {}
             Some(Alert::BusyLoop) => {
                 lock(&probe.runtimes)[&sample.host].spawn(async move { fail_run(sample.host) });
             }
+            // The parent detects the hang, and fails only this seed.
+            Some(Alert::Warn | Alert::Exit) if is_child => {}
             Some(Alert::Warn) => {
                 let consequence = format!("the process will exit after {EXIT_AFTER:?}");
                 report(WARN_AFTER, &consequence);
             }
             Some(Alert::Exit) => {
                 report(EXIT_AFTER, "exiting");
-                std::process::exit(EXIT_CODE);
+                std::process::exit(child::EXIT_FAILURE);
             }
         }
     }

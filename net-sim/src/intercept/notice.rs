@@ -11,6 +11,7 @@ use std::thread;
 
 use super::{Clocks, RANDOM, Readings, SeededRandomness};
 use crate::interrupt::print_uncaptured;
+use crate::isolation::child;
 use crate::time::{NodeClock, SimTime};
 
 const NOTICE: &str = "smalti-sim: `std::time`, the order of `HashMap` and the randomness of the \
@@ -25,6 +26,10 @@ const REMEDY: &str = if cfg!(all(target_os = "macos", not(feature = "intercept-m
 /// Prints one line per process if runs see the real clocks or the real randomness.
 pub(crate) fn print_notice_once() {
     static CHECKED: Once = Once::new();
+    // The parent has printed the notice for all of its children.
+    if child::expected_call().is_some() {
+        return;
+    }
     CHECKED.call_once(|| {
         // Only the first hash map of a thread reads randomness.
         let probe = thread::spawn(is_intercepted);

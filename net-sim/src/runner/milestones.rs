@@ -5,8 +5,10 @@
 
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
+
 /// The use of a feature, or a notable event, in a run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Milestone {
     /// A group or a collection elected a leader.
     Election,
@@ -95,7 +97,7 @@ const EXPECTED: [Expected; 8] = [
 ];
 
 /// The number of seeds that reached each milestone.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Milestones(BTreeMap<Milestone, u64>);
 
 impl Milestones {

@@ -25,7 +25,7 @@ use crate::interrupt::{InterruptMessage, lock, print_uncaptured};
 use crate::stopwatch::Stopwatch;
 
 /// The interval between progress reports.
-const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The seeds of one test or scenario, and the settings for running them.
 #[derive(Debug, Default, PartialEq, Eq)]

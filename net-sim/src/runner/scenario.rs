@@ -87,7 +87,6 @@ pub struct Options {
     /// a different run.
     pub nodes: Option<u32>,
     /// The trace events to record as text. This does not affect the run.
-    #[serde(skip)]
     pub lines: Range<u64>,
     /// The faults to inject instead of those generated from the seed. To reproduce an earlier run
     /// of the same seed, pass the faults that it recorded.
@@ -97,11 +96,9 @@ pub struct Options {
     pub operations: Option<BTreeSet<OperationId>>,
     /// The simulated time after which the run may stop. The caller sets this if it is only
     /// interested in failures before that time. Scenarios may ignore the limit.
-    #[serde(skip)]
     pub limit: Option<Duration>,
     /// The deliberate bug to enable on all members.
     #[cfg(feature = "testing")]
-    #[serde(skip)]
     pub mutant: Option<smalti_base::Mutant>,
 }
 
@@ -116,7 +113,7 @@ impl Options {
 }
 
 /// The result of a run.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Outcome {
     /// The trace of all events.
     pub trace: Trace,

@@ -58,13 +58,13 @@ impl ShrunkRun {
 /// Removes the faults and operations that the failure of `original` does not require.
 ///
 /// `original` is the result of `run` for `options`. The search stops once `is_exhausted` returns
-/// `true` for the number of runs so far. Returns `None` if `original` has passed, or if replaying
+/// `true` for the best result so far. Returns `None` if `original` has passed, or if replaying
 /// its faults does not reproduce its failure.
 pub(crate) fn search(
     original: &Outcome,
     options: &Options,
     run: &dyn Fn(&Options) -> Outcome,
-    is_exhausted: &dyn Fn(u32) -> bool,
+    is_exhausted: &dyn Fn(&ShrunkRun) -> bool,
 ) -> Option<ShrunkRun> {
     let cause = original.failure.clone()?;
     let recorded = || FaultSchedule::from_recorded(&original.faults);
@@ -90,7 +90,7 @@ pub(crate) fn search(
     if !search.reproduces(search.found.clone()) {
         return None;
     }
-    while !is_exhausted(search.found.runs) {
+    while !is_exhausted(&search.found) {
         let before = search.found.size();
         search.try_constant_links();
         search.remove_faults(first_of_kind);
@@ -120,7 +120,7 @@ fn first_of_kind(faults: &FaultSchedule, index: usize) -> usize {
 struct ShrinkSearch<'a> {
     options: &'a Options,
     run: &'a dyn Fn(&Options) -> Outcome,
-    is_exhausted: &'a dyn Fn(u32) -> bool,
+    is_exhausted: &'a dyn Fn(&ShrunkRun) -> bool,
     /// The [kind](kind_of) of the original failure.
     kind: String,
     /// The latest run that reproduced the failure.
@@ -173,7 +173,7 @@ impl ShrinkSearch<'_> {
         if options == self.found.options(self.options) {
             return true;
         }
-        let is_skipped = (self.is_exhausted)(self.found.runs) || self.passed.contains(&options);
+        let is_skipped = (self.is_exhausted)(&self.found) || self.passed.contains(&options);
         !is_skipped && self.reproduces(candidate)
     }
 
@@ -186,7 +186,7 @@ impl ShrinkSearch<'_> {
     ) {
         let mut passed = 0;
         minimize(Vec::from_iter(groups), |left| {
-            if passed >= self.pass_limit || (self.is_exhausted)(self.found.runs) {
+            if passed >= self.pass_limit || (self.is_exhausted)(&self.found) {
                 return false;
             }
             let fails = self.fails(|candidate| retain(candidate, left));
@@ -263,6 +263,7 @@ mod tests {
         let operation = |number| OperationId {
             host: NodeIndex(number % 3),
             boot: 0,
+            point: None,
             number,
         };
         let original = Outcome {
@@ -284,7 +285,7 @@ mod tests {
             }
         };
         let options = Options::default();
-        let found = search(&original, &options, &run, &|runs| runs >= runs_max);
+        let found = search(&original, &options, &run, &|found| found.runs >= runs_max);
         (found.unwrap().options(&options), runs.into_inner())
     }
 

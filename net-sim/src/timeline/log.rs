@@ -30,7 +30,7 @@ pub(super) enum Source {
 
 /// A line of the log.
 #[derive(Debug, Serialize)]
-pub(super) struct Line {
+pub(crate) struct Line {
     /// The position in the whole log.
     #[serde(skip)]
     number: u64,
@@ -104,7 +104,7 @@ impl io::Write for Writer {
 }
 
 /// Calls `run`, and returns its result and the lines that match `filter`, sorted by time.
-pub(super) fn capture<T>(filter: &str, run: impl FnOnce() -> T) -> (T, Vec<Line>) {
+pub(crate) fn capture<T>(filter: &str, run: impl FnOnce() -> T) -> (T, Vec<Line>) {
     let writer = Writer::default();
     let shared = writer.0.clone();
     let subscriber = tracing_subscriber::fmt()

@@ -9,24 +9,25 @@ mod recording;
 mod tests;
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use serde::Serialize;
 
 use self::log::Line;
+pub(crate) use self::log::capture as capture_log;
 use self::recording::TimelineItem;
 pub(crate) use self::recording::{Recording, TimelineItemKind};
 use crate::cluster::SCRIPT;
 use crate::faults::{Fault, FaultEvent};
-use crate::isolation::isolated;
 use crate::time::SimTime;
-use crate::{Cause, Simulation, SimulationError};
+use crate::{Cause, NodeIndex, Report};
 
 /// The data of a page.
 #[derive(Serialize)]
-struct Timeline {
+pub(crate) struct Timeline {
     title: String,
-    hosts: Vec<String>,
+    /// The name of each host by index, or `None` if the host has never run.
+    hosts: Vec<Option<String>>,
     end: SimTime,
     failure: Option<Failure>,
     /// Sorted by start time.
@@ -43,35 +44,15 @@ struct Failure {
     text: String,
 }
 
-/// Runs the simulation from `build`, and writes its timeline to `name.html` in `folder`.
-///
-/// `filter` selects the lines of the log. Returns the error of the run and the path of the page.
-pub(crate) fn write(
-    build: &(dyn Fn() -> Simulation + Sync),
-    filter: &str,
-    folder: &Path,
-    name: &str,
-) -> (Option<SimulationError>, io::Result<PathBuf>) {
-    let (error, timeline) = Timeline::record(build, filter, name);
-    let path = folder.join(format!("{name}.html"));
-    let written =
-        std::fs::create_dir_all(folder).and_then(|()| std::fs::write(&path, timeline.page()?));
-    (error, written.map(|()| path))
-}
-
 impl Timeline {
-    fn record(
-        build: &(dyn Fn() -> Simulation + Sync),
-        filter: &str,
+    /// Creates the timeline of a run, which has failed if it has a `cause`. The items are removed
+    /// from `report`.
+    pub(crate) fn new(
         title: &str,
-    ) -> (Option<SimulationError>, Self) {
-        let seed = build().seed;
-        let run = || isolated(seed, || build().run_for_timeline());
-        let (result, mut log) = log::capture(filter, run);
-        let (mut report, cause) = match result {
-            Ok(report) => (Box::new(report), None),
-            Err(SimulationError { cause, report }) => (report, Some(cause)),
-        };
+        report: &mut Report,
+        cause: Option<&Cause>,
+        mut log: Vec<Line>,
+    ) -> Self {
         let recording = report.recording.take().unwrap_or_default();
         // The time in the report is the start of the last step. Events within that step happen
         // later, so the timeline must extend to the latest of them.
@@ -80,14 +61,21 @@ impl Timeline {
         let end = times
             .chain(recording.latest())
             .fold(report.time, SimTime::max);
+        let hosts = (0..).map(NodeIndex).zip(&report.hosts);
+        let hosts = hosts.map(|(host, name)| recording.has_run(host).then(|| name.clone()));
+        let hosts = hosts.collect();
         let omitted = recording.omitted;
         let mut items = recording.finish(end);
         for operation in &report.operations {
-            let (host, label) = (operation.id.host, operation.text.clone());
+            let kind = match operation.is_buggify() {
+                true => TimelineItemKind::Buggify,
+                false => TimelineItemKind::Operation,
+            };
+            let label = operation.text.clone();
             items.push(TimelineItem::at(
                 operation.at,
-                host,
-                TimelineItemKind::Operation,
+                operation.id.host,
+                kind,
                 label,
             ));
         }
@@ -107,22 +95,24 @@ impl Timeline {
             item.label = names.replace_ids(&item.label);
             item.result = names.replace_ids(&item.result);
         }
-        let timeline = Self {
+        Self {
             title: title.to_owned(),
-            hosts: report.hosts.clone(),
+            hosts,
             end,
-            failure: cause.as_ref().map(|cause| Failure {
+            failure: cause.map(|cause| Failure {
                 host: failed_host(cause).cloned(),
                 text: names.replace_ids(&cause.to_string()),
             }),
             items,
             omitted,
             log,
-        };
-        (
-            cause.map(|cause| SimulationError { cause, report }),
-            timeline,
-        )
+        }
+    }
+
+    /// Writes the page to `file`, and creates its directory if necessary.
+    pub(crate) fn save(&self, file: &Path) -> io::Result<()> {
+        file.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+        std::fs::write(file, self.page()?)
     }
 
     fn page(&self) -> io::Result<String> {

@@ -26,9 +26,10 @@ const STYLES = {
 const MARKS = {
   failure: RED,
   operation: "#1f2328",
+  log: "#1f2328",
   fault: "#bf3989",
   event: "#0550ae",
-  log: "#1f2328",
+  buggify: "#bc4c00",
   send: "#1a7f37",
 };
 const FAULTS = ["down", "paused", "partitioned"];
@@ -73,7 +74,9 @@ function layOut(name, own) {
   return { name, bars: own.filter((item) => !isMark(item)), marks, rows, markRows, height };
 }
 
-const lanes = run.hosts.map((name, host) => layOut(name, items.filter((it) => it.host === host)));
+// A host that has never run has no name.
+const lanes = run.hosts.flatMap((name, host) =>
+  name === null ? [] : [layOut(name, items.filter((it) => it.host === host))]);
 const hostless = items.filter((item) => !(item.host in run.hosts));
 if (hostless.length) lanes.unshift(layOut("simulator", hostless));
 
@@ -123,7 +126,8 @@ function showTimes(from, to) {
 
 // Shows the end of the run, from the first operation or fault that shrinking has left.
 function resetView() {
-  const isCause = (item) => item.start > 0 && [...FAULTS, "operation", "fault"].includes(item.kind);
+  const causes = [...FAULTS, "operation", "fault", "buggify"];
+  const isCause = (item) => item.start > 0 && causes.includes(item.kind);
   const first = times.indexOf(items.find(isCause)?.start ?? 0);
   showTimes(times[Math.max(first - 1, times.length - INITIAL_TIMES, 0)], end);
 }

@@ -30,6 +30,8 @@ pub(crate) enum TimelineItemKind {
     Fault,
     /// An [operation](crate::operation_enabled) of the application.
     Operation,
+    /// A buggify point that has fired.
+    Buggify,
 }
 
 /// The outcome of an interval.
@@ -92,7 +94,7 @@ pub(crate) struct Recording {
     activities: BTreeMap<SpanId, TimelineItem>,
     /// The fault intervals that have not ended.
     conditions: BTreeMap<(NodeIndex, TimelineItemKind), TimelineItem>,
-    /// The number of restarts of each host.
+    /// The number of restarts of each host that has run.
     boots: BTreeMap<NodeIndex, u32>,
     /// The most recent requests and messages. They have a separate queue, so that they do not evict
     /// other items.
@@ -148,6 +150,10 @@ impl Recording {
 
     /// Records whether `host` is running, and how often it has been restarted.
     pub(crate) fn set_boot(&mut self, now: SimTime, host: NodeIndex, boot: u32, is_down: bool) {
+        // A deployment reserves hosts for later replicas, which are not down before they start.
+        if is_down && !self.has_run(host) {
+            return;
+        }
         // Compare the boot numbers, because the host may have both crashed and restarted since the
         // last call.
         let has_restarted = self.boots.insert(host, boot).is_some_and(|old| old != boot);
@@ -164,6 +170,10 @@ impl Recording {
         if !is_down {
             self.set_condition(now, host, TimelineItemKind::Down, None);
         }
+    }
+
+    pub(crate) fn has_run(&self, host: NodeIndex) -> bool {
+        self.boots.contains_key(&host)
     }
 
     /// Starts, changes or ends a fault interval. `label` is `None` if the fault is not active.

@@ -6,7 +6,7 @@ use smalti_core::{Network, StoreId, unique_id};
 use super::log::Source;
 use super::recording::Status;
 use super::*;
-use crate::{AppResult, NodeIndex, operation_enabled, sleep};
+use crate::{AppResult, Deployment, Simulation, operation_enabled, sleep};
 
 const STOCK: StoreId = unique_id!("stock");
 const SECOND: Duration = Duration::from_secs(1);
@@ -50,7 +50,32 @@ fn timeline() -> Timeline {
                 control.restart("eve");
             })
     };
-    Timeline::record(&simulation, "debug", "stock").1
+    record(&simulation())
+}
+
+fn record(simulation: &Simulation) -> Timeline {
+    let (result, log) = capture_log("debug", || simulation.run_for_timeline());
+    let mut error = result.unwrap_err();
+    Timeline::new("stock", &mut error.report, Some(&error.cause), log)
+}
+
+#[test]
+fn a_host_appears_only_once_it_has_run() {
+    let shop = Deployment::new("shop", |_, _| std::future::pending());
+    let simulation = Simulation::new(1).deployment(shop.replicas(1));
+    let timeline = record(
+        &simulation
+            .duration(3 * SECOND)
+            .script(|control| async move {
+                control.partition("shop-0", "shop-15");
+                control.sleep(SECOND).await;
+                control.deployment("shop").scale_to(2).await;
+                std::future::pending().await
+            }),
+    );
+    assert!(timeline.hosts.iter().flatten().eq(["shop-0", "shop-1"]));
+    assert_eq!(items(&timeline, TimelineItemKind::Down), []);
+    assert_eq!(items(&timeline, TimelineItemKind::Partitioned), []);
 }
 
 /// Returns the host, the start and end in whole seconds, and the label of each item of `kind`.

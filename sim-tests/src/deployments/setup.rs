@@ -169,6 +169,7 @@ impl DeploymentSetup {
                 }
                 builder
             })
+            .with_initial_bootstrap_wait()
             .dns_cache(self.dns_cache)
             .start_delay(START_DELAY)
             .probe_period(self.probe_period)

@@ -20,6 +20,7 @@ pub(super) fn retain_allowed<T>(
         let id = OperationId {
             host,
             boot: 0,
+            point: None,
             number,
         };
         number += 1;

@@ -191,6 +191,7 @@ impl RaftClients {
         let id = OperationId {
             host: node,
             boot: 0,
+            point: None,
             number: client.acts,
         };
         client.acts += 1;

@@ -172,6 +172,7 @@ fn deployment(run: &SystemRun, name: &str, replicas: usize) -> Deployment {
     let mut deployment = Deployment::new(name, main)
         .replicas(replicas)
         .bootstrap(bootstrap)
+        .with_initial_bootstrap_wait()
         .configure(move |mut builder, replica| {
             if setup.skips_bootstrap_wait {
                 builder = builder.with_bootstrap_wait(Duration::ZERO);

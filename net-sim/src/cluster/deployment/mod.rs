@@ -30,7 +30,8 @@ use crate::NodeIndex;
 ///
 /// The defaults match production. A replica has no disk and generates a new key on each start. It
 /// gets a new address after it has been stopped, and it caches DNS answers for 30 s. All
-/// deployments of a simulation share a network secret.
+/// deployments of a simulation share a network secret. Unlike in production, the first start skips
+/// the [bootstrap wait](Self::with_initial_bootstrap_wait).
 ///
 /// # Examples
 /// ```
@@ -64,6 +65,7 @@ pub struct Deployment {
     /// The DNS names of the bootstrap peers.
     bootstrap: Vec<String>,
     has_disks: bool,
+    has_initial_wait: bool,
     configure: Configure,
     app: Box<dyn Fn(Network, Replica) -> LocalFuture<AppResult>>,
 }
@@ -127,6 +129,7 @@ impl Deployment {
             },
             bootstrap: vec![name.to_owned()],
             has_disks: false,
+            has_initial_wait: false,
             configure: Box::new(|builder, _| builder),
             app: Box::new(move |network, replica| Box::pin(app(network, replica))),
         }
@@ -165,6 +168,18 @@ impl Deployment {
     /// This also applies [`Simulation::without_bootstrap`].
     pub fn without_bootstrap(mut self) -> Self {
         self.bootstrap.clear();
+        self
+    }
+
+    /// Makes the first start wait as in production, in order to test that start.
+    ///
+    /// New bootstrap peers [wait](NetworkBuilder::with_bootstrap_wait) 45 s for the members of
+    /// existing groups before they create a group. No group exists when a run begins, so by default
+    /// the processes that start at that moment skip the wait, which would use up the fault period.
+    /// All later starts wait, as does a [warm start](Simulation::from_warm_start). A wait that is
+    /// set with [`configure`](Self::configure) always applies.
+    pub const fn with_initial_bootstrap_wait(mut self) -> Self {
+        self.has_initial_wait = true;
         self
     }
 
@@ -263,7 +278,8 @@ impl Simulation {
     /// # }
     /// ```
     #[must_use]
-    pub fn deployment(mut self, deployment: Deployment) -> Self {
+    pub fn deployment(mut self, mut deployment: Deployment) -> Self {
+        deployment.has_initial_wait |= self.warm_start.is_some();
         let settings = Arc::new(deployment.settings.clone());
         assert!(
             settings.replicas <= settings.max_hosts,

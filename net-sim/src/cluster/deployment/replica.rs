@@ -20,6 +20,7 @@ use crate::cluster::state::Run;
 use crate::cluster::workload::Workloads;
 use crate::cluster::{AppResult, CurrentRun, PORT, sleep};
 use crate::rng::between;
+use crate::time::SimTime;
 
 /// The network secret of all deployments. A secret is required because their bootstrap peers are
 /// listed without a node id.
@@ -173,6 +174,7 @@ pub(super) async fn run(
         };
         (replica, delay)
     };
+    let is_initial = run.lock().now == SimTime::ZERO;
     sleep(delay).await;
 
     let builder = NetworkBuilder::new(network)
@@ -180,6 +182,9 @@ pub(super) async fn run(
     let mut builder = deployment.join(builder)?;
     if deployment.has_disks {
         builder = builder.with_data_dir("data");
+    }
+    if is_initial && !deployment.has_initial_wait {
+        builder = builder.with_bootstrap_wait(Duration::ZERO);
     }
     let builder = (deployment.configure)(builder, &replica);
     let network = builder.build_on(runtime).await?;

@@ -44,7 +44,7 @@ struct BootParams {
     /// The clocks of the host, at which tokio's clock must start. Applications convert between the
     /// two kinds of `Instant`.
     readings: Readings,
-    /// Seeds `tokio::select!`, if tokio was built with `--cfg tokio_unstable`.
+    /// The seed of turmoil, which would otherwise use the randomness of the operating system.
     seed: u64,
     main: LocalFuture<()>,
 }

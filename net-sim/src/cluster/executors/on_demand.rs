@@ -33,8 +33,8 @@ impl OnDemandExecutor {
         BootParams {
             now,
             readings,
-            seed,
             main,
+            ..
         }: BootParams,
     ) -> Self {
         let _clocks = Clocks::Fixed(readings).enter();
@@ -45,10 +45,6 @@ impl OnDemandExecutor {
         let mut builder = Builder::new_current_thread();
         builder.start_paused(true);
         builder.on_thread_park(move || parks.wake_by_ref());
-        #[cfg(tokio_unstable)]
-        builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
-        #[cfg(not(tokio_unstable))]
-        let _ = seed;
         let runtime = builder.build();
         let runtime = runtime.expect("building a runtime without an I/O driver cannot fail");
         runtime.block_on(poll_fn(|cx| {

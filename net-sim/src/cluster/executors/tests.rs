@@ -204,33 +204,6 @@ fn a_pause_stops_spawned_tasks_and_their_clocks_jump_on_resume() {
 }
 
 #[test]
-#[cfg(tokio_unstable)]
-#[expect(clippy::disallowed_macros, reason = "the unbiased macro is tested")]
-fn the_seed_determines_the_order_of_an_unbiased_select() {
-    let choices = |seed, configure: fn(Simulation) -> Simulation| {
-        let bits = Rc::new(Cell::new(0u64));
-        let noted = bits.clone();
-        let simulation = Simulation::new(seed).client("a", move || {
-            let bits = noted.clone();
-            async move {
-                for _ in 0..64 {
-                    let bit = tokio::select! { () = async {} => 0, () = async {} => 1 };
-                    bits.set(bits.get() << 1 | bit);
-                    sleep(millis(3)).await;
-                }
-                Ok(())
-            }
-        });
-        configure(simulation).run().unwrap();
-        bits.get()
-    };
-    for configure in [std::convert::identity, Simulation::without_tokio_timers] {
-        assert_eq!(choices(1, configure), choices(1, configure));
-        assert_ne!(choices(1, configure), choices(2, configure));
-    }
-}
-
-#[test]
 fn runs_without_tokio_timers_survive_faults_and_replay() {
     nodes(1, 4).without_tokio_timers().run_twice().unwrap();
     for seed in 100..smalti_base::by_tier(101, 130) {

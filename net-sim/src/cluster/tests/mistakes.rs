@@ -92,12 +92,71 @@ fn a_host_is_a_client_of_a_deployment() {
             .await?;
         std::future::pending().await
     });
-    let servers = servers.configure(|node, _| node.with_bootstrap_wait(Duration::ZERO));
     let simulation = Simulation::new(1).host("user", |network| async move {
         let map = Map::<u8, u8>::builder(&network, "map").client().await?;
         Ok(map.insert(1, 1).await.map(drop)?)
     });
     simulation.deployment(servers.replicas(1)).run().unwrap();
+}
+
+/// Returns the time at which a deployment creates a map that it opens only during the faults.
+fn time_of_creation(configure: fn(Deployment) -> Deployment) -> Duration {
+    let servers = Deployment::new("app", |network, _| async move {
+        crate::wait_for_phase(crate::Phase::Faults).await;
+        Map::<u8, u8>::builder(&network, "map")
+            .online_writer()
+            .await?;
+        Err("created".into())
+    });
+    let simulation = Simulation::new(1)
+        .without_tokio_timers()
+        .faults_until(5 * SECOND);
+    let error = simulation
+        .deployment(configure(servers.replicas(1)))
+        .run()
+        .unwrap_err();
+    assert!(error.to_string().ends_with("created"), "{error}");
+    error.report.time.since(crate::time::SimTime::ZERO)
+}
+
+#[test]
+fn the_first_start_skips_the_bootstrap_wait_unless_the_test_requests_it() {
+    assert!(time_of_creation(|it| it) < 10 * SECOND);
+    assert!(time_of_creation(Deployment::with_initial_bootstrap_wait) >= 45 * SECOND);
+    let configured =
+        time_of_creation(|it| it.configure(|node, _| node.with_bootstrap_wait(15 * SECOND)));
+    assert!(configured >= 15 * SECOND);
+}
+
+#[test]
+fn a_plan_never_crashes_or_pauses_a_spared_host() {
+    let churn = Churn {
+        every: SECOND,
+        lasts: SECOND / 4,
+    };
+    let plan = FaultPlan::default().with_crashes(churn).with_pauses(churn);
+    let simulation = Simulation::new(1)
+        .faults(plan)
+        .duration(30 * SECOND)
+        .without_tokio_timers();
+    // Each write is an event at which a crash can be aimed.
+    let simulation = simulation.service("driver", |network| async move {
+        let map = Map::<u8, u8>::builder(&network, "map")
+            .online_writer()
+            .await?;
+        loop {
+            map.insert(1, 1).await?;
+            sleep(SECOND / 10).await;
+        }
+    });
+    let simulation = simulation
+        .service("server", |_| std::future::pending())
+        .spare("driver");
+    let faults = simulation.run().unwrap().faults;
+    let mut victims = Vec::from_iter(faults.iter().filter_map(|event| event.fault.node()));
+    victims.dedup();
+    assert_eq!(victims, [crate::NodeIndex(1)]);
+    assert_fails(&simulation.spare("diver"), "no host has this name");
 }
 
 #[test]

@@ -134,6 +134,7 @@ impl RaftSchedule {
                 let id = OperationId {
                     host: NodeIndex(0),
                     boot: 0,
+                    point: None,
                     number,
                 };
                 let enabled = options.operations.as_ref();

@@ -1,8 +1,12 @@
+mod processes;
+
 use std::cell::Cell;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+
+use tracing::subscriber::NoSubscriber;
 
 use super::plan::tests::plan;
 use super::shell::Shell;
@@ -34,13 +38,17 @@ impl Output {
         variables: &[(&str, &str)],
         simulation: impl Fn(u64) -> Simulation + Sync,
     ) -> Result<(), String> {
+        self.run(variables, &Runner::Threads(&simulation))
+    }
+
+    fn run(&self, variables: &[(&str, &str)], runner: &Runner<'_>) -> Result<(), String> {
         let test = Test {
-            arguments: "test".to_owned(),
+            arguments: Some("test".to_owned()),
             shell: Shell::Posix,
             output_dir: self.0.clone(),
         };
         let variables = [variables, &[("SMALTI_LOG", "off")]].concat();
-        run_plan(&plan(&variables)?, 100, &test, &simulation)
+        run_plan(&plan(&variables)?, 100, &test, runner)
     }
 
     /// Shrinks the failure of seed 0 with a bug, and asserts that the shrunk run fails only with
@@ -49,7 +57,7 @@ impl Output {
         let report = self.check(&[("SMALTI_SEEDS", "1")], |_| simulation(true));
         let replay = [("SMALTI_REPLAY", &*self.file("it-balances-0.json"))];
         let cause = self.check(&replay, |_| simulation(true)).unwrap_err();
-        assert!(cause.starts_with("seed 0, after "), "{cause}");
+        assert!(cause.starts_with("seed 0 failed at "), "{cause}");
         assert_eq!(self.check(&replay, |_| simulation(false)), Ok(()));
         report.unwrap_err()
     }
@@ -92,9 +100,52 @@ fn lowest_failing_seed_is_reported_with_its_shrunk_run() {
     ] {
         assert!(report.lines().any(|found| found == line), "{report}");
     }
-    assert!(!report.contains("time limit"), "{report}");
+    assert!(!report.contains("its limit"), "{report}");
     let report = output.check(&[("SMALTI_SHRINK", "0s")], fails_late);
-    assert!(report.unwrap_err().contains("stopped at its time limit"));
+    assert!(report.unwrap_err().contains("stopped at its limit"));
+}
+
+#[test]
+fn buggify_events_are_counted_by_kind_and_do_not_renumber_operations() {
+    let simulation = |seed| {
+        Simulation::new(seed).client("alice", || async {
+            let fired = (0..40).filter(|_| smalti::buggify("retry")).count();
+            assert!(!operation_enabled("withdraw") || fired < 3);
+            Ok(())
+        })
+    };
+    let report = Output::new().check(&[], simulation).unwrap_err();
+    let listing = "1 of 1 operations\n  0.000 s alice: withdraw\n  \
+                   0.000 s buggify: retry (3 times until 0.000 s)\nthe shrunk run";
+    assert!(report.contains(listing), "{report}");
+    let error = (0..).find_map(|seed| simulation(seed).run().err()).unwrap();
+    assert_eq!(error.report.operations.last().unwrap().id.number, 0);
+}
+
+#[test]
+fn logging_is_blamed_only_if_it_changes_the_run() {
+    let explain = |operation: fn() -> bool| {
+        let build = |seed| {
+            Simulation::new(seed).client("alice", move || async move {
+                operation_enabled(operation());
+                Ok(())
+            })
+        };
+        let runner = Runner::Threads(&build);
+        let quiet = runner.run(0, &Options::default(), Purpose::Repeat);
+        runner.explain_logged_run(0, &Options::default(), "debug", &quiet)
+    };
+    let text = explain(|| tracing::dispatcher::get_default(|it| it.is::<NoSubscriber>()));
+    assert!(text.starts_with("logging changes this run"), "{text}");
+    // The second application has differed only in the logged run that is being explained.
+    static FLAG: AtomicBool = AtomicBool::new(false);
+    for text in [
+        explain(|| FLAG.fetch_not(Ordering::Relaxed)),
+        explain(|| true),
+    ] {
+        let advice = text.lines().nth(1).unwrap();
+        assert!(advice.starts_with("use `check_isolated`"), "{text}");
+    }
 }
 
 #[test]

@@ -1,7 +1,11 @@
-//! Gives each run a new thread.
+//! Gives each run a new thread, and optionally a new process.
 //!
 //! `HashMap` and `rand::rng()` draw randomness once per thread, and derive all later values from
-//! it. A run therefore follows its seed only on a thread that has done nothing else.
+//! it. A run therefore follows its seed only on a thread that has done nothing else. Other state,
+//! such as thread ids and the counter from which tokio seeds `select!`, belongs to the process.
+
+pub(crate) mod child;
+pub(crate) mod parent;
 
 use std::thread;
 
@@ -12,6 +16,13 @@ use crate::time::SimTime;
 
 /// The stack size of a run. Unoptimised builds need as much stack as a main thread has.
 const STACK_BYTES: usize = 8 * 1024 * 1024;
+
+/// The boundary between two runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Isolation {
+    Thread,
+    Process,
+}
 
 /// Calls `body` on a new thread, whose randomness follows `seed`.
 ///

@@ -1,0 +1,68 @@
+//! Lists the events of a shrunk run in a failure report.
+
+use std::collections::BTreeMap;
+
+use super::run::RunSummary;
+use crate::cluster::EnabledOperation;
+use crate::faults::{Fault, FaultSchedule, LinkFaults};
+use crate::time::SimTime;
+
+struct ListedEvent {
+    at: SimTime,
+    text: String,
+}
+
+/// Lists the faults and operations that precede the failure of the `shrunk` run.
+pub(super) fn describe_shrunk(original: &RunSummary, shrunk: &RunSummary) -> String {
+    let FaultSchedule { links, events } = FaultSchedule::from_recorded(&shrunk.outcome.faults);
+    let mut listed = Vec::new();
+    let mut list = |at, text| listed.push(ListedEvent { at, text });
+    // Shrinking retains packet faults only if the failure requires them.
+    if links != LinkFaults::default().with_latency(links.latency) {
+        list(SimTime::ZERO, Fault::Links(links).to_string());
+    }
+    for event in &events {
+        list(event.at, event.fault.describe(&shrunk.hosts));
+    }
+    let describe = |operation: &EnabledOperation| {
+        let host = shrunk.hosts.get(operation.id.host.0 as usize);
+        let host = host.map_or("script", String::as_str);
+        format!("{host}: {}", operation.text)
+    };
+    for operation in operations(shrunk) {
+        list(operation.at, describe(operation));
+    }
+    let mut kinds = BTreeMap::<_, Vec<_>>::new();
+    for fired in shrunk.operations.iter().filter(|it| it.is_buggify()) {
+        kinds.entry(&fired.text).or_default().push(fired);
+    }
+    for (kind, fired) in kinds {
+        let text = match fired[..] {
+            [_, .., last] => {
+                let until = last.at.format_seconds();
+                format!("{kind} ({} times until {until} s)", fired.len())
+            }
+            _ => describe(fired[0]),
+        };
+        list(fired[0].at, text);
+    }
+    listed.sort_by_key(|event| event.at);
+    let mut report = format!(
+        "shrunk to {} of {} faults, {} of {} operations\n",
+        events.len(),
+        FaultSchedule::from_recorded(&original.outcome.faults)
+            .events
+            .len(),
+        operations(shrunk).count(),
+        operations(original).count(),
+    );
+    for ListedEvent { at, text } in listed {
+        report += &format!("  {} s {text}\n", at.format_seconds());
+    }
+    shrunk.names.replace_ids(&report)
+}
+
+/// Returns the operations of the application.
+fn operations(run: &RunSummary) -> impl Iterator<Item = &EnabledOperation> {
+    run.operations.iter().filter(|it| !it.is_buggify())
+}
