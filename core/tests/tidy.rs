@@ -459,8 +459,10 @@ fn rust_blocks_of_the_book_are_compiled() {
     let doctests = &files("examples/src", &["/lib.rs"])[0].text;
     for File { path, text } in files("docs/src", &[".md"]) {
         for block in text.split("\n```rust").skip(1) {
-            // The `external_crate` step of `.ci/run long` compiles the included files.
-            if block.starts_with(",ignore\n{{#include ../../examples/simulated-service/") {
+            // `.ci/run long` compiles these crates, which are outside the workspace.
+            let included = block.strip_prefix(",ignore\n{{#include ../../examples/");
+            let package = included.and_then(|path| path.split('/').next());
+            if matches!(package, Some("simulated-service" | "third-party-crates")) {
                 continue;
             }
             assert!(!block.starts_with(",ignore"), "{path} has an ignored block");

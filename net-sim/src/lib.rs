@@ -7,10 +7,10 @@
 //! # Examples
 //!
 //! ```
-//! use smalti_sim::{Simulation, check};
+//! use smalti_sim::{Simulation, check_isolated};
 //!
 //! // Runs four seeds, each with different faults.
-//! check(4, |seed| {
+//! check_isolated(4, |seed| {
 //!     Simulation::new(seed)
 //!         .swarm_faults()
 //!         .service("bob", |_network| std::future::pending())
@@ -26,7 +26,8 @@
 //!
 //! | Item | Purpose |
 //! | --- | --- |
-//! | [`check()`] | Runs a simulation for many seeds as one test |
+//! | [`check_isolated`] | Runs a simulation for many seeds as one test, each in a new process |
+//! | [`check()`] | Runs the seeds of a test on threads of one process |
 //! | `campaign` | Runs scenarios for many seeds as a binary (feature `campaign`) |
 //! | [`cluster`] | [`Simulation`]: full nodes and applications on up to about ten hosts |
 //! | [`Deployment`] | Replicas of an application under a simulated orchestrator |
@@ -55,7 +56,9 @@
 //! `Uuid::new_v4`, `SystemTime` and `Instant` follow the seed and the clock of the host. On macOS,
 //! this requires the feature `intercept-macos`. Without interception, an application must avoid
 //! them, and the first simulation of a process prints a notice. An application must never start
-//! threads, use real files or sockets, or use `tokio::select!` without `biased;`.
+//! threads, or use real files or sockets. State that belongs to the process, such as a `static` or
+//! the order of `tokio::select!` without `biased;`, repeats only with [`check_isolated`]. The book
+//! has a table of third-party crates.
 //!
 //! `tokio::spawn` and `tokio::time` are allowed, because they use the executor of the host, whose
 //! clock is simulated. Runs are faster [without tokio's timers](Simulation::without_tokio_timers).

@@ -1,7 +1,7 @@
 //! A deterministic `select!`.
 //!
-//! By default, `tokio::select!` starts polling at a random branch, which a simulation cannot
-//! replay. The lints of this crate therefore ban it in favour of [`select!`](crate::select).
+//! By default, `tokio::select!` starts polling at a random branch, which a simulation can replay
+//! only in a new process. The lints of this crate ban it in favour of [`select!`](crate::select).
 
 use std::future::{Future, poll_fn};
 use std::pin::Pin;

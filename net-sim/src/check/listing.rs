@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::run::RunSummary;
 use crate::cluster::EnabledOperation;
-use crate::faults::{Fault, FaultSchedule, LinkFaults};
+use crate::faults::{FaultSchedule, LinkFaults};
 use crate::time::SimTime;
 
 struct ListedEvent {
@@ -19,7 +19,7 @@ pub(super) fn describe_shrunk(original: &RunSummary, shrunk: &RunSummary) -> Str
     let mut list = |at, text| listed.push(ListedEvent { at, text });
     // Shrinking retains packet faults only if the failure requires them.
     if links != LinkFaults::default().with_latency(links.latency) {
-        list(SimTime::ZERO, Fault::Links(links).to_string());
+        list(SimTime::ZERO, describe_links(&links));
     }
     for event in &events {
         list(event.at, event.fault.describe(&shrunk.hosts));
@@ -65,4 +65,21 @@ pub(super) fn describe_shrunk(original: &RunSummary, shrunk: &RunSummary) -> Str
 /// Returns the operations of the application.
 fn operations(run: &RunSummary) -> impl Iterator<Item = &EnabledOperation> {
     run.operations.iter().filter(|it| !it.is_buggify())
+}
+
+/// Names the packet faults that are enabled.
+fn describe_links(links: &LinkFaults) -> String {
+    let rate = |name: &str, ppm: u32| {
+        (ppm > 0).then(|| format!("{}% {name}", f64::from(ppm) / 10_000.0))
+    };
+    let parts = [
+        Some(format!("{:.1?} mean latency", links.latency.mean)),
+        rate("loss", links.loss_ppm),
+        rate("duplication", links.duplicate_ppm),
+        rate("reordering", links.reorder_ppm),
+        rate("corruption", links.corrupt_ppm),
+        links.bandwidth.map(|bytes| format!("{bytes} bytes/s")),
+    ];
+    let parts = Vec::from_iter(parts.into_iter().flatten());
+    format!("links: {}", parts.join(", "))
 }

@@ -94,7 +94,7 @@ pub(crate) fn search(
         let before = search.found.size();
         search.try_constant_links();
         search.remove_faults(first_of_kind);
-        search.remove_operations(|_, operation| operation.host.0 as usize);
+        search.remove_operations(source);
         search.remove_faults(|_, first| first);
         search.remove_operations(|index, _| index);
         if search.found.size() == before {
@@ -115,6 +115,11 @@ fn first_of_kind(faults: &FaultSchedule, index: usize) -> usize {
     let kind = |index: usize| std::mem::discriminant(&faults.events[index].fault);
     let first = (0..index).find(|earlier| kind(*earlier) == kind(index));
     first.unwrap_or(index)
+}
+
+/// Groups the events of one buggify point on all hosts, and the other operations of each host.
+fn source(_: usize, operation: &OperationId) -> usize {
+    operation.point.unwrap_or(operation.host.0.into()) as usize
 }
 
 struct ShrinkSearch<'a> {
