@@ -7,16 +7,26 @@ use crate::cluster::EnabledOperation;
 use crate::faults::{FaultSchedule, LinkFaults};
 use crate::time::SimTime;
 
+/// The maximum number of consecutive operations that are listed in full. More would hide the faults.
+const CONSECUTIVE_MAX: usize = 12;
+
 struct ListedEvent {
     at: SimTime,
     text: String,
+    is_operation: bool,
 }
 
 /// Lists the faults and operations that precede the failure of the `shrunk` run.
 pub(super) fn describe_shrunk(original: &RunSummary, shrunk: &RunSummary) -> String {
     let FaultSchedule { links, events } = FaultSchedule::from_recorded(&shrunk.outcome.faults);
     let mut listed = Vec::new();
-    let mut list = |at, text| listed.push(ListedEvent { at, text });
+    let mut list = |at, text| {
+        listed.push(ListedEvent {
+            at,
+            text,
+            is_operation: false,
+        })
+    };
     // Shrinking retains packet faults only if the failure requires them.
     if links != LinkFaults::default().with_latency(links.latency) {
         list(SimTime::ZERO, describe_links(&links));
@@ -29,9 +39,6 @@ pub(super) fn describe_shrunk(original: &RunSummary, shrunk: &RunSummary) -> Str
         let host = host.map_or("script", String::as_str);
         format!("{host}: {}", operation.text)
     };
-    for operation in operations(shrunk) {
-        list(operation.at, describe(operation));
-    }
     let mut kinds = BTreeMap::<_, Vec<_>>::new();
     for fired in shrunk.operations.iter().filter(|it| it.is_buggify()) {
         kinds.entry(&fired.text).or_default().push(fired);
@@ -46,6 +53,11 @@ pub(super) fn describe_shrunk(original: &RunSummary, shrunk: &RunSummary) -> Str
         };
         list(fired[0].at, text);
     }
+    listed.extend(operations(shrunk).map(|operation| ListedEvent {
+        at: operation.at,
+        text: describe(operation),
+        is_operation: true,
+    }));
     listed.sort_by_key(|event| event.at);
     let mut report = format!(
         "shrunk to {} of {} faults, {} of {} operations\n",
@@ -56,8 +68,16 @@ pub(super) fn describe_shrunk(original: &RunSummary, shrunk: &RunSummary) -> Str
         operations(shrunk).count(),
         operations(original).count(),
     );
-    for ListedEvent { at, text } in listed {
-        report += &format!("  {} s {text}\n", at.format_seconds());
+    let line = |event: &ListedEvent| format!("  {} s {}\n", event.at.format_seconds(), event.text);
+    for stretch in listed.chunk_by(|one, next| one.is_operation && next.is_operation) {
+        match stretch {
+            [first, omitted @ .., a, b, c] if stretch.len() > CONSECUTIVE_MAX => {
+                report += &line(first);
+                report += &format!("  ... {} more operations in the timeline\n", omitted.len());
+                report.extend([a, b, c].map(line));
+            }
+            _ => report.extend(stretch.iter().map(line)),
+        }
     }
     shrunk.names.replace_ids(&report)
 }
@@ -69,9 +89,8 @@ fn operations(run: &RunSummary) -> impl Iterator<Item = &EnabledOperation> {
 
 /// Names the packet faults that are enabled.
 fn describe_links(links: &LinkFaults) -> String {
-    let rate = |name: &str, ppm: u32| {
-        (ppm > 0).then(|| format!("{}% {name}", f64::from(ppm) / 10_000.0))
-    };
+    let rate =
+        |name: &str, ppm: u32| (ppm > 0).then(|| format!("{}% {name}", f64::from(ppm) / 10_000.0));
     let parts = [
         Some(format!("{:.1?} mean latency", links.latency.mean)),
         rate("loss", links.loss_ppm),

@@ -115,11 +115,24 @@ fn buggify_events_are_counted_by_kind_and_do_not_renumber_operations() {
         })
     };
     let report = Output::new().check(&[], simulation).unwrap_err();
-    let listing = "1 of 1 operations\n  0.000 s alice: withdraw\n  \
-                   0.000 s buggify: retry (3 times until 0.000 s)\nthe shrunk run";
+    let listing = "1 of 1 operations\n  0.000 s buggify: retry (3 times until 0.000 s)\n  \
+                   0.000 s alice: withdraw\nthe shrunk run";
     assert!(report.contains(listing), "{report}");
     let error = (0..).find_map(|seed| simulation(seed).run().err()).unwrap();
     assert_eq!(error.report.operations.last().unwrap().id.number, 0);
+}
+
+#[test]
+fn a_long_sequence_of_operations_is_abbreviated() {
+    let report = Output::new().check(&[("SMALTI_SHRINK", "0s")], |seed| {
+        Simulation::new(seed).client("a", || async {
+            assert!(!(0..30).all(operation_enabled));
+            Ok(())
+        })
+    });
+    let report = report.unwrap_err();
+    let listing = "a: 0\n  ... 26 more operations in the timeline\n  0.000 s a: 27\n";
+    assert!(report.contains(listing), "{report}");
 }
 
 #[test]
