@@ -59,14 +59,18 @@ pub(super) fn describe_shrunk(original: &RunSummary, shrunk: &RunSummary) -> Str
         is_operation: true,
     }));
     listed.sort_by_key(|event| event.at);
+    let before = operations(original).count();
+    let remaining = match operations(shrunk).count() {
+        // With fewer faults, a client can be faster.
+        after if after > before => after.to_string(),
+        after => format!("{after} of {before}"),
+    };
     let mut report = format!(
-        "shrunk to {} of {} faults, {} of {} operations\n",
+        "shrunk to {} of {} faults, {remaining} operations\n",
         events.len(),
         FaultSchedule::from_recorded(&original.outcome.faults)
             .events
             .len(),
-        operations(shrunk).count(),
-        operations(original).count(),
     );
     let line = |event: &ListedEvent| format!("  {} s {}\n", event.at.format_seconds(), event.text);
     for stretch in listed.chunk_by(|one, next| one.is_operation && next.is_operation) {

@@ -83,6 +83,7 @@ pub(crate) fn search(
             runs: 0,
         },
         started: Vec::new(),
+        skips_operations: false,
         limit: None,
         passed: Vec::new(),
         pass_limit: PASS_LIMIT_INITIAL,
@@ -94,8 +95,8 @@ pub(crate) fn search(
         let before = search.found.size();
         search.try_constant_links();
         search.remove_faults(first_of_kind);
-        search.remove_operations(source);
         search.remove_faults(|_, first| first);
+        search.remove_operations(source);
         search.remove_operations(|index, _| index);
         if search.found.size() == before {
             // Stop once `pass_limit` is so high that it never ends a reduction early. A complete
@@ -132,6 +133,8 @@ struct ShrinkSearch<'a> {
     found: ShrunkRun,
     /// The operations of `found`, in start order.
     started: Vec<OperationId>,
+    /// Whether the search has removed any operation.
+    skips_operations: bool,
     /// The simulated time after which a candidate is assumed to pass.
     limit: Option<Duration>,
     /// The candidates that have passed since `found` last changed.
@@ -143,10 +146,15 @@ impl ShrinkSearch<'_> {
     /// Runs `candidate`. If it reproduces the failure, the search continues from it.
     fn reproduces(&mut self, candidate: ShrunkRun) -> bool {
         self.found.runs += 1;
-        let outcome = (self.run)(&Options {
-            limit: self.limit,
-            ..candidate.options(self.options)
-        });
+        let mut options = candidate.options(self.options);
+        options.limit = self.limit;
+        // With fewer faults, clients reach further operations, in which the failure may recur.
+        let skips_operations =
+            self.skips_operations || candidate.operations != self.found.operations;
+        if !skips_operations {
+            options.operations.clone_from(&self.options.operations);
+        }
+        let outcome = (self.run)(&options);
         // A run that has reached the limit may have failed only because it was stopped early.
         let is_complete = self.limit.is_none_or(|limit| outcome.simulated < limit);
         let is_same = |cause: &String| is_complete && kind_of(cause) == self.kind;
@@ -161,6 +169,7 @@ impl ShrinkSearch<'_> {
             runs: self.found.runs,
             ..candidate
         };
+        self.skips_operations = skips_operations;
         self.started = outcome.operations;
         // The time of the failure is unknown after a panic.
         let after = Some(outcome.simulated).filter(|after| !after.is_zero());
@@ -289,7 +298,10 @@ mod tests {
                 ..Outcome::default()
             }
         };
-        let options = Options::default();
+        let options = Options {
+            operations: Some(original.operations.iter().copied().collect()),
+            ..Options::default()
+        };
         let found = search(&original, &options, &run, &|found| found.runs >= runs_max);
         (found.unwrap().options(&options), runs.into_inner())
     }
@@ -313,6 +325,40 @@ mod tests {
         let node = NodeIndex(17);
         assert_eq!(faults(&found), [Fault::Crash(node), Fault::Restart(node)]);
         assert_eq!(found.operations.unwrap().len(), 2);
+    }
+
+    #[test]
+    fn failure_may_move_to_an_operation_that_a_fault_had_prevented() {
+        let operation = |number| OperationId {
+            host: NodeIndex(0),
+            boot: 0,
+            point: None,
+            number,
+        };
+        let run = |options: &Options| {
+            let id = operation(faults(options).is_empty().into());
+            let is_enabled = options
+                .operations
+                .as_ref()
+                .is_none_or(|all| all.contains(&id));
+            Outcome {
+                schedule: options.faults.clone(),
+                operations: vec![id],
+                failure: is_enabled.then(String::new),
+                ..Outcome::default()
+            }
+        };
+        let pause = FaultEvent {
+            at: SimTime::ZERO,
+            fault: Fault::Pause(NodeIndex(0)),
+        };
+        let options = Options {
+            faults: Some(FaultSchedule::from_recorded(&[pause])),
+            ..Options::default()
+        };
+        let found = search(&run(&options), &options, &run, &|_| false).unwrap();
+        assert_eq!(found.faults.events, []);
+        assert_eq!(found.operations, [operation(1)].into());
     }
 
     #[test]
