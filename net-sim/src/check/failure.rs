@@ -3,12 +3,13 @@
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
 
-use super::listing::describe_shrunk;
+use super::listing::{ListingDetail, describe_shrunk};
 use super::plan::{CheckPlan, ShrinkLimit};
 use super::run::{Ending, Purpose, RepeatError, RunSummary, Runner};
 use super::shell::Shell;
 use super::{LOG, regressions};
 use crate::interrupt::print_uncaptured;
+use crate::isolation::parent::HANG_LIMIT;
 use crate::runner::{Options, REPORT_INTERVAL, Replay};
 use crate::shrink::search::{ShrunkRun, search};
 use crate::stopwatch::Stopwatch;
@@ -36,10 +37,16 @@ impl Test {
         let ignored = if is_ignored { " --include-ignored" } else { "" };
         let program = std::env::current_exe().unwrap_or_default();
         let is_built_by_cargo = program.parent().is_some_and(|dir| dir.ends_with("deps"));
+        let directory = program.iter().nth_back(2).filter(|_| is_built_by_cargo);
+        let profile = match directory.filter(|directory| *directory != "debug") {
+            Some(profile) => format!(" --profile {}", profile.display()),
+            None => String::new(),
+        };
         let target = program.ancestors().nth(3).filter(|_| is_built_by_cargo);
         let target = target.map_or_else(std::env::temp_dir, Path::to_owned);
         Self {
-            arguments: name.map(|name| format!("test{package} -- --exact {name}{ignored}")),
+            arguments: name
+                .map(|name| format!("test{package}{profile} -- --exact {name}{ignored}")),
             shell: Shell::NATIVE,
             output_dir: target.join("smalti-sim"),
         }
@@ -49,7 +56,7 @@ impl Test {
     fn command(&self, variable: &str, value: &str) -> String {
         match &self.arguments {
             Some(arguments) => self.shell.cargo(variable, value, arguments),
-            None => format!("run the program with {variable}={value}"),
+            None => format!("run the binary with {variable}={value}"),
         }
     }
 }
@@ -91,7 +98,13 @@ pub(super) fn explain(
 
     let mut text = match options {
         Some(_) => {
-            let events = describe_shrunk(failed, &quiet);
+            // If shrinking has completed, the failure requires every remaining operation.
+            let detail = if advice.is_some() {
+                ListingDetail::Abbreviated
+            } else {
+                ListingDetail::Full
+            };
+            let events = describe_shrunk(failed, &quiet, detail);
             format!("{events}the shrunk run {}\n", describe_failure(&quiet))
         }
         None => {
@@ -151,9 +164,11 @@ fn shrink(seed: u64, failed: &RunSummary, runner: &Runner<'_>, plan: &CheckPlan)
     let begun = Stopwatch::start();
     let next_report = Cell::new(REPORT_INTERVAL);
     let stopped_after = Cell::new(None);
+    // Further attempts are likely to hang too, and each would take a minute.
+    let has_hung = Cell::new(false);
     let is_exhausted = |found: &ShrunkRun| {
         let elapsed = begun.elapsed();
-        if plan.shrinking.is_reached(elapsed, found.runs) {
+        if plan.shrinking.is_reached(elapsed, found.runs) || (has_hung.get() && elapsed >= time) {
             stopped_after.set(Some(found.runs));
             return true;
         }
@@ -169,7 +184,14 @@ fn shrink(seed: u64, failed: &RunSummary, runner: &Runner<'_>, plan: &CheckPlan)
         }
         false
     };
-    let run = |options: &Options| runner.run(seed, options, Purpose::Repeat).outcome;
+    let run = |options: &Options| {
+        let attempt = Stopwatch::start();
+        let summary = runner.run(seed, options, Purpose::Repeat);
+        if summary.ending == Ending::Lost && attempt.elapsed() >= HANG_LIMIT {
+            has_hung.set(true);
+        }
+        summary.outcome
+    };
     let shrunk = search(&failed.outcome, &plan.options, &run, &is_exhausted);
     let minutes = (begun.elapsed().as_secs() * 5).div_ceil(60).max(1);
     Shrinking {

@@ -14,6 +14,8 @@ use crate::isolation::parent::{HANG_LIMIT, Launcher};
 thread_local! {
     /// The first call of `check_isolated` in the test that runs on this thread.
     static FIRST_CALL: Cell<Option<&'static Location<'static>>> = const { Cell::new(None) };
+    /// Whether the test that runs on this thread has called `check`.
+    pub(super) static HAS_CALLED_CHECK: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Runs a simulation for each seed in `0..count`, each in a new process, and panics if a run fails.
@@ -50,7 +52,8 @@ thread_local! {
 /// the child runs only that test. From `main`, the child receives the arguments of the program. The
 /// child exits within this call, so code before the call runs in every child, and code after the
 /// call runs only in the parent. The earlier code is not simulated, and must not read standard
-/// input.
+/// input. A child inherits the environment and the working directory at the time of the call, and
+/// does not drop the values of the earlier code, such as the guard of a temporary directory.
 ///
 /// A seed fails if its process aborts or exits, or if its simulation makes no progress for 60 s of
 /// real time. Such a failure is saved and can be replayed, but is not shrunk. A child is killed if
@@ -59,7 +62,8 @@ thread_local! {
 ///
 /// # Panics
 /// Panics under the same conditions as [`check`](crate::check()). Also panics on the second call in
-/// one test, on a thread that the test has spawned, and if a child does not reach the call.
+/// one test, after a call of `check`, on a thread that the test has spawned, and if a child does
+/// not reach the call.
 #[track_caller]
 pub fn check_isolated(count: u64, simulation: fn(u64) -> Simulation) {
     check_seeds(count, &Runner::Processes(enter(simulation)));
@@ -76,6 +80,12 @@ pub(super) fn enter(simulation: fn(u64) -> Simulation) -> Launcher {
              move this call to a separate test"
         );
     }
+    // The state of a child would depend on the seeds of `check`, which differ in a replay.
+    assert!(
+        !HAS_CALLED_CHECK.get(),
+        "`check_isolated` cannot follow `check`, which each child process would repeat; move one \
+         of the calls to a separate test"
+    );
     let thread = std::thread::current();
     let Some(name) = thread.name() else {
         panic!("`check_isolated` must be called on the thread of the test or of `main`");

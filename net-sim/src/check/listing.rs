@@ -1,14 +1,21 @@
 //! Lists the events of a shrunk run in a failure report.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::run::RunSummary;
 use crate::cluster::EnabledOperation;
 use crate::faults::{FaultSchedule, LinkFaults};
 use crate::time::SimTime;
 
-/// The maximum number of consecutive operations that are listed in full. More would hide the faults.
+/// The maximum number of consecutive operations in an abbreviated listing.
 const CONSECUTIVE_MAX: usize = 12;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ListingDetail {
+    Full,
+    /// Long sequences of operations are shortened, so that they do not hide the faults.
+    Abbreviated,
+}
 
 struct ListedEvent {
     at: SimTime,
@@ -17,7 +24,11 @@ struct ListedEvent {
 }
 
 /// Lists the faults and operations that precede the failure of the `shrunk` run.
-pub(super) fn describe_shrunk(original: &RunSummary, shrunk: &RunSummary) -> String {
+pub(super) fn describe_shrunk(
+    original: &RunSummary,
+    shrunk: &RunSummary,
+    detail: ListingDetail,
+) -> String {
     let FaultSchedule { links, events } = FaultSchedule::from_recorded(&shrunk.outcome.faults);
     let mut listed = Vec::new();
     let mut list = |at, text| {
@@ -34,28 +45,26 @@ pub(super) fn describe_shrunk(original: &RunSummary, shrunk: &RunSummary) -> Str
     for event in &events {
         list(event.at, event.fault.describe(&shrunk.hosts));
     }
-    let describe = |operation: &EnabledOperation| {
-        let host = shrunk.hosts.get(operation.id.host.0 as usize);
-        let host = host.map_or("script", String::as_str);
-        format!("{host}: {}", operation.text)
+    let host = |operation: &EnabledOperation| {
+        let name = shrunk.hosts.get(operation.id.host.0 as usize);
+        name.map_or("script", String::as_str)
     };
     let mut kinds = BTreeMap::<_, Vec<_>>::new();
     for fired in shrunk.operations.iter().filter(|it| it.is_buggify()) {
         kinds.entry(&fired.text).or_default().push(fired);
     }
     for (kind, fired) in kinds {
-        let text = match fired[..] {
-            [_, .., last] => {
-                let until = last.at.format_seconds();
-                format!("{kind} ({} times until {until} s)", fired.len())
-            }
-            _ => describe(fired[0]),
-        };
+        let hosts = BTreeSet::from_iter(fired.iter().copied().map(host));
+        let mut text = format!("{}: {kind}", Vec::from_iter(hosts).join(","));
+        if let [_, .., last] = fired[..] {
+            let until = last.at.format_seconds();
+            text += &format!(" ({} times until {until} s)", fired.len());
+        }
         list(fired[0].at, text);
     }
     listed.extend(operations(shrunk).map(|operation| ListedEvent {
         at: operation.at,
-        text: describe(operation),
+        text: format!("{}: {}", host(operation), operation.text),
         is_operation: true,
     }));
     listed.sort_by_key(|event| event.at);
@@ -75,7 +84,9 @@ pub(super) fn describe_shrunk(original: &RunSummary, shrunk: &RunSummary) -> Str
     let line = |event: &ListedEvent| format!("  {} s {}\n", event.at.format_seconds(), event.text);
     for stretch in listed.chunk_by(|one, next| one.is_operation && next.is_operation) {
         match stretch {
-            [first, omitted @ .., a, b, c] if stretch.len() > CONSECUTIVE_MAX => {
+            [first, omitted @ .., a, b, c]
+                if detail == ListingDetail::Abbreviated && stretch.len() > CONSECUTIVE_MAX =>
+            {
                 report += &line(first);
                 report += &format!("  ... {} more operations in the timeline\n", omitted.len());
                 report.extend([a, b, c].map(line));

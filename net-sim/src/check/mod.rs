@@ -80,7 +80,7 @@ const LOG: &str = "debug";
 /// | `SMALTI_FOR=10m` | Runs new random seeds for this long, in `s`, `m` or `h` |
 /// | `SMALTI_JOBS=4` | Runs this many seeds in parallel (default: one per core) |
 /// | `SMALTI_REGRESSIONS=FILE` | Saves failing seeds in this file, or nowhere if it is `off` |
-/// | `SMALTI_SHRINK=5m` | Shrinks for at most this long, regardless of the number of attempts |
+/// | `SMALTI_SHRINK=5m` | Starts attempts to shrink for this long, regardless of their number |
 ///
 /// # Panics
 /// Panics if a run fails, if `count` is zero, or if an environment variable has an invalid value.
@@ -89,10 +89,11 @@ const LOG: &str = "debug";
 /// seeds.
 #[track_caller]
 pub fn check(count: u64, simulation: impl Fn(u64) -> Simulation + Sync) {
+    isolated::HAS_CALLED_CHECK.set(true);
     check_seeds(count, &Runner::Threads(&simulation));
 }
 
-/// Implements [`check`]. It is not generic, so that it is not compiled again for each test.
+/// Runs a test. This function is not generic, so that it is not compiled again for each test.
 #[track_caller]
 fn check_seeds(count: u64, runner: &Runner<'_>) {
     assert!(count > 0, "`check` requires at least one seed");

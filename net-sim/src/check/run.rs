@@ -204,7 +204,11 @@ impl Runner<'_> {
             _ => ChildOutput::Discarded,
         };
         let thread = std::thread::current();
-        let name = format!("{}: seed {seed}", thread.name().unwrap_or("simulation"));
+        let test = thread.name().unwrap_or("simulation");
+        let name = match options.faults {
+            Some(_) => format!("{test}: a shrunk run of seed {seed}"),
+            None => format!("{test}: seed {seed}"),
+        };
         let result = launcher.run(&name, &request, output);
         result.unwrap_or_else(|error| match error {
             ChildError::NotStarted(cause) => RunSummary::without_report(Ending::InvalidTest, cause),

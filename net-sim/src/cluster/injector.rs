@@ -144,7 +144,9 @@ impl Injector {
 
     /// Plans the faults from now until `until`, by which time all of them are repaired.
     pub(super) fn plan(&mut self, state: &RunState, streams: &Streams, until: SimTime) {
-        let is_server = |node: &NodeIndex| !state.host(*node).is_spared;
+        // The plan subtracts the hosts that it spares by index, so they must be counted.
+        let is_server =
+            |node: &NodeIndex| node.0 < self.plan.spared || !state.host(*node).is_spared;
         let servers = state.hosts_in_use().filter(is_server).count() as u32;
         self.nodes = state.hosts_in_use().count() as u32;
         let length = until.since(state.now).into();

@@ -97,8 +97,9 @@ impl Sample {
 
 /// Describes a run that has spent the real time `blocked` in `step`.
 pub(crate) fn describe_hang(step: &str, blocked: Duration) -> String {
+    let seconds = blocked.as_secs();
     format!(
-        "is stuck: {step} has not yielded for {blocked:?} of real time; look for a loop without \
+        "is stuck: {step} has not yielded for {seconds} s of real time; look for a loop without \
          `await`, a blocking call, or a crate that waits for the real clock (see {CRATES_TABLE})"
     )
 }
@@ -202,7 +203,7 @@ fn observe(probe: &ProgressProbe, stopped: &Receiver<Infallible>, run: &str, hos
             // The parent detects the hang, and fails only this seed.
             Some(Alert::Warn | Alert::Exit) if is_child => {}
             Some(Alert::Warn) => {
-                let consequence = format!("the process will exit after {EXIT_AFTER:?}");
+                let consequence = format!("the process will exit after {} s", EXIT_AFTER.as_secs());
                 report(WARN_AFTER, &consequence);
             }
             Some(Alert::Exit) => {

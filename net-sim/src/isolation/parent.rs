@@ -60,7 +60,7 @@ impl Launcher {
         request: &impl Serialize,
         output: ChildOutput,
     ) -> Result<R, ChildError> {
-        let mut process = self.spawn(request).map_err(|error| {
+        let mut process = self.spawn(request, output).map_err(|error| {
             ChildError::NotStarted(format!("failed to start a child process: {error}"))
         })?;
         let mut supervisor = Supervisor {
@@ -88,14 +88,21 @@ impl Launcher {
         })
     }
 
-    fn spawn(&self, request: &impl Serialize) -> io::Result<ChildProcess> {
+    fn spawn(&self, request: &impl Serialize, output: ChildOutput) -> io::Result<ChildProcess> {
         let request = serde_json::to_string(request)? + "\n";
         let (stdin, requests) = io::pipe()?;
         let (stdout, stdout_writer) = io::pipe()?;
-        let (stderr, stderr_writer) = io::pipe()?;
         let (sender, lines) = mpsc::sync_channel(QUEUE_LINES);
         read_lines(stdout, PrintedLine::Stdout, sender.clone())?;
-        read_lines(stderr, PrintedLine::Stderr, sender)?;
+        let stderr_writer = match output {
+            // A single pipe preserves the order of `println!` and the log.
+            ChildOutput::Uncaptured => stdout_writer.try_clone()?,
+            ChildOutput::Discarded | ChildOutput::Captured => {
+                let (stderr, writer) = io::pipe()?;
+                read_lines(stderr, PrintedLine::Stderr, sender)?;
+                writer
+            }
+        };
         // A large request blocks until the child reads it. If the write fails, the child has
         // exited, which the supervisor reports.
         let mut writer = requests.try_clone()?;
@@ -225,6 +232,7 @@ struct Supervisor<'a, R> {
 impl<R: DeserializeOwned> Supervisor<'_, R> {
     /// Waits until the child has exited or hangs, and returns a description of that event.
     fn wait(&mut self, process: &mut ChildProcess, hang_limit: Duration) -> io::Result<String> {
+        let seconds = hang_limit.as_secs();
         let mut interval = Stopwatch::start();
         while self.stalled < hang_limit {
             match process.lines.recv_timeout(POLL_INTERVAL) {
@@ -244,7 +252,7 @@ impl<R: DeserializeOwned> Supervisor<'_, R> {
             if self.stalled == WARN_AFTER && self.has_started {
                 let hang = describe_hang(&self.step, WARN_AFTER);
                 let name = self.name;
-                print_uncaptured(&format!("{name} {hang}; it fails after {hang_limit:?}"));
+                print_uncaptured(&format!("{name} {hang}; it fails after {seconds} s"));
             }
             // A process that the child has started may still hold the pipes open.
             if process.child.try_wait()?.is_some() {
@@ -253,7 +261,7 @@ impl<R: DeserializeOwned> Supervisor<'_, R> {
         }
         Ok(match self.has_started {
             true => describe_hang(&self.step, hang_limit),
-            false => format!("was killed after {hang_limit:?}"),
+            false => format!("was killed after {seconds} s"),
         })
     }
 
@@ -261,6 +269,11 @@ impl<R: DeserializeOwned> Supervisor<'_, R> {
         match line {
             PrintedLine::Stderr(text) => {
                 self.forward(&text, |text| eprintln!("{text}"));
+                // The indented frames of a backtrace would displace the panic message.
+                let follows_header = self.tail.back().is_some_and(|it| it == "stack backtrace:");
+                if follows_header && text.starts_with(' ') {
+                    return Ok(());
+                }
                 if self.tail.len() == TAIL_LINES {
                     self.tail.pop_front();
                 }

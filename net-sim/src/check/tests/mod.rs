@@ -115,7 +115,7 @@ fn buggify_events_are_counted_by_kind_and_do_not_renumber_operations() {
         })
     };
     let report = Output::new().check(&[], simulation).unwrap_err();
-    let listing = "1 of 1 operations\n  0.000 s buggify: retry (3 times until 0.000 s)\n  \
+    let listing = "1 of 1 operations\n  0.000 s alice: buggify: retry (3 times until 0.000 s)\n  \
                    0.000 s alice: withdraw\nthe shrunk run";
     assert!(report.contains(listing), "{report}");
     let error = (0..).find_map(|seed| simulation(seed).run().err()).unwrap();

@@ -168,6 +168,13 @@ fn a_second_call_is_an_error() {
 }
 
 #[test]
+#[should_panic(expected = "cannot follow `check`")]
+fn a_call_after_check_is_an_error() {
+    check(1, fails_late);
+    check_isolated(1, fails_late);
+}
+
+#[test]
 #[should_panic(expected = "did not reach `check_isolated`")]
 fn a_child_that_skips_the_call_is_an_error() {
     if expected_call().is_none() {

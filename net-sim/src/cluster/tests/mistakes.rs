@@ -156,6 +156,11 @@ fn a_plan_never_crashes_or_pauses_a_spared_host() {
     let mut victims = Vec::from_iter(faults.iter().filter_map(|event| event.fault.node()));
     victims.dedup();
     assert_eq!(victims, [crate::NodeIndex(1)]);
+    let simulation = simulation.faults(FaultPlan::default().with_crashes(churn).with_spared(1));
+    assert!(
+        simulation.run().unwrap().faults.len() > 1,
+        "the driver counts twice"
+    );
     assert_fails(&simulation.spare("diver"), "no host has this name");
 }
 
