@@ -53,20 +53,23 @@ external_crate() (
 # Checks the book's table of crates, and `check_isolated` under nextest.
 third_party_crates() (
     require cargo-nextest
-    export CARGO_TARGET_DIR=$PWD/target/third-party-crates
+    local target=$PWD/target/third-party-crates
     cd examples/third-party-crates
     rm -f Cargo.lock
     cargo fmt --check
-    cargo test -- --show-output | grep -v '^order '
-    cargo nextest run the_service_runs
+    cargo test --target-dir "$target" -- --show-output | grep -v '^order '
+    cargo nextest run --target-dir "$target" the_service_runs
 )
 
 # Follows Getting started and the job queue tutorial, with the latest versions of the dependencies.
 # The tests must reuse the protocol crates and the procedural macros of the first build.
 tutorial() (
     .ci/tutorial "$LOGS/tutorial"
-    prebuilt actionlint
-    actionlint "$LOGS/tutorial/shop/simulations.yml"
+    if prebuilt actionlint; then
+        actionlint "$LOGS/tutorial/shop/simulations.yml"
+    else
+        echo "the book's workflow is not linted: this requires micromamba or actionlint"
+    fi
     export CARGO_TARGET_DIR=$LOGS/tutorial/shop/target SMALTI_REGRESSIONS=off
     cd "$LOGS/tutorial/jobs"
     cargo add serde --features derive

@@ -36,7 +36,7 @@ pub(super) fn describe_shrunk(
             at,
             text,
             is_operation: false,
-        })
+        });
     };
     // Shrinking retains packet faults only if the failure requires them.
     if links != LinkFaults::default().with_latency(links.latency) {
