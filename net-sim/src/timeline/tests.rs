@@ -70,7 +70,7 @@ fn a_host_appears_only_once_it_has_run() {
                 control.partition("shop-0", "shop-15");
                 control.sleep(SECOND).await;
                 control.deployment("shop").scale_to(2).await;
-                std::future::pending().await
+                std::future::pending::<()>().await;
             }),
     );
     assert!(timeline.hosts.iter().flatten().eq(["shop-0", "shop-1"]));

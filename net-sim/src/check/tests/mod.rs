@@ -148,7 +148,7 @@ fn logging_is_blamed_only_if_it_changes_the_run() {
         let quiet = runner.run(0, &Options::default(), Purpose::Repeat);
         runner.explain_logged_run(0, &Options::default(), "debug", &quiet)
     };
-    let text = explain(|| tracing::dispatcher::get_default(|it| it.is::<NoSubscriber>()));
+    let text = explain(|| tracing::dispatcher::get_default(tracing::Dispatch::is::<NoSubscriber>));
     assert!(text.starts_with("logging changes this run"), "{text}");
     // The second application has differed only in the logged run that is being explained.
     static FLAG: AtomicBool = AtomicBool::new(false);

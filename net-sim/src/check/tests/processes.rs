@@ -56,14 +56,25 @@ fn repetitions_shrinking_and_replays_run_in_new_processes() {
 
 #[test]
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
-#[expect(clippy::disallowed_macros, reason = "the unbiased macro is tested")]
-fn the_seed_determines_an_unbiased_select_with_and_without_a_log() {
+#[expect(
+    clippy::disallowed_methods,
+    reason = "applications spawn tasks with tokio"
+)]
+fn the_seed_determines_the_randomness_of_tokio_with_and_without_a_log() {
     let runner = Runner::Processes(enter(|seed| {
         Simulation::new(seed).host("alice", |_| async {
             operation_enabled(format_args!("{:?}", std::thread::current().id()));
-            for _ in 0..64 {
-                operation_enabled(tokio::select! { () = async {} => 0, () = async {} => 1 });
+            // The channel wakes its receivers using the same generator as `select!`.
+            let (sender, _) = tokio::sync::watch::channel(());
+            for number in 0..32 {
+                let mut receiver = sender.subscribe();
+                tokio::spawn(async move {
+                    receiver.changed().await.map(|()| operation_enabled(number))
+                });
             }
+            sleep(SECOND / 10).await;
+            sender.send(())?;
+            sleep(SECOND / 10).await;
             Ok(())
         })
     }));
