@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use super::listing::{ListingDetail, describe_shrunk};
 use super::plan::{CheckPlan, ShrinkLimit};
@@ -88,7 +89,14 @@ pub(super) fn explain(
     if failed.ending == Ending::Lost {
         return replay_full + &saved;
     }
-    let Shrinking { options, advice } = shrink(seed, failed, runner, plan);
+    let Shrinking { options, advice } = shrink(
+        seed,
+        failed,
+        runner,
+        plan,
+        REPORT_INTERVAL,
+        &print_uncaptured,
+    );
     let file = test.output_dir.join(file_name(&plan.batch.name, seed));
     let page = file.with_extension("html");
     let shown = options.as_ref().unwrap_or(&plan.options);
@@ -142,27 +150,34 @@ pub(super) fn explain(
 }
 
 /// The result of shrinking.
-struct Shrinking {
+pub(super) struct Shrinking {
     /// The options of the shrunk run, or `None` if the failure was not reproduced.
     options: Option<Options>,
     /// The line for the report if shrinking has stopped at its limit.
     advice: Option<String>,
 }
 
-/// Shrinks a failure, and prints the progress.
-fn shrink(seed: u64, failed: &RunSummary, runner: &Runner<'_>, plan: &CheckPlan) -> Shrinking {
+/// Shrinks a failure, and prints the progress once per `interval`.
+pub(super) fn shrink(
+    seed: u64,
+    failed: &RunSummary,
+    runner: &Runner<'_>,
+    plan: &CheckPlan,
+    interval: Duration,
+    print: &dyn Fn(&str),
+) -> Shrinking {
     let name = &plan.batch.name;
     let ShrinkLimit { time, attempts } = plan.shrinking;
     let attempts = match attempts {
         0 => String::new(),
         _ => format!(" or {attempts} attempts, whichever takes longer"),
     };
-    print_uncaptured(&format!(
+    print(&format!(
         "{name}: seed {seed} failed; shrinking for up to {} s{attempts}",
         time.as_secs()
     ));
     let begun = Stopwatch::start();
-    let next_report = Cell::new(REPORT_INTERVAL);
+    let next_report = Cell::new(interval);
     let stopped_after = Cell::new(None);
     // Further attempts are likely to hang too, and each would take a minute.
     let has_hung = Cell::new(false);
@@ -173,9 +188,9 @@ fn shrink(seed: u64, failed: &RunSummary, runner: &Runner<'_>, plan: &CheckPlan)
             return true;
         }
         if elapsed >= next_report.get() {
-            next_report.set(elapsed + REPORT_INTERVAL);
+            next_report.set(elapsed + interval);
             let operations = found.operations.iter().filter(|id| id.point.is_none());
-            print_uncaptured(&format!(
+            print(&format!(
                 "{name}: {} faults and {} operations remain after {} attempts",
                 found.faults.events.len(),
                 operations.count(),

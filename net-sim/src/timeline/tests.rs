@@ -156,3 +156,25 @@ fn the_page_has_the_failure_and_the_log_and_escapes_both() {
     assert!(page.contains("\\u003c/script> is out of stock"));
     assert_eq!(page.matches("</script>").count(), 1);
 }
+
+#[test]
+fn the_labels_of_the_application_precede_those_of_buggify_events() {
+    let simulation = |seed| {
+        Simulation::new(seed).client("ann", || async {
+            operation_enabled("restock");
+            assert!(!(0..40).any(|_| smalti::buggify("retry")));
+            Ok(())
+        })
+    };
+    let failing = (0..100).map(simulation).find(|it| it.run().is_err());
+    let timeline = record(&failing.unwrap());
+    assert_eq!(
+        items(&timeline, TimelineItemKind::Operation),
+        [(0, 0, 0, "restock")]
+    );
+    assert_eq!(items(&timeline, TimelineItemKind::Buggify).len(), 1);
+    // The page places labels in the order of this table.
+    let (_, marks) = include_str!("page.js").split_once("const MARKS").unwrap();
+    let kinds = ["operation:", "log:", "event:", "buggify:"];
+    assert!(kinds.map(|kind| marks.find(kind).unwrap()).is_sorted());
+}

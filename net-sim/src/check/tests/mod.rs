@@ -1,6 +1,6 @@
 mod processes;
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -120,6 +120,22 @@ fn buggify_events_are_counted_by_kind_and_do_not_renumber_operations() {
     assert!(report.contains(listing), "{report}");
     let error = (0..).find_map(|seed| simulation(seed).run().err()).unwrap();
     assert_eq!(error.report.operations.last().unwrap().id.number, 0);
+}
+
+#[test]
+fn shrinking_prints_its_limit_and_its_progress() {
+    let runner = Runner::Threads(&fails_late);
+    let plan = plan(&[]).unwrap();
+    let failed = runner.run(3, &plan.options, Purpose::Repeat);
+    let output = RefCell::new(Vec::new());
+    let print = |line: &str| output.borrow_mut().push(line.to_owned());
+    failure::shrink(3, &failed, &runner, &plan, Duration::ZERO, &print);
+    let output = output.take();
+    assert!(
+        output[0].contains("up to 20 s or 60 attempts"),
+        "{output:?}"
+    );
+    assert!(output[1].contains("operations remain after"), "{output:?}");
 }
 
 #[test]
