@@ -164,9 +164,13 @@ pub struct NetworkSecret([u8; 32]);
 
 impl NetworkSecret {
     /// Derives the key of `network` from `text` with Argon2id (RFC 9106). This takes tens of
-    /// milliseconds of CPU time, and 19 MiB of memory.
+    /// milliseconds of CPU time, and 19 MiB of memory. A secret of 64 hexadecimal digits, which
+    /// `smalti secret` generates, cannot be guessed and is hashed with BLAKE3 instead.
     #[must_use]
     pub fn new(text: &str, network: NetworkId) -> Self {
+        if let Some(key) = crate::id::hex::decode(text.as_bytes()) {
+            return Self(blake3::keyed_hash(&key, network.as_bytes()).into());
+        }
         Self(derive_once(text, network, || {
             // Every start of a node pays this cost, so it is the minimum that OWASP recommends.
             let params = Params::new(19 * 1_024, 2, 1, Some(32));
@@ -255,6 +259,13 @@ mod tests {
     ) -> Result<bool, HelloError> {
         let proved = hello.verify(side, context, secrets);
         proved.map(|secret| secret.is_some())
+    }
+
+    #[test]
+    fn a_generated_secret_is_bound_to_its_network_without_a_slow_hash() {
+        let network = context().network;
+        let secret = NetworkSecret::new(&"07".repeat(32), network);
+        assert_eq!(blake3::keyed_hash(&[7; 32], network.as_bytes()), secret.0);
     }
 
     #[test]

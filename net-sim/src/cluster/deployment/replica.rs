@@ -23,8 +23,8 @@ use crate::rng::between;
 use crate::time::SimTime;
 
 /// The network secret of all deployments. A secret is required because their bootstrap peers are
-/// listed without a node id.
-const NETWORK_SECRET: &str = "the secret of all simulated deployments";
+/// listed without a node id. Hashing a passphrase would take a seventh of a short, isolated run.
+const NETWORK_SECRET: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 
 /// The environment of one process of a [`Deployment`]: its name, its revision and its signals.
 ///
