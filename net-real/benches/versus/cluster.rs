@@ -1,6 +1,6 @@
 //! The running processes of one system.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -8,10 +8,12 @@ use std::{fs, io};
 
 use crate::consumer::Received;
 use crate::node::member::{self, Status};
+use crate::options::Options;
 use crate::process::{Process, wait_for};
 use crate::protocol::{Command, Role, Target};
 use crate::system::{Service, System};
 use crate::values::State;
+use crate::wide_area::{Host, WideArea};
 use crate::workload::{GRACE, Outcome, Workload};
 use crate::{Result, etcd, nats};
 
@@ -45,6 +47,10 @@ pub(crate) struct Cluster {
     consumer: Option<Process>,
     /// The process that answers requests through the NATS server.
     responder: Option<Process>,
+    /// The process that writes batches alongside the client.
+    importer: Option<Process>,
+    /// The network between the processes, or `None` for loopback.
+    wide_area: Option<WideArea>,
     /// The client addresses of the etcd or NATS servers.
     pub(crate) servers: Vec<SocketAddr>,
     /// This field is last, so that the processes end before their data is deleted.
@@ -52,8 +58,11 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts a cluster in a new directory below `parent`, and waits until it accepts requests.
-    pub(crate) fn start(system: System, service: Service, parent: &Path) -> Result<Self> {
+    /// Starts a cluster in a new directory, and waits until it accepts requests.
+    pub(crate) fn start(system: System, service: Service, options: &Options) -> Result<Self> {
+        let wide_area = (service == Service::DistantMaps).then(|| WideArea::create(options.rtt));
+        let wide_area = wide_area.transpose()?;
+        let parent = &options.directory;
         let path = parent.join(format!("versus-{}", std::process::id()));
         fs::create_dir_all(parent)?;
         fs::create_dir(&path)?;
@@ -64,6 +73,8 @@ impl Cluster {
             client: None,
             consumer: None,
             responder: None,
+            importer: None,
+            wide_area,
             servers: Vec::new(),
             directory: Directory(path),
         };
@@ -88,8 +99,9 @@ impl Cluster {
 
     fn start_members(&mut self) -> Result<()> {
         for number in 0..MEMBERS {
-            let config = self.new_config(&number.to_string(), true)?;
-            let mut member = start_member(&config)?;
+            let mut config = self.new_config(&number.to_string(), true)?;
+            config.address.set_ip(self.ip(Host(number)));
+            let mut member = self.start_member(Host(number), &config)?;
             member.ready(START_TIMEOUT)?;
             self.members.push(member);
         }
@@ -97,6 +109,25 @@ impl Cluster {
             online(member, START_TIMEOUT)?.ok_or("timeout while a member joined")?;
         }
         self.leader().map(drop)
+    }
+
+    fn ip(&self, host: Host) -> IpAddr {
+        match self.wide_area {
+            Some(_) => host.address().into(),
+            None => Ipv4Addr::LOCALHOST.into(),
+        }
+    }
+
+    fn start_on(&self, host: Host, command: std::process::Command, log: &Path) -> Result<Process> {
+        match self.wide_area {
+            Some(_) => Process::start(host.wrap(&command), log),
+            None => Process::start(command, log),
+        }
+    }
+
+    fn start_member(&self, host: Host, config: &member::Config) -> Result<Process> {
+        let log = config.directory.with_extension("log");
+        self.start_on(host, Role::Member(config.clone()).command()?, &log)
     }
 
     fn new_config(&mut self, name: &str, is_voter: bool) -> Result<member::Config> {
@@ -111,7 +142,10 @@ impl Cluster {
     }
 
     fn start_servers(&mut self, count: usize, peers: usize) -> Result<()> {
-        let addresses = free_addresses(count + peers)?;
+        let mut addresses = free_addresses(count + peers)?;
+        for (number, address) in addresses.iter_mut().enumerate() {
+            address.set_ip(self.ip(Host(number % count)));
+        }
         let (clients, peers) = addresses.split_at(count);
         for number in 0..count {
             let data = self.directory.0.join(number.to_string());
@@ -120,7 +154,7 @@ impl Cluster {
                 System::Etcd => etcd::server(number, clients, peers, &data),
                 _ => nats::server(number, clients, peers, &data, syncs)?,
             };
-            let server = Process::start(command, &data.with_extension("log"))?;
+            let server = self.start_on(Host(number), command, &data.with_extension("log"))?;
             self.members.push(server);
         }
         self.servers = clients.to_vec();
@@ -129,7 +163,12 @@ impl Cluster {
 
     /// Starts a process, and waits until it is ready.
     fn spawn(&mut self, role: &Role, name: &str) -> Result<Process> {
-        let mut process = Process::with_role(role, &self.directory.0.join(format!("{name}.log")))?;
+        self.spawn_on(Host::CLIENT, role, name)
+    }
+
+    fn spawn_on(&mut self, host: Host, role: &Role, name: &str) -> Result<Process> {
+        let log = self.directory.0.join(format!("{name}.log"));
+        let mut process = self.start_on(host, role.command()?, &log)?;
         let ready = process.ready(START_TIMEOUT);
         // The error of a server explains more than the timeout of its client.
         self.check()?;
@@ -154,6 +193,38 @@ impl Cluster {
         Ok(())
     }
 
+    /// Replaces the client of etcd or NATS with one whose connection survives the leader.
+    pub(crate) fn start_follower_client(&mut self) -> Result<()> {
+        self.client = None;
+        let role = Role::FollowerClient(self.target()?);
+        self.client = Some(self.spawn(&role, "client")?);
+        Ok(())
+    }
+
+    pub(crate) fn start_importer(&mut self) -> Result<()> {
+        let role = Role::Clients(self.target()?, self.service, 1);
+        self.importer = Some(self.spawn_on(Host::IMPORTER, &role, "importer")?);
+        Ok(())
+    }
+
+    fn importer(&mut self) -> Result<&mut Process> {
+        Ok(self.importer.as_mut().ok_or("no importer is running")?)
+    }
+
+    /// Starts a workload on the importer, which runs until [`finish_import`](Self::finish_import).
+    pub(crate) fn begin_import(&mut self, workload: Workload) -> Result<()> {
+        self.importer()?.send(&Command::Run(workload))
+    }
+
+    pub(crate) fn finish_import(&mut self) -> Result<Outcome> {
+        self.importer()?.send(&Command::Finish)?;
+        let outcome = wait_for(GRACE, || {
+            self.check()?;
+            Ok(self.importer()?.reports().outcome.take())
+        })?;
+        Ok(outcome.ok_or("timeout while waiting for the importer")?)
+    }
+
     /// Starts the consumer. A consumer of a log starts with the oldest message.
     pub(crate) fn start_consumer(&mut self) -> Result<()> {
         self.stop_consumer();
@@ -171,7 +242,12 @@ impl Cluster {
     }
 
     fn processes(&mut self) -> impl Iterator<Item = &mut Process> {
-        let others = [&mut self.client, &mut self.consumer, &mut self.responder];
+        let others = [
+            &mut self.client,
+            &mut self.consumer,
+            &mut self.responder,
+            &mut self.importer,
+        ];
         self.members.iter_mut().chain(others.into_iter().flatten())
     }
 
@@ -331,14 +407,9 @@ impl Cluster {
         let config = self.new_config("joiner", false)?;
         fs::create_dir(&config.directory)?;
         let _directory = Directory(config.directory.clone());
-        let mut member = start_member(&config)?;
+        let mut member = self.start_member(Host::CLIENT, &config)?;
         online(&mut member, timeout)
     }
-}
-
-fn start_member(config: &member::Config) -> Result<Process> {
-    let log = config.directory.with_extension("log");
-    Process::with_role(&Role::Member(config.clone()), &log)
 }
 
 /// Waits until a member has applied all acknowledged writes, and returns the elapsed time.

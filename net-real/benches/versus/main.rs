@@ -1,8 +1,8 @@
 //! Compares Smalti's maps, locks, logs, calls and streams with etcd and NATS.
 //!
-//! The systems take turns. Each turn starts a new cluster on loopback, runs the phases of one
-//! service and deletes the cluster. Smalti's members and all clients are this binary, started with
-//! a [`Role`]. The benchmark reads `/proc`, so it requires Linux.
+//! The systems take turns. Each turn starts a new cluster on loopback or on an emulated wide-area
+//! network, runs the phases of one service and deletes the cluster. Smalti's members and all
+//! clients are this binary, started with a [`Role`]. The benchmark requires Linux.
 //!
 //! `cargo bench -p smalti --bench versus [-- --help]`
 
@@ -20,6 +20,7 @@ mod protocol;
 mod system;
 mod tables;
 mod values;
+mod wide_area;
 mod workload;
 
 use std::process::ExitCode;

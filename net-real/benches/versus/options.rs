@@ -17,6 +17,7 @@ Usage: cargo bench -p smalti --bench versus -- [OPTIONS]
   --phases LIST      Phases or services from the list below [default: all without a *]
   --states LIST      Sizes of the map in MB [default: 100]
   --size MB          Size of the log in the growth phase [default: 5000]
+  --rtt MS           Round-trip time in the wide-area phase [default: 30]
   --seconds SECONDS  Duration of each timed measurement [default: 2]
   --timeout SECONDS  Time limit of each other step [default: 120]
   --rounds COUNT     Number of turns for each system and service [default: 1]
@@ -28,7 +29,10 @@ service selects its phases without a *.
   map        footprint, puts, reads, watches, overwrite*, restart*, join*, clients
   locks      locks
   log        consume, acknowledge, latency, append, failover*, growth*
-  messaging  calls, streams";
+  messaging  calls, streams
+
+The phase wide-area* connects all processes through network namespaces with uplinks of 100 Mbit/s.
+It requires root, iproute2, and either netem or vde2.";
 
 pub(crate) struct Options {
     pub(crate) systems: Vec<System>,
@@ -37,6 +41,8 @@ pub(crate) struct Options {
     megabytes: Vec<u64>,
     /// The size of the log at the end of the growth phase.
     pub(crate) log_megabytes: u64,
+    /// The round-trip time between any two hosts in the wide-area phase.
+    pub(crate) rtt: Duration,
     pub(crate) duration: Duration,
     pub(crate) timeout: Duration,
     pub(crate) rounds: u64,
@@ -50,6 +56,7 @@ impl Options {
             phases: PHASES.iter().map(|it| it.service.to_string()).collect(),
             megabytes: vec![100],
             log_megabytes: 5_000,
+            rtt: Duration::from_millis(30),
             duration: Duration::from_secs(2),
             timeout: Duration::from_secs(120),
             rounds: 1,
@@ -99,6 +106,7 @@ impl Options {
             "--phases" => self.phases = list(value, phase)?,
             "--states" => self.megabytes = list(value, positive)?,
             "--size" => self.log_megabytes = positive(value)?,
+            "--rtt" => self.rtt = Duration::from_millis(positive(value)?),
             "--seconds" => self.duration = seconds(value)?,
             "--timeout" => self.timeout = seconds(value)?,
             "--rounds" => self.rounds = positive(value)?,

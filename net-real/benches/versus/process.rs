@@ -13,7 +13,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::Result;
 use crate::consumer::Received;
 use crate::node::member::Status;
-use crate::protocol::{Command, Report, Role};
+use crate::protocol::{Command, Report};
 use crate::workload::Outcome;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -82,13 +82,6 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// Starts this binary with `role`.
-    pub(crate) fn with_role(role: &Role, log: &Path) -> Result<Self> {
-        let mut command = std::process::Command::new(std::env::current_exe()?);
-        command.arg(Role::FLAG).arg(serde_json::to_string(role)?);
-        Self::start(command, log)
-    }
-
     pub(crate) fn start(mut command: std::process::Command, log: &Path) -> Result<Self> {
         let (child, reports) = Self::spawn(&mut command, log)?;
         Ok(Self {

@@ -38,6 +38,8 @@ pub(crate) enum Role {
     Responder(SocketAddr),
     /// This number of clients that run workloads.
     Clients(Target, Service, usize),
+    /// A client of the map that is connected to a follower of etcd or NATS.
+    FollowerClient(Target),
     Consumer(Target, Service),
     /// Holds the state in a `BTreeMap`, as the baseline for memory usage.
     Baseline(State),
@@ -46,6 +48,13 @@ pub(crate) enum Role {
 impl Role {
     /// The flag that precedes the role on the command line.
     pub(crate) const FLAG: &'static str = "--role";
+
+    /// Returns the command that starts this binary with this role.
+    pub(crate) fn command(&self) -> Result<std::process::Command> {
+        let mut command = std::process::Command::new(std::env::current_exe()?);
+        command.arg(Self::FLAG).arg(serde_json::to_string(self)?);
+        Ok(command)
+    }
 
     /// Runs the role that `json` describes, until the parent process ends.
     pub(crate) fn run(json: &str) -> Result<()> {
@@ -71,6 +80,11 @@ impl Role {
                 Target::Smalti(peer) => node::run_clients(service, &peer, count, commands).await,
                 Target::Etcd(servers) => etcd::run_clients(&servers, count, commands).await,
                 Target::Nats(servers) => nats::run_clients(service, servers, count, commands).await,
+            },
+            Self::FollowerClient(target) => match target {
+                Target::Smalti(_) => Err("a client of Smalti selects its own gateway".into()),
+                Target::Etcd(servers) => etcd::run_follower_client(&servers, commands).await,
+                Target::Nats(servers) => nats::run_follower_client(&servers, commands).await,
             },
             Self::Consumer(target, service) => match target {
                 Target::Smalti(peer) => node::run_consumer(service, &peer, commands).await,

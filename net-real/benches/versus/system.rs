@@ -14,6 +14,8 @@ pub(crate) enum Service {
     Log,
     /// Request-reply and pub/sub, without replication or persistence.
     Messaging,
+    /// Two maps with the same leader, on a wide-area network.
+    DistantMaps,
 }
 
 impl fmt::Display for Service {
@@ -23,6 +25,7 @@ impl fmt::Display for Service {
             Self::Locks => "locks",
             Self::Log => "log",
             Self::Messaging => "messaging",
+            Self::DistantMaps => "distant maps",
         })
     }
 }
@@ -63,7 +66,7 @@ impl System {
     /// leader, so one variant of Smalti and one of NATS suffice.
     pub(crate) fn provides(self, service: Service) -> bool {
         match service {
-            Service::Map => true,
+            Service::Map | Service::DistantMaps => true,
             Service::Locks => self.is_smalti() || self == Self::Etcd,
             Service::Log => self != Self::Etcd,
             Service::Messaging => matches!(self, Self::SmaltiClient | Self::Nats),

@@ -17,6 +17,8 @@ pub(crate) const PUBLISH_LEN: u64 = 1_000;
 /// The time that requests have to complete after the time limit of a workload. It allows for
 /// several NATS elections.
 pub(crate) const GRACE: Duration = Duration::from_secs(40);
+/// The interval between two requests of [`Mix::PeriodicPuts`].
+const PUT_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Request {
@@ -24,6 +26,8 @@ pub(crate) enum Request {
     Put { key: u64, number: u64 },
     /// Writes the batch of large values with this index.
     Batch(u64),
+    /// Writes the batch with this index to a second map, if the system can have one.
+    Import(u64),
     /// Reads this key with the strongest consistency of the system. The key must exist.
     Get(u64),
     /// Acquires and releases a lock.
@@ -60,7 +64,7 @@ pub(crate) trait Client: Send {
     /// Queues a request. Each request of a client has a different id.
     fn send(&mut self, id: u64, request: Request) -> Result<()>;
 
-    /// Sends the queued requests and waits for the next reply.
+    /// Sends the queued requests and waits for the next reply. This method is cancel safe for puts.
     fn receive(&mut self) -> impl Future<Output = Result<Reply>> + Send;
 }
 
@@ -68,7 +72,11 @@ pub(crate) trait Client: Send {
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) enum Mix {
     Puts(State),
+    /// Puts at a fixed rate, regardless of the replies. The outcome's latencies are the pauses
+    /// between successful replies.
+    PeriodicPuts(State),
     Batches,
+    Imports,
     /// Batches that overwrite the state, with single puts between them.
     Overwrite(State),
     Gets(State),
@@ -88,11 +96,12 @@ impl Mix {
             Self::Overwrite(state) if number.is_multiple_of(OVERWRITE_CYCLE) => {
                 Request::Batch(number / OVERWRITE_CYCLE % state.batches)
             }
-            Self::Puts(state) | Self::Overwrite(state) => {
+            Self::Puts(state) | Self::PeriodicPuts(state) | Self::Overwrite(state) => {
                 let key = state.small_key(number);
                 Request::Put { key, number }
             }
             Self::Batches => Request::Batch(number),
+            Self::Imports => Request::Import(number),
             Self::Gets(state) => Request::Get(state.small_key(number)),
             Self::Locks => Request::Lock,
             Self::Appends(len) => Request::Append { number, len },
@@ -161,12 +170,35 @@ impl Outcome {
 }
 
 impl Workload {
+    async fn run_periodic(self, client: &mut impl Client, next_id: &mut u64) -> Result<Outcome> {
+        let mut outcome = Outcome::default();
+        let start = Instant::now();
+        let mut succeeded_at = start;
+        while start.elapsed() < self.limit {
+            client.send(*next_id, self.mix.request(*next_id))?;
+            *next_id += 1;
+            let next = tokio::time::Instant::now() + PUT_INTERVAL;
+            while let Ok(reply) = tokio::time::timeout_at(next, client.receive()).await {
+                if reply?.result.is_ok() {
+                    outcome.add(succeeded_at, Ok(()));
+                    succeeded_at = Instant::now();
+                }
+            }
+        }
+        // The last pause may not have ended.
+        outcome.latencies.add(succeeded_at.elapsed());
+        Ok(outcome)
+    }
+
     pub(crate) async fn run(
         self,
         client: &mut impl Client,
         next_id: &mut u64,
         may_finish: &AtomicBool,
     ) -> Result<Outcome> {
+        if let Mix::PeriodicPuts(_) = self.mix {
+            return self.run_periodic(client, next_id).await;
+        }
         let mut outcome = Outcome {
             started: unix_nanos(),
             ..Outcome::default()

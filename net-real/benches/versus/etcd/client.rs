@@ -29,6 +29,14 @@ pub(crate) async fn run_clients(
     commands.serve(clients).await
 }
 
+/// Runs a client whose server forwards the requests to the leader.
+pub(crate) async fn run_follower_client(servers: &[SocketAddr], commands: Commands) -> Result<()> {
+    let leader = leader(servers).await;
+    let client = EtcdClient::connect(servers[(leader + 1) % servers.len()]).await?;
+    Report::Ready(leader.to_string()).send();
+    commands.serve(vec![client]).await
+}
+
 /// The action that follows a successful call.
 enum Then {
     Reply,
@@ -74,7 +82,7 @@ impl Client for EtcdClient {
                 let message = put(key, values::small_value(number));
                 self.start(id, "/etcdserverpb.KV/Put", &message, Then::Reply);
             }
-            Request::Batch(index) => {
+            Request::Batch(index) | Request::Import(index) => {
                 // `success.request_put`
                 let operation = |(key, value)| field(2, &field(2, &put(key, value)));
                 let message = Vec::from_iter(values::batch(index).map(operation)).concat();

@@ -13,7 +13,7 @@ use std::process::Command;
 use bytes::BufMut;
 use futures_util::future::try_join_all;
 
-pub(crate) use self::client::{run_clients, watch};
+pub(crate) use self::client::{run_clients, run_follower_client, watch};
 use self::grpc::Grpc;
 use self::protobuf::{field, get, integer};
 use crate::Result;

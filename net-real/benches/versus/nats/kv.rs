@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 use serde_json::json;
 
 use super::connection::NatsConnection;
-use super::create_stream;
 use super::ordered::OrderedConsumer;
+use super::{CREATE_TIMEOUT, create_stream};
 use crate::Result;
 use crate::consumer::{self, Subscriber};
 use crate::protocol::{Commands, Report};
@@ -16,6 +16,7 @@ use crate::values::{self, Stamp};
 use crate::workload::{Client, Reply, Request};
 
 const STREAM: &str = "kv";
+const IMPORTS: &str = "imports";
 /// Only the leader answers on this subject, but it does not confirm its leadership with a quorum.
 /// A direct get is cheaper, but any replica may answer it with a stale value.
 const LEADER_GET: &str = "$JS.API.STREAM.MSG.GET.kv";
@@ -26,6 +27,29 @@ async fn leader(servers: &[SocketAddr]) -> usize {
     create_stream(servers, STREAM, config).await
 }
 
+/// Creates the second stream unless it exists, and moves its leadership to the first one's leader.
+pub(super) async fn create_imports(servers: &[SocketAddr]) -> Result<()> {
+    let leader = leader(servers).await;
+    let config = json!({ "subjects": ["imports.>"], "max_msgs_per_subject": 1 });
+    let subject = format!("$JS.API.STREAM.LEADER.STEPDOWN.{IMPORTS}");
+    let placement = json!({ "placement": { "preferred": format!("n{leader}") } });
+    while create_stream(servers, IMPORTS, config.clone()).await != leader {
+        let mut connection = NatsConnection::open(servers[leader]).await?;
+        connection.request(&subject, 0, placement.to_string().as_bytes());
+        connection.next_message().await?;
+        tokio::time::sleep(CREATE_TIMEOUT).await;
+    }
+    Ok(())
+}
+
+/// Runs a client whose server forwards the requests to the leader.
+pub(crate) async fn run_follower_client(servers: &[SocketAddr], commands: Commands) -> Result<()> {
+    let leader = leader(servers).await;
+    let client = KvClient::connect(servers[(leader + 1) % servers.len()]).await?;
+    Report::Ready(leader.to_string()).send();
+    commands.serve(vec![client]).await
+}
+
 /// Runs `count` clients, each with a dedicated connection to the leader.
 pub(super) async fn run_clients(
     servers: &[SocketAddr],
@@ -34,10 +58,7 @@ pub(super) async fn run_clients(
 ) -> Result<()> {
     let (leader, mut clients) = (leader(servers).await, Vec::new());
     for _ in 0..count {
-        clients.push(KvClient {
-            connection: NatsConnection::open(servers[leader]).await?,
-            pending: BTreeMap::new(),
-        });
+        clients.push(KvClient::connect(servers[leader]).await?);
     }
     Report::Ready(leader.to_string()).send();
     commands.serve(clients).await
@@ -50,6 +71,19 @@ struct KvClient {
 }
 
 impl KvClient {
+    async fn connect(server: SocketAddr) -> Result<Self> {
+        Ok(Self {
+            connection: NatsConnection::open(server).await?,
+            pending: BTreeMap::new(),
+        })
+    }
+
+    fn write_batch(&mut self, stream: &str, id: u64, index: u64) {
+        for (key, value) in values::batch(index) {
+            self.request(&format!("{stream}.{key}"), id, &value);
+        }
+    }
+
     fn request(&mut self, subject: &str, id: u64, payload: &str) {
         self.connection.request(subject, id, payload.as_bytes());
         *self.pending.entry(id).or_default() += 1;
@@ -62,11 +96,8 @@ impl Client for KvClient {
             Request::Put { key, number } => {
                 self.request(&format!("kv.{key}"), id, &values::small_value(number));
             }
-            Request::Batch(index) => {
-                for (key, value) in values::batch(index) {
-                    self.request(&format!("kv.{key}"), id, &value);
-                }
-            }
+            Request::Batch(index) => self.write_batch(STREAM, id, index),
+            Request::Import(index) => self.write_batch(IMPORTS, id, index),
             Request::Get(key) => {
                 self.request(LEADER_GET, id, &format!(r#"{{"last_by_subj":"kv.{key}"}}"#));
             }

@@ -14,6 +14,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use self::connection::NatsConnection;
+pub(crate) use self::kv::run_follower_client;
 use crate::Result;
 use crate::connection::RETRY_DELAY;
 use crate::protocol::Commands;
@@ -98,6 +99,10 @@ pub(crate) async fn run_clients(
 ) -> Result<()> {
     match (service, count) {
         (Service::Map, _) => kv::run_clients(&servers, count, commands).await,
+        (Service::DistantMaps, _) => {
+            kv::create_imports(&servers).await?;
+            kv::run_clients(&servers, count, commands).await
+        }
         (Service::Log, 1) => log::produce(servers, commands).await,
         (Service::Messaging, 1) => messaging::send(servers[0], commands).await,
         _ => Err(format!("NATS has no {count} clients of {service}").into()),
@@ -111,7 +116,7 @@ pub(crate) async fn run_consumer(
     commands: Commands,
 ) -> Result<()> {
     match service {
-        Service::Map => kv::watch(&servers, commands).await,
+        Service::Map | Service::DistantMaps => kv::watch(&servers, commands).await,
         Service::Locks => Err("locks have no consumer".into()),
         Service::Log => log::consume(servers, commands).await,
         Service::Messaging => messaging::consume(servers[0], commands).await,

@@ -30,6 +30,21 @@ impl Handle for CollectionClient<Values> {
     }
 }
 
+/// The handles of the two maps of a wide-area cluster.
+pub(super) struct TwoMaps<H> {
+    pub(super) main: H,
+    pub(super) imports: H,
+}
+
+impl<H: Handle> Handle for TwoMaps<H> {
+    async fn execute(&self, request: Request) -> Result<()> {
+        match request {
+            Request::Import(index) => self.imports.execute(Request::Batch(index)).await,
+            _ => self.main.execute(request).await,
+        }
+    }
+}
+
 fn found<T>(value: Option<T>) -> Result<()> {
     Ok(value.map(drop).ok_or("the key was not found")?)
 }

@@ -11,7 +11,8 @@ use smalti::leases::Leases;
 use smalti::logs::Log;
 
 use super::log::LogHandle;
-use super::{NAME, NodeClient, network};
+use super::map::TwoMaps;
+use super::{IMPORTS, NAME, NodeClient, network};
 use crate::Result;
 use crate::protocol::{Commands, Report};
 use crate::system::Service;
@@ -62,6 +63,15 @@ pub(crate) async fn run(config: Config, commands: Commands) -> Result<()> {
             let watched = map.clone();
             tokio::spawn(report_status(move || watched.status()));
             NodeClient::new(map)
+        }
+        // The first member creates both groups, and therefore leads both.
+        Service::DistantMaps => {
+            let builder = |name| Map::builder(&network, name).with_config(options.clone());
+            let imports = builder(IMPORTS).online_writer().await?;
+            let main = builder(NAME).writer().await?;
+            let watched = main.clone();
+            tokio::spawn(report_status(move || watched.status()));
+            NodeClient::new(TwoMaps { main, imports })
         }
         Service::Locks => {
             let locks = Leases::<String>::builder(&network, NAME)

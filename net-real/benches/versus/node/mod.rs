@@ -27,6 +27,8 @@ use crate::workload::{Client, Reply, Request};
 
 /// The name of the network, and of its map, log, leases or lock.
 const NAME: &str = "versus";
+/// The name of the second map of [`Service::DistantMaps`].
+const IMPORTS: &str = "imports";
 /// The maximum number of messages that a consumer receives per reading of the clock.
 const BATCH_LEN: usize = 256;
 
@@ -42,7 +44,13 @@ fn network(address: SocketAddr, bootstrap: Option<&str>) -> Result<NetworkBuilde
 
 /// Starts a node without a data directory.
 async fn diskless(bootstrap: Option<&str>) -> Result<Network> {
-    let builder = network((Ipv4Addr::LOCALHOST, 0).into(), bootstrap)?;
+    let peer = bootstrap.map(str::parse::<PeerAddr>).transpose()?;
+    let is_local = |peer: PeerAddr| peer.addresses.iter().all(|it| it.ip().is_loopback());
+    let ip = match peer.is_none_or(is_local) {
+        true => Ipv4Addr::LOCALHOST,
+        false => Ipv4Addr::UNSPECIFIED,
+    };
+    let builder = network((ip, 0).into(), bootstrap)?;
     Ok(builder.build().await?)
 }
 
@@ -62,6 +70,10 @@ pub(crate) async fn run_clients(
 async fn connect(service: Service, network: &Network) -> Result<NodeClient> {
     Ok(match service {
         Service::Map => NodeClient::new(Map::builder(network, NAME).client().await?),
+        Service::DistantMaps => NodeClient::new(map::TwoMaps {
+            main: Map::builder(network, NAME).client().await?,
+            imports: Map::builder(network, IMPORTS).client().await?,
+        }),
         Service::Locks => {
             let locks = Leases::<String>::builder(network, NAME).client();
             NodeClient::new(locks.await?)
@@ -82,7 +94,7 @@ pub(crate) async fn run_consumer(
 ) -> Result<()> {
     let network = diskless(Some(bootstrap)).await?;
     let consumer = match service {
-        Service::Map => return map::watch(&network, commands).await,
+        Service::Map | Service::DistantMaps => return map::watch(&network, commands).await,
         Service::Locks => return Err("locks have no consumer".into()),
         Service::Log => {
             let builder = Log::<Order>::builder(&network, NAME).consumer();

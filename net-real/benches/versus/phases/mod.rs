@@ -4,6 +4,7 @@ mod log;
 mod map;
 mod messaging;
 mod turn;
+mod wide_area;
 
 use std::fmt;
 
@@ -17,7 +18,7 @@ use crate::workload::Mix;
 /// All phases in the order in which they run. The footprint is first, because timed phases write
 /// a different amount of data to each system. The clients are last, because Smalti's members would
 /// spend the next phase detecting their failure.
-pub(crate) const PHASES: [Phase; 17] = [
+pub(crate) const PHASES: [Phase; 18] = [
     Phase::new("footprint", Service::Map, map::footprint),
     Phase::new("puts", Service::Map, map::puts),
     Phase::new("reads", Service::Map, map::reads),
@@ -44,6 +45,7 @@ pub(crate) const PHASES: [Phase; 17] = [
         .only(|it| it == System::Smalti),
     Phase::new("calls", Service::Messaging, messaging::calls),
     Phase::new("streams", Service::Messaging, messaging::streams),
+    Phase::new("wide-area", Service::DistantMaps, wide_area::run).optional(),
 ];
 
 #[derive(Clone, Copy)]

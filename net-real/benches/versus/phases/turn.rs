@@ -53,7 +53,7 @@ impl<'a> Turn<'a> {
         tables: &'a mut Tables,
     ) -> Result<Self> {
         Ok(Self {
-            cluster: Cluster::start(system, service, &options.directory)?,
+            cluster: Cluster::start(system, service, options)?,
             system,
             options,
             state: State::of_megabytes(0),
