@@ -123,7 +123,7 @@ classify! {
         Self::TooManyWatches => LimitExceeded,
         Self::Discarded | Self::Unreachable(_) => Unavailable,
         Self::Conflict(_) => FailedPrecondition,
-        Self::TimedOut => TimedOut,
+        Self::TimedOut | Self::Lagging => TimedOut,
         Self::Stopped(_) => Stopped,
     }
 

@@ -1,21 +1,26 @@
 //! Fuzzes the bonds (the per-group sessions) between two nodes. The nodes join and leave groups,
-//! respond as departed members, lose their links, restart, and receive forged frames.
+//! respond as departed members, lose their links, restart, and receive forged frames. Either
+//! stream of a link can be delayed.
 //!
 //! The input is a script. The [`BondNetwork`] checks the invariants of both state machines after
 //! each step. Each node must report events in order: bonded, then messages in the order in which
-//! they were sent, then unbonded.
+//! they were sent, then unbonded. Only control messages may overtake.
 
 use bytes::Bytes;
 use smalti_base::testing::Adapter;
 use smalti_base::time::Duration;
-use smalti_consensus::bonds::Input;
+use smalti_consensus::Priority;
 use smalti_consensus::bonds::testing::{BY_TICKET, BondNetwork, group};
+use smalti_consensus::bonds::{Input, LinkStream};
 
 use crate::Seed;
 use crate::script::Script;
 
 /// The numbers of the groups.
 const GROUPS: [u8; 3] = [BY_TICKET, 1, 2];
+/// The lengths of a short, a long and a fragmented message, and of one that fills the send window.
+const LENGTHS: [usize; 4] = [16, 10_000, 20_000, 70_000];
+const PRIORITIES: [Priority; 3] = [Priority::Normal, Priority::Deferred, Priority::Control];
 /// The maximum number of actions of one script. The rest of the input is ignored.
 const ACTIONS_MAX: usize = 300;
 /// The durations by which one action can advance the clock. The first two are shorter than a round
@@ -45,15 +50,20 @@ pub fn seeds() -> Vec<Seed> {
     let settle = [14, 0, 2];
     // Both nodes join the first group with the same key, and then send a message.
     let bond = [&[0, 0, 0, 0, 0, 1, 0, 0][..], &settle].concat();
-    let speak = [&bond[..], &[6, 0, 0, 0, 6, 1, 0, 1], &settle].concat();
+    let speak = [&bond[..], &[6, 0, 0, 0, 0, 6, 1, 0, 1, 0], &settle].concat();
     // Node 0 leaves and answers as a departed member, and node 1 requests a bond with it.
     let depart = [1, 0, 0, 14, 0, 2, 2, 0, 0, 0, 3, 1, 0, 1];
     let answer = [&speak[..], &depart, &settle].concat();
     let part = [&answer[..], &[4, 0, 0], &settle, &[8, 0, 14, 0, 3]].concat();
     // Node 0 receives a forged ping, and node 1 restarts while the link is stalled.
-    let faults = [10, 0, 2, 0, 7, 9, 0, 1, 13, 1, 9, 0, 0];
+    let faults = [10, 0, 0, 2, 0, 7, 9, 0, 1, 13, 1, 9, 0, 0];
     let restart = [&speak[..], &faults, &bond].concat();
+    // Node 1 sends a short, a long and a short message while one of its streams is delayed.
+    let mixed = [6, 1, 0, 0, 0, 6, 1, 0, 0, 1, 6, 1, 0, 0, 0, 14, 0, 3];
+    let delay = |stream| [&bond[..], &[15, 1, stream, 2], &mixed].concat();
     let scripts = [
+        ("delays-control", delay(0)),
+        ("delays-bulk", delay(1)),
         ("speaks", speak),
         ("answers", answer),
         ("parts", part),
@@ -69,8 +79,6 @@ pub fn seeds() -> Vec<Seed> {
 
 fn simulate(input: &[u8]) -> BondNetwork {
     let mut network = BondNetwork::with_groups(0, 2, &[]);
-    // Short messages are not fragmented, so a forged fragment cannot become part of one.
-    network.payload_len = 16;
     let mut script = Script::new(input);
     for _ in 0..ACTIONS_MAX {
         if !script.is_empty() {
@@ -89,6 +97,7 @@ fn act(network: &mut BondNetwork, script: &mut Script<'_>) {
     // One of four keys is wrong.
     let key = |script: &mut Script<'_>| script.below(4) as u8 / 3;
     let flag = |script: &mut Script<'_>| script.below(2) == 1;
+    let stream = |script: &mut Script<'_>| LinkStream::ALL[script.below(2)];
     match action {
         0 => network.join(node, number(script), key(script)),
         1 => network.leave(node, number(script)),
@@ -115,14 +124,18 @@ fn act(network: &mut BondNetwork, script: &mut Script<'_>) {
             );
         }
         6 => {
-            network.send(node, number(script), other, flag(script));
+            let number = number(script);
+            let priority = PRIORITIES[script.below(PRIORITIES.len())];
+            let len = LENGTHS[script.below(LENGTHS.len())];
+            network.send_sized(node, number, other, priority, len);
         }
         7 => network.dial(node, other),
         8 => network.break_links(node, other),
         9 => network.set_stalled(node, other, flag(script)),
         10 => {
+            let stream = stream(script);
             let len = script.below(128);
-            network.forge(node, Bytes::copy_from_slice(script.take(len)));
+            network.forge(node, stream, Bytes::copy_from_slice(script.take(len)));
         }
         11 => network.admit(node, other, flag(script)),
         12 => network.revalidate(node, other),
@@ -130,6 +143,7 @@ fn act(network: &mut BondNetwork, script: &mut Script<'_>) {
             network.crash(node);
             network.start(node);
         }
+        15 => network.delay(node, stream(script), STEPS[script.below(STEPS.len())]),
         _ => network.run(STEPS[script.below(STEPS.len())]),
     }
 }

@@ -218,7 +218,7 @@ impl Group {
     fn request(&self, number: u32, script: &mut Script<'_>) -> Input {
         match script.below(12) {
             0 => Input::Create(Creation::default()),
-            1 => Input::Read(ReadId(number.into())),
+            1 => Input::Read(ReadId(number.into()), Duration::ZERO),
             2 => Input::TransferLeadership(None),
             3 => Input::Leave,
             4 => Input::ShutDownBy(self.cluster.now + Duration::from_secs(2)),

@@ -82,6 +82,7 @@ mutants! {
     TwoConfigurationsAtOnce: "voters change only after the previous change has committed",
     ConfigurationInForceOnCommit: "a configuration change takes effect when it is appended",
     InheritedChangeAbandoned: "a new leader completes the joint configuration of its predecessor",
+    HeartbeatCommitUnchecked: "a heartbeat commits only an entry that the follower's log has",
     CommitBeyondAppend: "a follower commits only entries that are known to match the leader's",
     SnapshotOverNewerLog: "a snapshot at or below the commit index is ignored",
     TruncateBelowCommit: "committed entries are never truncated",
@@ -211,6 +212,8 @@ mutants! {
              reached its leader",
     ProofOfEitherEnd: "a proof of the group key must come from the other end of the link",
     ProofOfAnyLink: "a proof of the group key is bound to one connection",
+    BulkStreamOvertakes: "a bulk frame follows the earlier frames of the control stream",
+    ControlStreamOvertakes: "an ordered item follows the earlier bulk data of its group",
     WriteProofNotRequired: "a bond requires a proof of the write key if the group has one",
     DifferencesIgnored:
         "nodes with different state machines or storage classes cannot join the same group",

@@ -395,6 +395,10 @@ pub enum QueryError {
     /// A quorum did not confirm the leader's leadership within the query timeout.
     #[error("the query timed out waiting for a quorum; try again")]
     TimedOut,
+    /// A quorum confirmed the query, but this node's replica did not apply the earlier commands
+    /// within the command timeout.
+    #[error("the query timed out waiting for this node's replica to catch up; try again")]
+    Lagging,
     /// The group has stopped on this node.
     #[error("the query was not answered: {0}")]
     Stopped(Stopped),
@@ -418,6 +422,7 @@ impl QueryError {
             ReadError::Discarded => Self::Discarded,
             ReadError::Conflict(conflict) => Self::Conflict(conflict),
             ReadError::TimedOut => Self::TimedOut,
+            ReadError::Lagging => Self::Lagging,
             ReadError::Stopped => Self::Stopped(reason()),
         }
     }

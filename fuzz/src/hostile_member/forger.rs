@@ -623,7 +623,7 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
                 id: self.number(*id),
                 index: self.index(),
             },
-            Message::Heartbeat { term, round } => Message::HeartbeatReply {
+            Message::Heartbeat { term, round, .. } => Message::HeartbeatReply {
                 term: *term,
                 round: self.number(*round),
             },
@@ -748,6 +748,7 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
             27 => Message::Leave,
             28 => self.sleep(),
             29 => Message::Heartbeat {
+                commit: self.position(),
                 term: self.term(),
                 round: self.number(1),
             },

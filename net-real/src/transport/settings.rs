@@ -199,6 +199,10 @@ impl Settings {
         let mut transport = TransportConfig::default();
         transport
             .ack_frequency_config(Some(acknowledgements))
+            // By default, a packet is lost once three later ones are acknowledged, which takes less
+            // than a millisecond on a fast path. Use only the time threshold of 9/8 round trips
+            // (RFC 9002, section 6.1.2), so that mild reordering does not shrink the window.
+            .packet_threshold(u32::MAX)
             .max_idle_timeout(Some(self.idle_timeout.try_into()?))
             .keep_alive_interval(Some(self.keep_alive_interval))
             .initial_rtt(self.initial_rtt)

@@ -151,6 +151,7 @@ impl FaultLayer {
             *links = LinkFaults {
                 latency: links.latency,
                 bandwidth: links.bandwidth,
+                buffer: links.buffer,
                 ..LinkFaults::default()
             };
         }
@@ -189,6 +190,10 @@ impl FaultLayer {
             };
         }
         let links = self.links(from, to);
+        let is_full = |until: &SimTime| *until > now + links.buffer;
+        if links.bandwidth.is_some() && self.busy_until.get(&(from, to)).is_some_and(is_full) {
+            return Copies::default();
+        }
         let leaves = self.apply_bandwidth(now, from, to, len, &links);
         // Sample the latency even if the packet is lost, so that disabling packet loss does not
         // change the latency of other packets.
@@ -475,6 +480,17 @@ mod tests {
             .map(|copies| copies.first.unwrap().as_nanos() / 1_000_000)
             .collect();
         assert_eq!(taken, [2, 3, 4]);
+    }
+
+    #[test]
+    fn a_full_buffer_drops_packets() {
+        let links = LinkFaults::default().with_bandwidth(100_000);
+        let mut layer = layer(links);
+        let copies = arrivals(&mut layer, 1_000);
+        assert_eq!(copies.iter().filter_map(|it| it.first).count(), 251);
+        // The dropped packets have used no bandwidth.
+        let later = SimTime::ZERO + Duration::from_millis(1);
+        assert!(layer.packet(later, A, B, 100).first.is_some());
     }
 
     #[test]

@@ -99,7 +99,7 @@ impl Default for Latency {
 ///     .with_loss_ppm(20_000)
 ///     .with_bandwidth(1_000_000);
 /// ```
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct LinkFaults {
     /// The latency distribution.
@@ -118,6 +118,24 @@ pub struct LinkFaults {
     pub corrupt_ppm: u32,
     /// The bandwidth in bytes per second, or `None` for no limit. Excess packets are queued.
     pub bandwidth: Option<u64>,
+    /// The capacity of the queue of a path with a limited bandwidth. A packet is dropped if it
+    /// would have to wait longer. The default is 250 ms, and several seconds model bufferbloat.
+    pub buffer: Duration,
+}
+
+impl Default for LinkFaults {
+    fn default() -> Self {
+        Self {
+            latency: Latency::default(),
+            loss_ppm: 0,
+            duplicate_ppm: 0,
+            reorder_ppm: 0,
+            reorder_delay: Duration::ZERO,
+            corrupt_ppm: 0,
+            bandwidth: None,
+            buffer: Duration::from_millis(250),
+        }
+    }
 }
 
 impl LinkFaults {
@@ -129,6 +147,7 @@ impl LinkFaults {
         with_reorder_delay(reorder_delay: Duration);
         with_corrupt_ppm(corrupt_ppm: u32);
         with_bandwidth(bandwidth: impl Into<Option<u64>>);
+        with_buffer(buffer: Duration);
     }
 }
 

@@ -184,8 +184,15 @@ impl SlowLinksRun {
         let rng = &mut Streams::new(self.seed).stream("faults");
         let bandwidth = [125_000, 250_000, 500_000, 1_250_000, 2_500_000][below(rng, 5) as usize];
         let rtt = Duration::from_millis([2, 40, 150, 300][below(rng, 4) as usize]);
-        control.note(&format!("{bandwidth} B/s, round-trip time {rtt:?}"));
-        control.links(LinkFaults::constant(rtt / 2).with_bandwidth(bandwidth));
+        let buffer = Duration::from_millis([100, 10_000][below(rng, 2) as usize]);
+        control.note(&format!(
+            "{bandwidth} B/s, round-trip time {rtt:?}, buffer {buffer:?}"
+        ));
+        control.links(
+            LinkFaults::constant(rtt / 2)
+                .with_bandwidth(bandwidth)
+                .with_buffer(buffer),
+        );
         let has_formed = || {
             let board = self.board.borrow();
             let is_full = |it: &&Replica| it.voters == HOSTS.len();

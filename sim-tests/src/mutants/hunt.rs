@@ -114,6 +114,9 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::OnlineBeforeCaughtUp
         | Mutant::ProofOfEitherEnd
         | Mutant::ProofOfAnyLink
+| Mutant::BulkStreamOvertakes
+| Mutant::ControlStreamOvertakes
+| Mutant::HeartbeatCommitUnchecked
         | Mutant::WriteProofNotRequired
         | Mutant::TicketNotRequired
         | Mutant::LeafWithoutLeader

@@ -278,7 +278,9 @@ impl RaftClients {
             was_leader,
             result: None,
         });
-        submit(node, Input::Read(id), harness, ctx);
+        // Half of the reads wait for the replica, and the others behave like those of a gateway.
+        let timeout = Duration::from_secs(id.0 % 2 * 30);
+        submit(node, Input::Read(id, timeout), harness, ctx);
     }
 
     /// Submits a random command for the register `key` on `node`.

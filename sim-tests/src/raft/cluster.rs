@@ -712,7 +712,7 @@ impl Environment<MemberDriver> for RaftCluster {
             Input::ExecuteMany(first, commands) => digest(&(first, commands)),
             Input::ExecuteInTerm(term, first, commands) => digest(&(term, first, commands)),
             Input::Cancel(call) => digest(call),
-            Input::Read(read) => digest(read),
+            Input::Read(read, _) => digest(read),
             Input::TransferLeadership(target) => digest(target),
             Input::SetPreference(preference) => digest(preference),
             Input::LeaveBy(deadline) | Input::ShutDownBy(deadline) | Input::DeleteBy(deadline) => {

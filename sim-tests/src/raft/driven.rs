@@ -125,7 +125,7 @@ fn summarize_input(input: &Input) -> InputSummary {
     match input {
         Input::Bonded(peer) | Input::Unbonded(peer) => InputSummary::Bond(*peer),
         Input::Message(peer, envelope) => InputSummary::Message(summarize_message(*peer, envelope)),
-        Input::Read(read) => InputSummary::Read(*read),
+        Input::Read(read, _) => InputSummary::Read(*read),
         _ => InputSummary::Other,
     }
 }
@@ -285,7 +285,7 @@ mod tests {
         let mut driver = driver(Duration::ZERO);
         driver.handle(Instant::ZERO, Input::Bonded(peer(NodeIndex(1))));
         while driver.poll_output().is_some() {}
-        driver.handle(Instant::ZERO, Input::Read(ReadId(7)));
+        driver.handle(Instant::ZERO, Input::Read(ReadId(7), Duration::ZERO));
         while driver.poll_output().is_some() {}
         assert!(matches!(
             driver.sole_input(),

@@ -16,6 +16,7 @@
 //!   may require an operator, but only the operator's command permits a loss.
 //! - Writes must succeed while no more servers have failed than the table tolerates, or while all
 //!   failed servers are in one of three zones.
+//! - Bulk traffic extends only the deadlines of its own group, by the time that its transfer takes.
 //! - A server that shuts down may keep voting, but it refuses calls and ends its streams first.
 //!   Calls and streams between servers therefore also require two servers that are not stopping.
 //! - A server that shuts down has failed, and has lost an in-memory copy, as soon as a fault
@@ -115,7 +116,6 @@ pub(super) struct Contract {
     /// The two sides of each partition in effect.
     partitions: Vec<[Vec<NodeIndex>; 2]>,
     links: LinkFaults,
-    has_bulk: bool,
     /// The latest time at which a server was paused, slow, partitioned or had crashed.
     disturbed_at: Option<Duration>,
     /// The latest time of any fault that affected any host, apart from a graceful restart.
@@ -146,6 +146,8 @@ pub(super) struct Contract {
     excused_at: Duration,
     /// The time of the latest acknowledged write to each group.
     progress: BTreeMap<&'static str, Duration>,
+    /// The additional time for the keys of `progress` whose group carries bulk traffic.
+    backlogs: BTreeMap<&'static str, Duration>,
     /// The keys of `progress` that stand for traffic from one server to another.
     exchanges: BTreeSet<&'static str>,
 }
@@ -160,7 +162,6 @@ impl Contract {
             servers: BTreeMap::new(),
             partitions: Vec::new(),
             links: LinkFaults::default(),
-            has_bulk: false,
             disturbed_at: None,
             degraded_at: None,
             faulted_at: Duration::ZERO,
@@ -177,6 +178,7 @@ impl Contract {
             had_five_voters: false,
             excused_at: Duration::ZERO,
             progress: BTreeMap::new(),
+            backlogs: BTreeMap::new(),
             exchanges: BTreeSet::new(),
         }
     }
@@ -548,7 +550,6 @@ impl Contract {
             || self.disk_slowdown > 100
             || links.latency.mean > SECOND / 10
             || links.reorder_delay > SECOND / 5
-            || (self.has_bulk && links.latency.mean > SECOND / 50)
     }
 
     fn outage_max(&self) -> Duration {
@@ -585,15 +586,9 @@ impl Contract {
         self.is_calm_since(since) && self.faulted_at < since
     }
 
-    /// Records that large values are being replicated. They saturate a path with a long round trip,
-    /// which then counts as a slow network.
-    pub(super) const fn record_bulk_transfer(&mut self) {
-        self.has_bulk = true;
-    }
-
-    /// Returns whether the links have neither loss nor a limited bandwidth.
-    pub(super) const fn can_carry_bulk(&self) -> bool {
-        self.links.loss_ppm == 0 && self.links.bandwidth.is_none()
+    /// Extends the deadline of `group` by the `time` that its own bulk traffic requires.
+    pub(super) fn permit_backlog(&mut self, group: &'static str, time: Duration) {
+        self.backlogs.insert(group, time);
     }
 
     fn is_outsider_impaired(&self) -> bool {
@@ -608,14 +603,15 @@ impl Contract {
 
     /// Returns whether a client on another host than the servers has waited too long since its
     /// `latest` write. It may first wait for the group, and then need as long to find a gateway.
-    pub(super) fn is_client_overdue(&self, latest: Duration) -> bool {
+    /// `backlog` is the time that the bulk traffic of its group requires.
+    pub(super) fn is_client_overdue(&self, latest: Duration, backlog: Duration) -> bool {
         let since = latest.max(self.excused_at).max(self.outsider_faulted_at);
-        !self.is_outsider_impaired() && self.now > since + 2 * self.outage_max()
+        !self.is_outsider_impaired() && self.now > since + 2 * self.outage_max() + backlog
     }
 
     fn check_progress(&self) -> Result<(), String> {
-        let limit = self.outage_max();
         for (group, latest) in &self.progress {
+            let limit = self.outage_max() + self.backlogs.get(group).copied().unwrap_or_default();
             let since = self.excused_at.max(*latest);
             if self.now > since + limit {
                 return Err(format!(
@@ -778,6 +774,17 @@ mod tests {
             }
             servers.wait(10).unwrap();
             assert_eq!(servers.wait(1).is_ok(), is_excused, "{crashed} crashed");
+        }
+    }
+
+    #[test]
+    fn bulk_traffic_extends_only_the_deadline_of_its_group() {
+        for (group, limit) in [("files", 15), ("locks", 10)] {
+            let mut servers = Servers::new(3, true);
+            servers.contract.permit_backlog("files", 5 * SECOND);
+            servers.contract.require_progress(group);
+            servers.wait(limit).unwrap();
+            assert!(servers.wait(1).is_err());
         }
     }
 

@@ -7,6 +7,7 @@
 //! | `access` | The write key and the tickets that protect the groups in some runs |
 //! | `run` | The state that the workloads of a run share |
 //! | `contract` | The loss and the unavailability that the injected faults permit |
+//! | `goodput` | The speed of the links, which determines the deadlines of bulk traffic |
 //! | `dynamic` | The groups that are created at run time, and when the contract covers them |
 //! | `operations` | Updates, scaling, crash loops and lost disks, and the operator |
 //! | `disks` | Damaged files and failing disks, and the audit of each server's files |
@@ -22,6 +23,7 @@ mod contract;
 mod disks;
 mod dynamic;
 mod feed;
+mod goodput;
 mod operations;
 mod run;
 mod setup;
@@ -88,9 +90,12 @@ impl Scenario for System {
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         seed_hash_order(seed);
-        Mutant::enable_on_thread(options.mutant);
+        // The setup measures the links, which the mutant of an earlier run must not affect.
+        Mutant::enable_on_thread(None);
         let replicas = options.nodes.map(|_| options.nodes(self.nodes()) as usize);
-        let setup = SystemSetup::random(seed, replicas);
+        let mut setup = SystemSetup::random(seed, replicas);
+        setup.measure_goodput();
+        Mutant::enable_on_thread(options.mutant);
         Outcome {
             generated: vec![format!("{setup:?}")],
             ..run_simulation(simulation(&SystemRun::new(setup)), options)

@@ -47,6 +47,8 @@ pub(super) struct SystemSetup {
     /// The longest pause between two operations of one workload in one process.
     pub(super) pace: Duration,
     pub(super) features: Vec<Feature>,
+    /// The goodput of the links in bytes per second, if a group carries bulk traffic.
+    goodput: Option<u64>,
 }
 
 impl SystemSetup {
@@ -131,7 +133,27 @@ impl SystemSetup {
                 && storage == Storage::Durable
                 && !has_small_disks,
             features,
+            goodput: None,
         }
+    }
+
+    pub(super) fn measure_goodput(&mut self) {
+        let is_bulk = |it: &Feature| matches!(it, Feature::Space | Feature::Clients);
+        if self.features.iter().any(is_bulk) {
+            self.goodput = Some(super::goodput::measure(self.seed, self.fault_plan().links));
+        }
+    }
+
+    /// Returns the time in which one link transfers `len` bytes.
+    pub(super) fn transfer_time(&self, len: u64) -> Duration {
+        let goodput = self.goodput.expect("the run has bulk traffic");
+        Duration::from_millis(len * 1_000 / goodput)
+    }
+
+    /// Returns the time for which one write of `len` bytes on each server can delay the other
+    /// operations of the same group. A write travels to the leader, and then to the followers.
+    pub(super) fn backlog_time(&self, len: u64) -> Duration {
+        self.transfer_time(len * (self.replicas as u64 + 1))
     }
 
     pub(super) fn is_durable(&self) -> bool {
@@ -153,6 +175,7 @@ impl SystemSetup {
         plan.slow_disks = churn(600_000).filter(|_| self.disk_slowdown == 1);
         plan.failed_syncs = churn(500_000).filter(|_| self.has_disk_faults);
         plan.failed_writes = churn(500_000).filter(|_| self.has_disk_faults);
+        plan.links.buffer = pick(rng, &[SECOND / 20, plan.links.buffer, 5 * SECOND]);
         plan
     }
 

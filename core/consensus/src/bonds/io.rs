@@ -8,7 +8,7 @@ use smalti_base::id::{GroupId, Incarnation, PeerId};
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::{CloseCode, Side};
 
-use super::messages::Frame;
+use super::messages::{Frame, LinkStream};
 use crate::Priority;
 use crate::keys::{GroupKey, WriteAccess};
 
@@ -116,15 +116,18 @@ pub enum Input {
         /// The peer's close code, if it sent one.
         code: Option<CloseCode>,
     },
-    /// A frame has been received.
+    /// A frame has been received. The driver must not read the bulk stream while it is
+    /// [blocked](super::Bonds::is_bulk_blocked).
     Frame {
         /// The link on which the frame arrived.
         link: LinkId,
+        /// The stream on which the frame arrived.
+        stream: LinkStream,
         /// The frame without its length prefix.
         frame: Bytes,
     },
-    /// The transport has accepted the oldest outstanding frame of the link.
-    Sent(LinkId),
+    /// The transport has accepted the oldest outstanding frame of the stream.
+    Sent(LinkId, LinkStream),
     /// Sends a group's message to a member. The message is lost if there is no bond, the link
     /// fails, or the send queue overflows.
     Send {
@@ -183,8 +186,12 @@ impl fmt::Debug for Input {
             }
             Self::DialFailed(peer) => write!(f, "DialFailed({peer:?})"),
             Self::LinkClosed { link, code } => write!(f, "LinkClosed({link:?}, {code:?})"),
-            Self::Frame { link, frame } => write!(f, "Frame({link:?}, {} bytes)", frame.len()),
-            Self::Sent(link) => write!(f, "Sent({link:?})"),
+            Self::Frame {
+                link,
+                stream,
+                frame,
+            } => write!(f, "Frame({link:?}, {stream:?}, {} bytes)", frame.len()),
+            Self::Sent(link, stream) => write!(f, "Sent({link:?}, {stream:?})"),
             Self::Send {
                 group,
                 peer,
@@ -212,11 +219,13 @@ pub enum Output {
         /// The peer.
         peer: PeerId,
     },
-    /// Pass a frame to the transport, after all earlier frames. The driver responds with
-    /// [`Input::Sent`].
+    /// Pass a frame to the transport, after the earlier frames of its stream. The driver responds
+    /// with [`Input::Sent`].
     Send {
         /// The link on which to send the frame.
         link: LinkId,
+        /// The stream on which to send the frame.
+        stream: LinkStream,
         /// The frame.
         frame: Frame,
     },

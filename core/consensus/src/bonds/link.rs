@@ -10,7 +10,8 @@ use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::{CloseCode, Side};
 
 use super::io::{BondRefusal, BondState, Event, LinkId, Output, UnbondReason};
-use super::messages::Item;
+use super::messages::{Item, LinkStream};
+use super::ordering::{ReceivedFrame, Sequencer};
 use super::outbox::QueuedItem;
 use super::peer::{BondsContext, Interest};
 use super::proof::{ChannelBinding, Proof};
@@ -41,6 +42,7 @@ pub(super) struct BondLink {
     /// The number of established bonds.
     bonded: usize,
     transmitter: Transmitter,
+    sequencer: Sequencer,
     reassembly: Reassembly,
     /// The time since which no bond has been established or wanted.
     unused_since: Option<Instant>,
@@ -154,6 +156,7 @@ impl BondLink {
             held: BTreeMap::new(),
             bonded: 0,
             transmitter: Transmitter::new(now, id, shared),
+            sequencer: Sequencer::default(),
             reassembly: Reassembly::default(),
             unused_since: Some(now),
             bonds_due_at: Instant::FAR_FUTURE,
@@ -291,8 +294,31 @@ impl BondLink {
         self.transmitter.ping_early(now, due_by, shared)
     }
 
-    /// Handles an item from the peer.
-    pub(super) fn on_item(
+    pub(super) fn is_bulk_blocked(&self) -> bool {
+        self.sequencer.is_bulk_blocked()
+    }
+
+    /// Handles a frame from the peer, and the items that were waiting for it.
+    pub(super) fn on_frame(
+        &mut self,
+        now: Instant,
+        stream: LinkStream,
+        frame: ReceivedFrame,
+        interest: &mut Interest,
+        shared: &mut BondsContext,
+    ) -> Result<(), LinkClosure> {
+        let items = self.sequencer.push(stream, frame, &shared.config);
+        let items = items.map_err(LinkClosure::violation)?;
+        let processed = self.sequencer.processed();
+        self.transmitter
+            .record_received(now, processed, &shared.config);
+        for item in items {
+            self.on_item(now, item, interest, shared)?;
+        }
+        Ok(())
+    }
+
+    fn on_item(
         &mut self,
         now: Instant,
         item: Item,
@@ -344,6 +370,7 @@ impl BondLink {
                 }
             }
             Item::Ack(ack) => self.transmitter.on_ack(now, ack),
+            Item::After(_) => {}
         }
         Ok(())
     }

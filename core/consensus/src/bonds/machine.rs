@@ -15,7 +15,8 @@ use smalti_base::{Machine, tie_break};
 use super::config::Config;
 use super::io::{BondInfo, BondState, Input, LinkId, Output, Stats, UnbondReason};
 use super::link::{BondLink, LinkClosure};
-use super::messages::{Item, PAYLOAD_LEN_MAX, decode};
+use super::messages::{Item, LinkStream, PAYLOAD_LEN_MAX, decode};
+use super::ordering::ReceivedFrame;
 use super::peer::{BondKeys, BondPeer, BondsContext, Dial, Membership};
 use super::ping_sync::PingSync;
 use super::proof::{ProofKey, WriteGuard};
@@ -110,6 +111,14 @@ impl Bonds {
     #[must_use]
     pub fn links(&self) -> usize {
         self.links.len()
+    }
+
+    /// Returns whether a bulk frame of `link` waits for an earlier frame of the control stream.
+    #[must_use]
+    pub fn is_bulk_blocked(&self, link: LinkId) -> bool {
+        let peer = self.links.get(&link).and_then(|id| self.peers.get(id));
+        let link = peer.and_then(|peer| peer.link.as_ref());
+        link.is_some_and(BondLink::is_bulk_blocked)
     }
 
     /// Applies `change` to a peer, and then updates its offers, dials, link index and deadline.
@@ -249,7 +258,7 @@ impl Bonds {
         });
     }
 
-    fn frame(&mut self, now: Instant, link: LinkId, frame: &Bytes) {
+    fn frame(&mut self, now: Instant, link: LinkId, stream: LinkStream, frame: &Bytes) {
         let Some(&peer) = self.links.get(&link) else {
             return;
         };
@@ -261,11 +270,9 @@ impl Bonds {
             };
             let result = match items {
                 Ok(items) => {
-                    link.transmitter_mut()
-                        .record_received(now, frame.len(), &shared.config);
-                    items
-                        .into_iter()
-                        .try_for_each(|item| link.on_item(now, item, &mut peer.interest, shared))
+                    let len = frame.len();
+                    let frame = ReceivedFrame { items, len };
+                    link.on_frame(now, stream, frame, &mut peer.interest, shared)
                 }
                 Err(_) => Err(LinkClosure::violation(CloseCode::PROTOCOL_VIOLATION)),
             };
@@ -330,7 +337,7 @@ impl Bonds {
         }
     }
 
-    fn sent(&mut self, now: Instant, link: LinkId) {
+    fn sent(&mut self, now: Instant, link: LinkId, stream: LinkStream) {
         let Some(id) = self.links.get(&link) else {
             return;
         };
@@ -338,7 +345,7 @@ impl Bonds {
         if let Some(peer) = self.peers.get_mut(id)
             && let Some(link) = &mut peer.link
         {
-            link.transmitter_mut().sent();
+            link.transmitter_mut().sent(stream);
             link.transmitter_mut().flush(now, &mut self.shared);
             update_deadline(peer, &mut self.deadlines);
         }
@@ -478,8 +485,12 @@ impl Machine for Bonds {
                     self.with_peer(now, peer, |peer, shared| peer.link_lost(reason, shared));
                 }
             }
-            Input::Frame { link, frame } => self.frame(now, link, &frame),
-            Input::Sent(link) => self.sent(now, link),
+            Input::Frame {
+                link,
+                stream,
+                frame,
+            } => self.frame(now, link, stream, &frame),
+            Input::Sent(link, stream) => self.sent(now, link, stream),
             Input::Send {
                 group,
                 peer,

@@ -38,6 +38,45 @@ pub const ITEMS_MAX: usize = 1_024;
 /// on without copying.
 const COPIED_LEN_MAX: usize = 2_048;
 
+/// One of the two QUIC streams of a link. A lost packet delays only the later data of its stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum LinkStream {
+    /// Carries pings, acknowledgements, control messages, and the short items of groups without a
+    /// backlog.
+    Control,
+    /// Carries long messages, and the items that were queued behind them.
+    Bulk,
+}
+
+impl LinkStream {
+    /// Both streams, in the order of their discriminants.
+    pub const ALL: [Self; 2] = [Self::Control, Self::Bulk];
+}
+
+/// The dialer's first message on each stream of a link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StreamHeader {
+    /// A number that only the two streams of this link have on their connection.
+    pub link: u64,
+    /// The purpose of the stream.
+    pub stream: LinkStream,
+}
+
+/// The total length of the frames on each stream, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Offsets {
+    /// The offset in the control stream.
+    pub control: u64,
+    /// The offset in the bulk stream.
+    pub bulk: u64,
+}
+
+impl Offsets {
+    pub(super) const fn total(self) -> u64 {
+        self.control + self.bulk
+    }
+}
+
 /// One item of a frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Item {
@@ -77,13 +116,16 @@ pub enum Item {
     Fragment(GroupId, Fragment),
     /// Acknowledges frames, which allows the addressee to send more.
     Ack(Ack),
+    /// An offset in the other stream. On the control stream, the next item must follow that offset.
+    /// At the start of a bulk frame, the whole frame must follow it.
+    After(u64),
 }
 
 /// A report of the frames that have arrived on a link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ack {
-    /// The total length of the frames since the link was opened, in bytes.
-    pub received: u64,
+    /// The offsets up to which the frames have been processed.
+    pub received: Offsets,
     /// The total length of the frames that have arrived recently, in bytes.
     pub recent: u64,
 }
@@ -132,6 +174,7 @@ pub(crate) enum ItemHeader {
         len: u32,
     },
     Ack(Ack),
+    After(u64),
 }
 
 /// The error returned for a frame that cannot be decoded.
@@ -225,6 +268,7 @@ pub fn decode(frame: &Bytes) -> Result<Vec<Item>, ItemError> {
                 )
             }
             ItemHeader::Ack(ack) => Item::Ack(ack),
+            ItemHeader::After(offset) => Item::After(offset),
         });
     }
     Ok(items)
@@ -286,13 +330,10 @@ impl FrameBuilder {
         }
     }
 
-    pub(super) const fn is_empty(&self) -> bool {
-        self.items == 0
-    }
-
     /// Returns whether the frame has reached its item limit or its target length.
     pub(super) fn is_full(&self) -> bool {
-        self.items == ITEMS_MAX || self.len() >= FRAME_LEN_TARGET
+        // An `After` and its item must be in the same frame.
+        self.items + 2 > ITEMS_MAX || self.len() >= FRAME_LEN_TARGET
     }
 
     pub(super) fn len(&self) -> usize {
@@ -341,6 +382,7 @@ impl FrameBuilder {
                 (header, fragment.bytes)
             }
             Item::Ack(ack) => (ItemHeader::Ack(ack), Bytes::new()),
+            Item::After(offset) => (ItemHeader::After(offset), Bytes::new()),
         };
         encode_into(&header, &mut self.buffer).expect("numbers and arrays can be encoded");
         if payload.len() > COPIED_LEN_MAX {
@@ -399,7 +441,11 @@ mod tests {
                 code: CloseCode::from_u32(code)
             }),
             group.clone().prop_map(Item::Depart),
-            any::<(u64, u64)>().prop_map(|(received, recent)| Item::Ack(Ack { received, recent })),
+            any::<[u64; 3]>().prop_map(|[control, bulk, recent]| Item::Ack(Ack {
+                received: Offsets { control, bulk },
+                recent
+            })),
+            any::<u64>().prop_map(Item::After),
             (group.clone(), any::<(u32, u32)>(), payload.clone()).prop_map(
                 |(group, (offset, total), len)| {
                     let bytes = vec![1; len].into();

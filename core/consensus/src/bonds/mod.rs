@@ -3,7 +3,8 @@
 //! A node has one [`Bonds`] state machine for all its groups, and one link to each peer with which
 //! it shares any group. A *bond* exists once two nodes have proved to each other on their current
 //! link that they know a group's keys. The group's messages flow only over a bond. Heartbeats
-//! belong to the link and are shared by all its bonds.
+//! belong to the link and are shared by all its bonds. A link has [two streams](LinkStream), so
+//! that short messages do not wait for bulk data.
 //!
 //! Messages are lost if their link fails or its send queue overflows. On one link, a group's
 //! messages arrive at most once, and in order except that [control](crate::Priority::Control)
@@ -15,6 +16,7 @@ mod io;
 mod link;
 mod machine;
 mod messages;
+mod ordering;
 mod outbox;
 mod peer;
 mod ping_sync;
@@ -30,7 +32,7 @@ pub use machine::Bonds;
 pub(crate) use messages::ItemHeader;
 pub use messages::{
     Ack, FRAME_LEN_MAX, Fragment, Frame, GROUPS_ALPN, GROUPS_EXPORTER_LABEL, ITEMS_MAX, Item,
-    ItemError, PAYLOAD_LEN_MAX, decode,
+    ItemError, LinkStream, Offsets, PAYLOAD_LEN_MAX, StreamHeader, decode,
 };
 pub use proof::Proof;
 

@@ -7,22 +7,23 @@ use bytes::Bytes;
 use smalti_base::id::{GroupId, Signature};
 use smalti_base::wire::CloseCode;
 
-use super::messages::{Ack, FRAGMENT_LEN, Fragment, Frame, FrameBuilder, Item};
+use super::messages::{Ack, FRAGMENT_LEN, Fragment, Frame, FrameBuilder, Item, Offsets};
+use super::ordering::{Dependencies, cost};
 use super::proof::Proof;
+use super::window::{SendWindow, WINDOW_MIN};
 
 /// The maximum total size of the queued messages of one link, in bytes.
 pub(super) const QUEUED_BYTES_MAX: usize = 32 << 20;
 
-/// The maximum number of messages in the control queue. Further control messages are queued like
-/// other messages.
-const CONTROL_MESSAGES_MAX: usize = 4_096;
+/// The maximum number of items in the control queue. Further items use the bulk stream.
+const CONTROL_ITEMS_MAX: usize = 4_096;
 
-/// The maximum length of a message in the control queue, in bytes.
-const CONTROL_LEN_MAX: usize = 2_048;
+/// The maximum length of a message on the control stream, in bytes.
+pub(super) const SHORT_LEN_MAX: usize = 8 << 10;
 
-/// The number of bytes that each message counts in addition to its payload, so that the size limit
-/// also bounds the number of empty messages.
-const MESSAGE_OVERHEAD: usize = 256;
+/// The part of the control stream's limit that a group cannot use while it has bulk data in flight,
+/// in bytes. A flood of short messages thus leaves room for the other groups.
+const CONTROL_RESERVE: usize = WINDOW_MIN as usize / 2;
 
 /// A queued item of one group.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,17 +36,35 @@ pub(super) enum QueuedItem {
     Refuse(CloseCode),
     Depart,
     Message(Bytes),
+    /// A message that may overtake the ordered messages of its group.
+    Control(Bytes),
 }
 
 impl QueuedItem {
     const fn is_message(&self) -> bool {
-        matches!(self, Self::Message(_))
+        matches!(self, Self::Message(_) | Self::Control(_))
+    }
+
+    /// Returns whether even a control message must not overtake this item.
+    ///
+    /// Safety: the peer treats a message before the proof as a protocol violation, and ignores a
+    /// message before the hello.
+    const fn is_barrier(&self) -> bool {
+        !matches!(self, Self::Message(_))
+    }
+
+    fn len(&self) -> usize {
+        match self {
+            Self::Message(payload) | Self::Control(payload) => payload.len(),
+            Self::Offer { .. } | Self::Refuse(_) | Self::Depart => 0,
+        }
     }
 
     fn size(&self) -> usize {
-        match self {
-            Self::Message(payload) => payload.len() + MESSAGE_OVERHEAD,
-            Self::Offer { .. } | Self::Refuse(_) | Self::Depart => 0,
+        if self.is_message() {
+            cost(self.len())
+        } else {
+            0
         }
     }
 
@@ -63,7 +82,7 @@ impl QueuedItem {
             },
             Self::Refuse(code) => Item::Refuse { group, code },
             Self::Depart => Item::Depart(group),
-            Self::Message(payload) => Item::Message { group, payload },
+            Self::Message(payload) | Self::Control(payload) => Item::Message { group, payload },
         }
     }
 }
@@ -72,8 +91,8 @@ impl QueuedItem {
 struct SendQueue {
     queued: VecDeque<QueuedItem>,
     size: usize,
-    /// The number of queued items that are not messages.
-    handshakes: usize,
+    /// The number of queued items that are barriers.
+    barriers: usize,
     /// The number of bytes of the first message that have been sent.
     offset: usize,
 }
@@ -86,11 +105,20 @@ impl SendQueue {
     }
 }
 
-/// The outgoing items of one link: a FIFO queue for each group, a queue for the control messages of
-/// all groups, one ping and one pong.
+/// An item for the control stream.
+#[derive(Debug)]
+struct ControlItem {
+    group: GroupId,
+    item: QueuedItem,
+    /// The offset in the bulk stream that the item must follow, or zero.
+    after: u64,
+}
+
+/// The outgoing items of one link. The control stream has one queue for all groups, one ping and
+/// one pong. The bulk stream has a FIFO queue for each group.
 ///
-/// The control queue is served first. The other queues are served round-robin, one item or fragment
-/// at a time, so that one group's backlog does not block other groups.
+/// The control stream is served first. The groups' queues are served round-robin, about one
+/// fragment at a time, so that one group's backlog does not block other groups.
 ///
 /// While the total size exceeds [`QUEUED_BYTES_MAX`], the largest queue drops its newest message.
 /// Overload therefore affects only the group that causes it. Dropping an older message would make
@@ -99,16 +127,25 @@ impl SendQueue {
 pub(super) struct Outbox {
     send_queues: BTreeMap<GroupId, SendQueue>,
     size: usize,
-    control: VecDeque<(GroupId, Bytes)>,
+    control: VecDeque<ControlItem>,
+    /// The total length of the messages in `control`, in bytes.
+    control_len: usize,
+    dependencies: Dependencies,
     /// The group that was served last.
     last: Option<GroupId>,
+    /// The number of bytes that `last` may still send in its turn.
+    quantum: usize,
     ping: Option<u64>,
     pong: Option<u64>,
 }
 
 impl Outbox {
     pub(super) fn is_empty(&self) -> bool {
-        self.send_queues.is_empty() && !self.has_control()
+        !self.has_bulk() && !self.has_control()
+    }
+
+    pub(super) fn has_bulk(&self) -> bool {
+        !self.send_queues.is_empty()
     }
 
     /// Returns whether an item is queued that is sent regardless of the send window.
@@ -122,13 +159,58 @@ impl Outbox {
     }
 
     /// Queues an item for `group`. Returns the number of messages that were dropped to make room.
-    pub(super) fn push(&mut self, group: GroupId, queued: QueuedItem) -> u64 {
-        let size = queued.size();
-        let send_queue = self.send_queues.entry(group).or_default();
-        send_queue.size += size;
-        send_queue.handshakes += usize::from(!queued.is_message());
-        send_queue.queued.push_back(queued);
-        self.size += size;
+    pub(super) fn push(&mut self, group: GroupId, item: QueuedItem, window: &SendWindow) -> u64 {
+        let Some(after) = self.admit_to_control(group, &item, window) else {
+            return self.push_bulk(group, item);
+        };
+        if after > 0 && item.is_barrier() {
+            self.dependencies.of_mut(group).barriers = after;
+        }
+        self.control_len += item.len();
+        self.control.push_back(ControlItem { group, item, after });
+        0
+    }
+
+    /// Returns the offset that `item` must follow, or `None` if it must use the bulk stream.
+    fn admit_to_control(
+        &mut self,
+        group: GroupId,
+        item: &QueuedItem,
+        window: &SendWindow,
+    ) -> Option<u64> {
+        if item.len() > SHORT_LEN_MAX || self.control.len() == CONTROL_ITEMS_MAX {
+            return None;
+        }
+        let queue = self.send_queues.get(&group);
+        let earlier = self.dependencies.of(group);
+        let after = if let QueuedItem::Control(_) = item {
+            let may_overtake = queue.is_none_or(|queue| queue.barriers == 0);
+            may_overtake.then_some(earlier.barriers)?
+        } else {
+            let reserve = if earlier.items > 0 {
+                CONTROL_RESERVE
+            } else {
+                0
+            };
+            let has_room = window.accepts_ordered(self.control_len + reserve);
+            (queue.is_none() && has_room).then_some(earlier.items)?
+        };
+        (after == 0 || self.dependencies.try_reserve(after, cost(item.len()))).then_some(after)
+    }
+
+    fn push_bulk(&mut self, group: GroupId, item: QueuedItem) -> u64 {
+        let queue = self.send_queues.entry(group).or_default();
+        // Liveness: if each control message waited at the end of a backlog, the queue would always
+        // contain a barrier, and no control message would return to the control stream.
+        let last_barrier = match item {
+            QueuedItem::Control(_) => queue.queued.iter().rposition(QueuedItem::is_barrier),
+            _ => None,
+        };
+        let index = last_barrier.map_or(queue.queued.len(), |index| index + 1);
+        self.size += item.size();
+        queue.size += item.size();
+        queue.barriers += usize::from(item.is_barrier());
+        queue.queued.insert(index, item);
         let mut dropped = 0;
         while self.size > QUEUED_BYTES_MAX && self.drop_newest().is_some() {
             dropped += 1;
@@ -136,20 +218,9 @@ impl Outbox {
         dropped
     }
 
-    /// Queues a message ahead of the backlog. Returns the number of messages that were dropped to
-    /// make room.
-    pub(super) fn push_control(&mut self, group: GroupId, payload: Bytes) -> u64 {
-        // The message must not overtake this node's queued proof. The peer would treat that as a
-        // protocol violation.
-        let send_queue = self.send_queues.get(&group);
-        if send_queue.is_some_and(|queue| queue.handshakes > 0)
-            || self.control.len() == CONTROL_MESSAGES_MAX
-            || payload.len() > CONTROL_LEN_MAX
-        {
-            return self.push(group, QueuedItem::Message(payload));
-        }
-        self.control.push_back((group, payload));
-        0
+    /// Records that the peer has processed the bulk stream up to `offset`.
+    pub(super) fn acknowledge(&mut self, offset: u64) {
+        self.dependencies.acknowledge(offset);
     }
 
     /// Drops a message. A partly sent message is never dropped, because the peer would retain its
@@ -165,7 +236,7 @@ impl Outbox {
         let send_queue = self.send_queues.get_mut(&group)?;
         let queued = send_queue.queued.remove(at)?;
         send_queue.size -= queued.size();
-        send_queue.handshakes -= usize::from(!queued.is_message());
+        send_queue.barriers -= usize::from(queued.is_barrier());
         self.size -= queued.size();
         if send_queue.queued.is_empty() {
             self.send_queues.remove(&group);
@@ -176,13 +247,18 @@ impl Outbox {
     /// Discards the queued messages of `group`, and returns their number.
     pub(super) fn drop_messages(&mut self, group: GroupId) -> u64 {
         let before = self.control.len();
-        self.control.retain(|(of, _)| *of != group);
+        self.control
+            .retain(|it| it.group != group || !it.item.is_message());
+        self.control_len = self.control.iter().map(|it| it.item.len()).sum();
         let mut dropped = before - self.control.len();
         if let Some(send_queue) = self.send_queues.get_mut(&group) {
-            dropped += send_queue.queued.len() - send_queue.handshakes;
+            let before = send_queue.queued.len();
             send_queue.queued.retain(|queued| !queued.is_message());
+            send_queue.barriers = send_queue.queued.len();
+            dropped += before - send_queue.queued.len();
             self.size -= send_queue.size;
-            (send_queue.size, send_queue.offset) = (0, 0);
+            send_queue.size = 0;
+            send_queue.offset = 0;
             if send_queue.queued.is_empty() {
                 self.send_queues.remove(&group);
             }
@@ -200,49 +276,85 @@ impl Outbox {
         self.pong = Some(number);
     }
 
-    /// Builds the next frame. Also returns the number of the ping in the frame, if there is one.
-    ///
-    /// The groups' queues are served only until the frame has `room` bytes.
-    pub(super) fn next_frame(
-        &mut self,
-        ack: Option<Ack>,
-        room: usize,
-    ) -> Option<(Frame, Option<u64>)> {
+    /// Returns the number of the ping that the next control frame contains.
+    pub(super) const fn queued_ping(&self) -> Option<u64> {
+        self.ping
+    }
+
+    /// Builds the next frame of the control stream.
+    pub(super) fn control_frame(&mut self, ack: Option<Ack>) -> Frame {
         let mut frame = FrameBuilder::new();
-        let ping = self.ping.take();
         if let Some(number) = self.pong.take() {
             frame.push(Item::Pong(number));
         }
-        if let Some(number) = ping {
+        if let Some(number) = self.ping.take() {
             frame.push(Item::Ping(number));
         }
         if let Some(ack) = ack {
             frame.push(Item::Ack(ack));
         }
         while !frame.is_full()
-            && let Some((group, payload)) = self.control.pop_front()
+            && let Some(ControlItem { group, item, after }) = self.control.pop_front()
         {
-            frame.push(Item::Message { group, payload });
+            if after > 0 {
+                frame.push(Item::After(after));
+            }
+            self.control_len -= item.len();
+            frame.push(item.into_item(group));
         }
-        while !frame.is_full()
-            && frame.len() < room
-            && let Some(item) = self.next()
-        {
-            frame.push(item);
-        }
-        (!frame.is_empty()).then(|| (frame.finish(), ping))
+        frame.finish()
     }
 
-    fn next(&mut self) -> Option<Item> {
-        let after = self.last.map_or(Bound::Unbounded, Bound::Excluded);
-        let mut later = self.send_queues.range((after, Bound::Unbounded));
-        let (&group, _) = later
-            .next()
-            .or_else(|| self.send_queues.first_key_value())?;
-        self.last = Some(group);
+    /// Builds the bulk frame that follows the frames up to `sent`. The frame ends with the item at
+    /// which it reaches `room` bytes. The control queue must be empty.
+    pub(super) fn bulk_frame(&mut self, sent: Offsets, room: usize) -> Frame {
+        debug_assert!(self.control.is_empty(), "a bulk frame overtakes an item");
+        let mut frame = FrameBuilder::new();
+        frame.push(Item::After(sent.control));
+        // The peer processes whole frames, so any offset within this frame identifies it.
+        while let Some(item) = self.next(sent.bulk + 1) {
+            let before = frame.len();
+            frame.push(item);
+            self.quantum = self.quantum.saturating_sub(frame.len() - before);
+            if frame.is_full() || frame.len() >= room {
+                break;
+            }
+        }
+        frame.finish()
+    }
+
+    /// Returns the group whose turn it is. A turn is measured in bytes, because a group with many
+    /// short messages could otherwise never empty its queue.
+    fn next_group(&mut self) -> Option<GroupId> {
+        let continues = |group: GroupId| self.quantum > 0 && self.send_queues.contains_key(&group);
+        if !self.last.is_some_and(continues) {
+            let after = self.last.map_or(Bound::Unbounded, Bound::Excluded);
+            let mut later = self.send_queues.range((after, Bound::Unbounded));
+            let (&group, _) = later
+                .next()
+                .or_else(|| self.send_queues.first_key_value())?;
+            self.last = Some(group);
+            self.quantum = FRAGMENT_LEN;
+        }
+        self.last
+    }
+
+    /// Returns the next item for the bulk frame at `offset`.
+    fn next(&mut self, offset: u64) -> Option<Item> {
+        let group = self.next_group()?;
         let send_queue = self.send_queues.get_mut(&group)?;
-        let payload = match send_queue.queued.front()? {
-            QueuedItem::Message(payload) if payload.len() > FRAGMENT_LEN => payload,
+        let first = send_queue.queued.front()?;
+        let earlier = self.dependencies.of_mut(group);
+        earlier.items = offset;
+        if first.is_barrier() {
+            earlier.barriers = offset;
+        }
+        let payload = match first {
+            QueuedItem::Message(payload) | QueuedItem::Control(payload)
+                if payload.len() > FRAGMENT_LEN =>
+            {
+                payload
+            }
             _ => return Some(self.remove(group, 0)?.into_item(group)),
         };
         let (start, total) = (send_queue.offset, payload.len());
@@ -298,19 +410,19 @@ mod tests {
     }
 
     fn next_items(outbox: &mut Outbox) -> Vec<Item> {
-        let (frame, _) = outbox.next_frame(None, usize::MAX).unwrap();
+        let frame = outbox.bulk_frame(Offsets::default(), usize::MAX);
         outbox.check_invariants();
-        decode(&frame.body()).unwrap()
+        decode(&frame.body()).unwrap().split_off(1)
     }
 
     #[test]
     fn groups_are_served_round_robin_in_fifo_order() {
         let mut outbox = Outbox::default();
         for byte in 0..3 {
-            outbox.push(group(1), message(1, byte));
+            outbox.push_bulk(group(1), message(FRAGMENT_LEN / 2, byte));
         }
-        outbox.push(group(2), QueuedItem::Depart);
-        outbox.push(group(3), message(1, 9));
+        outbox.push_bulk(group(2), QueuedItem::Depart);
+        outbox.push_bulk(group(3), message(1, 9));
         let order: Vec<_> = next_items(&mut outbox)
             .into_iter()
             .map(|item| match item {
@@ -320,23 +432,23 @@ mod tests {
             })
             .collect();
         let one = |byte| (1, Some(byte));
-        assert_eq!(order, [one(0), (2, None), (3, Some(9)), one(1), one(2)]);
+        assert_eq!(order, [one(0), one(1), (2, None), (3, Some(9)), one(2)]);
         assert!(outbox.is_empty());
     }
 
     #[test]
     fn overflow_drops_messages_of_the_largest_queue() {
         let mut outbox = Outbox::default();
-        outbox.push(group(1), QueuedItem::Depart);
-        outbox.push(group(1), message(1 << 20, 0));
+        outbox.push_bulk(group(1), QueuedItem::Depart);
+        outbox.push_bulk(group(1), message(1 << 20, 0));
         let mut dropped = 0;
-        outbox.push(group(2), QueuedItem::Depart);
+        outbox.push_bulk(group(2), QueuedItem::Depart);
         for byte in 0..40 {
-            dropped += outbox.push(group(2), message(1 << 20, byte));
+            dropped += outbox.push_bulk(group(2), message(1 << 20, byte));
             outbox.check_invariants();
         }
         assert_eq!(dropped, 10);
-        assert_eq!(outbox.queued_bytes(group(1)), (1 << 20) + MESSAGE_OVERHEAD);
+        assert_eq!(outbox.queued_bytes(group(1)), cost(1 << 20));
         assert!(outbox.queued_bytes(group(2)) <= QUEUED_BYTES_MAX - outbox.queued_bytes(group(1)));
         assert_eq!(outbox.queued_bytes(group(3)), 0);
         let mut retained = Vec::new();
@@ -370,12 +482,13 @@ mod tests {
     fn frames_stay_near_the_target_length_and_within_the_limit() {
         let mut outbox = Outbox::default();
         for _ in 0..100 {
-            outbox.push(group(1), message(2_000, 1));
+            outbox.push_bulk(group(1), message(2_000, 1));
         }
-        outbox.push(group(2), message(FRAME_LEN_TARGET - 4_000, 1));
-        outbox.push(group(3), message(PAYLOAD_LEN_MAX, 1));
+        outbox.push_bulk(group(2), message(FRAME_LEN_TARGET - 4_000, 1));
+        outbox.push_bulk(group(3), message(PAYLOAD_LEN_MAX, 1));
         let mut sent = 0;
-        while let Some((frame, _)) = outbox.next_frame(None, usize::MAX) {
+        while outbox.has_bulk() {
+            let frame = outbox.bulk_frame(Offsets::default(), usize::MAX);
             let len = frame.body_len();
             assert!(len <= FRAME_LEN_MAX);
             assert!(len >= FRAME_LEN_TARGET || outbox.is_empty(), "{len} bytes");
@@ -387,24 +500,23 @@ mod tests {
     #[test]
     fn pings_and_pongs_come_first_and_once() {
         let mut outbox = Outbox::default();
-        outbox.push(group(1), QueuedItem::Depart);
+        outbox.push(group(1), QueuedItem::Depart, &SendWindow::default());
         for number in 1..=3 {
             outbox.ping(number);
             outbox.pong(10 + number);
         }
-        let (frame, ping) = outbox.next_frame(None, usize::MAX).unwrap();
-        assert_eq!(ping, Some(3));
+        let frame = outbox.control_frame(None);
         let items = [Item::Pong(13), Item::Ping(3), Item::Depart(group(1))];
         assert_eq!(decode(&frame.body()).unwrap(), items);
-        assert!(outbox.next_frame(None, usize::MAX).is_none());
+        assert!(outbox.is_empty());
     }
 
     #[test]
     fn ending_a_bond_drops_only_its_messages() {
         let mut outbox = Outbox::default();
-        outbox.push(group(1), message(10, 1));
-        outbox.push(group(1), QueuedItem::Depart);
-        outbox.push(group(2), message(10, 2));
+        outbox.push_bulk(group(1), message(10, 1));
+        outbox.push_bulk(group(1), QueuedItem::Depart);
+        outbox.push_bulk(group(2), message(10, 2));
         assert_eq!(outbox.drop_messages(group(1)), 1);
         outbox.check_invariants();
         let items = next_items(&mut outbox);
@@ -415,27 +527,33 @@ mod tests {
     #[test]
     fn control_messages_overtake_a_backlog_but_not_a_handshake() {
         let mut outbox = Outbox::default();
-        outbox.push(group(1), message(1 << 20, 0));
+        outbox.push_bulk(group(1), message(1 << 20, 0));
         next_items(&mut outbox);
-        outbox.push(group(2), QueuedItem::Depart);
+        outbox.push_bulk(group(2), QueuedItem::Depart);
         let vote = |number| Item::Message {
             group: group(number),
             payload: "vote".into(),
         };
-        outbox.push_control(group(2), "vote".into());
-        outbox.push_control(group(1), "vote".into());
-        let (frame, _) = outbox.next_frame(None, 0).unwrap();
+        outbox.push_bulk(group(2), message(1 << 20, 0));
+        for number in [2, 1] {
+            let item = QueuedItem::Control("vote".into());
+            outbox.push(group(number), item, &SendWindow::default());
+        }
+        let frame = outbox.control_frame(None);
         assert_eq!(decode(&frame.body()).unwrap(), [vote(1)]);
         let items = next_items(&mut outbox);
-        assert_eq!((&items[0], &items[2]), (&Item::Depart(group(2)), &vote(2)));
+        assert_eq!(items[..2], [Item::Depart(group(2)), vote(2)]);
     }
 
     #[test]
     fn overflow_spares_a_partly_sent_message() {
         let mut outbox = Outbox::default();
-        outbox.push(group(1), message(PAYLOAD_LEN_MAX, 0));
+        outbox.push_bulk(group(1), message(PAYLOAD_LEN_MAX, 0));
         next_items(&mut outbox);
-        assert_eq!(outbox.push(group(2), message(PAYLOAD_LEN_MAX - 1, 0)), 1);
+        assert_eq!(
+            outbox.push_bulk(group(2), message(PAYLOAD_LEN_MAX - 1, 0)),
+            1
+        );
         assert_eq!(outbox.queued_bytes(group(2)), 0);
     }
 }

@@ -1,5 +1,6 @@
-//! Runs bonds state machines on the test network, over reliable, ordered links with latency,
-//! partitions and stalls. The adapter panics if a frame or an event violates a guarantee.
+//! Runs bonds state machines on the test network, over links with latency, partitions and stalls.
+//! Each of a link's streams is reliable and ordered, and either one can be delayed. The adapter
+//! panics if a frame or an event violates a guarantee.
 //!
 //! Unit tests and the `bonds` fuzz target share this adapter. Methods identify nodes and groups by
 //! number, and panic if they require a node that is not running. This module requires the `testing`
@@ -8,6 +9,7 @@
 #![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod node;
+mod order;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +22,7 @@ use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::Side;
 
 pub use self::node::{BondsNode, instant_transport};
+use self::order::OrderChecker;
 use super::*;
 use crate::Priority;
 use crate::keys::{GroupKey, WriteAccess};
@@ -34,8 +37,8 @@ struct Wire {
     ends: [usize; 2],
     /// Whether each end still considers the link open.
     open: [bool; 2],
-    /// The arrival time of the last frame that each end has sent.
-    arrives: [Instant; 2],
+    /// The arrival time of the last frame that each end has sent, by stream.
+    arrives: [[Instant; 2]; 2],
 }
 
 /// The contents of a packet in a [`BondNetwork`].
@@ -71,13 +74,12 @@ pub struct BondNetwork {
     pub dials: u64,
     /// The one-way latency of all links, to which each frame adds up to 5 ms of jitter.
     pub latency: Duration,
-    /// The exclusive limit of the random payload lengths.
-    pub payload_len: usize,
     next_payload: u64,
-    /// The last payload that arrived, by receiver, sender and group.
-    arrived: BTreeMap<(usize, usize, GroupId), u64>,
-    /// Whether a node is handling a forged frame, whose payloads are arbitrary.
-    is_forging: bool,
+    /// The messages, by receiver, sender and group.
+    orders: BTreeMap<(usize, usize, GroupId), OrderChecker>,
+    /// Whether a frame was forged. Its items may be delivered later, and it shifts the offsets of
+    /// its stream, so the payloads and their order are then arbitrary.
+    has_forged: bool,
     /// The keys with which each node has ever been in each group.
     keys: BTreeMap<(usize, GroupId), BTreeSet<u8>>,
 }
@@ -115,10 +117,9 @@ impl BondNetwork {
             frames: 0,
             dials: 0,
             latency: Duration::from_millis(10),
-            payload_len: 4_000,
             next_payload: 0,
-            arrived: BTreeMap::new(),
-            is_forging: false,
+            orders: BTreeMap::new(),
+            has_forged: false,
             keys: BTreeMap::new(),
         }
     }
@@ -239,7 +240,7 @@ impl BondNetwork {
         self.wires.push(Wire {
             ends: [from, to],
             open: [true; 2],
-            arrives: [self.network.now + self.latency; 2],
+            arrives: [[self.network.now + self.latency; 2]; 2],
         });
         let mut exporter = [0; 32];
         exporter[..8].copy_from_slice(&link.0.to_le_bytes());
@@ -258,13 +259,19 @@ impl BondNetwork {
     }
 
     /// Delivers a frame that no node has sent on the node's newest link, if the node has a link.
-    pub fn forge(&mut self, index: usize, frame: Bytes) {
+    pub fn forge(&mut self, index: usize, stream: LinkStream, frame: Bytes) {
         let is_open = |wire: &Wire| (0..2).any(|end| wire.ends[end] == index && wire.open[end]);
         if let Some(newest) = self.wires.iter().rposition(is_open) {
             let link = LinkId(newest as u64);
-            self.is_forging = true;
-            self.input(index, Input::Frame { link, frame });
-            self.is_forging = false;
+            self.has_forged = true;
+            self.input(
+                index,
+                Input::Frame {
+                    link,
+                    stream,
+                    frame,
+                },
+            );
         }
     }
 
@@ -289,6 +296,18 @@ impl BondNetwork {
                 self.held_links.insert(link);
             } else {
                 self.held_links.remove(&link);
+            }
+        }
+    }
+
+    /// Delays the next frames that node `from` sends on `stream` by up to `delay`, as a lost packet
+    /// does.
+    pub fn delay(&mut self, from: usize, stream: LinkStream, delay: Duration) {
+        let until = self.now + self.latency + delay;
+        for wire in &mut self.wires {
+            if let Some(end) = wire.ends.iter().position(|end| *end == from) {
+                let arrives = &mut wire.arrives[end][stream as usize];
+                *arrives = until.max(*arrives);
             }
         }
     }
@@ -329,30 +348,36 @@ impl BondNetwork {
         !self.rejected.contains(&(index, other))
     }
 
-    /// Sends a unique message. Returns `false` if there was no bond.
-    pub fn send(&mut self, from: usize, number: u8, to: usize, can_wait: bool) -> bool {
-        self.next_payload += 1;
-        let mut payload = self.next_payload.to_le_bytes().to_vec();
-        payload.resize(
-            self.rng.random_range(8..self.payload_len),
-            self.next_payload as u8,
-        );
-        let (group, peer) = (group(number), self.ids[to]);
+    /// Sends a unique, short message. Returns `false` if there was no bond.
+    pub fn send(&mut self, from: usize, number: u8, to: usize, priority: Priority) -> bool {
+        let len = self.rng.random_range(8..4_000);
         let is_bonded = self.is_bonded(from, number, to);
-        self.input(
-            from,
-            Input::Send {
-                group,
-                peer,
-                payload: payload.into(),
-                priority: if can_wait {
-                    Priority::Deferred
-                } else {
-                    Priority::Normal
-                },
-            },
-        );
+        self.send_sized(from, number, to, priority, len);
         is_bonded
+    }
+
+    /// Sends a unique message of `len` bytes, which must be at least eight.
+    pub fn send_sized(
+        &mut self,
+        from: usize,
+        number: u8,
+        to: usize,
+        priority: Priority,
+        len: usize,
+    ) {
+        self.next_payload += 1;
+        let mut payload = vec![self.next_payload as u8; len];
+        payload[..8].copy_from_slice(&self.next_payload.to_le_bytes());
+        let group = group(number);
+        let order = self.orders.entry((to, from, group)).or_default();
+        order.sent(self.next_payload, priority);
+        let input = Input::Send {
+            group,
+            peer: self.ids[to],
+            payload: payload.into(),
+            priority,
+        };
+        self.input(from, input);
     }
 
     /// Returns a running node.
@@ -377,12 +402,18 @@ impl BondNetwork {
         self.post_at(at, node, node, payload);
     }
 
-    /// Sends an input to the other end of a link, behind all earlier ones. Returns that end's node.
+    /// Sends an input to the other end of a link, and returns that end's node. A frame follows the
+    /// earlier frames of its stream, and any other input follows all earlier frames.
     fn transmit(&mut self, from: usize, link: LinkId, jitter: Duration, input: Input) -> usize {
         let at = self.now + self.latency + jitter;
         let (wire, end) = self.end(link, from);
-        wire.arrives[end] = wire.arrives[end].max(at);
-        let (at, to) = (wire.arrives[end], wire.ends[1 - end]);
+        let streams = match &input {
+            Input::Frame { stream, .. } => &mut wire.arrives[end][*stream as usize..][..1],
+            _ => &mut wire.arrives[end][..],
+        };
+        let at = streams.iter().copied().fold(at, Instant::max);
+        streams.fill(at);
+        let to = wire.ends[1 - end];
         self.post_at(at, from, to, BondPayload::OnLink(link, input));
         to
     }
@@ -409,18 +440,27 @@ impl Adapter<BondsNode, BondPayload> for BondNetwork {
             Output::ValidateTickets { group, peer } => {
                 self.after_latencies(2, index, BondPayload::Validated(group, self.index(peer)));
             }
-            Output::Send { link, frame } => {
+            Output::Send {
+                link,
+                stream,
+                frame,
+            } => {
                 self.frames += 1;
                 let jitter = Duration::from_micros(self.rng.random_range(0..5_000));
                 let frame = frame.body();
-                let peer = self.transmit(index, link, jitter, Input::Frame { link, frame });
+                let input = Input::Frame {
+                    link,
+                    stream,
+                    frame,
+                };
+                let peer = self.transmit(index, link, jitter, input);
                 // The confirmation comes from the peer, so that a stall holds it too.
                 let at = self.now + jitter;
                 self.post_at(
                     at,
                     peer,
                     index,
-                    BondPayload::OnLink(link, Input::Sent(link)),
+                    BondPayload::OnLink(link, Input::Sent(link, stream)),
                 );
             }
             Output::Close { link, code, .. } => {
@@ -442,20 +482,20 @@ impl Adapter<BondsNode, BondPayload> for BondNetwork {
                 peer,
                 payload,
                 ..
-            } if !self.is_forging => {
+            } if !self.has_forged => {
                 let number = u64::from_le_bytes(payload[..8].try_into().unwrap());
                 let is_intact = payload[8..] == vec![number as u8; payload.len() - 8];
                 assert!(is_intact, "corrupt payload");
-                let last = self
-                    .arrived
-                    .insert((index, self.index(peer), group), number);
-                assert!(last < Some(number), "a message was duplicated or reordered");
+                let route = (index, self.index(peer), group);
+                self.orders.entry(route).or_default().arrived(number);
             }
             // The peer may have left the group or changed its key since it sent its proof.
             Output::Event(Event::Bonded { group, peer, .. }) => {
                 let theirs = &self.keys[&(self.index(peer), group)];
                 let is_shared = !self.keys[&(index, group)].is_disjoint(theirs);
                 assert!(is_shared, "nodes with different keys have bonded");
+                let route = (self.index(peer), index, group);
+                self.orders.entry(route).or_default().bonded();
             }
             Output::Message { .. } | Output::Receiving(..) | Output::Event(_) => {}
         }

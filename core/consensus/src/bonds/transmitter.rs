@@ -10,14 +10,14 @@ use smalti_base::time::{Duration, Instant};
 use super::config::Config;
 use super::io::{LinkId, Output, UnbondReason};
 use super::link::LinkClosure;
-use super::messages::Ack;
+use super::messages::{Ack, LinkStream, Offsets};
 use super::outbox::{Outbox, QueuedItem};
 use super::peer::BondsContext;
 use super::window::{Receipts, SendWindow};
 use crate::Priority;
 
-/// The maximum number of frames that the transport has not accepted yet. The transport writes one
-/// frame while the next one is ready.
+/// The maximum number of frames per stream that the transport has not accepted yet. The transport
+/// writes one frame while the next one is ready.
 pub(super) const FRAMES_IN_FLIGHT_MAX: usize = 2;
 
 /// The maximum number of unanswered pings that are tracked.
@@ -40,8 +40,8 @@ pub(super) struct Transmitter {
     is_urgent: bool,
     /// The deadline for sending the non-urgent items.
     batch_until: Instant,
-    /// The submission time of each frame that the transport has not accepted yet.
-    in_flight: VecDeque<Instant>,
+    /// The submission time of each frame that the transport has not accepted yet, by stream.
+    in_flight: [VecDeque<Instant>; 2],
     /// The time at which the last frame was passed to the transport.
     sent_at: Instant,
     last_contact: Instant,
@@ -66,7 +66,7 @@ impl Transmitter {
             receipts: Receipts::default(),
             is_urgent: false,
             batch_until: Instant::FAR_FUTURE,
-            in_flight: VecDeque::new(),
+            in_flight: Default::default(),
             sent_at: now,
             last_contact: now,
             next_ping_at: now + first,
@@ -95,7 +95,7 @@ impl Transmitter {
     /// make room.
     pub(super) fn enqueue(&mut self, group: GroupId, item: QueuedItem) -> u64 {
         self.is_urgent = true;
-        self.outbox.push(group, item)
+        self.outbox.push(group, item, &self.window)
     }
 
     /// Queues a message. Returns the number of messages that were dropped to make room.
@@ -106,24 +106,16 @@ impl Transmitter {
         priority: Priority,
         config: &Config,
     ) -> u64 {
-        // Reorder messages only if the link is congested. Each step ends with a flush, so an urgent
-        // item that is still queued indicates congestion.
-        let is_congested = self.is_urgent
-            || self.window.room() == 0
-            || self.in_flight.len() >= FRAMES_IN_FLIGHT_MAX;
-        // A group without a backlog need not wait for the bulk data of other groups. Its messages
-        // stay in order, because the control queue is served first.
-        let is_idle = || self.queued_bytes(group) == 0 && self.window.allows_overdraft();
-        if is_congested && (priority == Priority::Control || is_idle()) {
-            self.is_urgent = true;
-            return self.outbox.push_control(group, payload);
-        }
         if priority == Priority::Deferred {
             self.batch_until = self.batch_until.min(now + config.batch_delay);
         } else {
             self.is_urgent = true;
         }
-        self.outbox.push(group, QueuedItem::Message(payload))
+        let item = match priority {
+            Priority::Control => QueuedItem::Control(payload),
+            Priority::Normal | Priority::Deferred => QueuedItem::Message(payload),
+        };
+        self.outbox.push(group, item, &self.window)
     }
 
     /// Discards the queued messages of `group`, and returns their number.
@@ -134,14 +126,30 @@ impl Transmitter {
     /// Sends the frames that are due, as far as the transport and the send window allow.
     pub(super) fn flush(&mut self, now: Instant, shared: &mut BondsContext) {
         self.window.expire(now, self.horizon(&shared.config));
-        while self.is_urgent && self.can_send() {
-            self.send_frame(now, self.window.frame_room(), shared);
+        while self.is_urgent
+            && let Some(stream) = self.ready_stream()
+        {
+            self.send_frame(now, stream, self.window.frame_room(), shared);
+        }
+        if self.next_stream().is_none() {
+            self.is_urgent = false;
+            self.batch_until = Instant::FAR_FUTURE;
         }
     }
 
-    fn can_send(&self) -> bool {
-        self.in_flight.len() < FRAMES_IN_FLIGHT_MAX
-            && (self.window.room() > 0 || self.outbox.has_control() || self.receipts.is_due())
+    /// Returns the stream of the next frame, or `None` if nothing is queued.
+    fn next_stream(&self) -> Option<LinkStream> {
+        if self.outbox.has_control() || self.receipts.is_due() {
+            return Some(LinkStream::Control);
+        }
+        self.outbox.has_bulk().then_some(LinkStream::Bulk)
+    }
+
+    /// Returns the stream of the next frame if that frame can be sent now.
+    fn ready_stream(&self) -> Option<LinkStream> {
+        let stream = self.next_stream()?;
+        let has_room = stream == LinkStream::Control || self.window.room() > 0;
+        (has_room && self.in_flight[stream as usize].len() < FRAMES_IN_FLIGHT_MAX).then_some(stream)
     }
 
     /// Returns the period over which the rate of the path is measured.
@@ -152,48 +160,58 @@ impl Transmitter {
 
     /// Sends all queued items, ignoring the limit of frames in flight and the send window.
     pub(super) fn flush_all(&mut self, now: Instant, shared: &mut BondsContext) {
-        self.is_urgent = true;
-        while self.is_urgent {
-            self.send_frame(now, usize::MAX, shared);
+        while let Some(stream) = self.next_stream() {
+            self.send_frame(now, stream, usize::MAX, shared);
         }
     }
 
-    /// Passes one frame of queued items to the transport.
-    fn send_frame(&mut self, now: Instant, room: usize, shared: &mut BondsContext) {
-        if let Some((frame, ping)) = self.outbox.next_frame(self.receipts.take(), room) {
-            self.window.sent(now, frame.body_len());
-            if let Some(number) = ping {
-                if self.pings.len() == PINGS_MAX {
-                    self.pings.pop_front();
+    /// Passes one frame of queued items to the transport. `room` limits a bulk frame.
+    fn send_frame(
+        &mut self,
+        now: Instant,
+        stream: LinkStream,
+        room: usize,
+        shared: &mut BondsContext,
+    ) {
+        let frame = match stream {
+            LinkStream::Control => {
+                if let Some(number) = self.outbox.queued_ping() {
+                    if self.pings.len() == PINGS_MAX {
+                        self.pings.pop_front();
+                    }
+                    self.pings.push_back((number, now));
                 }
-                self.pings.push_back((number, now));
+                self.outbox.control_frame(self.receipts.take())
             }
-            self.in_flight.push_back(now);
-            self.sent_at = now;
-            let link = self.link;
-            shared.outputs.push_back(Output::Send { link, frame });
-        }
-        if self.outbox.is_empty() {
-            self.is_urgent = false;
-            self.batch_until = Instant::FAR_FUTURE;
-        }
+            LinkStream::Bulk => self.outbox.bulk_frame(self.window.sent(), room),
+        };
+        self.window.record_sent(now, stream, frame.body_len());
+        self.in_flight[stream as usize].push_back(now);
+        self.sent_at = now;
+        let link = self.link;
+        shared.outputs.push_back(Output::Send {
+            link,
+            stream,
+            frame,
+        });
     }
 
-    /// Records that the transport has accepted the oldest frame.
-    pub(super) fn sent(&mut self) {
-        self.in_flight.pop_front();
+    /// Records that the transport has accepted the oldest frame of `stream`.
+    pub(super) fn sent(&mut self, stream: LinkStream) {
+        self.in_flight[stream as usize].pop_front();
     }
 
-    /// Records that a frame of `len` bytes has arrived.
-    pub(super) fn record_received(&mut self, now: Instant, len: usize, config: &Config) {
+    /// Records that a frame has arrived, and that those up to `offsets` have been processed.
+    pub(super) fn record_received(&mut self, now: Instant, offsets: Offsets, config: &Config) {
         self.detect_pause(now, config);
         self.last_contact = now;
-        self.receipts.received(now, len, self.horizon(config));
+        self.receipts.received(now, offsets, self.horizon(config));
         self.is_urgent |= self.receipts.is_due();
     }
 
     pub(super) fn on_ack(&mut self, now: Instant, ack: Ack) {
         self.window.on_ack(now, ack);
+        self.outbox.acknowledge(self.window.acknowledged().bulk);
     }
 
     /// Handles a ping from the peer, and queues a pong if one is due.
@@ -233,7 +251,7 @@ impl Transmitter {
     fn detect_pause(&mut self, now: Instant, config: &Config) {
         if now.since(self.deadline()) > config.heartbeat_interval {
             self.last_contact = now;
-            self.in_flight.iter_mut().for_each(|at| *at = now);
+            self.in_flight.iter_mut().flatten().for_each(|at| *at = now);
             self.window.restart_wait(now);
         }
     }
@@ -275,8 +293,9 @@ impl Transmitter {
         if now.since(self.last_contact) >= timeout {
             return Err(LinkClosure::timed_out(UnbondReason::HeartbeatTimeout));
         }
-        let waits = [self.in_flight.front().copied(), self.window.waiting_since()];
-        if waits.iter().flatten().any(|at| now.since(*at) >= timeout) {
+        let frames = self.in_flight.iter().flatten().copied();
+        let mut waits = frames.chain(self.window.waiting_since());
+        if waits.any(|at| now.since(at) >= timeout) {
             return Err(LinkClosure::timed_out(UnbondReason::Stalled));
         }
         self.next_ping += 1;
@@ -291,7 +310,7 @@ impl Transmitter {
         self.outbox.check_invariants();
         let is_batching = !self.is_urgent && self.batch_until < Instant::FAR_FUTURE;
         assert!(
-            self.outbox.is_empty() || is_batching || !self.can_send(),
+            self.outbox.is_empty() || is_batching || self.ready_stream().is_none(),
             "items are queued although the transport has capacity"
         );
     }

@@ -7,9 +7,8 @@ use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
-use super::protocol::{
-    ClientMessage, GatewayMessage, GatewayStatus, MESSAGE_LEN_MAX, READ_WINDOW, READS_MAX,
-};
+use super::protocol::{ClientMessage, GatewayMessage, GatewayStatus, MESSAGE_LEN_MAX, READS_MAX};
+use super::window::READ_WINDOW_MIN;
 use crate::replica::{Applied, SessionClient};
 use crate::{
     CallId, Commands, Config, Index, Outcome, Rejection, SEQUENCE_MAX, SessionOwner, Term, Version,
@@ -461,7 +460,7 @@ impl ClientMachine {
         let (leader, term) = leader.unzip();
         let outgoing = self.session.outgoing(now, leader, term.unwrap_or_default());
         let messages = &mut self.messages;
-        if self.unreported >= READ_WINDOW / 4 {
+        if self.unreported >= READ_WINDOW_MIN / 4 {
             messages.push(ClientMessage::Received(std::mem::take(
                 &mut self.unreported,
             )));

@@ -13,13 +13,14 @@ mod selection;
 mod stream;
 #[cfg(all(test, feature = "testing"))]
 mod tests;
+mod window;
 
 pub use self::client::{ClientMachine, ReadAnswer, ReadFailure, ReadMode};
 pub(crate) use self::gateway::{Forwarded, GatewayMachine};
 pub use self::protocol::{
     CLIENTS_ALPN, ClientId, ClientMessage, ClientRequest, FRAGMENT_LEN, GatewayAccepted,
-    GatewayMessage, GatewayRefusal, GatewayStatus, IDLE_INTERVAL, MESSAGE_LEN_MAX, READ_WINDOW,
-    Service, WATCHES_MAX,
+    GatewayMessage, GatewayRefusal, GatewayStatus, IDLE_INTERVAL, MESSAGE_LEN_MAX, Service,
+    WATCHES_MAX,
 };
 pub use self::selection::MemberSelection;
 pub use self::stream::{ClientStream, GatewayHealth, OFFLINE_TIMEOUT};

@@ -28,12 +28,6 @@ pub const MESSAGE_LEN_MAX: usize = 2 * COMMAND_LEN_MAX + (512 << 10);
 /// The maximum number of bytes of a result in one message.
 pub const FRAGMENT_LEN: usize = 32 << 10;
 
-/// The number of bytes of results that a gateway sends before it waits for a
-/// [`ClientMessage::Received`]. The outcomes of commands, such as the renewal of a lease, wait
-/// behind these bytes. The much larger window of the transport would delay them for seconds on a
-/// slow path.
-pub const READ_WINDOW: usize = 256 << 10;
-
 /// The maximum number of concurrent reads of one client.
 pub(super) const READS_MAX: usize = 4_096;
 

@@ -7,8 +7,9 @@ use smalti_base::time::{Duration, Instant};
 
 use super::protocol::{
     ClientMessage, FRAGMENT_LEN, GatewayMessage, GatewayRefusal, IDLE_INTERVAL, MESSAGE_LEN_MAX,
-    READ_WINDOW, READS_MAX, WATCHES_MAX,
+    READS_MAX, WATCHES_MAX,
 };
+use super::window::{READ_WINDOW_MIN, ReadWindow};
 use crate::replica::Applied;
 use crate::{Index, Version};
 
@@ -57,8 +58,7 @@ pub struct ClientStream {
     reports: VecDeque<GatewayMessage>,
     outputs_bytes: usize,
     results: VecDeque<GatewayMessage>,
-    /// The number of sent bytes of results that the client has not reported yet.
-    in_flight: usize,
+    window: ReadWindow,
     check_at: Instant,
     /// The applied index, the commit index and the unsent bytes at the last check.
     checked: (Index, Index, usize),
@@ -99,7 +99,7 @@ impl ClientStream {
     ///
     /// # Errors
     /// Fails if the client exceeds a limit, or uses an id twice.
-    pub fn receive(&mut self, message: &ClientMessage) -> Result<(), &'static str> {
+    pub fn receive(&mut self, now: Instant, message: &ClientMessage) -> Result<(), &'static str> {
         self.incomplete = None;
         match message {
             ClientMessage::Read { id, .. } | ClientMessage::Watch { id, .. }
@@ -139,7 +139,7 @@ impl ClientStream {
                 self.end(*id);
             }
             ClientMessage::Received(bytes) => {
-                self.in_flight = self.in_flight.saturating_sub(*bytes);
+                self.window.record_report(now, *bytes);
             }
             _ => {}
         }
@@ -175,7 +175,7 @@ impl ClientStream {
     /// that a slow client retains neither results nor views.
     #[must_use]
     pub fn has_room(&self, unsent: usize) -> bool {
-        self.results.is_empty() && self.in_flight < READ_WINDOW && unsent < READ_WINDOW
+        self.results.is_empty() && !self.window.is_full() && unsent < READ_WINDOW_MIN
     }
 
     /// Returns the id and the query of the next read to run.
@@ -217,12 +217,12 @@ impl ClientStream {
     }
 
     /// Returns the next message, unless the transport has enough `unsent` bytes.
-    pub fn poll_message(&mut self, unsent: usize) -> Option<GatewayMessage> {
+    pub fn poll_message(&mut self, now: Instant, unsent: usize) -> Option<GatewayMessage> {
         // The client must not conclude that its messages are lost.
         if !self.accepts_messages() {
             self.incomplete = None;
         }
-        if unsent >= READ_WINDOW {
+        if unsent >= READ_WINDOW_MIN {
             return None;
         }
         if let Some(report) = self.reports.pop_front() {
@@ -233,11 +233,11 @@ impl ClientStream {
             return Some(report);
         }
         if let GatewayMessage::Part(_, rest) = self.results.front_mut()? {
-            if self.in_flight >= READ_WINDOW {
+            if self.window.is_full() {
                 return None;
             }
             self.stalls = 0;
-            self.in_flight += rest.len().min(FRAGMENT_LEN);
+            self.window.record_sent(now, rest.len().min(FRAGMENT_LEN));
             if rest.len() > FRAGMENT_LEN {
                 return Some(GatewayMessage::Fragment(rest.split_to(FRAGMENT_LEN)));
             }
@@ -271,7 +271,7 @@ impl ClientStream {
         let (applied, committed, before) = std::mem::replace(&mut self.checked, checked);
         // A member that cannot apply still answers the failure detector.
         let is_stuck = health.applied == applied && applied < committed;
-        let is_stalled = (before > 0 && unsent >= before) || self.in_flight >= READ_WINDOW;
+        let is_stalled = (before > 0 && unsent >= before) || self.window.is_full();
         self.stalls = if is_stalled { self.stalls + 1 } else { 0 };
         health.refusal.map_or(Ok(()), Err)?;
         if is_stuck || self.stalls > STALLED_INTERVALS_MAX {

@@ -126,7 +126,8 @@ pub struct Config {
     /// only if a probe then shows that they were lost. Default: 2 s.
     #[serde(with = "humantime_serde")]
     pub forward_timeout: Duration,
-    /// The time after which a strong read fails if no quorum has confirmed it. Default: 2 s.
+    /// The time after which a strong read fails if no quorum has confirmed it. A confirmed read
+    /// waits for the local replica until the command timeout. Default: 2 s.
     #[serde(with = "humantime_serde")]
     pub query_timeout: Duration,
     /// The maximum number of entries per request during catch-up. A response ends at about 256 KiB,

@@ -17,7 +17,8 @@ pub struct ReplicationLimits {
     /// The maximum number of in-flight appends per member, which bounds the overhead of small
     /// appends.
     pub in_flight_appends: usize,
-    /// The size of the in-flight entries, in bytes, that can noticeably delay the next append.
+    /// The size of the in-flight entries, in bytes, at which they may be on the bulk stream of the
+    /// link. Rounds and commits are then also sent in heartbeats, which overtake that stream.
     pub backlog_bytes: usize,
     /// A follower that lacks more entries than this fetches them from all members, and not only
     /// from the leader.
@@ -32,7 +33,7 @@ impl ReplicationLimits {
         probe_bytes: 4 << 10,
         in_flight_bytes: 8 << 20,
         in_flight_appends: 1_024,
-        backlog_bytes: 64 << 10,
+        backlog_bytes: 4 << 10,
         catch_up_entries: 1_024,
     };
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use smalti_base::id::PeerId;
-use smalti_base::time::Instant;
+use smalti_base::time::{Duration, Instant};
 
 use super::config::LeadershipPreference;
 use super::conflict::Conflict;
@@ -79,8 +79,10 @@ pub enum Input {
     ExecuteInTerm(Term, CallId, Commands),
     /// Cancels a command, unless it has already been applied.
     Cancel(CallId),
-    /// Starts a linearizable read.
-    Read(ReadId),
+    /// Starts a linearizable read, which fails unless a quorum confirms it within the query
+    /// timeout. A confirmed read waits for the replica until the longer of the query timeout and
+    /// this duration has passed since its start.
+    Read(ReadId, Duration),
     /// Transfers leadership to this voter, or to the most preferred voter if `None`. The result is
     /// reported by [`Event::TransferEnded`]. Ignored until the result of the previous request is
     /// reported.
@@ -279,6 +281,9 @@ pub enum ReadError {
     /// No quorum confirmed the leader in time.
     #[error("timed out waiting for a quorum to confirm the read; retry it")]
     TimedOut,
+    /// The read was confirmed, but the replica did not apply the earlier commands in time.
+    #[error("timed out waiting for the replica to catch up")]
+    Lagging,
     /// The group has stopped on this node.
     #[error("the group has stopped on this node")]
     Stopped,

@@ -95,7 +95,7 @@ pub enum Priority {
     Deferred,
     /// The message is sent in order, as soon as possible.
     Normal,
-    /// The message is short, and overtakes the queued messages if the link is congested.
+    /// The message is short, and overtakes a backlog. No later message overtakes it.
     Control,
 }
 
@@ -251,12 +251,15 @@ pub enum Message {
         leader_timeout: Duration,
     },
     /// Asserts the sender's leadership while its appends may be delayed by a backlog. The message
-    /// does not refer to the log, so it can overtake them.
+    /// refers only to acknowledged entries, so it can overtake the appends.
     Heartbeat {
         /// The leader's term.
         term: Term,
-        /// The leader's latest [round](Append::round).
+        /// The leader's latest [round](Append::round), or [`Append::NO_ROUND`] if the heartbeat
+        /// needs no reply.
         round: u64,
+        /// The last committed entry that the addressee has acknowledged.
+        commit: Position,
     },
     /// The response to a heartbeat. The sender follows the addressee in this term.
     HeartbeatReply {

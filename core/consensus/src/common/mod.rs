@@ -25,6 +25,7 @@ mod status;
 mod store;
 pub mod stored;
 mod surviving_state;
+pub(crate) mod throughput;
 mod types;
 mod version_limit;
 

@@ -2,7 +2,7 @@
 
 use smalti_base::id::PeerId;
 use smalti_base::mutant;
-use smalti_base::time::Instant;
+use smalti_base::time::{Duration, Instant};
 
 use super::lifecycle::Lifecycle;
 use super::machine::GroupMachine;
@@ -93,7 +93,7 @@ impl GroupMachine {
             Input::ExecuteMany(first, commands) => self.execute_many(now, first, commands),
             Input::ExecuteInTerm(term, first, all) => self.execute_in_term(term, first, all),
             Input::Cancel(call) => node.calls.client_mut().cancel(call),
-            Input::Read(id) => self.read(now, id),
+            Input::Read(id, timeout) => self.read(now, id, timeout),
 
             Input::Create(creation) => self.create(now, creation),
             Input::Confirm(generation) => self.with_member(|it, _| it.confirm(generation)),
@@ -137,7 +137,7 @@ impl GroupMachine {
             Input::ExecuteMany(first, commands) | Input::ExecuteInTerm(_, first, commands) => {
                 self.reject((first, commands.count()), &Rejection::Stopped);
             }
-            Input::Read(id) => {
+            Input::Read(id, _) => {
                 let output = Output::ReadFailed(id, ReadError::Stopped);
                 self.node.ctx.outputs.push_back(output);
             }
@@ -185,13 +185,16 @@ impl GroupMachine {
         });
     }
 
-    fn read(&mut self, now: Instant, id: ReadId) {
+    fn read(&mut self, now: Instant, id: ReadId, timeout: Duration) {
         let node = &mut self.node;
         match node
             .reads
             .start(now, ReadOrigin::Caller(id), node.ctx.config.query_timeout)
         {
-            Ok(_) => self.with_member(|it, node| it.expect_leader_response(now, &mut node.ctx)),
+            Ok(number) => {
+                node.reads.wait_for_replica(number, now + timeout);
+                self.with_member(|it, node| it.expect_leader_response(now, &mut node.ctx));
+            }
             Err(_) => node
                 .ctx
                 .outputs

@@ -387,9 +387,14 @@ impl GroupMember {
                 raft.on_append_reply(ctx, now, from, reply);
                 raft.advance_transfer(ctx, now);
             }
-            Message::Heartbeat { term, round } => {
+            Message::Heartbeat {
+                term,
+                round,
+                commit,
+            } => {
                 if !self.recovery.blocks(&from) {
-                    raft.on_heartbeat(ctx, now, from, term, round);
+                    raft.on_heartbeat(ctx, now, from, term, round, commit);
+                    self.advance_catch_up(now, node);
                 }
             }
             Message::HeartbeatReply { term, round } => {
@@ -485,8 +490,12 @@ impl GroupMember {
         if self.applier.is_backlogged(&node.ctx) {
             // The leader waits for the acknowledgement of the entries in flight, and repeats them
             // once this member reports the gap.
-            let (term, round) = (append.term, append.round);
-            return self.on_member_message(now, node, from, Message::Heartbeat { term, round });
+            let heartbeat = Message::Heartbeat {
+                term: append.term,
+                round: append.round,
+                commit: Position::ZERO,
+            };
+            return self.on_member_message(now, node, from, heartbeat);
         }
         self.report_missing_events(node);
         let (commit, first_retained) = (append.commit, append.first_retained);
@@ -501,14 +510,21 @@ impl GroupMember {
         }
         if !self.recovery.blocks(&from) && self.raft.on_append(&mut node.ctx, now, from, append) {
             self.on_gap(now, node, from, commit, first_retained);
-        } else if let Some(catch_up) = self.downloads.catch_up_mut()
+        } else {
+            self.advance_catch_up(now, node);
+        }
+        Ok(())
+    }
+
+    /// Reports the commit index to a running catch-up, so that it installs no older snapshot.
+    fn advance_catch_up(&mut self, now: Instant, node: &LocalNode) {
+        if let Some(catch_up) = self.downloads.catch_up_mut()
             && let index = self.raft.commit()
             && let Some(term) = self.raft.log().term_at(index)
             && !mutant!(node.ctx.config, SnapshotOverNewerLog)
         {
             catch_up.advance(now, Position { term, index });
         }
-        Ok(())
     }
 
     /// Handles an append from `leader` before which entries are missing.

@@ -32,8 +32,10 @@ pub(crate) struct PendingReads {
     pending: BTreeMap<u64, PendingRead>,
     unsent: Vec<u64>,
     ready_at: BTreeSet<(Index, u64)>,
-    /// The deadlines in ascending order. All reads have the same timeout.
+    /// The deadlines of the confirmations in ascending order. All reads have the same timeout.
     deadlines: VecDeque<(Instant, u64)>,
+    /// The final deadlines of the confirmed reads that have outlasted that timeout.
+    lagging: BTreeSet<(Instant, u64)>,
     /// The leader and the term to which the requests were sent.
     sent_to: Option<(Member, Term)>,
     retry_at: Option<Instant>,
@@ -44,6 +46,8 @@ struct PendingRead {
     origin: ReadOrigin,
     /// The read index, once the leader has returned it.
     index: Option<Index>,
+    /// The time until which the read waits for the replica if it has been confirmed.
+    waits_until: Instant,
 }
 
 /// The error returned if too many reads are pending.
@@ -58,6 +62,7 @@ impl PendingReads {
             unsent: Vec::new(),
             ready_at: BTreeSet::new(),
             deadlines: VecDeque::new(),
+            lagging: BTreeSet::new(),
             sent_to: None,
             retry_at: None,
         }
@@ -91,11 +96,19 @@ impl PendingReads {
             PendingRead {
                 origin,
                 index: None,
+                waits_until: now,
             },
         );
         self.unsent.push(number);
         self.deadlines.push_back((now + timeout, number));
         Ok(number)
+    }
+
+    /// Lets a read wait for the replica until `deadline`, if it is confirmed in time.
+    pub(crate) fn wait_for_replica(&mut self, number: u64, deadline: Instant) {
+        if let Some(read) = self.pending.get_mut(&number) {
+            read.waits_until = deadline;
+        }
     }
 
     /// Returns whether the read has neither completed nor failed.
@@ -159,13 +172,20 @@ impl PendingReads {
     /// Fails the reads that have timed out.
     pub(crate) fn expire(&mut self, now: Instant, outputs: &mut VecDeque<Output>) {
         while let Some((deadline, number)) = self.deadlines.front().copied() {
-            if self.pending.contains_key(&number) {
-                if deadline > now {
-                    return;
+            match self.pending.get(&number) {
+                Some(_) if deadline > now => break,
+                Some(read) if read.index.is_some() => {
+                    self.lagging.insert((read.waits_until, number));
                 }
-                self.fail(number, ReadError::TimedOut, outputs);
+                Some(_) => self.fail(number, ReadError::TimedOut, outputs),
+                None => {}
             }
             self.deadlines.pop_front();
+        }
+        while let Some(&(deadline, number)) = self.lagging.first()
+            && deadline <= now
+        {
+            self.fail(number, ReadError::Lagging, outputs);
         }
     }
 
@@ -194,7 +214,12 @@ impl PendingReads {
     }
 
     fn remove(&mut self, number: u64) -> Option<ReadOrigin> {
-        let PendingRead { origin, index } = self.pending.remove(&number)?;
+        let PendingRead {
+            origin,
+            index,
+            waits_until,
+        } = self.pending.remove(&number)?;
+        self.lagging.remove(&(waits_until, number));
         if let Some(index) = index {
             self.ready_at.remove(&(index, number));
         }
@@ -203,6 +228,48 @@ impl PendingReads {
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         let deadline = self.deadlines.front().map(|(at, _)| *at);
-        [deadline, self.retry_at].into_iter().flatten().min()
+        let lagging = self.lagging.first().map(|(at, _)| *at);
+        [deadline, lagging, self.retry_at]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_confirmed_read_outlasts_the_query_timeout() {
+        let at = |seconds| Instant::ZERO + Duration::from_secs(seconds);
+        let mut reads = PendingReads::new(0);
+        for (number, deadline) in (0..).zip([30, 0, 30, 10]) {
+            let origin = ReadOrigin::Caller(ReadId(number));
+            reads.start(at(0), origin, Duration::from_secs(2)).unwrap();
+            reads.wait_for_replica(number, at(deadline));
+        }
+        for number in 1..4 {
+            reads.set_read_index(number, Index(5));
+        }
+        let expire = |reads: &mut PendingReads, seconds| {
+            let mut outputs = VecDeque::new();
+            reads.expire(at(seconds), &mut outputs);
+            Vec::from_iter(outputs.into_iter().map(|output| match output {
+                Output::ReadFailed(id, error) => (id.0, error),
+                _ => panic!("an unexpected output"),
+            }))
+        };
+        assert_eq!(
+            expire(&mut reads, 2),
+            [(0, ReadError::TimedOut), (1, ReadError::Lagging)]
+        );
+        assert_eq!(reads.poll_timeout(), Some(at(10)));
+        assert_eq!(expire(&mut reads, 29), [(3, ReadError::Lagging)]);
+        assert_eq!(
+            reads.poll_ready(Index(5)),
+            Some(ReadOrigin::Caller(ReadId(2)))
+        );
+        assert_eq!(reads.poll_timeout(), None);
     }
 }

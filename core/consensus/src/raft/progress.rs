@@ -47,6 +47,8 @@ pub(crate) struct Progress {
     pub(crate) joined_in: Option<u64>,
     /// The last commit index that was sent to the member.
     pub(crate) sent_commit: Index,
+    /// The last commit index that was sent to the member ahead of any backlog.
+    pub(crate) announced_commit: Index,
     /// The member's last known run.
     pub(crate) run: Option<Run>,
     /// Whether the member's store was rolled back. Its acknowledgements are then ignored, because
@@ -74,6 +76,7 @@ impl Progress {
             skipped_until: Instant::ZERO,
             joined_in: None,
             sent_commit: Index::ZERO,
+            announced_commit: Index::ZERO,
             run: None,
             is_suspect: false,
             lacks_events: true,

@@ -140,10 +140,18 @@ impl Raft {
                 progress.state == ProgressState::Replicate && progress.next <= last;
             // A backlog that begins in this turn also delays the reply, for example if a large
             // command wakes a quiescent group. The heartbeat must then precede the appends.
-            if is_heartbeat && (was_congested || progress.has_backlog(limits)) {
+            let needs_reply = is_heartbeat || is_round;
+            let acknowledged = commit.min(progress.matched);
+            let has_news = needs_reply || acknowledged > progress.announced_commit;
+            progress.announced_commit = acknowledged;
+            if has_news && (was_congested || progress.has_backlog(limits)) {
                 ctx.reached_limits.backlog |= progress.has_backlog(limits);
-                let heartbeat = send(member, Message::Heartbeat { term, round });
-                ctx.outputs.insert(first_output, heartbeat);
+                let heartbeat = Message::Heartbeat {
+                    term,
+                    round: if needs_reply { round } else { Append::NO_ROUND },
+                    commit: position_at(&self.log, acknowledged).unwrap_or(Position::ZERO),
+                };
+                ctx.outputs.insert(first_output, send(member, heartbeat));
             }
             let has_new_commit = progress.sent_commit < commit;
             if !is_sent && (is_heartbeat || is_round || has_new_commit) {
@@ -264,8 +272,17 @@ impl Raft {
         from: Member,
         term: Term,
         round: u64,
+        commit: Position,
     ) {
-        if term >= self.term && self.follow(ctx, now, from, term, round) {
+        if term < self.term || !self.follow(ctx, now, from, term, round) {
+            return;
+        }
+        // Safety: a member whose store was rolled back may have another entry at an index that it
+        // has acknowledged. If the term matches too, all earlier entries equal the leader's.
+        if self.log.has(commit) || mutant!(self.config, HeartbeatCommitUnchecked) {
+            self.commit = self.commit.max(commit.index.min(self.last().index));
+        }
+        if round != Append::NO_ROUND {
             // The reply waits for the disk like an acknowledgement. Otherwise, the leader would
             // never replace a voter whose disk is stuck.
             ctx.send_durably(from.peer, Message::HeartbeatReply { term, round });
@@ -513,8 +530,11 @@ impl Raft {
 
 /// Returns the position of the entry at `index`, or the base if that entry was compacted.
 fn position_or_base(log: &Log, index: Index) -> Position {
-    log.term_at(index)
-        .map_or(log.base(), |term| Position { term, index })
+    position_at(log, index).unwrap_or(log.base())
+}
+
+fn position_at(log: &Log, index: Index) -> Option<Position> {
+    log.term_at(index).map(|term| Position { term, index })
 }
 
 /// Returns the position before `next`, and the entries from `next` to `last` that fit in one
@@ -541,6 +561,48 @@ mod tests {
     use super::*;
     use crate::Payload;
     use crate::raft::test_samples as samples;
+
+    #[cfg(feature = "testing")]
+    fn heartbeat_commits_only_a_matching_entry(mutant: Option<smalti_base::Mutant>) {
+        let entry = Entry {
+            term: Term(2),
+            index: Index(2),
+            payload: Payload::Blank,
+        };
+        let (mut ctx, mut raft) = samples::member(&[entry]);
+        raft.config.mutant = mutant;
+        raft.commit = Index(1);
+        let leader = Member {
+            peer: PeerId::from_bytes([99; 32]),
+            ..raft.me
+        };
+        for [term, index, expected] in [[3, 2, 1], [2, 3, 1], [2, 2, 2], [0, 0, 2]] {
+            let commit = Position {
+                term: Term(term),
+                index: Index(index),
+            };
+            raft.on_heartbeat(&mut ctx, Instant::ZERO, leader, Term(3), 1, commit);
+            assert_eq!(
+                raft.commit,
+                Index(expected),
+                "wrong commit after {commit:?}"
+            );
+        }
+    }
+
+    #[cfg(feature = "testing")]
+    #[test]
+    fn a_heartbeat_commits_only_a_matching_entry() {
+        heartbeat_commits_only_a_matching_entry(None);
+    }
+
+    #[cfg(feature = "testing")]
+    #[test]
+    #[should_panic(expected = "wrong commit")]
+    fn an_unchecked_commit_of_a_heartbeat_is_detected() {
+        let mutant = smalti_base::Mutant::HeartbeatCommitUnchecked;
+        heartbeat_commits_only_a_matching_entry(Some(mutant));
+    }
 
     #[test]
     fn fetched_entries_must_follow_the_commit_index() {

@@ -3,7 +3,7 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::bonds::{GROUPS_ALPN, ItemHeader};
+use crate::bonds::{GROUPS_ALPN, ItemHeader, StreamHeader};
 use crate::clients::{CLIENTS_ALPN, ClientMessage, GatewayMessage};
 use crate::creation::StoredTable;
 use crate::events::{EventBatch, EventReply};
@@ -30,6 +30,7 @@ pub trait FormatVisitor {
 
 /// Visits the encoded types of this crate.
 pub fn visit_formats(visitor: &mut impl FormatVisitor) {
+    visitor.visit::<StreamHeader>(Format::Wire, &format!("{GROUPS_ALPN} header"));
     visitor.visit::<ItemHeader>(Format::Wire, &format!("{GROUPS_ALPN} item"));
     visitor.visit::<Envelope>(Format::Wire, &format!("{GROUPS_ALPN} envelope"));
     visitor.visit::<ClientMessage>(Format::Wire, &format!("{CLIENTS_ALPN} client"));

@@ -152,7 +152,7 @@ impl Harness {
                 let commands = commands.iter().flatten().map(Bytes::copy_from_slice);
                 node.calls.extend((first.0..).map(CallId).zip(commands));
             }
-            Input::Read(read) => {
+            Input::Read(read, _) => {
                 node.reads.insert(*read, ledger.floor());
             }
             Input::Leave | Input::LeaveBy(_) | Input::Depart => ledger.record_leaving(*peer),

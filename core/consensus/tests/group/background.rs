@@ -47,7 +47,7 @@ fn a_strong_read_waits_for_the_running_job() {
     net.hooks.stalled.insert(leader);
     net.execute(leader, 1);
     net.run(SECOND);
-    net.input(leader, Input::Read(ReadId(0)));
+    net.input(leader, Input::Read(ReadId(0), Duration::ZERO));
     net.run(SECOND);
     assert_eq!(net.hooks.reads, 0);
     resume(&mut net, leader);

@@ -346,7 +346,7 @@ fn idle_heartbeats_can_wait_and_the_round_of_a_strong_read_cannot() {
         can_wait.extend(acknowledge(&mut subject, outputs));
     }
     assert_eq!((can_wait[0], can_wait.last()), (false, Some(&true)));
-    let outputs = subject.input(Input::Read(ReadId(0)));
+    let outputs = subject.input(Input::Read(ReadId(0), Duration::ZERO));
     assert_eq!(acknowledge(&mut subject, outputs), [false]);
 }
 
@@ -367,6 +367,7 @@ fn assert_other_generation_is_ignored(config: Config) {
     let heartbeat = Message::Heartbeat {
         term: Term(3),
         round: 7,
+        commit: Position::ZERO,
     };
     let mut foreign = envelope(&subject, A, heartbeat);
     foreign.generation = Some(Generation(Digest::from_bytes([8; 32])));
@@ -392,6 +393,7 @@ fn assert_stale_round_is_not_echoed(config: Config) {
     let heartbeat = |term| Message::Heartbeat {
         term: Term(term),
         round: 7,
+        commit: Position::ZERO,
     };
     let reply = Message::HeartbeatReply {
         term: Term(3),

@@ -51,7 +51,7 @@ fn assert_available(name: &str, count: usize, disconnected: DisconnectedPairs, r
         (0..count).partition(|n| cluster.blocked_links.contains(&(leader, *n)));
     for n in 0..count {
         cluster.execute(n, n as u64);
-        cluster.input(n, Input::Read(ReadId(n as u64)));
+        cluster.input(n, Input::Read(ReadId(n as u64), Duration::ZERO));
     }
     cluster.run(Duration::from_secs(2));
     assert_eq!(cluster.hooks.calls.len(), connected.len(), "{name}");

@@ -15,7 +15,7 @@ fn three_nodes_create_a_group_and_replicate() {
         assert!(cluster.leader().is_some(), "{storage:?}");
         for n in 0..3 {
             cluster.execute(n, n as u64);
-            cluster.input(n, Input::Read(ReadId(n as u64)));
+            cluster.input(n, Input::Read(ReadId(n as u64), Duration::ZERO));
         }
         cluster.run(Duration::from_secs(1));
         assert_eq!(cluster.hooks.calls.len(), 3, "{:?}", cluster.hooks.calls);

@@ -468,7 +468,7 @@ impl Interpreter {
                 _ => {
                     let reads = &mut self.cluster.hooks.reads;
                     reads.push((*word).to_owned());
-                    Input::Read(ReadId(reads.len() as u64))
+                    Input::Read(ReadId(reads.len() as u64), Duration::ZERO)
                 }
             });
         }

@@ -279,7 +279,12 @@ impl Groups {
             // The caller may have dropped its future.
             let _ = reply.send(state.map_err(BackupError::from).and_then(read));
         });
-        let name = self.send_event(group, Event::Query { query, consistency });
+        let event = Event::Query {
+            query,
+            consistency,
+            timeout: super::builder::COMMAND_TIMEOUT,
+        };
+        let name = self.send_event(group, event);
         let name = name.ok_or(BackupError::NotAMember)?;
         let answer = answer.await;
         let answer = answer.unwrap_or_else(|_| Err(QueryError::Stopped(Stopped::ShutDown).into()));

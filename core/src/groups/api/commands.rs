@@ -208,7 +208,11 @@ impl CommandQueue {
     ) -> Result<R, QueryError> {
         let mut observed = Span::start(Activity::Query(&self.name));
         // If the group has stopped, the query is dropped and `answer` fails.
-        self.send_event(Event::Query { query, consistency });
+        self.send_event(Event::Query {
+            query,
+            consistency,
+            timeout: self.command_timeout,
+        });
         let span = tracing::debug_span!("query", group = %self.name, ?consistency);
         let answer = answer.instrument(span).await;
         let result = answer.unwrap_or_else(|_| Err(QueryError::Stopped(self.stop_reason())));

@@ -333,14 +333,14 @@ impl<M: StateMachine> Group<M> {
 
     /// Runs a read-only query on this node's replica of the state machine.
     ///
-    /// A [`Strong`](Consistency::Strong) query is linearizable, and waits for at most
-    /// [`query_timeout`](Config::query_timeout), or twice as long if the member is installing a
-    /// snapshot. A [`Weak`](Consistency::Weak) query may return stale data.
+    /// A [`Strong`](Consistency::Strong) query is linearizable. A quorum must confirm it within
+    /// [`query_timeout`](Config::query_timeout). If the replica is behind, the query then waits for
+    /// it until the command timeout. A [`Weak`](Consistency::Weak) query may return stale data.
     ///
     /// # Errors
     /// [`QueryError::Stopped`] if the group has stopped on this node. A strong query also fails if
-    /// no quorum responds in time, if too many queries are pending, or if the generation is sealed
-    /// or discarded. Queries have no effect, so they can always be retried.
+    /// either timeout expires, if too many queries are pending, or if the generation is sealed or
+    /// discarded. Queries have no effect, so they can always be retried.
     ///
     /// # Cancel safety
     /// This method is cancel safe.

@@ -1,4 +1,4 @@
-//! Links between group members, each with a reader task and a writer task.
+//! Links between group members, each with a reader task and a writer task for both streams.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -7,60 +7,39 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
-use smalti_base::id::PeerId;
+use futures_util::future::join;
 use smalti_base::sync::IgnorePoison;
-use smalti_base::time::Duration;
 use smalti_base::wire::{Alpn, CloseCode};
-use smalti_consensus::bonds::{FRAME_LEN_MAX, Frame, GROUPS_ALPN, LinkId};
+use smalti_consensus::bonds::{
+    FRAME_LEN_MAX, Frame, GROUPS_ALPN, LinkId, LinkStream, StreamHeader,
+};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use super::pairing::StreamPair;
 use crate::connections::framed::{FrameReadError, FrameReader};
-use crate::connections::link::{Access, Link, Protocol, linger_expired};
-use crate::connections::{ConnectionGuard, Connections, LinkError};
+use crate::connections::link::{Access, Protocol, linger_expired};
+use crate::connections::{ConnectionGuard, LinkError};
 use crate::runtime::{ConnectionError, SendStream, StreamError};
-use crate::task::Tasks;
+use crate::task::{Tasks, optional};
 
-/// The timeout for opening a link, which includes dialing and waiting for the peer's stream limit.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The protocol of bonds. The bond state machine encodes and decodes the frames itself.
+/// The protocol of bonds. The bond state machine encodes and decodes the frames after the header.
 pub(crate) struct BondProtocol;
 
 impl Protocol for BondProtocol {
     const ALPN: Alpn = GROUPS_ALPN;
     const ACCESS: Access = Access::GroupKeys;
     const MESSAGE_LEN_MAX: usize = FRAME_LEN_MAX;
-    type Message = ();
+    type Message = StreamHeader;
 }
 
 /// The receiver of link events.
 pub(in crate::groups) trait LinkHandler: Clone + Send + Sync + 'static {
-    /// Called when a frame has arrived.
-    fn frame(&self, link: LinkId, frame: Bytes);
+    /// Called when a frame has arrived. Returns whether the bulk stream may be read.
+    fn frame(&self, link: LinkId, stream: LinkStream, frame: Bytes) -> bool;
     /// Called when the transport has accepted a frame.
-    fn sent(&self, link: LinkId);
+    fn sent(&self, link: LinkId, stream: LinkStream);
     /// Called when the peer has closed a link, or the link has failed.
     fn link_closed(&self, link: LinkId, code: Option<CloseCode>);
-}
-
-/// Opens a link to `peer`. Returns `None` on failure, or after [`OPEN_TIMEOUT`].
-pub(in crate::groups) async fn open(
-    tasks: &Tasks,
-    connections: &Connections,
-    peer: PeerId,
-) -> Option<Link<BondProtocol>> {
-    let link = connections.open::<BondProtocol>(peer);
-    match tasks.timeout(OPEN_TIMEOUT, "open bond link", link).await {
-        Some(Ok(link)) => Some(link),
-        Some(Err(error)) => {
-            tracing::debug!(peer = %peer.short(), %error, "failed to open a bond link");
-            None
-        }
-        None => {
-            tracing::debug!(peer = %peer.short(), "timed out opening a bond link");
-            None
-        }
-    }
 }
 
 /// The multiplexer's handle of an open link.
@@ -68,13 +47,13 @@ pub(in crate::groups) async fn open(
 /// Dropping the handle closes the link but not its connection. Reading stops, and queued frames are
 /// sent within the time limit for closed links.
 pub(in crate::groups) struct BondLinkHandle {
-    queue: Arc<FrameQueue>,
+    queues: [Arc<FrameQueue>; 2],
     lease: Arc<ConnectionGuard>,
     codes: Arc<CloseCodes>,
     _closing: DropGuard,
 }
 
-/// The sending half of a link.
+/// The sending half of a stream.
 ///
 /// A task that sends a frame writes as much as the transport accepts immediately, which avoids a
 /// task switch. The link's writer task writes the remainder.
@@ -154,8 +133,8 @@ impl BondLinkHandle {
     ///
     /// If the peer has stopped the stream, no frame is accepted. The reader task detects that, or
     /// the state machine notices the missing responses.
-    pub(in crate::groups) fn send(&self, frame: Frame) -> usize {
-        let mut queue = self.queue.lock();
+    pub(in crate::groups) fn send(&self, stream: LinkStream, frame: Frame) -> usize {
+        let mut queue = self.queues[stream as usize].lock();
         queue.frames.push_back(frame.into_chunks());
         // Earlier frames are waiting for the transport, which will wake the writer task.
         if queue.frames.len() > 1 {
@@ -180,9 +159,11 @@ impl BondLinkHandle {
 
 impl Drop for BondLinkHandle {
     fn drop(&mut self) {
-        let mut queue = self.queue.lock();
-        queue.has_ended = true;
-        queue.waker.wake_by_ref();
+        for queue in &self.queues {
+            let mut queue = queue.lock();
+            queue.has_ended = true;
+            queue.waker.wake_by_ref();
+        }
     }
 }
 
@@ -191,17 +172,18 @@ pub(in crate::groups) struct BondLinkParts {
     lease: Arc<ConnectionGuard>,
     codes: Arc<CloseCodes>,
     closing: CancellationToken,
-    queue: Arc<FrameQueue>,
-    frames: FrameReader,
+    queues: [Arc<FrameQueue>; 2],
+    frames: [FrameReader; 2],
 }
 
 /// Splits a link into the multiplexer's handle and the resources for its tasks.
-pub(in crate::groups) fn split(link: Link<BondProtocol>) -> (BondLinkHandle, BondLinkParts) {
-    let (lease, send, frames) = link.into_parts();
-    let queue = FrameQueue::new(send);
+pub(super) fn split(streams: StreamPair) -> (BondLinkHandle, BondLinkParts) {
+    let (lease, control_send, control_frames) = streams.control.into_parts();
+    let (_, bulk_send, bulk_frames) = streams.bulk.into_parts();
+    let queues = [control_send, bulk_send].map(FrameQueue::new);
     let (codes, closing) = (Arc::new(CloseCodes::default()), CancellationToken::new());
     let handle = BondLinkHandle {
-        queue: queue.clone(),
+        queues: queues.clone(),
         lease: lease.clone(),
         codes: codes.clone(),
         _closing: closing.clone().drop_guard(),
@@ -210,8 +192,8 @@ pub(in crate::groups) fn split(link: Link<BondProtocol>) -> (BondLinkHandle, Bon
         lease,
         codes,
         closing,
-        queue,
-        frames,
+        queues,
+        frames: [control_frames, bulk_frames],
     };
     (handle, parts)
 }
@@ -227,19 +209,20 @@ impl BondLinkParts {
             codes: self.codes.clone(),
             frames: self.frames,
         };
-        let writer = BondLinkWriter {
+        let [control, bulk] = LinkStream::ALL.map(|stream| BondLinkWriter {
+            stream,
             id,
             handler: handler.clone(),
-            _lease: self.lease,
-            codes: self.codes,
-            queue: self.queue,
-        };
+            _lease: self.lease.clone(),
+            codes: self.codes.clone(),
+            queue: self.queues[stream as usize].clone(),
+        });
         let closed = linger_expired(tasks.clone(), self.closing.clone(), connection);
         tasks.spawn("read bond link", reader.run(self.closing));
         tasks.spawn("write bond link", async move {
             crate::select! {
                 () = closed => (),
-                () = writer.run() => (),
+                _ = join(control.run(), bulk.run()) => (),
             }
         });
     }
@@ -250,30 +233,38 @@ struct BondLinkReader<U> {
     handler: U,
     lease: Arc<ConnectionGuard>,
     codes: Arc<CloseCodes>,
-    frames: FrameReader,
+    frames: [FrameReader; 2],
 }
 
 impl<U: LinkHandler> BondLinkReader<U> {
     /// Forwards frames to the state machine until either end closes the link, and reports a close
-    /// by the peer.
+    /// by the peer. The failure of either stream ends the link.
     async fn run(mut self, closing: CancellationToken) {
         // Create the future once, because it is polled for every frame.
         let mut closed = pin!(closing.cancelled());
+        let mut is_open = [true; 2];
+        let mut accepts_bulk = true;
         loop {
-            let frame = crate::select! {
-                () = closed.as_mut() => {
-                    let code = self.codes.own.get().copied();
-                    self.frames.stop(code.unwrap_or(CloseCode::NONE));
-                    return;
-                },
-                frame = self.frames.next() => frame,
+            // A peer that closes the link finishes both streams, and all their frames still count.
+            let reads_control = is_open[LinkStream::Control as usize];
+            let reads_bulk = is_open[LinkStream::Bulk as usize] && accepts_bulk;
+            if !reads_control && !reads_bulk {
+                return self.ended(None);
+            }
+            let [control, bulk] = &mut self.frames;
+            let (stream, frame) = crate::select! {
+                () = closed.as_mut() => break,
+                it = optional(reads_control.then(|| control.next())) => (LinkStream::Control, it),
+                it = optional(reads_bulk.then(|| bulk.next())) => (LinkStream::Bulk, it),
             };
             match frame {
-                Ok(Some(frame)) => self.handler.frame(self.id, frame),
-                Ok(None) => return self.ended(None),
+                Ok(Some(frame)) => accepts_bulk = self.handler.frame(self.id, stream, frame),
+                Ok(None) => is_open[stream as usize] = false,
                 Err(error) => return self.lost(error),
             }
         }
+        let code = self.codes.own.get().copied().unwrap_or(CloseCode::NONE);
+        self.frames.iter_mut().for_each(|frames| frames.stop(code));
     }
 
     fn lost(&self, error: FrameReadError) {
@@ -300,6 +291,7 @@ impl<U: LinkHandler> BondLinkReader<U> {
 
 struct BondLinkWriter<U> {
     id: LinkId,
+    stream: LinkStream,
     handler: U,
     /// Keeps the connection open until all frames are sent.
     _lease: Arc<ConnectionGuard>,
@@ -315,7 +307,7 @@ impl<U: LinkHandler> BondLinkWriter<U> {
     /// received frames.
     async fn run(self) {
         if let Err(StreamError::Stopped(code)) = poll_fn(|cx| self.poll(cx)).await {
-            // This is the only place that sets the peer's code.
+            // The peer stops both streams with the same code.
             let _ = self.codes.peer.set(code);
         }
     }
@@ -330,7 +322,7 @@ impl<U: LinkHandler> BondLinkWriter<U> {
             // The link's lock must not be held here. The calls below take the handler's lock, which
             // must always be taken before the link's lock.
             for _ in 0..accepted {
-                self.handler.sent(self.id);
+                self.handler.sent(self.id, self.stream);
             }
             if accepted == 0 {
                 return self.poll_end(cx);

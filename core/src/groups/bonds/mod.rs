@@ -2,4 +2,5 @@
 
 pub(super) mod links;
 pub(super) mod multiplexer;
+mod pairing;
 pub(super) mod peers;

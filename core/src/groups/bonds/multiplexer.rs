@@ -19,7 +19,7 @@ use smalti_base::time::Instant;
 use smalti_base::wire::{CloseCode, Side};
 use smalti_base::{Machine, wire};
 use smalti_consensus::bonds::{
-    BondInfo, BondRefusal, Bonds, Event, GROUPS_EXPORTER_LABEL, Input, LinkId, Output, Stats,
+    BondInfo, BondRefusal, Bonds, Event, Input, LinkId, LinkStream, Output, Stats,
 };
 use smalti_consensus::group::{DepartedMember, DepartedReply};
 use smalti_consensus::keys::{GroupKey, WriteAccess};
@@ -29,8 +29,8 @@ use smalti_discovery::tickets::GateId;
 use tokio::sync::Notify;
 
 use super::links::{self, BondLinkHandle, BondProtocol};
+use super::pairing::{Pairing, StreamPair};
 use super::peers;
-use crate::connections::link::Link;
 use crate::connections::{Connections, Listener, PeerWatch, Suspects};
 use crate::discovery::{CatalogWatch, Discovery};
 use crate::task::Tasks;
@@ -87,6 +87,7 @@ struct MultiplexerShared {
     /// All other tasks, which are cancelled first.
     receiving: Tasks,
     connections: Connections,
+    pairing: Pairing,
     state: Mutex<MultiplexerState>,
     /// Notified when the next deadline is earlier than the timer's.
     deadline_changed: Notify,
@@ -123,6 +124,7 @@ impl BondMultiplexer {
             tasks: tasks.child(),
             receiving: tasks.child(),
             connections: connections.clone(),
+            pairing: Pairing::default(),
             state: Mutex::new(MultiplexerState {
                 bonds: Bonds::new(discovery.local_id(), config, rng),
                 inboxes: BTreeMap::new(),
@@ -307,10 +309,16 @@ impl BondMultiplexer {
         self.0.tasks.ended().await;
     }
 
-    async fn accept(self, mut listener: Listener<BondProtocol>) {
-        while let Some(link) = listener.accept().await {
-            self.register_link(link, Side::Acceptor);
-        }
+    async fn accept(self, listener: Listener<BondProtocol>) {
+        let tasks = self.0.receiving.clone();
+        let pair = |stream, header, permit| async move {
+            // The permit limits the number of unpaired streams, and the time for which they wait.
+            let _permit = permit;
+            if let Some(link) = self.0.pairing.accept(stream, header).await {
+                self.register_link(link, Side::Acceptor);
+            }
+        };
+        listener.serve(tasks, "pair bond streams", pair).await;
     }
 
     /// Opens a link in the background.
@@ -318,9 +326,12 @@ impl BondMultiplexer {
         let multiplexer = self.clone();
         self.0.receiving.spawn("open bond link", async move {
             let MultiplexerShared {
-                tasks, connections, ..
+                tasks,
+                connections,
+                pairing,
+                ..
             } = &*multiplexer.0;
-            match links::open(tasks, connections, peer).await {
+            match pairing.open(tasks, connections, peer).await {
                 Some(link) => multiplexer.register_link(link, Side::Dialer),
                 None => multiplexer.turn().handle(Input::DialFailed(peer)),
             }
@@ -328,23 +339,11 @@ impl BondMultiplexer {
     }
 
     /// Registers a new link with the state machine, and spawns its tasks.
-    fn register_link(&self, link: Link<BondProtocol>, side: Side) {
-        let peer = link.peer();
-        let lease = link.guard();
-        let incarnation = lease.incarnation();
-        let connection = lease.connection();
-        let exporter = connection.export_keying_material(GROUPS_EXPORTER_LABEL, b"");
+    fn register_link(&self, link: StreamPair, side: Side) {
+        let peer = link.control.peer();
+        let incarnation = link.control.guard().incarnation();
+        let exporter = link.exporter;
         let mut turn = self.turn();
-        let exporter = match exporter {
-            Ok(exporter) => exporter,
-            Err(error) => {
-                tracing::debug!(peer = %peer.short(), %error, "bond link lost while opening");
-                if side == Side::Dialer {
-                    turn.handle(Input::DialFailed(peer));
-                }
-                return;
-            }
-        };
         turn.state.links_opened += 1;
         let id = LinkId(turn.state.links_opened);
         let (link_handle, parts) = links::split(link);
@@ -433,12 +432,18 @@ impl BondMultiplexer {
 }
 
 impl links::LinkHandler for BondMultiplexer {
-    fn frame(&self, link: LinkId, frame: Bytes) {
-        self.turn().handle(Input::Frame { link, frame });
+    fn frame(&self, link: LinkId, stream: LinkStream, frame: Bytes) -> bool {
+        let mut turn = self.turn();
+        turn.handle(Input::Frame {
+            link,
+            stream,
+            frame,
+        });
+        !turn.state.bonds.is_bulk_blocked(link)
     }
 
-    fn sent(&self, link: LinkId) {
-        self.turn().handle(Input::Sent(link));
+    fn sent(&self, link: LinkId, stream: LinkStream) {
+        self.turn().handle(Input::Sent(link, stream));
     }
 
     fn link_closed(&self, link: LinkId, code: Option<CloseCode>) {
@@ -453,8 +458,8 @@ struct Turn<'a> {
     multiplexer: &'a BondMultiplexer,
     state: MutexGuard<'a, MultiplexerState>,
     now: Instant,
-    /// One link id for each frame that a transport accepted immediately.
-    accepted: Vec<LinkId>,
+    /// The stream of each frame that a transport accepted immediately.
+    accepted: Vec<(LinkId, LinkStream)>,
     /// The pending inputs: responses of departed members, and gate decisions that are already
     /// known.
     replies: VecDeque<Input>,
@@ -475,8 +480,8 @@ impl Turn<'_> {
         loop {
             if let Some(output) = self.state.bonds.poll_output() {
                 self.execute(output);
-            } else if let Some(link) = self.accepted.pop() {
-                self.state.bonds.handle(self.now, Input::Sent(link));
+            } else if let Some((link, stream)) = self.accepted.pop() {
+                self.state.bonds.handle(self.now, Input::Sent(link, stream));
             } else if let Some(reply) = self.replies.pop_front() {
                 self.state.bonds.handle(self.now, reply);
             } else {
@@ -500,10 +505,15 @@ impl Turn<'_> {
                     });
                 }
             }
-            Output::Send { link, frame } => {
+            Output::Send {
+                link,
+                stream,
+                frame,
+            } => {
                 if let Some(link_handle) = self.state.link_handles.get(&link) {
-                    let accepted = link_handle.send(frame);
-                    self.accepted.extend(std::iter::repeat_n(link, accepted));
+                    let accepted = link_handle.send(stream, frame);
+                    self.accepted
+                        .extend(std::iter::repeat_n((link, stream), accepted));
                 }
             }
             Output::Close {

@@ -95,7 +95,8 @@ impl GatewayStream {
             group,
             allows_stale,
             machine: ClientStream::new(member.tasks.runtime().now()),
-            member,
+            // A lagging gateway must fail within the query timeout, so that its client fails over.
+            member: member.with_timeout(Duration::ZERO),
             service,
             id,
             may_write,
@@ -168,10 +169,11 @@ impl GatewayStream {
                 },
                 first = optional(accepts.then(|| receive(receiver))) => {
                     let mut next = Some(first);
+                    let now = runtime.now();
                     for count in 1..=MESSAGES_PER_TURN_MAX {
                         let message = next.take().transpose()?;
                         let Some(message) = message else { break };
-                        (self.machine.receive(&message))
+                        (self.machine.receive(now, &message))
                             .map_err(|it| receiver.violation(LinkError::Violation(it.to_owned())))?;
                         if let Some(refusal) = self.handle(message).await {
                             return Ok(refusal);
@@ -210,8 +212,9 @@ impl GatewayStream {
     ) -> Result<Option<GatewayRefusal>, LinkError> {
         // The sources take turns, and each of them is tried once more after the last result.
         let mut empty = 0;
+        let now = self.member.tasks.runtime().now();
         for source in (0..3).cycle() {
-            while let Some(message) = self.machine.poll_message(sender.unsent()) {
+            while let Some(message) = self.machine.poll_message(now, sender.unsent()) {
                 match message {
                     GatewayMessage::Refused(refusal) => return Ok(Some(refusal)),
                     message => queue(sender, &message)?,

@@ -52,6 +52,8 @@ pub(in crate::groups) enum Event {
     Query {
         query: Query,
         consistency: Consistency,
+        /// The time limit of a strong query that has been confirmed. See [`Input::Read`].
+        timeout: Duration,
     },
     Client(ClientId, ClientEvent),
     TransferLeadership(Option<PeerId>, TransferReply),

@@ -341,8 +341,12 @@ impl GroupWorker {
                 self.execute((now, sent, timeout), (commands, term), cost, reply);
                 return;
             }
-            Event::Query { query, consistency } => {
-                self.query(now, consistency, query);
+            Event::Query {
+                query,
+                consistency,
+                timeout,
+            } => {
+                self.query(now, consistency, timeout, query);
                 return;
             }
             Event::Client(id, event) => return self.handle_client(now, id, event),
@@ -461,7 +465,7 @@ impl GroupWorker {
         let _ = reply.send(Outcomes::all(count, outcome));
     }
 
-    fn query(&mut self, now: Instant, consistency: Consistency, query: Query) {
+    fn query(&mut self, now: Instant, consistency: Consistency, timeout: Duration, query: Query) {
         match consistency {
             // A weak query waits for the end of the turn. It could otherwise miss earlier commands,
             // or return discarded state under the id of the next generation.
@@ -476,7 +480,7 @@ impl GroupWorker {
                 let id = ReadId(self.next_read_id);
                 self.next_read_id += 1;
                 self.reads.insert(id, (now, query));
-                self.parts.machine.handle(now, Input::Read(id));
+                self.parts.machine.handle(now, Input::Read(id, timeout));
             }
         }
     }

@@ -18,7 +18,8 @@ use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::CloseCode;
 use smalti_base::wire::{FrameBuffer, Side};
 use smalti_consensus::bonds::{
-    Bonds, FRAME_LEN_MAX, GROUPS_ALPN, GROUPS_EXPORTER_LABEL, Input, Item, LinkId, Output, decode,
+    Bonds, FRAME_LEN_MAX, GROUPS_ALPN, GROUPS_EXPORTER_LABEL, Input, Item, LinkId, LinkStream,
+    Output, StreamHeader, decode,
 };
 use smalti_consensus::keys::WriteAccess;
 use smalti_core::discovery::{Config, GroupInfo, PeerAddr, PeerEntry};
@@ -143,8 +144,9 @@ impl Attacker {
             hello.next_frame().await.is_some(),
             "the node sends its hello"
         );
-        let stream = connection.open().await.expect("a stream can be opened");
-        Link::new(connection, stream)
+        let mut control = Link::open(&connection, LinkStream::Control).await;
+        control.bulk = Some(Box::new(Link::open(&connection, LinkStream::Bulk).await));
+        control
     }
 
     /// Waits for the node to dial, admits it, and accepts the link that it opens.
@@ -162,7 +164,9 @@ impl Attacker {
             .await;
         hello.send.finish();
         let stream = connection.accept().await.expect("the node opens a link");
-        Link::new(connection, stream)
+        let mut control = Link::new(connection, stream);
+        control.next_frame().await.expect("the stream has a header");
+        control
     }
 
     /// Returns the bond offer that a member with `key` would send on `link` for the node's group.
@@ -218,6 +222,8 @@ struct Link {
     send: Box<dyn SendStream>,
     recv: Box<dyn RecvStream>,
     frames: FrameBuffer,
+    /// The other stream of the link, if the attacker has opened it.
+    bulk: Option<Box<Self>>,
 }
 
 impl Link {
@@ -227,7 +233,17 @@ impl Link {
             send,
             recv,
             frames: FrameBuffer::new(FRAME_LEN_MAX),
+            bulk: None,
         }
+    }
+
+    async fn open(connection: &Arc<dyn Connection>, stream: LinkStream) -> Self {
+        let opened = connection.open().await.expect("a stream can be opened");
+        let mut link = Self::new(connection.clone(), opened);
+        let header = smalti_base::wire::encode(&StreamHeader { link: 0, stream });
+        link.write_bytes(&frame(&header.expect("a header can be encoded")))
+            .await;
+        link
     }
 
     async fn write_bytes(&mut self, bytes: &[u8]) {
@@ -363,6 +379,31 @@ async fn reflected_proof_is_refused() {
         assert_eq!(link.refusal().await, refusal);
     })
     .await;
+}
+
+#[tokio::test]
+async fn the_reset_of_either_stream_ends_the_other() {
+    let pair = Pair::new().await;
+    for stream in LinkStream::ALL {
+        pair.assert_tolerates(0, async |attacker: Attacker| {
+            let mut control = attacker.link().await;
+            control.write_bytes(&attacker.offer(&control, KEY)).await;
+            control.bonded().await;
+            let bulk = *control.bulk.take().expect("the attacker has dialled");
+            let [mut reset, mut other] = match stream {
+                LinkStream::Control => [control, bulk],
+                LinkStream::Bulk => [bulk, control],
+            };
+            reset.send.reset(CloseCode::CANCELLED);
+            while other.next_frame().await.is_some() {}
+            assert_eq!(
+                other.connection.close_reason(),
+                None,
+                "the link has timed out"
+            );
+        })
+        .await;
+    }
 }
 
 #[tokio::test]

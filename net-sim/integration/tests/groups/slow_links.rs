@@ -75,7 +75,11 @@ fn run(actor: &'static str, work: impl AsyncFn(&Maps) -> AppResult + Copy + 'sta
     let simulation = simulation.script(move |control| {
         let (is_done, sent) = (is_done.clone(), sent.clone());
         async move {
-            control.links(LinkFaults::constant(RTT / 2).with_bandwidth(BANDWIDTH));
+            control.links(
+                LinkFaults::constant(RTT / 2)
+                    .with_bandwidth(BANDWIDTH)
+                    .with_buffer(Duration::from_secs(60)),
+            );
             control.wait_until(|| is_done.get()).await;
             sent.set(control.bytes_sent(actor));
         }

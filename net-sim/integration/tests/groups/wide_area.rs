@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use smalti_core::Network;
 use smalti_core::collections::{CollectionConfig, Map, MapWriter};
 use smalti_core::groups::ConsensusConfig;
@@ -29,6 +30,7 @@ fn run(rtt_ms: u64, kbit: u64, test: impl AsyncFn(&Control, [Network; 3]) -> App
         let (nodes, test) = (nodes.clone(), test.clone());
         async move {
             let path = LinkFaults::constant(Duration::from_millis(rtt_ms / 2));
+            let path = path.with_buffer(60 * SECOND);
             control.links(LinkFaults::constant(Duration::from_millis(1)));
             control.path("a", ["b", "c"], path.with_bandwidth(kbit * 125));
             control.path(["b", "c"], "a", path.with_bandwidth(kbit * 125));
@@ -44,16 +46,20 @@ fn run(rtt_ms: u64, kbit: u64, test: impl AsyncFn(&Control, [Network; 3]) -> App
 }
 
 async fn open(node: &Network, config: ConsensusConfig) -> MapWriter<u64, String> {
+    open_named(node, "map", config).await
+}
+
+async fn open_named(node: &Network, name: &str, config: ConsensusConfig) -> MapWriter<u64, String> {
     let config = CollectionConfig::default().with_consensus_config(config);
-    let map = Map::builder(node, "map").with_config(config);
+    let map = Map::builder(node, name).with_config(config);
     map.online_writer().await.expect("the settings are valid")
 }
 
 /// Opens the map on all nodes, so that `a` leads.
-async fn open_all(nodes: &[Network]) -> Vec<MapWriter<u64, String>> {
+async fn open_all(nodes: &[Network], name: &str) -> Vec<MapWriter<u64, String>> {
     let mut maps = Vec::new();
     for node in nodes {
-        maps.push(open(node, ConsensusConfig::default()).await);
+        maps.push(open_named(node, name, ConsensusConfig::default()).await);
     }
     assert!(maps[0].status().is_leader());
     maps
@@ -99,7 +105,7 @@ fn catch_up_fetches_a_large_entry_only_once() {
 #[test]
 fn a_large_write_at_512_kbit_causes_no_election() {
     run(40, 512, async |_, nodes| {
-        let maps = open_all(&nodes).await;
+        let maps = open_all(&nodes, "map").await;
         maps[0].insert(0, "x".repeat(1_000_000)).await?;
         assert_eq!(maps[0].status().term.0, 1);
         Ok(())
@@ -109,7 +115,7 @@ fn a_large_write_at_512_kbit_causes_no_election() {
 #[test]
 fn a_stream_that_fills_the_path_delays_writes_only_briefly() {
     run(40, 2_000, async |control, nodes| {
-        let maps = open_all(&nodes[..2]).await;
+        let maps = open_all(&nodes[..2], "map").await;
         let producer = nodes[0].streams().produce::<String>();
         let mut consumer = nodes[1].streams().consume::<String>();
         producer.when().subscribed().await?;
@@ -129,5 +135,92 @@ fn a_stream_that_fills_the_path_delays_writes_only_briefly() {
             () = produce => Err("the producer has stopped".into()),
             () = consume => Err("the consumer has stopped".into()),
         }
+    });
+}
+
+/// Returns the median time of 15 calls of `operation`, while `files` has 8 MiB of writes in flight.
+async fn median_during_import(
+    control: &Control,
+    files: &MapWriter<u64, String>,
+    operation: impl AsyncFn() -> bool,
+) -> Duration {
+    let import = join_all((0..32).map(async |key| {
+        loop {
+            // The last writes in the queue of a slow path time out.
+            let _ = files.insert(key, "x".repeat(256 << 10)).await;
+        }
+    }));
+    let measure = async {
+        control.sleep(SECOND).await;
+        let mut times = Vec::new();
+        for _ in 0..15 {
+            let started = control.elapsed();
+            assert!(operation().await, "an operation has failed");
+            times.push(control.elapsed() - started);
+        }
+        times.sort();
+        times[times.len() / 2]
+    };
+    smalti_core::select! {
+        median = measure => median,
+        _ = import => unreachable!("the import never ends"),
+    }
+}
+
+#[test]
+fn an_import_does_not_hold_back_the_commit_index() {
+    run(80, 8_000, async |control, nodes| {
+        let files = open_all(&nodes, "files").await;
+        let read = async || files[1].strong().await.is_ok();
+        let median = median_during_import(control, &files[0], read).await;
+        assert!(median < SECOND * 3 / 4, "{median:?}");
+        Ok(())
+    });
+}
+
+#[test]
+fn an_import_on_a_lossy_path_does_not_delay_another_group() {
+    run(30, 100_000, async |control, nodes| {
+        let files = open_all(&nodes, "files").await;
+        let settings = open_all(&nodes, "settings").await;
+        let lossy = LinkFaults::constant(Duration::from_millis(15)).with_loss_ppm(5_000);
+        control.path("a", ["b", "c"], lossy);
+        // Without the import, these take 120 ms.
+        let both = async || {
+            settings[1].insert(0, String::new()).await.is_ok() && settings[1].strong().await.is_ok()
+        };
+        let median = median_during_import(control, &files[0], both).await;
+        assert!(median < Duration::from_millis(240), "{median:?}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_confirmed_read_waits_for_a_lagging_replica() {
+    run(40, 100_000, async |control, nodes| {
+        let maps = open_all(&nodes, "map").await;
+        control.path("a", "c", LinkFaults::default().with_bandwidth(125_000));
+        maps[0].insert(0, "x".repeat(1_000_000)).await?;
+        let started = control.elapsed();
+        assert_eq!(maps[2].strong().await?.len(), 1);
+        assert!(control.elapsed() - started > 5 * SECOND);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_distant_client_reads_about_as_fast_as_a_replica() {
+    run(200, 1_000_000, async |control, [a, b, _]| {
+        let source = open(&b, ConsensusConfig::default()).await;
+        for key in 0..200 {
+            source.insert(key, "x".repeat(100_000)).await?;
+        }
+        let client = Map::<u64, String>::builder(&a, "map").client().await?;
+        let started = control.elapsed();
+        assert_eq!(client.contents().await?.result.len(), 200);
+        // A fixed window of 256 KiB requires 15 s.
+        let took = control.elapsed() - started;
+        assert!(took < 5 * SECOND, "{took:?}");
+        Ok(())
     });
 }

@@ -304,3 +304,24 @@ fn bbr_tolerates_random_packet_loss() {
         }
     });
 }
+
+#[test]
+fn mild_reordering_does_not_reduce_the_goodput() {
+    let flow = Flow::new("bulk", 16 << 10, u64::MAX);
+    let links = path(Some(BANDWIDTH), 0)
+        .with_reorder_ppm(10_000)
+        .with_reorder_delay(RTT / 10);
+    run(
+        Simulation::new(1),
+        links,
+        &[Rc::clone(&flow)],
+        move |control| {
+            let flow = flow.clone();
+            async move {
+                control.sleep(3 * SECOND).await;
+                let rate = flow.received_in(&control, SECOND).await;
+                assert!(rate >= BANDWIDTH / 10 * 8, "{rate} B/s");
+            }
+        },
+    );
+}

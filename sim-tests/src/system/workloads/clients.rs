@@ -23,6 +23,8 @@ const DEVICES: &str = "devices";
 /// Each round overwrites the keys below `LARGE_KEYS` with 512 KiB in total.
 const LARGE_KEYS: u32 = 4;
 const LARGE_LEN: usize = 128 << 10;
+const ROUND_LEN: u64 = LARGE_KEYS as u64 * LARGE_LEN as u64;
+const ROUND_PAUSE: Duration = Duration::from_millis(250);
 
 /// The rounds that a change history of 16 MiB retains, those that four reads of a client retain,
 /// and a margin for snapshots and for commands in flight.
@@ -86,8 +88,9 @@ impl ClientWorkload {
     /// up at this write rate, so the writer eventually waits for it, as the book advises.
     fn may_write_bulk(&self) -> bool {
         let contract = self.run.contract();
-        let is_member_stuck = contract.is_degraded() && !contract.is_settled();
-        contract.can_carry_bulk() && !(is_member_stuck && self.run.elapsed() > 2 * FAULTS_FOR)
+        let is_slow =
+            contract.is_degraded() || self.run.setup.transfer_time(ROUND_LEN) > ROUND_PAUSE;
+        !is_slow || contract.is_settled() || self.run.elapsed() <= 2 * FAULTS_FOR
     }
 
     pub(super) fn new(run: SystemRun) -> Self {
@@ -98,6 +101,10 @@ impl ClientWorkload {
             written_at: Cell::default(),
             round_at: Cell::default(),
         }
+    }
+
+    fn backlog(&self) -> Duration {
+        self.run.setup.backlog_time(ROUND_LEN)
     }
 
     fn permit_lag(&self) {
@@ -125,13 +132,16 @@ impl ClientWorkload {
                 sleep(SECOND / 4).await;
                 if self.run.elapsed() >= self.round_at.get() && self.may_write_bulk() {
                     // The next round follows this one, unless its server fails.
-                    self.round_at.set(self.run.elapsed() + 10 * SECOND);
-                    self.run.contract().record_bulk_transfer();
+                    let started_at = self.run.elapsed();
+                    self.round_at.set(started_at + 10 * SECOND + self.backlog());
                     let value = CountedValue::from((self.run.unique(), vec![0; LARGE_LEN].into()));
                     let _ = map
                         .extend((0..LARGE_KEYS).map(|key| (key, value.clone())))
                         .await;
-                    self.round_at.set(self.run.elapsed() + SECOND / 4);
+                    // A round that has timed out is still being transferred.
+                    let transferred_at = started_at + self.run.setup.transfer_time(ROUND_LEN);
+                    self.round_at
+                        .set(transferred_at.max(self.run.elapsed() + ROUND_PAUSE));
                 }
                 let rounds = ROUNDS.with_borrow(BTreeMap::len);
                 let is_bounded = rounds <= ROUNDS_MAX || !self.run.contract().is_stable();
@@ -213,7 +223,10 @@ impl ClientWorkload {
             }
             self.written_at.set(if is_removed { now } else { latest });
             sleep(SECOND / 2).await;
-            let is_overdue = self.run.contract().is_client_overdue(self.written_at.get());
+            let is_overdue = self
+                .run
+                .contract()
+                .is_client_overdue(self.written_at.get(), self.backlog());
             assert!(
                 !is_overdue,
                 "the client has made no progress since {latest:.1?}"

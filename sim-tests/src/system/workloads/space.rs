@@ -35,6 +35,9 @@ const WRITES: &str = "files or the journal";
 const CAPACITY_MIN: u64 = 10 << 20;
 pub(in crate::system) const CAPACITY_MAX: u64 = 16 << 20;
 
+/// The limit of a value's size in bytes.
+const VALUE_LEN_MAX: u64 = 100_000;
+
 /// The size in bytes of a lock's key. The locks of a run then write more than the reserve.
 const KEY_LEN: usize = 4_000;
 
@@ -132,7 +135,11 @@ impl SpaceWorkload {
         let run = &self.run;
         loop {
             let stage = self.stage.get();
-            let len = run.roll(if self.has_refilled() { 10 } else { 100_000 });
+            let len = run.roll(if self.has_refilled() {
+                10
+            } else {
+                VALUE_LEN_MAX
+            });
             let value = Bytes::from(vec![1; len as usize]);
             let map = &handles.maps[run.roll(self.maps) as usize];
             let written: Result<(), smalti_core::Error> = match run.roll(100) < self.log_percent {
@@ -296,7 +303,10 @@ impl Workload for SpaceWorkload {
     }
 
     async fn faults(&self, _: &Control, _: Duration) -> AppResult {
-        self.run.contract().record_bulk_transfer();
+        let backlog = self.run.setup.backlog_time(VALUE_LEN_MAX);
+        for operation in [READS, REMOVALS] {
+            self.run.contract().permit_backlog(operation, backlog);
+        }
         for operation in [READS, REMOVALS, LOCKS] {
             self.run.contract().require_progress(operation);
         }

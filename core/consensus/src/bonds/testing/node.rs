@@ -67,7 +67,11 @@ impl BondsNode {
                         && self.proofs_received.contains(&(link, group)),
                     "a message before both proofs"
                 ),
-                Item::Ping(_) | Item::Pong(_) | Item::Ack(_) | Item::Refuse { .. } => {}
+                Item::Ping(_)
+                | Item::Pong(_)
+                | Item::Ack(_)
+                | Item::After(_)
+                | Item::Refuse { .. } => {}
             }
         }
     }
@@ -108,7 +112,7 @@ impl Machine for BondsNode {
                 self.groups.remove(group);
             }
             // A hostile peer may send a frame that cannot be decoded.
-            Input::Frame { link, frame } => {
+            Input::Frame { link, frame, .. } => {
                 for item in decode(frame).into_iter().flatten() {
                     if let Item::Offer { group, .. } = item {
                         self.proofs_received.insert((*link, group));
@@ -131,7 +135,7 @@ impl Machine for BondsNode {
     fn poll_output(&mut self) -> Option<Output> {
         let output = self.machine.poll_output()?;
         match &output {
-            Output::Send { link, frame } => self.check_frame(*link, &frame.body()),
+            Output::Send { link, frame, .. } => self.check_frame(*link, &frame.body()),
             Output::Message { group, peer, .. } | Output::Receiving(group, peer) => {
                 assert!(self.has_bond(*group, *peer), "a message without a bond");
                 self.received += usize::from(matches!(output, Output::Message { .. }));
@@ -152,7 +156,7 @@ impl Machine for BondsNode {
 #[must_use]
 pub const fn instant_transport(output: &Output) -> Option<Input> {
     match output {
-        Output::Send { link, .. } => Some(Input::Sent(*link)),
+        Output::Send { link, stream, .. } => Some(Input::Sent(*link, *stream)),
         Output::Dial(peer) => Some(Input::DialFailed(*peer)),
         _ => None,
     }

@@ -5,6 +5,7 @@ use smalti_base::time::Duration;
 use smalti_base::wire::CloseCode;
 
 use super::super::*;
+use crate::Priority;
 use crate::bonds::testing::{BondNetwork, SECOND, group};
 
 fn assert_mesh(net: &BondNetwork, numbers: &[u8]) {
@@ -163,7 +164,7 @@ fn busy_link_piggybacks_pings_on_messages() {
     net.run(SECOND * 2);
     let before = net.frames;
     for _ in 0..600 {
-        assert!(net.send(0, 1, 1, false) && net.send(1, 1, 0, false));
+        assert!(net.send(0, 1, 1, Priority::Normal) && net.send(1, 1, 0, Priority::Normal));
         net.run(SECOND / 10);
     }
     // Only a few pongs need separate frames.
@@ -188,10 +189,10 @@ fn heartbeats_of_many_groups_share_frames() {
     let mut net = BondNetwork::with_groups(1, 2, &numbers);
     net.run(SECOND);
     // The length of a heartbeat.
-    net.payload_len = 200;
+    let len = 200;
     let before = net.frames;
     for &number in &numbers {
-        assert!(net.send(0, number, 1, true));
+        net.send_sized(0, number, 1, Priority::Deferred, len);
         net.run(Duration::from_millis(1));
     }
     net.run(SECOND / 10);
@@ -204,10 +205,10 @@ fn urgent_message_flushes_batched_messages() {
     let mut net = BondNetwork::with_groups(1, 2, &[1, 2]);
     net.run(SECOND);
     net.latency = Duration::ZERO;
-    net.send(0, 1, 1, true);
+    net.send(0, 1, 1, Priority::Deferred);
     net.run(Duration::from_millis(6));
     assert_eq!(net.node(1).received, 0);
-    net.send(0, 2, 1, false);
+    net.send(0, 2, 1, Priority::Normal);
     net.run(Duration::from_millis(6));
     assert_eq!(net.node(1).received, 2);
 }
@@ -260,7 +261,7 @@ fn leaving_a_group_ends_only_its_bonds() {
     let mut net = BondNetwork::with_groups(1, 3, &[1, 2]);
     net.run(SECOND);
     assert!(
-        net.send(2, 1, 0, true),
+        net.send(2, 1, 0, Priority::Deferred),
         "the last message is queued before leaving"
     );
     net.leave(2, 1);
@@ -405,7 +406,7 @@ fn topology_reports_each_bond_state() {
 fn shutdown_announces_departure_and_closes_gracefully() {
     let mut net = BondNetwork::with_groups(1, 3, &[1, 2]);
     net.run(SECOND);
-    net.send(0, 1, 1, true);
+    net.send(0, 1, 1, Priority::Deferred);
     net.input(0, Input::Close);
     net.run(SECOND / 10);
     assert_eq!(losses(&net, 1), [UnbondReason::Departed; 2]);

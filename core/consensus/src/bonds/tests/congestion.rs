@@ -31,7 +31,11 @@ fn bulk_data_waits_for_acknowledgements_and_control_messages_do_not() {
     case.input(send("payload".into(), Priority::Control));
     assert!(case.sent_items().contains(&message(1)));
     case.receive(&[offer(2, 2)]);
-    let (received, recent) = (WINDOW_MIN, WINDOW_MIN);
+    let recent = WINDOW_MIN;
+    let received = Offsets {
+        control: 0,
+        bulk: recent,
+    };
     case.receive(&[Item::Ack(Ack { received, recent })]);
     assert_eq!(fragment_bytes(&mut case), recent + (16 << 10));
     // Only a group without a backlog may send a short message beyond the window.

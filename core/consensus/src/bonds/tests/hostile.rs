@@ -104,7 +104,11 @@ impl BondFixture {
     fn receive_on(&mut self, link: u64, items: &[Item]) {
         let frame = frame(items);
         let link = LinkId(link);
-        self.input(Input::Frame { link, frame });
+        self.input(Input::Frame {
+            stream: LinkStream::Control,
+            link,
+            frame,
+        });
     }
 
     /// Returns the items that were sent since the last call. The transport accepts every frame.
@@ -119,9 +123,14 @@ impl BondFixture {
                 return sent_items;
             }
             for output in sent {
-                if let Output::Send { link, frame } = output {
+                if let Output::Send {
+                    link,
+                    stream,
+                    frame,
+                } = output
+                {
                     sent_items.extend(decode(&frame.body()).unwrap());
-                    self.input(Input::Sent(link));
+                    self.input(Input::Sent(link, stream));
                 }
             }
         }
@@ -383,6 +392,7 @@ fn malformed_frame_closes_the_link_and_delivers_nothing() {
         let mut case = BondFixture::bonded();
         case.sent_items();
         case.input(Input::Frame {
+            stream: LinkStream::Control,
             link: LinkId(1),
             frame: garbage,
         });

@@ -9,5 +9,6 @@ mod congestion;
 mod hostile;
 mod proofs;
 mod random;
+mod streams;
 mod tickets;
 mod writers;

@@ -1,10 +1,15 @@
 //! Randomized runs of two to five nodes. The simulated network checks every frame and event, and
 //! the state machines check their invariants after each step.
 
+use std::ops::Range;
+
 use proptest::prelude::*;
+use proptest::sample::select;
 use smalti_base::testing::Adapter;
 use smalti_base::time::Duration;
 
+use crate::Priority;
+use crate::bonds::LinkStream;
 use crate::bonds::testing::{self, BY_TICKET, BondNetwork, SECOND};
 
 #[derive(Clone, Debug)]
@@ -19,8 +24,31 @@ enum Op {
     Announce(usize),
     Admit(usize, usize, bool),
     Revalidate(usize),
-    Send(usize, u8, usize, bool),
+    Send(usize, u8, usize, Priority, usize),
+    Delay(usize, LinkStream, u64),
     Flood(usize, u8, usize),
+}
+
+fn sends(node: Range<usize>, group: Range<u8>) -> impl Strategy<Value = Op> {
+    let priority = select(&[Priority::Deferred, Priority::Normal, Priority::Control]);
+    let len = prop_oneof![3 => 8..100usize, 1 => 8..20_000usize, 1 => 8..150_000usize];
+    (node.clone(), group, node, priority, len)
+        .prop_map(|(a, group, b, priority, len)| Op::Send(a, group, b, priority, len))
+}
+
+fn delays(node: Range<usize>) -> impl Strategy<Value = Op> {
+    (node, select(&LinkStream::ALL), 0..500u64).prop_map(|(a, stream, ms)| Op::Delay(a, stream, ms))
+}
+
+/// Generates messages between two nodes whose streams are delayed while they leave and join.
+fn stream_ops() -> impl Strategy<Value = Vec<(u64, Op)>> {
+    let op = prop_oneof![
+        20 => sends(0..2, 1..2),
+        2 => delays(0..2),
+        3 => (0..2usize).prop_map(|a| Op::Join(a, 1)),
+        1 => (0..2usize).prop_map(|a| Op::Leave(a, 1)),
+    ];
+    prop::collection::vec((0..20u64, op), 100)
 }
 
 fn ops() -> impl Strategy<Value = Vec<(u64, Op)>> {
@@ -36,8 +64,8 @@ fn ops() -> impl Strategy<Value = Vec<(u64, Op)>> {
         2 => (node.clone(), group.clone()).prop_map(|(a, group)| Op::Leave(a, group)),
         1 => node.clone().prop_map(Op::Announce),
         2 => (node.clone(), node.clone(), any::<bool>()).prop_map(|(a, b, on)| Op::Admit(a, b, on)),
-        6 => (node.clone(), group.clone(), node.clone(), any::<bool>())
-            .prop_map(|(a, group, b, wait)| Op::Send(a, group, b, wait)),
+        6 => sends(node.clone(), group.clone()),
+        2 => delays(node.clone()),
         1 => (node.clone(), group, node).prop_map(|(a, group, b)| Op::Flood(a, group, b)),
     ];
     // Most operations are within one round trip of each other, and a few follow a longer pause.
@@ -55,7 +83,7 @@ fn ticket_ops() -> impl Strategy<Value = Vec<(u64, Op)>> {
         4 => node.clone().prop_map(|a| Op::Join(a, BY_TICKET)),
         2 => node.clone().prop_map(|a| Op::Leave(a, BY_TICKET)),
         2 => (node.clone(), 0..8_000u64).prop_map(|(a, ms)| Op::Pause(a, ms)),
-        2 => node.prop_map(|a| Op::Send(a, BY_TICKET, 1 - a, false)),
+        2 => node.prop_map(|a| Op::Send(a, BY_TICKET, 1 - a, Priority::Normal, 50_000)),
         1 => Just(Op::Break(0, 1)),
     ];
     let pause = prop_oneof![8 => 0..25u64, 1 => 0..7_000u64];
@@ -73,9 +101,9 @@ fn apply(net: &mut BondNetwork, op: &Op) {
         Op::Break(a, b) | Op::Partition(a, b, _) | Op::Stall(a, b, _) | Op::Admit(a, b, _) => {
             (a, b)
         }
-        Op::Send(a, _, b, _) | Op::Flood(a, _, b) => (a, b),
+        Op::Send(a, _, b, ..) | Op::Flood(a, _, b) => (a, b),
         Op::Restart(a) | Op::Pause(a, _) | Op::Announce(a) | Op::Revalidate(a) => (a, a + 1),
-        Op::Join(a, _) | Op::Leave(a, _) => (a, a + 1),
+        Op::Join(a, _) | Op::Leave(a, _) | Op::Delay(a, ..) => (a, a + 1),
     };
     let (a, b) = (a % size, b % size);
     if a == b {
@@ -104,15 +132,11 @@ fn apply(net: &mut BondNetwork, op: &Op) {
         Op::Announce(_) => net.announce(a),
         Op::Admit(_, _, on) => net.admit(a, b, on),
         Op::Revalidate(_) => net.revalidate(a, b),
-        Op::Send(_, group, _, wait) => {
-            // Most of these messages are fragmented.
-            let usual = std::mem::replace(&mut net.payload_len, 150_000);
-            net.send(a, group, b, wait);
-            net.payload_len = usual;
-        }
+        Op::Send(_, group, _, priority, len) => net.send_sized(a, group, b, priority, len),
+        Op::Delay(_, stream, ms) => net.delay(a, stream, Duration::from_millis(ms)),
         Op::Flood(_, group, _) => {
             for _ in 0..50 {
-                net.send(a, group, b, false);
+                net.send(a, group, b, Priority::Normal);
             }
         }
     }
@@ -154,7 +178,7 @@ fn check(seed: u64, size: usize, ops: &[(u64, Op)]) -> Result<(), TestCaseError>
                 );
                 if expected {
                     let before = net.node(b).received;
-                    prop_assert!(net.send(a, group, b, false));
+                    prop_assert!(net.send(a, group, b, Priority::Normal));
                     net.run(SECOND / 5);
                     prop_assert_eq!(net.node(b).received, before + 1);
                 }
@@ -174,6 +198,15 @@ proptest! {
         ops in ops(),
     ) {
         check(seed, size, &ops)?;
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(smalti_base::by_tier(64, 2_048)))]
+
+    #[test]
+    fn delayed_streams_preserve_the_order(seed in any::<u64>(), ops in stream_ops()) {
+        check(seed, 2, &ops)?;
     }
 }
 

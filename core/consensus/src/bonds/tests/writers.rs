@@ -70,7 +70,11 @@ impl WriterFixture {
         let frame = frame.finish().body();
         let link = LinkId(1);
         let mut reaction = Reaction::default();
-        for output in self.driver.input(Input::Frame { link, frame }) {
+        for output in self.driver.input(Input::Frame {
+            stream: LinkStream::Control,
+            link,
+            frame,
+        }) {
             match output {
                 Output::Send { frame, .. } => reaction.sent.extend(decode(&frame.body()).unwrap()),
                 Output::Event(Event::Bonded { .. }) => reaction.is_bonded = true,

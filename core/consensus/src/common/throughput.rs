@@ -1,0 +1,43 @@
+//! Measures the number of bytes that a path has delivered recently.
+
+use std::collections::VecDeque;
+
+use smalti_base::time::{Duration, Instant};
+
+/// The maximum number of samples per horizon.
+const SAMPLES_MAX: u32 = 32;
+
+#[derive(Debug)]
+struct ThroughputSample {
+    at: Instant,
+    /// The number of bytes that had been delivered before `at`.
+    before: u64,
+}
+
+/// A count of the bytes within a sliding period, which is called the *horizon*.
+#[derive(Debug, Default)]
+pub(crate) struct Throughput {
+    total: u64,
+    samples: VecDeque<ThroughputSample>,
+}
+
+impl Throughput {
+    /// Records the delivery of `len` bytes.
+    pub(crate) fn record(&mut self, now: Instant, len: u64, horizon: Duration) {
+        let is_old = |sample: &ThroughputSample| now.since(sample.at) > horizon;
+        while self.samples.front().is_some_and(is_old) {
+            self.samples.pop_front();
+        }
+        let is_due = |sample: &ThroughputSample| now.since(sample.at) > horizon / SAMPLES_MAX;
+        if self.samples.back().is_none_or(is_due) {
+            let before = self.total;
+            self.samples.push_back(ThroughputSample { at: now, before });
+        }
+        self.total += len;
+    }
+
+    /// Returns the number of bytes within the horizon that ended with the last record.
+    pub(crate) fn recent(&self) -> u64 {
+        self.samples.front().map_or(0, |it| self.total - it.before)
+    }
+}
