@@ -144,7 +144,9 @@ impl Raft {
             let acknowledged = commit.min(progress.matched);
             let has_news = needs_reply || acknowledged > progress.announced_commit;
             progress.announced_commit = acknowledged;
-            if has_news && (was_congested || progress.has_backlog(limits)) {
+            // Liveness: an unanswered heartbeat may mean that short messages saturate the link, so
+            // it must not double the messages of every read and commit.
+            if (is_heartbeat && was_congested) || (has_news && progress.has_backlog(limits)) {
                 ctx.reached_limits.backlog |= progress.has_backlog(limits);
                 let heartbeat = Message::Heartbeat {
                     term,
