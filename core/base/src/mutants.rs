@@ -82,6 +82,7 @@ mutants! {
     TwoConfigurationsAtOnce: "voters change only after the previous change has committed",
     ConfigurationInForceOnCommit: "a configuration change takes effect when it is appended",
     InheritedChangeAbandoned: "a new leader completes the joint configuration of its predecessor",
+    LaterReadConfirmed: "a read index confirms only the reads that started before its request",
     HeartbeatCommitUnchecked: "a heartbeat commits only an entry that the follower's log has",
     CommitBeyondAppend: "a follower commits only entries that are known to match the leader's",
     SnapshotOverNewerLog: "a snapshot at or below the commit index is ignored",

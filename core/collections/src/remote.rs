@@ -78,6 +78,13 @@ impl ElementTypes {
         Self { empty, key, value }
     }
 
+    /// Returns whether the collection is a table of leases.
+    #[must_use]
+    pub fn has_leases(&self) -> bool {
+        let any: &dyn Any = &*self.empty;
+        any.is::<LeaseTable>()
+    }
+
     /// Checks that members with these types can decode all of a command.
     ///
     /// # Errors

@@ -12,6 +12,7 @@ use smalti_collections::{
     AnyChange, Collection, FrozenContents, KeyRange, Row, WatchId, WatchItem, WatcherId,
 };
 use smalti_consensus::clients::MESSAGE_LEN_MAX;
+use smalti_consensus::clients::WindowGrowth;
 use smalti_consensus::{Version, VersionLimit};
 
 use super::member::MemberShared;
@@ -93,6 +94,13 @@ impl ClientService for CollectionService {
             version,
             parts: vec![encode(&reply)],
         }))
+    }
+
+    fn window_growth(&self) -> WindowGrowth {
+        match self.types.has_leases() {
+            true => WindowGrowth::Fixed,
+            false => WindowGrowth::Adaptive,
+        }
     }
 
     fn watches(&self) -> Option<Box<dyn ClientWatches>> {

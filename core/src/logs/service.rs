@@ -8,6 +8,7 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::wire;
 use smalti_collections::log::{Claimant, LogChore, Queue, QueueName};
 use smalti_consensus::VersionLimit;
+use smalti_consensus::clients::WindowGrowth;
 
 use super::admin::ExportedLog;
 use super::fetch::{FetchError, MessageFetcher};
@@ -70,6 +71,11 @@ impl ClientService for LogService {
     /// Members never decode a message, and refuse a malformed command without an effect.
     fn check(&self, _: &[u8], _: VersionLimit) -> Result<(), CommandRefusal> {
         Ok(())
+    }
+
+    /// The workers of consumer groups have sessions with a TTL.
+    fn window_growth(&self) -> WindowGrowth {
+        WindowGrowth::Fixed
     }
 
     fn read<'a>(

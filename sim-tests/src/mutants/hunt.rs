@@ -116,6 +116,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::ProofOfAnyLink
 | Mutant::BulkStreamOvertakes
 | Mutant::ControlStreamOvertakes
+| Mutant::LaterReadConfirmed
 | Mutant::HeartbeatCommitUnchecked
         | Mutant::WriteProofNotRequired
         | Mutant::TicketNotRequired

@@ -24,4 +24,5 @@ pub use self::protocol::{
 };
 pub use self::selection::MemberSelection;
 pub use self::stream::{ClientStream, GatewayHealth, OFFLINE_TIMEOUT};
+pub use self::window::WindowGrowth;
 pub use crate::replica::Applied;

@@ -9,7 +9,7 @@ use super::protocol::{
     ClientMessage, FRAGMENT_LEN, GatewayMessage, GatewayRefusal, IDLE_INTERVAL, MESSAGE_LEN_MAX,
     READS_MAX, WATCHES_MAX,
 };
-use super::window::{READ_WINDOW_MIN, ReadWindow};
+use super::window::{READ_WINDOW_MIN, ReadWindow, WindowGrowth};
 use crate::replica::Applied;
 use crate::{Index, Version};
 
@@ -81,9 +81,10 @@ fn outputs_len(message: &GatewayMessage) -> usize {
 impl ClientStream {
     /// Creates the state of a stream that was accepted at `now`.
     #[must_use]
-    pub fn new(now: Instant) -> Self {
+    pub fn new(now: Instant, growth: WindowGrowth) -> Self {
         Self {
             check_at: now + IDLE_INTERVAL,
+            window: ReadWindow::new(growth),
             ..Self::default()
         }
     }

@@ -23,6 +23,17 @@ const QUEUE_DELAY: Duration = Duration::from_millis(250);
 /// The number of bytes that share one record of their send time.
 const RECORD_LEN: u64 = 16 << 10;
 
+/// Determines whether the window of a client's results may grow.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum WindowGrowth {
+    /// The window grows until the path is full.
+    #[default]
+    Adaptive,
+    /// The window retains its minimum, because the client renews a session on the same stream. If
+    /// the path became slower, a large window would take longer to drain than the session's TTL.
+    Fixed,
+}
+
 #[derive(Debug)]
 struct SendRecord {
     /// The offset of the first byte.
@@ -32,6 +43,7 @@ struct SendRecord {
 
 #[derive(Debug, Default)]
 pub(super) struct ReadWindow {
+    growth: WindowGrowth,
     sent: u64,
     reported: u64,
     records: VecDeque<SendRecord>,
@@ -40,8 +52,18 @@ pub(super) struct ReadWindow {
 }
 
 impl ReadWindow {
+    pub(super) fn new(growth: WindowGrowth) -> Self {
+        Self {
+            growth,
+            ..Self::default()
+        }
+    }
+
     pub(super) fn is_full(&self) -> bool {
-        let recent = self.throughput.recent();
+        let recent = match self.growth {
+            WindowGrowth::Adaptive => self.throughput.recent(),
+            WindowGrowth::Fixed => 0,
+        };
         self.sent - self.reported >= recent.clamp(READ_WINDOW_MIN as u64, READ_WINDOW_MAX)
     }
 

@@ -274,7 +274,7 @@ impl GroupMember {
         let ctx = &mut node.ctx;
         let leader = self.raft.reachable_leader(ctx);
         let retry = ctx.config.query_timeout / 4;
-        for id in node.reads.outgoing(now, leader, self.raft.term(), retry) {
+        if let Some(id) = node.reads.outgoing(now, leader, self.raft.term(), retry) {
             match leader {
                 Some(_) if self.raft.is_leader() => {
                     self.raft.read_index(ctx, ReadIndexOrigin::Local(id));

@@ -1,9 +1,11 @@
 //! This node's strong (linearizable) reads, which use Raft's read index protocol.
 //!
-//! Each read requests a read index from the leader, and completes once that index is applied.
+//! A read obtains a read index from the leader, and completes once that index is applied. A request
+//! covers all reads that have started before it, so the traffic does not grow with their number.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
 use crate::{Index, Member, Output, ReadError, ReadId, Term};
@@ -30,7 +32,10 @@ pub(crate) struct PendingReads {
     next: u64,
     /// The reads that have neither completed nor failed.
     pending: BTreeMap<u64, PendingRead>,
-    unsent: Vec<u64>,
+    /// The number of the first read without a read index.
+    unconfirmed: u64,
+    /// Whether no request to the current leader covers the newest read.
+    is_request_due: bool,
     ready_at: BTreeSet<(Index, u64)>,
     /// The deadlines of the confirmations in ascending order. All reads have the same timeout.
     deadlines: VecDeque<(Instant, u64)>,
@@ -56,10 +61,13 @@ pub(crate) struct TooManyReads;
 
 impl PendingReads {
     pub(crate) const fn new(first: u64) -> Self {
+        // The numbers must not wrap around.
+        let first = first & (u64::MAX >> 1);
         Self {
             next: first,
             pending: BTreeMap::new(),
-            unsent: Vec::new(),
+            unconfirmed: first,
+            is_request_due: false,
             ready_at: BTreeSet::new(),
             deadlines: VecDeque::new(),
             lagging: BTreeSet::new(),
@@ -90,7 +98,7 @@ impl PendingReads {
             return Err(TooManyReads);
         }
         let number = self.next;
-        self.next = number.wrapping_add(1);
+        self.next += 1;
         self.pending.insert(
             number,
             PendingRead {
@@ -99,7 +107,7 @@ impl PendingReads {
                 waits_until: now,
             },
         );
-        self.unsent.push(number);
+        self.is_request_due = true;
         self.deadlines.push_back((now + timeout, number));
         Ok(number)
     }
@@ -121,43 +129,45 @@ impl PendingReads {
         self.remove(number);
     }
 
-    /// Returns the numbers of the reads for which a request must be sent to `leader` now.
+    /// Returns the number of the newest read if a request must be sent to `leader` now.
     pub(crate) fn outgoing(
         &mut self,
         now: Instant,
         leader: Option<Member>,
         term: Term,
         retry: Duration,
-    ) -> Vec<u64> {
+    ) -> Option<u64> {
         let sent_to = leader.map(|leader| (leader, term));
         let is_overdue = self.retry_at.is_some_and(|at| at <= now);
         if sent_to != self.sent_to || is_overdue {
             // Earlier requests may have been lost in transit or with the previous leader.
             self.sent_to = sent_to;
             self.retry_at = None;
-            let unanswered = self
-                .pending
-                .iter()
-                .filter(|(_, pending)| pending.index.is_none());
-            self.unsent = unanswered.map(|(number, _)| *number).collect();
+            self.is_request_due = true;
         }
-        if leader.is_none() || self.unsent.is_empty() {
-            return Vec::new();
+        if leader.is_none() || !std::mem::take(&mut self.is_request_due) {
+            return None;
         }
+        let (newest, _) = self.pending.range(self.unconfirmed..).next_back()?;
         self.retry_at.get_or_insert(now + retry);
-        std::mem::take(&mut self.unsent)
+        Some(*newest)
     }
 
-    /// Records the read index of a read. Only the first response counts.
+    /// Records the read index of the reads up to `number`. Only the first response counts.
     pub(crate) fn set_read_index(&mut self, number: u64, index: Index) {
-        if let Some(PendingRead {
-            index: known @ None,
-            ..
-        }) = self.pending.get_mut(&number)
-        {
-            *known = Some(index);
-            self.ready_at.insert((index, number));
+        if !(self.unconfirmed..self.next).contains(&number) {
+            return;
         }
+        // Safety: a later read may have started after a write that this index does not cover.
+        let end = match mutant!(LaterReadConfirmed) {
+            true => self.next,
+            false => number + 1,
+        };
+        for (number, read) in self.pending.range_mut(self.unconfirmed..end) {
+            read.index = Some(index);
+            self.ready_at.insert((index, *number));
+        }
+        self.unconfirmed = end;
     }
 
     /// Removes and returns the next read whose read index is at most `applied`.
@@ -195,6 +205,7 @@ impl PendingReads {
         for pending in self.pending.values_mut() {
             pending.index = None;
         }
+        self.unconfirmed = self.pending.keys().next().copied().unwrap_or(self.next);
         self.sent_to = None;
     }
 
@@ -204,7 +215,6 @@ impl PendingReads {
             let number = *number;
             self.fail(number, error, outputs);
         }
-        self.unsent.clear();
     }
 
     fn fail(&mut self, number: u64, error: ReadError, outputs: &mut VecDeque<Output>) {
@@ -241,17 +251,54 @@ mod tests {
     use super::*;
 
     #[test]
+    fn one_request_covers_the_earlier_reads() {
+        let retry = Duration::from_secs(1);
+        let leader = Some(crate::replica::testing::owner(1).member);
+        let mut reads = PendingReads::new(10);
+        let start = |reads: &mut PendingReads| {
+            reads
+                .start(Instant::ZERO, ReadOrigin::Readiness, 2 * retry)
+                .unwrap();
+        };
+        start(&mut reads);
+        start(&mut reads);
+        assert_eq!(
+            reads.outgoing(Instant::ZERO, leader, Term(1), retry),
+            Some(11)
+        );
+        assert_eq!(reads.outgoing(Instant::ZERO, leader, Term(1), retry), None);
+        assert_eq!(
+            reads.outgoing(Instant::ZERO + retry, leader, Term(1), retry),
+            Some(11)
+        );
+        start(&mut reads);
+        // Only an earlier run can have sent the first two numbers.
+        for number in [9, 13, 11] {
+            reads.set_read_index(number, Index(5));
+        }
+        let ready = std::iter::from_fn(|| reads.poll_ready(Index(5)));
+        assert_eq!(ready.count(), 2, "a later read was confirmed");
+    }
+
+    #[cfg(feature = "testing")]
+    #[test]
+    #[should_panic(expected = "a later read was confirmed")]
+    fn the_confirmation_of_a_later_read_is_detected() {
+        use smalti_base::Mutant;
+        Mutant::enable_on_thread(Some(Mutant::LaterReadConfirmed));
+        one_request_covers_the_earlier_reads();
+    }
+
+    #[test]
     fn only_a_confirmed_read_outlasts_the_query_timeout() {
         let at = |seconds| Instant::ZERO + Duration::from_secs(seconds);
         let mut reads = PendingReads::new(0);
-        for (number, deadline) in (0..).zip([30, 0, 30, 10]) {
+        for (number, deadline) in (0..).zip([10, 0, 30, 30]) {
             let origin = ReadOrigin::Caller(ReadId(number));
             reads.start(at(0), origin, Duration::from_secs(2)).unwrap();
             reads.wait_for_replica(number, at(deadline));
         }
-        for number in 1..4 {
-            reads.set_read_index(number, Index(5));
-        }
+        reads.set_read_index(2, Index(5));
         let expire = |reads: &mut PendingReads, seconds| {
             let mut outputs = VecDeque::new();
             reads.expire(at(seconds), &mut outputs);
@@ -262,10 +309,10 @@ mod tests {
         };
         assert_eq!(
             expire(&mut reads, 2),
-            [(0, ReadError::TimedOut), (1, ReadError::Lagging)]
+            [(3, ReadError::TimedOut), (1, ReadError::Lagging)]
         );
         assert_eq!(reads.poll_timeout(), Some(at(10)));
-        assert_eq!(expire(&mut reads, 29), [(3, ReadError::Lagging)]);
+        assert_eq!(expire(&mut reads, 29), [(0, ReadError::Lagging)]);
         assert_eq!(
             reads.poll_ready(Index(5)),
             Some(ReadOrigin::Caller(ReadId(2)))

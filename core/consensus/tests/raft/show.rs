@@ -154,7 +154,12 @@ impl Names {
             Message::NotLeader { term, leader } => {
                 format!("{kind} t{term} leader {}", self.optional(leader.as_ref()))
             }
-            Message::Heartbeat { term, round, .. } | Message::HeartbeatReply { term, round } => {
+            Message::Heartbeat {
+                term,
+                round,
+                commit,
+            } => format!("{kind} t{term} round {round} commit {}", commit.index),
+            Message::HeartbeatReply { term, round } => {
                 format!("{kind} t{term} round {round}")
             }
             Message::ReadIndex { id } | Message::ForwardProbe { id } => format!("{kind} {id}"),

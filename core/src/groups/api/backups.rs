@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use smalti_base::id::{Digest, GroupId};
+use smalti_base::time::Duration;
 use smalti_base::{mutant, text, wire};
 use smalti_consensus::creation::GroupInput;
 use smalti_consensus::events::{EventBatch, EventLineage};
@@ -14,6 +15,7 @@ use smalti_consensus::{
 };
 use tokio::io::AsyncWrite;
 
+use super::builder::COMMAND_TIMEOUT;
 use super::registry::Groups;
 use crate::groups::admin::backup::{Backup, BackupEncoder, BackupError, BackupInfo, BackupRecord};
 use crate::groups::admin::operation::OperationRefused;
@@ -28,7 +30,7 @@ use crate::store::events::reader::{EventRead, EventStore};
 const CHUNK_LEN: usize = 64 << 10;
 
 /// How long a backup waits for the repair of messages that it cannot read.
-const REPAIR_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(20);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The maximum size in bytes of a restore command, unless it holds one large batch of events.
 const PART_LEN: usize = 256 << 10;
@@ -65,7 +67,7 @@ impl Groups {
             Some(status) if status.is_sealed() => Consistency::Weak,
             _ => Consistency::Strong,
         };
-        let read = self.read_state(group, consistency, |ours| {
+        let read = self.read_state(group, consistency, COMMAND_TIMEOUT, |ours| {
             if ours.machine.status().flags.is_restoring {
                 return Err(BackupError::Unavailable(
                     "a restore is in progress".to_owned(),
@@ -115,9 +117,9 @@ impl Groups {
     }
 
     /// Waits until this node has applied all writes that `group` has acknowledged, and returns
-    /// whether that has succeeded.
+    /// whether that has succeeded within the query timeout.
     pub(in crate::groups) async fn catch_up(&self, group: GroupId) -> bool {
-        let read = self.read_state(group, Consistency::Strong, |_| Ok(()));
+        let read = self.read_state(group, Consistency::Strong, Duration::ZERO, |_| Ok(()));
         read.await.is_ok()
     }
 
@@ -210,7 +212,7 @@ impl Groups {
             it.reserve.saturating_add(2 * len).saturating_sub(it.spare)
         });
         let (machine, has_events) = (info.machine, !info.events().is_empty());
-        let checked = self.read_state(group, Consistency::Weak, move |ours| {
+        let checked = self.read_state(group, Consistency::Weak, COMMAND_TIMEOUT, move |ours| {
             if ours.state.signature() != machine {
                 return Err(BackupError::StateMachineMismatch);
             }
@@ -257,7 +259,7 @@ impl Groups {
             cost: 0,
             reply,
             sent: self.0.tasks.runtime().now(),
-            timeout: super::builder::COMMAND_TIMEOUT,
+            timeout: COMMAND_TIMEOUT,
         };
         self.send_event(group, event).map(|_| outcomes)
     }
@@ -267,6 +269,7 @@ impl Groups {
         &self,
         group: GroupId,
         consistency: Consistency,
+        timeout: Duration,
         read: impl FnOnce(QueryState<'_>) -> Result<R, BackupError> + Send + 'static,
     ) -> Result<(Arc<str>, R), BackupError> {
         if self.is_passive(group) {
@@ -282,7 +285,7 @@ impl Groups {
         let event = Event::Query {
             query,
             consistency,
-            timeout: super::builder::COMMAND_TIMEOUT,
+            timeout,
         };
         let name = self.send_event(group, event);
         let name = name.ok_or(BackupError::NotAMember)?;

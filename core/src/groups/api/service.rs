@@ -8,7 +8,7 @@ use bytes::{Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smalti_base::{value, wire};
-use smalti_consensus::clients::{GatewayMessage, MESSAGE_LEN_MAX, ReadAnswer};
+use smalti_consensus::clients::{GatewayMessage, MESSAGE_LEN_MAX, ReadAnswer, WindowGrowth};
 use smalti_consensus::{Version, VersionLimit};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
@@ -42,6 +42,11 @@ pub(crate) trait ClientService: Send + Sync + 'static {
     /// Answers `query` if its result is short and available. Otherwise, [`read`](Self::read) must.
     fn read_now(&self, _query: &[u8]) -> Result<Option<ReadAnswer>, ServiceError> {
         Ok(None)
+    }
+
+    /// Returns whether large results may fill the path to a client.
+    fn window_growth(&self) -> WindowGrowth {
+        WindowGrowth::Adaptive
     }
 
     /// Returns the watches for one stream, or `None` if the group has none.

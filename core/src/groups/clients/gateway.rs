@@ -94,7 +94,7 @@ impl GatewayStream {
             groups: groups.clone(),
             group,
             allows_stale,
-            machine: ClientStream::new(member.tasks.runtime().now()),
+            machine: ClientStream::new(member.tasks.runtime().now(), service.window_growth()),
             // A lagging gateway must fail within the query timeout, so that its client fails over.
             member: member.with_timeout(Duration::ZERO),
             service,

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use smalti_core::Network;
 use smalti_core::collections::{CollectionConfig, Map, MapWriter};
 use smalti_core::groups::ConsensusConfig;
 use smalti_core::internal::InternalSettings;
+use smalti_core::leases::Leases;
 use smalti_sim::faults::LinkFaults;
 use smalti_sim::{AppResult, Control, Simulation};
 
@@ -221,6 +222,43 @@ fn a_distant_client_reads_about_as_fast_as_a_replica() {
         // A fixed window of 256 KiB requires 15 s.
         let took = control.elapsed() - started;
         assert!(took < 5 * SECOND, "{took:?}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_client_retains_its_lease_if_the_path_slows_down_during_a_large_read() {
+    run(100, 200_000, async |control, [a, b, _]| {
+        let builder = |node| Leases::<u32, String>::builder(node, "leases");
+        let source = builder(&b).online_writer().await?;
+        let mut held = Vec::new();
+        for key in 1..=300 {
+            held.push(source.acquire(key, "x".repeat(50_000)).await?);
+        }
+        let client = builder(&a).client().await?;
+        let lease = client.acquire(0, String::new()).await?;
+        let slow_down = async {
+            control
+                .wait_until(|| control.bytes_sent("b") > 8_000_000)
+                .await;
+            control.path(
+                "b",
+                "a",
+                LinkFaults::constant(SECOND / 20).with_bandwidth(125_000),
+            );
+        };
+        join(client.range(.., 1_000), slow_down).await.0?;
+        assert!(lease.is_held());
+        Ok(())
+    });
+}
+
+#[test]
+fn concurrent_reads_do_not_saturate_a_slow_path() {
+    run(30, 512, async |_, nodes| {
+        let maps = open_all(&nodes, "map").await;
+        let reads = join_all((0..4_000).map(|_| maps[1].strong())).await;
+        assert!(reads.iter().all(Result::is_ok));
         Ok(())
     });
 }

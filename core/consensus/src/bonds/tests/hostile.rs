@@ -515,7 +515,7 @@ fn peer_that_sends_but_never_reads_times_out() {
             priority: Priority::Normal,
         });
     }
-    assert_eq!(frames(&case), FRAMES_IN_FLIGHT_MAX);
+    assert_eq!(frames(&case), 2 * FRAMES_IN_FLIGHT_MAX);
     assert!(
         case.driver.machine.stats().dropped > 500,
         "{:?}",
