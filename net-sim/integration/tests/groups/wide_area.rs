@@ -1,6 +1,6 @@
 //! Tests catch-up, large writes and competing streams on slow or long paths.
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -12,14 +12,16 @@ use smalti_core::groups::ConsensusConfig;
 use smalti_core::internal::InternalSettings;
 use smalti_core::leases::Leases;
 use smalti_sim::faults::LinkFaults;
-use smalti_sim::{AppResult, Control, Simulation};
+use smalti_sim::{AppResult, Control, Simulation, sleep};
 
 use crate::groups::many::{HOSTS, SECOND};
 
 /// Runs `test` on three nodes. The paths of `a` have `rtt_ms` and `kbit`, and the other is a LAN.
 fn run(rtt_ms: u64, kbit: u64, test: impl AsyncFn(&Control, [Network; 3]) -> AppResult + 'static) {
     let (nodes, test) = (Rc::new(RefCell::new(BTreeMap::new())), Rc::new(test));
-    let mut simulation = Simulation::new(1).with_production_settings();
+    let mut simulation = Simulation::new(1)
+        .with_production_settings()
+        .without_tokio_timers();
     for host in HOSTS {
         let nodes = nodes.clone();
         simulation = simulation.service(host, move |node| {
@@ -27,23 +29,32 @@ fn run(rtt_ms: u64, kbit: u64, test: impl AsyncFn(&Control, [Network; 3]) -> App
             std::future::pending()
         });
     }
+    // The test runs on a host, because a script cannot use the timers of a node.
+    let shared = Rc::new(OnceCell::new());
+    let control = shared.clone();
     let simulation = simulation.script(move |control| {
+        shared.get_or_init(|| control);
+        std::future::ready(())
+    });
+    let simulation = simulation.client("test", move || {
         let (nodes, test) = (nodes.clone(), test.clone());
+        let control = control.clone();
         async move {
+            let control = control.get().expect("the script starts first");
             let path = LinkFaults::constant(Duration::from_millis(rtt_ms / 2));
             let path = path.with_buffer(60 * SECOND);
             control.links(LinkFaults::constant(Duration::from_millis(1)));
             control.path("a", ["b", "c"], path.with_bandwidth(kbit * 125));
             control.path(["b", "c"], "a", path.with_bandwidth(kbit * 125));
-            control.sleep(3 * SECOND).await;
+            sleep(3 * SECOND).await;
             let nodes = HOSTS.map(|host| nodes.borrow()[host].clone());
-            test(&control, nodes).await.expect("all operations succeed");
+            test(control, nodes).await
         }
     });
     simulation
         .duration(300 * SECOND)
         .run()
-        .expect("the script ends");
+        .expect("all operations succeed");
 }
 
 async fn open(node: &Network, config: ConsensusConfig) -> MapWriter<u64, String> {
@@ -96,7 +107,7 @@ fn catch_up_fetches_a_large_entry_only_once() {
             source.insert(1, String::new()).await?;
         }
         let _member = open(&a, ConsensusConfig::default()).await;
-        control.sleep(10 * SECOND).await;
+        sleep(10 * SECOND).await;
         let sent = control.bytes_sent("b");
         assert!(sent < 2_600_000, "{sent}");
         Ok(())
@@ -152,7 +163,7 @@ async fn median_during_import(
         }
     }));
     let measure = async {
-        control.sleep(SECOND).await;
+        sleep(SECOND).await;
         let mut times = Vec::new();
         for _ in 0..15 {
             let started = control.elapsed();
@@ -238,9 +249,9 @@ fn a_client_retains_its_lease_if_the_path_slows_down_during_a_large_read() {
         let client = builder(&a).client().await?;
         let lease = client.acquire(0, String::new()).await?;
         let slow_down = async {
-            control
-                .wait_until(|| control.bytes_sent("b") > 8_000_000)
-                .await;
+            while control.bytes_sent("b") < 8_000_000 {
+                sleep(SECOND / 100).await;
+            }
             control.path(
                 "b",
                 "a",

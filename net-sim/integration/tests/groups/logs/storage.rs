@@ -79,8 +79,9 @@ fn a_member_copies_a_large_message_over_a_slow_link_while_its_requests_time_out(
         until(|| sent() > before + 500_000).await;
 
         let started = cluster.now();
-        assert_eq!(c.offsets().await, Err(QueryError::Lagging.into()));
-        let late = c.append("late".to_owned()).await;
+        let (offsets, late) =
+            futures_util::future::join(c.offsets(), c.append("late".to_owned())).await;
+        assert_eq!(offsets, Err(QueryError::Lagging.into()));
         // The member has forwarded the command, but cannot apply it yet.
         assert_eq!(late, Err(CommandError::<()>::Unknown.into()));
         assert!(cluster.now() - started < 65 * SECOND);

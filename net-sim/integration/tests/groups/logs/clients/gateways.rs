@@ -183,3 +183,33 @@ pub(in super::super) fn assert_older_members_are_protected(config: ConsensusConf
 fn an_upgraded_gateway_refuses_a_command_that_would_stop_an_older_member() {
     assert_older_members_are_protected(ConsensusConfig::default());
 }
+
+#[test]
+#[cfg(feature = "long")]
+fn a_client_leaves_a_lagging_gateway_after_the_query_timeout() {
+    use smalti_sim::faults::LinkFaults;
+
+    run(3, async |cluster| {
+        let members = open_prices(cluster).await;
+        let client = prices_client(cluster).await;
+        let gateway = cluster.index_of(client.peer());
+        let leader = (gateway + 1) % MEMBERS.len();
+        if !members[leader].status().is_leader() {
+            let id = cluster.node(MEMBERS[leader]).local().id();
+            let current = members.iter().find(|it| it.status().is_leader()).unwrap();
+            current.transfer_leadership(Some(id)).await?;
+        }
+        sleep(SECOND).await;
+        let slow = LinkFaults::default().with_bandwidth(125_000);
+        cluster
+            .control()
+            .path(MEMBERS[leader], MEMBERS[gateway], slow);
+        members[leader].insert("x".repeat(2_000_000), 1).await?;
+        assert_eq!(cluster.index_of(client.peer()), gateway);
+        assert_eq!(
+            timeout(3 * SECOND, client.get("bread")).await,
+            Some(Ok(None))
+        );
+        Ok(())
+    });
+}
