@@ -16,7 +16,7 @@
 //!   may require an operator, but only the operator's command permits a loss.
 //! - Writes must succeed while no more servers have failed than the table tolerates, or while all
 //!   failed servers are in one of three zones.
-//! - Bulk traffic extends only the deadlines of its own group, by the time that its transfer takes.
+//! - Bulk traffic extends only the deadlines of its group, by the time that its transfer takes.
 //! - A server that shuts down may keep voting, but it refuses calls and ends its streams first.
 //!   Calls and streams between servers therefore also require two servers that are not stopping.
 //! - A server that shuts down has failed, and has lost an in-memory copy, as soon as a fault

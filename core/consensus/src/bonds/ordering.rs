@@ -5,7 +5,7 @@
 //! section 2.1.2). A group can therefore change streams without waiting for a round trip.
 //!
 //! - A bulk frame follows all earlier control frames.
-//! - An item on the control stream follows the earlier bulk data of its own group. The items of
+//! - An item on the control stream follows the earlier bulk data of its group. The items of
 //!   other groups pass it.
 //! - A [control message](crate::Priority::Control) follows only the group's *barriers*, which are
 //!   its handshake items and its other control messages, such as a hello.

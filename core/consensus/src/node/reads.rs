@@ -44,6 +44,8 @@ pub(crate) struct PendingReads {
     /// The leader and the term to which the requests were sent.
     sent_to: Option<(Member, Term)>,
     retry_at: Option<Instant>,
+    /// The number of retries since the leader has changed or has confirmed a read in time.
+    retries: u32,
 }
 
 #[derive(Debug)]
@@ -73,6 +75,7 @@ impl PendingReads {
             lagging: BTreeSet::new(),
             sent_to: None,
             retry_at: None,
+            retries: 0,
         }
     }
 
@@ -141,6 +144,9 @@ impl PendingReads {
         let is_overdue = self.retry_at.is_some_and(|at| at <= now);
         if sent_to != self.sent_to || is_overdue {
             // Earlier requests may have been lost in transit or with the previous leader.
+            if sent_to != self.sent_to {
+                self.retries = 0;
+            }
             self.sent_to = sent_to;
             self.retry_at = None;
             self.is_request_due = true;
@@ -149,7 +155,10 @@ impl PendingReads {
             return None;
         }
         let (newest, _) = self.pending.range(self.unconfirmed..).next_back()?;
-        self.retry_at.get_or_insert(now + retry);
+        // Liveness: each request costs a round of messages. Without a backoff, the retries would
+        // keep a slow link saturated, so that no read is ever confirmed in time.
+        self.retries += u32::from(is_overdue);
+        self.retry_at = Some(now + retry.saturating_mul(2_u32.saturating_pow(self.retries)));
         Some(*newest)
     }
 
@@ -164,6 +173,7 @@ impl PendingReads {
             false => number + 1,
         };
         for (number, read) in self.pending.range_mut(self.unconfirmed..end) {
+            self.retries = 0;
             read.index = Some(index);
             self.ready_at.insert((index, *number));
         }
@@ -278,6 +288,25 @@ mod tests {
         }
         let ready = std::iter::from_fn(|| reads.poll_ready(Index(5)));
         assert_eq!(ready.count(), 2, "a later read was confirmed");
+    }
+
+    #[test]
+    fn retries_back_off_until_a_read_is_confirmed() {
+        let second = Duration::from_secs(1);
+        let leader = Some(crate::replica::testing::owner(1).member);
+        let mut reads = PendingReads::new(0);
+        for start in [Instant::ZERO, Instant::ZERO + 10 * second] {
+            let number = reads
+                .start(start, ReadOrigin::Readiness, 10 * second)
+                .unwrap();
+            let is_sent = |at: &u32| {
+                reads
+                    .outgoing(start + second * *at, leader, Term(1), second)
+                    .is_some()
+            };
+            assert_eq!(Vec::from_iter((0..10).filter(is_sent)), [0, 1, 3, 7]);
+            reads.set_read_index(number, Index(1));
+        }
     }
 
     #[cfg(feature = "testing")]
