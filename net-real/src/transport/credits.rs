@@ -32,7 +32,7 @@ use super::endpoint::QuicEndpoint;
 /// 64-bit integers.
 const RECORD_LEN: usize = 24;
 
-/// The number of bytes by which this end may exceed the send window in order to write credits.
+/// The number of bytes by which credits may exceed the send window and the streams' overdrafts.
 const CREDIT_RESERVE: u64 = 512 << 10;
 
 /// The flow-control state of a connection.
@@ -196,9 +196,18 @@ impl Credits {
         if let written @ Poll::Ready(_) = write() {
             return written;
         }
+        self.with_extra_window(self.shared_send_window + CREDIT_RESERVE, write)
+    }
+
+    /// Runs `write` with the room that the overdrafts of all streams share.
+    pub(super) fn overdraw<T>(&self, write: impl FnOnce() -> T) -> T {
+        self.with_extra_window(self.shared_send_window, write)
+    }
+
+    fn with_extra_window<T>(&self, extra: u64, write: impl FnOnce() -> T) -> T {
         let _state = self.lock();
         let window = self.send_window();
-        self.connection.set_send_window(window + CREDIT_RESERVE);
+        self.connection.set_send_window(window + extra);
         let written = write();
         self.connection.set_send_window(window);
         written

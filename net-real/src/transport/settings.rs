@@ -122,7 +122,7 @@ pub struct Settings {
     /// windows that have grown.
     ///
     /// The default is 1.5 MiB, which bounds latency and lets small writes coalesce into full
-    /// packets. With 1 MiB or less, one busy stream can block the writes of the others.
+    /// packets. Blocked streams may together overdraw it by the same amount.
     pub(crate) send_window: u32,
     /// The initial congestion window, in bytes.
     ///

@@ -22,6 +22,13 @@ use super::reassembly::Reassembly;
 /// occupy much more of the send window than its own window allows.
 const WRITE_LEN_MAX: u64 = 256 << 10;
 
+/// The number of bytes that a stream may write beyond a full send window before it waits.
+///
+/// Liveness: quinn wakes all blocked writers, and the first one takes all the room. A few bulk
+/// transfers could therefore starve the other streams of their connection. With this overdraft, each
+/// writer makes progress whenever it is woken, and occasional short messages do not wait at all.
+const OVERDRAFT_LEN: usize = 4 << 10;
+
 /// The state of a sending half.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SendState {
@@ -35,6 +42,8 @@ pub(super) struct QuicSendStream {
     inner: quinn::SendStream,
     state: SendState,
     written: u64,
+    /// The unused part of [`OVERDRAFT_LEN`].
+    overdraft: usize,
     credits: Arc<Credits>,
     /// `None` while the stream is too short to receive a credit, and after it has ended.
     credit: Option<SendCredit>,
@@ -57,6 +66,7 @@ impl QuicSendStream {
             inner,
             state: SendState::Open,
             written: 0,
+            overdraft: OVERDRAFT_LEN,
             credits,
             credit: None,
             on_reset: None,
@@ -96,6 +106,28 @@ impl QuicSendStream {
         Poll::Ready(Err(code.map_or(StreamError::Closed, StreamError::Stopped)))
     }
 
+    /// Writes at most `len` bytes of `chunks`.
+    fn poll_write_prefix(
+        &mut self,
+        cx: &mut Context<'_>,
+        chunks: &mut [Bytes],
+        len: usize,
+    ) -> Poll<Result<usize, StreamError>> {
+        let mut end = 0;
+        for (index, chunk) in chunks.iter_mut().enumerate() {
+            if end == 0 && chunk.len() > len {
+                let written = ready!(self.poll_write_chunks(cx, &mut [chunk.slice(..len)]))?;
+                chunk.advance(written);
+                return Poll::Ready(Ok(written));
+            }
+            end += chunk.len();
+            if end > len {
+                return self.poll_write_chunks(cx, &mut chunks[..index]);
+            }
+        }
+        self.poll_write_chunks(cx, chunks)
+    }
+
     fn poll_write_chunks(
         &mut self,
         cx: &mut Context<'_>,
@@ -120,19 +152,18 @@ impl SendStream for QuicSendStream {
         }
         let len = chunks.iter().map(|chunk| chunk.len() as u64).sum();
         let available = ready!(self.poll_available(cx, len))?;
-        let mut end = 0;
-        for (index, chunk) in chunks.iter_mut().enumerate() {
-            if end == 0 && chunk.len() > available {
-                let written = ready!(self.poll_write_chunks(cx, &mut [chunk.slice(..available)]))?;
-                chunk.advance(written);
-                return Poll::Ready(Ok(written));
-            }
-            end += chunk.len();
-            if end > available {
-                return self.poll_write_chunks(cx, &mut chunks[..index]);
-            }
+        if let written @ Poll::Ready(_) = self.poll_write_prefix(cx, chunks, available) {
+            return written;
         }
-        self.poll_write_chunks(cx, chunks)
+        if self.overdraft == 0 {
+            self.overdraft = OVERDRAFT_LEN;
+            return Poll::Pending;
+        }
+        let len = available.min(self.overdraft);
+        let credits = self.credits.clone();
+        let written = ready!(credits.overdraw(|| self.poll_write_prefix(cx, chunks, len)))?;
+        self.overdraft -= written;
+        Poll::Ready(Ok(written))
     }
 
     fn finish(&mut self) {
