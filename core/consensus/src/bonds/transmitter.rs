@@ -13,7 +13,7 @@ use super::link::LinkClosure;
 use super::messages::{Ack, LinkStream, Offsets};
 use super::outbox::{Outbox, QueuedItem};
 use super::peer::BondsContext;
-use super::window::{Receipts, SendWindow};
+use super::window::{ACK_BYTES, Receipts, SendWindow};
 use crate::Priority;
 
 /// The maximum number of frames per stream that the transport has not accepted yet. The transport
@@ -29,6 +29,17 @@ const PONG_INTERVAL: Duration = Duration::from_secs(5);
 /// A ping is also answered if this node has sent nothing for this long. A peer that pings more
 /// often than this node may also have a shorter timeout, and would otherwise close the link.
 const QUIET_MAX: Duration = Duration::from_secs(1);
+
+/// An unanswered ping.
+#[derive(Clone, Copy, Debug)]
+struct SentPing {
+    number: u64,
+    at: Instant,
+    /// The number of unacknowledged bytes that preceded the ping.
+    in_flight: u64,
+    /// The number of bytes that had been received before the ping.
+    received: u64,
+}
 
 #[derive(Debug)]
 pub(super) struct Transmitter {
@@ -49,11 +60,10 @@ pub(super) struct Transmitter {
     /// The time at which a ping was last answered.
     answered_at: Option<Instant>,
     next_ping: u64,
-    /// The number and send time of each unanswered ping.
-    pings: VecDeque<(u64, Instant)>,
+    pings: VecDeque<SentPing>,
     rtt: Option<Estimate>,
-    /// The shortest round-trip time, which excludes the queues that this link has built up.
-    rtt_min: Option<Duration>,
+    /// The round-trip time without the queues that this link has built up.
+    base_rtt: Option<Duration>,
 }
 
 impl Transmitter {
@@ -74,7 +84,7 @@ impl Transmitter {
             next_ping: 0,
             pings: VecDeque::new(),
             rtt: None,
-            rtt_min: None,
+            base_rtt: None,
         }
     }
 
@@ -125,7 +135,9 @@ impl Transmitter {
 
     /// Sends the frames that are due, as far as the transport and the send window allow.
     pub(super) fn flush(&mut self, now: Instant, shared: &mut BondsContext) {
-        self.window.expire(now, self.horizon(&shared.config));
+        let horizon = self.horizon(&shared.config);
+        self.window
+            .expire(now, horizon.max(shared.config.heartbeat_interval));
         while self.is_urgent
             && let Some(stream) = self.ready_stream()
         {
@@ -152,10 +164,11 @@ impl Transmitter {
         (has_room && self.in_flight[stream as usize].len() < FRAMES_IN_FLIGHT_MAX).then_some(stream)
     }
 
-    /// Returns the period over which the rate of the path is measured.
+    /// Returns the period over which the rate of the path is measured. Its minimum covers the delays
+    /// of scheduling, which exceed the round trip of a local network.
     fn horizon(&self, config: &Config) -> Duration {
-        let rtt = self.rtt_min.unwrap_or_default();
-        config.heartbeat_interval.max(2 * rtt)
+        let rtt = self.base_rtt.unwrap_or_default();
+        (config.heartbeat_interval / 5).max(2 * rtt)
     }
 
     /// Sends all queued items, ignoring the limit of frames in flight and the send window.
@@ -179,7 +192,12 @@ impl Transmitter {
                     if self.pings.len() == PINGS_MAX {
                         self.pings.pop_front();
                     }
-                    self.pings.push_back((number, now));
+                    self.pings.push_back(SentPing {
+                        number,
+                        at: now,
+                        in_flight: self.window.in_flight(),
+                        received: self.receipts.total(),
+                    });
                 }
                 self.outbox.control_frame(self.receipts.take())
             }
@@ -225,20 +243,29 @@ impl Transmitter {
     }
 
     pub(super) fn on_pong(&mut self, now: Instant, number: u64) {
-        while let Some((ping_number, sent_at)) = self.pings.front().copied() {
-            if ping_number > number {
-                return;
-            }
+        while let Some(&ping) = self.pings.front()
+            && ping.number <= number
+        {
             self.pings.pop_front();
-            if ping_number == number {
-                let sample = now.since(sent_at);
-                self.rtt_min = Some(self.rtt_min.map_or(sample, |min| min.min(sample)));
-                match &mut self.rtt {
-                    Some(estimate) => estimate.update(sample),
-                    none => *none = Some(Estimate::new(sample)),
-                }
+            if ping.number == number {
+                self.record_round_trip(now, ping);
             }
         }
+    }
+
+    fn record_round_trip(&mut self, now: Instant, ping: SentPing) {
+        let sample = now.since(ping.at);
+        match &mut self.rtt {
+            Some(estimate) => estimate.update(sample),
+            none => *none = Some(Estimate::new(sample)),
+        }
+        // The path may have become longer, but only an idle link measures it without its own queue.
+        let queued = ping.in_flight + (self.receipts.total() - ping.received);
+        let base = self.base_rtt.map_or(sample, |base| base.min(sample));
+        self.base_rtt = Some(match queued < ACK_BYTES {
+            true => (base + sample) / 2,
+            false => base,
+        });
     }
 
     /// Returns whether the next heartbeat and its timeout checks are due.

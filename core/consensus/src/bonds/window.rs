@@ -20,7 +20,7 @@ use crate::common::throughput::Throughput;
 pub(super) const WINDOW_MIN: u64 = 64 << 10;
 
 /// The number of received bytes at which an acknowledgement is sent immediately.
-const ACK_BYTES: u64 = WINDOW_MIN / 4;
+pub(super) const ACK_BYTES: u64 = WINDOW_MIN / 4;
 
 /// The number of received bytes at which an acknowledgement is added to an outgoing frame.
 const PIGGYBACK_BYTES: u64 = ACK_BYTES / 4;
@@ -44,7 +44,7 @@ impl SendWindow {
         (self.ack.recent + ACK_BYTES).max(WINDOW_MIN)
     }
 
-    const fn in_flight(&self) -> u64 {
+    pub(super) const fn in_flight(&self) -> u64 {
         self.sent.total() - self.ack.received.total()
     }
 
@@ -134,6 +134,11 @@ impl Receipts {
         let len = offsets.total() - self.received.total();
         self.throughput.record(now, len, horizon);
         self.received = offsets;
+    }
+
+    /// Returns the number of bytes that have been processed.
+    pub(super) const fn total(&self) -> u64 {
+        self.received.total()
     }
 
     /// Returns whether an acknowledgement must be sent immediately.
