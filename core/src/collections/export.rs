@@ -98,7 +98,7 @@ impl ClientService for CollectionService {
 
     fn window_growth(&self) -> WindowGrowth {
         match self.types.has_leases() {
-            true => WindowGrowth::Fixed,
+            true => WindowGrowth::UntilCommand,
             false => WindowGrowth::Adaptive,
         }
     }

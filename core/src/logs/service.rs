@@ -75,7 +75,7 @@ impl ClientService for LogService {
 
     /// The workers of consumer groups have sessions with a TTL.
     fn window_growth(&self) -> WindowGrowth {
-        WindowGrowth::Fixed
+        WindowGrowth::UntilCommand
     }
 
     fn read<'a>(

@@ -8,7 +8,7 @@ use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
 use super::protocol::{ClientMessage, GatewayMessage, GatewayStatus, MESSAGE_LEN_MAX, READS_MAX};
-use super::window::READ_WINDOW_MIN;
+use super::window::REPORT_LEN;
 use crate::replica::{Applied, SessionClient};
 use crate::{
     CallId, Commands, Config, Index, Outcome, Rejection, SEQUENCE_MAX, SessionOwner, Term, Version,
@@ -460,7 +460,7 @@ impl ClientMachine {
         let (leader, term) = leader.unzip();
         let outgoing = self.session.outgoing(now, leader, term.unwrap_or_default());
         let messages = &mut self.messages;
-        if self.unreported >= READ_WINDOW_MIN / 4 {
+        if self.unreported >= REPORT_LEN {
             messages.push(ClientMessage::Received(std::mem::take(
                 &mut self.unreported,
             )));

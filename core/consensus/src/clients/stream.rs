@@ -140,8 +140,15 @@ impl ClientStream {
                 self.end(*id);
             }
             ClientMessage::Received(bytes) => {
-                self.window.record_report(now, *bytes);
+                // A large window can take minutes to drain if the path has become slower.
+                if self.window.record_report(now, *bytes) {
+                    self.stalls = 0;
+                }
             }
+            ClientMessage::Attach {
+                session: Some(_), ..
+            }
+            | ClientMessage::Submit(_) => self.window.record_command(),
             _ => {}
         }
         Ok(())

@@ -14,6 +14,9 @@ use crate::common::throughput::Throughput;
 /// The window of an idle stream, in bytes.
 pub(super) const READ_WINDOW_MIN: usize = 256 << 10;
 
+/// The number of received bytes at which a client sends a report.
+pub(super) const REPORT_LEN: usize = READ_WINDOW_MIN / 4;
+
 /// The maximum window in bytes, which bounds the memory that the transport uses for one client.
 const READ_WINDOW_MAX: u64 = 16 << 20;
 
@@ -29,9 +32,10 @@ pub enum WindowGrowth {
     /// The window grows until the path is full.
     #[default]
     Adaptive,
-    /// The window retains its minimum, because the client renews a session on the same stream. If
-    /// the path became slower, a large window would take longer to drain than the session's TTL.
-    Fixed,
+    /// The window returns to its minimum with the client's first command, because the client may
+    /// then renew a session on the same stream. If the path became slower, a large window would
+    /// take longer to drain than the session's TTL.
+    UntilCommand,
 }
 
 #[derive(Debug)]
@@ -44,6 +48,7 @@ struct SendRecord {
 #[derive(Debug, Default)]
 pub(super) struct ReadWindow {
     growth: WindowGrowth,
+    has_commands: bool,
     sent: u64,
     reported: u64,
     records: VecDeque<SendRecord>,
@@ -61,10 +66,15 @@ impl ReadWindow {
 
     pub(super) fn is_full(&self) -> bool {
         let recent = match self.growth {
-            WindowGrowth::Adaptive => self.throughput.recent(),
-            WindowGrowth::Fixed => 0,
+            WindowGrowth::UntilCommand if self.has_commands => 0,
+            WindowGrowth::UntilCommand | WindowGrowth::Adaptive => self.throughput.recent(),
         };
         self.sent - self.reported >= recent.clamp(READ_WINDOW_MIN as u64, READ_WINDOW_MAX)
+    }
+
+    /// Records that the client submits commands.
+    pub(super) const fn record_command(&mut self) {
+        self.has_commands = true;
     }
 
     fn horizon(&self) -> Duration {
@@ -74,6 +84,10 @@ impl ReadWindow {
     pub(super) fn record_sent(&mut self, now: Instant, len: usize) {
         // This forgets old reports, because the path may have become slower since.
         self.throughput.record(now, 0, self.horizon());
+        // Each transfer measures the round trip again, because the path may have become longer.
+        if self.throughput.recent() == 0 && self.sent - self.reported < REPORT_LEN as u64 {
+            self.rtt_min = None;
+        }
         let offset = self.sent;
         match self.records.back_mut() {
             // With the time of an earlier byte, a pause between reads would count as a round trip.
@@ -83,8 +97,9 @@ impl ReadWindow {
         self.sent += len as u64;
     }
 
-    /// Records that the client has received `len` further bytes.
-    pub(super) fn record_report(&mut self, now: Instant, len: usize) {
+    /// Records that the client has received `len` further bytes, and returns whether that is
+    /// progress.
+    pub(super) fn record_report(&mut self, now: Instant, len: usize) -> bool {
         let len = (len as u64).min(self.sent - self.reported);
         self.reported += len;
         while let Some(record) = self.records.front()
@@ -95,6 +110,7 @@ impl ReadWindow {
             self.records.pop_front();
         }
         self.throughput.record(now, len, self.horizon());
+        len > 0
     }
 }
 
@@ -137,5 +153,27 @@ mod tests {
                 assert!(saturate(&mut window, later, 1_000_000, rtt) < limit);
             }
         }
+    }
+
+    #[test]
+    fn the_window_fills_a_path_that_has_become_longer() {
+        let mut window = ReadWindow::default();
+        saturate(&mut window, Instant::ZERO, 10_000_000, SECOND / 1_000);
+        let before = window.sent;
+        let later = Instant::ZERO + 20 * SECOND;
+        saturate(&mut window, later, 10_000_000, SECOND / 3);
+        assert!(window.sent - before > 70_000_000);
+    }
+
+    #[test]
+    fn a_command_ends_the_growth_if_sessions_have_a_ttl() {
+        let mut window = ReadWindow::new(WindowGrowth::UntilCommand);
+        saturate(&mut window, Instant::ZERO, 10_000_000, SECOND / 10);
+        let before = window.sent;
+        assert!(before > 70_000_000);
+        window.record_command();
+        let later = Instant::ZERO + 20 * SECOND;
+        saturate(&mut window, later, 10_000_000, SECOND / 10);
+        assert!(window.sent - before <= 100 * READ_WINDOW_MIN as u64);
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::{join, join_all};
+use futures_util::future::{join, join_all, try_join_all};
 use smalti_core::Network;
 use smalti_core::collections::{CollectionConfig, Map, MapWriter};
 use smalti_core::groups::ConsensusConfig;
@@ -260,6 +260,81 @@ fn a_client_retains_its_lease_if_the_path_slows_down_during_a_large_read() {
         };
         join(client.range(.., 1_000), slow_down).await.0?;
         assert!(lease.is_held());
+        Ok(())
+    });
+}
+
+#[test]
+fn the_large_reads_of_many_clients_starve_no_other_client_of_their_node() {
+    run(100, 4_000, async |control, [a, b, _]| {
+        let source = open(&b, ConsensusConfig::default()).await;
+        source
+            .extend((0..50).map(|key| (key, "x".repeat(10_000))))
+            .await?;
+        let connect = async || Map::<u64, String>::builder(&a, "map").client().await;
+        let clients = try_join_all((0..16).map(|_| connect())).await?;
+        let reader = connect().await?;
+        let short_reads = async {
+            loop {
+                let started = control.elapsed();
+                reader.get(&u64::MAX).await?;
+                let took = control.elapsed() - started;
+                assert!(took < 2 * SECOND, "{took:?}");
+            }
+        };
+        smalti_core::select! {
+            read = try_join_all(clients.iter().map(|it| it.contents())) => Ok(read.map(drop)?),
+            failure = short_reads => failure,
+        }
+    });
+}
+
+#[test]
+fn a_read_continues_while_its_large_window_drains() {
+    run(100, 1_000_000, async |control, [a, b, _]| {
+        let source = open(&b, ConsensusConfig::default()).await;
+        for key in 0..200 {
+            source.insert(key, "x".repeat(100_000)).await?;
+        }
+        let client = Map::<u64, String>::builder(&a, "map").client().await?;
+        let slow_down = async {
+            while control.bytes_sent("b") < 10_000_000 {
+                sleep(SECOND / 100).await;
+            }
+            let slow = LinkFaults::constant(SECOND / 20).with_bandwidth(60_000);
+            control.path("b", "a", slow);
+        };
+        join(client.contents(), slow_down).await.0?;
+        let sent = control.bytes_sent("b");
+        assert!(sent < 28_000_000, "the read has restarted: {sent}");
+        Ok(())
+    });
+}
+
+#[test]
+fn an_import_fills_a_path_that_has_become_longer() {
+    run(2, 100_000, async |control, nodes| {
+        let files = open_all(&nodes[..2], "files").await;
+        control.path("a", "b", LinkFaults::constant(SECOND / 10));
+        control.path("b", "a", LinkFaults::constant(SECOND / 10));
+        sleep(15 * SECOND).await;
+        let started = control.elapsed();
+        try_join_all((0..32).map(|key| files[0].insert(key, "x".repeat(256 << 10)))).await?;
+        // The minimum window requires 25 s.
+        let took = control.elapsed() - started;
+        assert!(took < 5 * SECOND, "{took:?}");
+        Ok(())
+    });
+}
+
+#[test]
+fn an_import_builds_only_a_short_queue_in_a_large_buffer() {
+    run(30, 20_000, async |control, nodes| {
+        let files = open_all(&nodes, "files").await;
+        let settings = open_all(&nodes, "settings").await;
+        let read = async || settings[1].strong().await.is_ok();
+        let median = median_during_import(control, &files[0], read).await;
+        assert!(median < SECOND / 4, "{median:?}");
         Ok(())
     });
 }
