@@ -174,16 +174,22 @@ impl Workload {
         let mut outcome = Outcome::default();
         let start = Instant::now();
         let mut succeeded_at = start;
+        let mut pending = 0;
         while start.elapsed() < self.limit {
             client.send(*next_id, self.mix.request(*next_id))?;
             *next_id += 1;
+            pending += 1;
             let next = tokio::time::Instant::now() + PUT_INTERVAL;
-            while let Ok(reply) = tokio::time::timeout_at(next, client.receive()).await {
+            while pending > 0
+                && let Ok(reply) = tokio::time::timeout_at(next, client.receive()).await
+            {
+                pending -= 1;
                 if reply?.result.is_ok() {
                     outcome.add(succeeded_at, Ok(()));
                     succeeded_at = Instant::now();
                 }
             }
+            tokio::time::sleep_until(next).await;
         }
         // The last pause may not have ended.
         outcome.latencies.add(succeeded_at.elapsed());

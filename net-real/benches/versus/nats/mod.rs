@@ -57,8 +57,19 @@ async fn create_stream(servers: &[SocketAddr], name: &str, mut config: Value) ->
     config["name"] = name.into();
     config["storage"] = "file".into();
     config["num_replicas"] = servers.len().into();
+    // A follower may answer a repeated creation, and never reports the other follower as current.
+    let info = format!("$JS.API.STREAM.INFO.{name}");
     let subject = format!("$JS.API.STREAM.CREATE.{name}");
-    create_with_retries(servers[0], &subject, &config).await
+    loop {
+        if let Ok(leader) = create(servers[0], &info, &json!({}), CREATE_TIMEOUT).await {
+            return leader;
+        }
+        match create(servers[0], &subject, &config, CREATE_TIMEOUT).await {
+            Ok(leader) => return leader,
+            Err(error) => eprintln!("{subject} failed: {error}"),
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
 }
 
 /// Repeats [`create`] until it succeeds.
