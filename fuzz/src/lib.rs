@@ -8,6 +8,7 @@
 
 pub mod actions;
 pub mod bonds;
+pub mod calls;
 pub mod catalog_merge;
 pub mod collections;
 pub mod control_messages;
@@ -43,11 +44,16 @@ pub struct Target {
 }
 
 /// All fuzz targets.
-pub const TARGETS: [Target; 13] = [
+pub const TARGETS: [Target; 14] = [
     Target {
         name: "bonds",
         body: bonds::run,
         seeds: bonds::seeds,
+    },
+    Target {
+        name: "calls",
+        body: calls::run,
+        seeds: calls::seeds,
     },
     Target {
         name: "catalog_merge",

@@ -3,9 +3,9 @@
 use rand::{Rng, RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use smalti_fuzz::{
-    Body, Seed, TARGETS, bonds, catalog_merge, collections, control_messages, hostile_member,
-    overlay, raft, registrations, storage_recovery, stored_files, ticket_parse, value_decode,
-    wire_decode,
+    Body, Seed, TARGETS, bonds, calls, catalog_merge, collections, control_messages,
+    hostile_member, overlay, raft, registrations, storage_recovery, stored_files, ticket_parse,
+    value_decode, wire_decode,
 };
 
 /// The number of iterations for decoder targets, which take microseconds per input. Each iteration
@@ -47,6 +47,11 @@ fn catalog_merge_passes_random_inputs() {
 #[test]
 fn bonds_passes_random_inputs() {
     run_random(bonds::run, &bonds::seeds(), READ);
+}
+
+#[test]
+fn calls_passes_random_inputs() {
+    run_random(calls::run, &calls::seeds(), READ);
 }
 
 #[test]

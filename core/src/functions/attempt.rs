@@ -2,11 +2,12 @@
 
 use bytes::Bytes;
 use smalti_base::wire::CloseCode;
-use smalti_messaging::functions::call::Failure;
+use smalti_messaging::functions::call::{AttemptError, Failure};
+use smalti_messaging::functions::caller_stream::SharedOutcome;
 use smalti_messaging::functions::{Call, CallRefusal, Message, PAYLOAD_LEN_MAX, Response};
 
 use super::call::FunctionProtocol;
-use super::outbound::{SharedCall, SharedOutcome};
+use super::outbound::SharedCall;
 use crate::connections::link::{Link, LinkReceiver, LinkSender};
 use crate::connections::{ConnectionGuard, LinkError};
 use crate::runtime::StreamError;
@@ -51,38 +52,44 @@ pub(super) enum SentCall {
 
 impl SentCall {
     /// Waits for the handler's next response. Cancel safe.
-    pub(super) async fn answer(&mut self) -> Result<HandlerResponse, Failure> {
-        loop {
+    pub(super) async fn answer(&mut self) -> Result<HandlerResponse, AttemptError> {
+        let (response, payload) = loop {
             match self {
                 Self::Shared(call) => match call.outcome().await {
-                    Some(SharedOutcome::Answered(response, payload)) => {
-                        return HandlerResponse::new(response, payload);
+                    SharedOutcome::Answered(response, payload) => break (response, payload),
+                    SharedOutcome::Fetched => {
+                        *self = Self::Own(call.take_fetched().map_err(AttemptError::Lost)?);
                     }
-                    Some(SharedOutcome::Moved(stream)) => *self = Self::Own(stream),
-                    Some(SharedOutcome::Unread) | None => return Err(Failure::Unknown),
+                    SharedOutcome::NotStarted => return Err(AttemptError::Unreachable),
+                    SharedOutcome::Lost(failure) => return Err(AttemptError::Lost(failure)),
                 },
                 Self::Own(stream) => {
-                    let (response, payload) =
-                        stream.answer().await.map_err(|error| lost(&error))?;
-                    return HandlerResponse::new(response, payload);
+                    let answer = stream.answer().await;
+                    break answer.map_err(|error| AttemptError::Lost(lost(&error)))?;
                 }
             }
-        }
+        };
+        HandlerResponse::new(response, payload).map_err(AttemptError::Lost)
     }
 
-    /// Cancels the call, and returns whether the handler cannot have started it.
-    pub(super) fn withdraw(&mut self) -> bool {
+    /// Cancels the call because of `error`. Returns that error if the handler may have started the
+    /// call.
+    pub(super) fn withdraw(&mut self, error: AttemptError) -> AttemptError {
         match self {
-            Self::Shared(call) => call.withdraw(),
+            Self::Shared(call) => match call.withdraw() {
+                SharedOutcome::NotStarted => AttemptError::Unreachable,
+                _ => error,
+            },
             Self::Own(stream) => {
                 stream.receiver.stop(CloseCode::CANCELLED);
-                false
+                error
             }
         }
     }
 }
 
-fn lost(error: &LinkError) -> Failure {
+/// Returns the failure of a call whose own stream has failed.
+pub(super) fn lost(error: &LinkError) -> Failure {
     tracing::debug!(%error, "lost the handler of a call");
     match error {
         LinkError::Stream(StreamError::Reset(CloseCode::CALL_TICKET_EXPIRED)) => {

@@ -5,6 +5,7 @@ use smalti_base::wire::Alpn;
 use smalti_messaging::datum::Datum;
 use smalti_messaging::functions::{CALL_LEN_MAX, FUNCTIONS_ALPN, Message};
 
+use crate::connections::LinkError;
 use crate::connections::link::{Access, Protocol};
 
 /// The protocol between callers and handlers.
@@ -15,6 +16,11 @@ impl Protocol for FunctionProtocol {
     const ACCESS: Access = Access::Tickets;
     const MESSAGE_LEN_MAX: usize = CALL_LEN_MAX;
     type Message = Message;
+}
+
+/// Returns the error for a peer that has violated the protocol of a shared stream.
+pub(super) fn unexpected_message() -> LinkError {
+    LinkError::Violation("unexpected message on a shared stream of calls".to_owned())
 }
 
 /// Returns the combined schema digest of a function's request, reply and error types.

@@ -271,8 +271,7 @@ impl Functions {
                 let responder = Responder::Own(Box::new(sender));
                 match self.server(&call) {
                     Ok(server) => {
-                        let admitted =
-                            Admitted::NotYet(self.0.tasks.runtime().now(), Box::new(permit));
+                        let admitted = Admitted::NotYet(self.0.tasks.runtime().now(), Some(permit));
                         let request = RequestPayload::Unread(Box::new(receiver));
                         server
                             .serve(

@@ -1,52 +1,48 @@
-//! The handler's end of a shared stream.
+//! Drives the handler's end of a shared stream.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use smalti_base::Machine;
+use smalti_base::id::PeerId;
+use smalti_base::time::Instant;
 use smalti_base::wire::CloseCode;
-use smalti_messaging::functions::{
-    CALL_LEN_MAX, Call, CallId, CallRefusal, Message, Response, SHARED_LEN_MAX,
+use smalti_messaging::functions::handler_stream::{
+    CallEvent, HandlerInput, HandlerOutput, HandlerStream, ReceivedCall, UNSENT_MAX,
 };
+use smalti_messaging::functions::{CallId, CallRefusal, Response};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-use super::call::FunctionProtocol;
+use super::call::{FunctionProtocol, unexpected_message};
 use super::handle::Functions;
-use super::responder::{CallEvent, Outbox, Outgoing, Responder, SharedResponder};
+use super::responder::{CallReport, Outbox, Responder, SharedResponder};
 use super::serving::{Admitted, IncomingCall, RequestPayload};
 use crate::connections::LinkError;
 use crate::connections::link::{Link, LinkReceiver, LinkSender, linger_expired};
 use crate::runtime::coop::yield_now;
 use crate::runtime::{Reservation, oneshot};
 use crate::task::optional;
-use smalti_base::id::PeerId;
 
 /// The estimated memory of the stream and its task, in bytes.
 const OVERHEAD: usize = 8 << 10;
-/// The size in bytes of the unsent responses at which no further call is read.
-const UNSENT_MAX: usize = 1 << 20;
-/// The maximum number of calls that wait for the validation of their caller's tickets.
-const VALIDATING_MAX: usize = 256;
 /// The number of messages after which the reader lets their calls run. The caller can then process
 /// the first replies while this node serves the remaining calls.
 const READ_BATCH: u64 = 32;
 
-/// The calls that a peer has sent on one shared stream.
+/// The driver of a [`HandlerStream`].
 struct InboundCalls {
     functions: Functions,
+    machine: HandlerStream,
     sender: LinkSender<FunctionProtocol>,
     receiver: LinkReceiver<FunctionProtocol>,
     outbox: Arc<Outbox>,
-    events: mpsc::UnboundedReceiver<(CallId, CallEvent)>,
+    reports: mpsc::UnboundedReceiver<CallReport>,
     /// The room that the queued replies occupy.
-    occupied: Vec<OwnedSemaphorePermit>,
-    /// The unanswered calls. Removing one cancels it.
-    calls: BTreeMap<CallId, oneshot::Sender<()>>,
-    /// The lowest id that the next call may have.
-    unread: CallId,
-    /// Has a clone for each call that counts towards no limit of its handler yet.
-    validating: Arc<()>,
+    occupied: Option<OwnedSemaphorePermit>,
+    /// Removing a sender cancels its call.
+    cancellers: BTreeMap<CallId, oneshot::Sender<()>>,
 }
 
 /// Serves a shared stream until it ends, exceeds the budget of its peer, or the node has drained.
@@ -55,26 +51,24 @@ pub(super) async fn serve(
     link: Link<FunctionProtocol>,
     charge: Reservation<PeerId>,
 ) {
-    let (connection, (sender, events)) =
-        (link.guard().connection().clone(), mpsc::unbounded_channel());
+    let connection = link.guard().connection().clone();
+    let (reporter, reports) = mpsc::unbounded_channel();
     let outbox = Arc::new(Outbox {
         connection: connection.clone(),
-        events: sender,
+        reports: reporter,
         room: Arc::new(Semaphore::new(UNSENT_MAX)),
         moved: functions.0.moved.clone(),
     });
     let (sender, receiver) = link.split();
-    let (calls, unread, validating) = (BTreeMap::new(), 0, Arc::default());
     let mut inbound = InboundCalls {
         functions,
+        machine: HandlerStream::default(),
         sender,
         receiver,
         outbox,
-        events,
-        occupied: Vec::new(),
-        calls,
-        unread,
-        validating,
+        reports,
+        occupied: None,
+        cancellers: BTreeMap::new(),
     };
     let shared = inbound.functions.0.clone();
     // A caller that is alive may use the rest of the grace period to receive its replies.
@@ -103,26 +97,26 @@ pub(super) async fn serve(
 impl InboundCalls {
     async fn run(&mut self, charge: &Reservation<PeerId>) -> Result<(), LinkError> {
         let mut drained = pin!(self.functions.0.drained.clone().cancelled_owned());
-        let (mut events, mut read) = (Vec::new(), 0_u64);
+        let mut reports = Vec::new();
+        let mut read = 0_u64;
         loop {
-            let (unsent, validating) = (
-                self.sender.unsent(),
-                Arc::strong_count(&self.validating) - 1,
-            );
-            charge
-                .set_cost(unsent + self.receiver.buffered() + validating * CALL_LEN_MAX + OVERHEAD);
+            let unsent = self.sender.unsent();
+            let buffered = self.receiver.buffered() + self.machine.validating_len();
+            charge.set_cost(unsent + buffered + OVERHEAD);
+            let may_read = self.machine.may_read(unsent);
             crate::select! {
-                _ = self.events.recv_many(&mut events, usize::MAX) => {
-                    events.drain(..).try_for_each(|(id, it)| self.answer(id, it))?;
+                _ = self.reports.recv_many(&mut reports, usize::MAX) => {
+                    let now = self.now();
+                    reports.drain(..).try_for_each(|report| self.report(now, report))?;
                 },
                 () = drained.as_mut() => break,
                 flushed = optional((unsent > 0).then(|| self.sender.flush())) => {
                     flushed?;
-                    self.occupied.clear();
+                    self.occupied = None;
                 },
-                message = optional((unsent < UNSENT_MAX).then(|| self.receiver.recv())) => {
+                message = optional(may_read.then(|| self.receiver.recv())) => {
                     let Some(message) = message? else { return Ok(()) };
-                    self.handle(message)?;
+                    self.handle(self.now(), HandlerInput::Received(message))?;
                     read += 1;
                     if read.is_multiple_of(READ_BATCH) {
                         yield_now().await;
@@ -130,87 +124,88 @@ impl InboundCalls {
                 },
             }
         }
-        while let Ok((id, event)) = self.events.try_recv() {
-            self.answer(id, event)?;
+        let now = self.now();
+        while let Ok(report) = self.reports.try_recv() {
+            self.report(now, report)?;
         }
-        self.sender
-            .send(&Message::Closed {
-                unread: self.unread,
-            })
-            .await?;
+        self.handle(now, HandlerInput::Drained)?;
+        self.sender.flush().await?;
         self.sender.finish();
         self.sender.stopped().await.map(drop)
     }
 
-    fn handle(&mut self, message: Message) -> Result<(), LinkError> {
-        match message {
-            // The size in the header determines the capacity that the call uses.
-            Message::Start { id, call, request }
-                if (self.unread..CallId::MAX).contains(&id)
-                    && request.len() == call.len as usize
-                    && request.len() <= SHARED_LEN_MAX =>
-            {
-                self.unread = id + 1;
-                if let Err(refusal) = self.start(id, call, request) {
-                    self.queue(id, Response::Refused(refusal).into())?;
+    fn now(&self) -> Instant {
+        self.functions.0.tasks.runtime().now()
+    }
+
+    fn report(&mut self, now: Instant, report: CallReport) -> Result<(), LinkError> {
+        match (&mut self.occupied, report.room) {
+            (Some(occupied), Some(room)) => occupied.merge(room),
+            (occupied @ None, room) => *occupied = room,
+            (Some(_), None) => {}
+        }
+        self.handle(now, HandlerInput::Call(report.id, report.event))
+    }
+
+    fn handle(&mut self, now: Instant, input: HandlerInput) -> Result<(), LinkError> {
+        let mut next = Some(input);
+        while let Some(input) = next.take() {
+            self.machine.handle(now, input);
+            while let Some(output) = self.machine.poll_output() {
+                match output {
+                    // An input starts at most one call.
+                    HandlerOutput::Start(call) => {
+                        let id = call.id;
+                        let event = self.start(now, call).unwrap_or_else(|refusal| {
+                            Some(CallEvent::Answered(
+                                Response::Refused(refusal),
+                                Bytes::new(),
+                            ))
+                        });
+                        next = event.map(|event| HandlerInput::Call(id, event));
+                    }
+                    HandlerOutput::Release(id) => drop(self.cancellers.remove(&id)),
+                    HandlerOutput::Send(message) => self.sender.queue(&message)?,
+                    HandlerOutput::Violation => {
+                        return Err(self.receiver.violation(unexpected_message()));
+                    }
                 }
-            }
-            Message::Cancel(id) => drop(self.calls.remove(&id)),
-            _ => {
-                let error = "unexpected message on a shared stream of calls".to_owned();
-                return Err(self.receiver.violation(LinkError::Violation(error)));
             }
         }
         Ok(())
     }
 
-    fn start(&mut self, id: CallId, call: Box<Call>, request: Bytes) -> Result<(), CallRefusal> {
-        let (server, caller) = (self.functions.server(&call)?, self.sender.peer());
-        let arrived = self.functions.0.tasks.runtime().now();
-        let admitted = match server.is_authorized(&caller) {
-            true => server.admit(arrived, &call).map(Admitted::Yes),
-            false if Arc::strong_count(&self.validating) > VALIDATING_MAX => Err(CallRefusal::Busy),
-            false => Ok(Admitted::NotYet(arrived, Box::new(self.validating.clone()))),
+    /// Spawns the task of a call, and returns the event that the call has already reached.
+    fn start(
+        &mut self,
+        now: Instant,
+        received: ReceivedCall,
+    ) -> Result<Option<CallEvent>, CallRefusal> {
+        let ReceivedCall {
+            id,
+            call,
+            request,
+            may_validate,
+        } = received;
+        let server = self.functions.server(&call)?;
+        let caller = self.sender.peer();
+        let is_authorized = server.is_authorized(&caller);
+        let admitted = match is_authorized {
+            true => server.admit(now, &call).map(Admitted::Yes),
+            false if may_validate => Ok(Admitted::NotYet(now, None)),
+            false => Err(CallRefusal::Busy),
         };
         let admitted = admitted.inspect_err(|_| server.count_refusal())?;
-        let (responder, cancel) = SharedResponder::new(self.outbox.clone(), id);
-        self.calls.insert(id, cancel);
-        let responder = Responder::Shared(responder);
+        let (responder, canceller) = SharedResponder::new(self.outbox.clone(), id);
+        self.cancellers.insert(id, canceller);
         let incoming = IncomingCall {
             caller,
             call,
             request: RequestPayload::Received(request),
             admitted,
         };
-        (self.functions.0.tasks).spawn("serve a call", server.serve(incoming, responder));
-        Ok(())
-    }
-
-    /// Queues the response to a call, unless the caller has cancelled it.
-    fn answer(&mut self, id: CallId, event: CallEvent) -> Result<(), LinkError> {
-        match event {
-            CallEvent::Moved(token) => self.sender.queue(&Message::Moved { id, token }),
-            CallEvent::Answered(outgoing, room) if self.calls.remove(&id).is_some() => {
-                self.occupied.extend(room);
-                self.queue(id, outgoing)
-            }
-            _ => {
-                self.calls.remove(&id);
-                Ok(())
-            }
-        }
-    }
-
-    fn queue(
-        &mut self,
-        id: CallId,
-        Outgoing { response, payload }: Outgoing,
-    ) -> Result<(), LinkError> {
-        let payload = payload.unwrap_or_default();
-        self.sender.queue(&Message::Answer {
-            id,
-            response,
-            payload,
-        })
+        let task = server.serve(incoming, Responder::Shared(responder));
+        self.functions.0.tasks.spawn("serve a call", task);
+        Ok(is_authorized.then_some(CallEvent::Validated))
     }
 }

@@ -1,107 +1,39 @@
-//! The caller's end of the shared streams, of which a node has one for each peer that it calls.
+//! Drives the caller's end of the shared streams, of which a node has one for each peer that it
+//! calls.
+//!
+//! One lock holds a stream's [`CallerStream`] and the wakers of its calls. The task that has an
+//! input runs the state machine, and executes its outputs under that lock.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::{Context, Poll, Waker};
 
-use bytes::Bytes;
+use smalti_base::Machine;
 use smalti_base::id::PeerId;
 use smalti_base::sync::IgnorePoison;
-use smalti_base::time::{Duration, Instant};
-use smalti_messaging::functions::{Call, CallId, Message, Response};
+use smalti_messaging::functions::call::Failure;
+use smalti_messaging::functions::caller_stream::{
+    CallerInput, CallerOutput, CallerStream, QueuedCall, SharedOutcome, StartedCall,
+};
+use smalti_messaging::functions::{CallId, Message};
 use tokio::sync::Notify;
 
-use super::attempt::CallStream;
-use super::call::FunctionProtocol;
+use super::attempt::{CallStream, lost};
+use super::call::{FunctionProtocol, unexpected_message};
 use crate::connections::{ConnectionGuard, Connections, LinkError};
+use crate::runtime::coop::Budgeted;
 use crate::runtime::oneshot;
 use crate::task::timer::Timer;
 use crate::task::{Tasks, optional};
 use crate::tickets::Gate;
 
-/// A stream ends if no call has used it for between one and two of these intervals.
-const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-/// The size in bytes at which a write takes no further call. Later calls can still be withdrawn.
-const BATCH_LEN: usize = 64 << 10;
-/// The size in bytes of the unwritten calls at which a further call counts as not sent yet.
-const BACKLOG_LEN: usize = 1 << 20;
-/// The estimated size of a call in addition to its request, in bytes.
-const HEADER_LEN: usize = 128;
-
-/// The end of a call's use of its shared stream.
-pub(super) enum SharedOutcome {
-    Answered(Response, Bytes),
-    /// The responses follow on this stream.
-    Moved(Box<CallStream>),
-    /// The handler has not read the call, and never will.
-    Unread,
-}
-
-struct UnwrittenCall {
-    call: Box<Call>,
-    deadline: Instant,
-    request: Bytes,
-    gate: Option<Gate>,
-    /// Dropped when the call leaves the queue.
-    _written: Option<oneshot::Sender<()>>,
-}
-
-#[derive(Default)]
-struct StreamState {
-    unwritten: BTreeMap<CallId, UnwrittenCall>,
-    /// The estimated size of the unwritten calls.
-    unwritten_len: usize,
-    /// All calls without an outcome. If a sender is dropped, the outcome is unknown. The second
-    /// sender belongs to the task that fetches the responses.
-    calls: BTreeMap<CallId, (oneshot::Sender<SharedOutcome>, Option<oneshot::Sender<()>>)>,
-    cancelled: Vec<CallId>,
-    is_open: bool,
-    /// Whether the stream takes no further calls.
-    is_closing: bool,
-    is_used: bool,
-    changed: Arc<Notify>,
-}
-
-impl StreamState {
-    fn take_unwritten(&mut self, id: CallId) -> Option<UnwrittenCall> {
-        let call = self.unwritten.remove(&id)?;
-        self.unwritten_len -= HEADER_LEN + call.request.len();
-        Some(call)
-    }
-
-    fn complete(&mut self, id: CallId, outcome: SharedOutcome) {
-        // A call that is unknown has been cancelled.
-        if !self.unwritten.contains_key(&id)
-            && let Some((call, _)) = self.calls.remove(&id)
-        {
-            let _ = call.send(outcome);
-        }
-    }
-
-    /// Ends the unwritten calls and those from `unread` on, which the router may send again.
-    fn close(&mut self, unread: CallId) {
-        let unwritten = std::mem::take(&mut self.unwritten);
-        let first = unwritten.keys().next().map_or(unread, |id| unread.min(*id));
-        for (_, (call, _)) in self.calls.split_off(&first) {
-            let _ = call.send(SharedOutcome::Unread);
-        }
-        (self.is_closing, self.unwritten_len) = (true, 0);
-    }
-}
-
-/// Identifies a stream by its peer and its first call.
-type StreamKey = (PeerId, CallId);
-
-#[derive(Default)]
-struct SharedStreams {
-    all: BTreeMap<StreamKey, StreamState>,
-    next_id: CallId,
-}
-
 /// The shared streams of a node's callers.
 pub(super) struct Outbound {
     tasks: Tasks,
     connections: Connections,
-    streams: Mutex<SharedStreams>,
+    /// The latest stream to each peer.
+    streams: Mutex<BTreeMap<PeerId, Arc<SharedStream>>>,
 }
 
 impl Outbound {
@@ -113,118 +45,208 @@ impl Outbound {
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, SharedStreams> {
-        self.streams.lock().ignore_poison()
-    }
-
-    fn with<T: Default>(&self, key: StreamKey, change: impl FnOnce(&mut StreamState) -> T) -> T {
-        self.lock()
-            .all
-            .get_mut(&key)
-            .map(change)
-            .unwrap_or_default()
-    }
-
-    /// Queues a call on the stream to `peer`, and opens that stream if there is none.
+    /// Queues a call on the stream to `peer`, and opens a stream if none accepts the call. `gate`
+    /// checks the ticket that the call requires of the handler.
     pub(super) fn start(
         self: &Arc<Self>,
-        (peer, gate): (PeerId, Option<Gate>),
-        call: Box<Call>,
-        deadline: Instant,
-        request: Bytes,
+        peer: PeerId,
+        gate: Option<&Gate>,
+        mut call: QueuedCall,
     ) -> SharedCall {
-        let mut streams = self.lock();
-        let id = streams.next_id;
-        streams.next_id += 1;
-        let current = streams
-            .all
-            .range((peer, 0)..=(peer, CallId::MAX))
-            .next_back()
-            .filter(|(_, it)| !it.is_closing);
-        let key = current.map_or((peer, id), |(key, _)| *key);
-        let stream = streams.all.entry(key).or_default();
-        // Most calls are written immediately, and need no notification of that.
-        let must_wait = !stream.is_open || stream.unwritten_len >= BACKLOG_LEN;
-        let (_written, written) = must_wait.then(oneshot::channel).unzip();
-        let (sender, outcome) = oneshot::channel();
-        if stream.unwritten.is_empty() {
-            stream.changed.notify_one();
+        let mut streams = self.streams.lock().ignore_poison();
+        if let Some(stream) = streams.get(&peer) {
+            match stream.start(gate, call) {
+                Ok(started) => return started,
+                Err(refused) => call = refused,
+            }
         }
-        stream.unwritten_len += HEADER_LEN + request.len();
-        (stream.unwritten).insert(
-            id,
-            UnwrittenCall {
-                call,
-                deadline,
-                request,
-                gate,
-                _written,
-            },
-        );
-        stream.calls.insert(id, (sender, None));
-        stream.is_used = true;
+        let stream = SharedStream::new(self.tasks.clone(), peer);
+        let started = stream.start(gate, call);
+        streams.insert(peer, stream.clone());
+        // If the node is shutting down, the driver is dropped immediately, and takes the lock.
         drop(streams);
-        if key.1 == id {
-            let driver = StreamDriver {
-                outbound: self.clone(),
-                key,
+        let outbound = self.clone();
+        let driver = StreamDriver { outbound, stream };
+        self.tasks.spawn("shared stream of calls", driver.run());
+        started.expect("a new stream accepts calls")
+    }
+}
+
+struct SharedStream {
+    tasks: Tasks,
+    peer: PeerId,
+    resources: Mutex<StreamResources>,
+    /// Wakes the driver if there is a batch to write.
+    has_batch: Notify,
+}
+
+struct StreamResources {
+    machine: CallerStream,
+    /// The connection, while the stream is open.
+    connection: Option<ConnectionGuard>,
+    wakers: BTreeMap<CallId, Waker>,
+    /// The gates of the calls that require a ticket.
+    gates: BTreeMap<CallId, Gate>,
+    fetches: BTreeMap<CallId, Fetch>,
+}
+
+/// The stream of a call that has moved.
+enum Fetch {
+    /// Dropping the sender ends the task that opens the stream.
+    Opening {
+        _task: oneshot::Sender<()>,
+    },
+    Open(Box<CallStream>),
+}
+
+impl SharedStream {
+    fn new(tasks: Tasks, peer: PeerId) -> Arc<Self> {
+        Arc::new(Self {
+            resources: Mutex::new(StreamResources {
+                machine: CallerStream::new(tasks.runtime().now()),
+                connection: None,
+                wakers: BTreeMap::new(),
+                gates: BTreeMap::new(),
+                fetches: BTreeMap::new(),
+            }),
+            tasks,
+            peer,
+            has_batch: Notify::new(),
+        })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, StreamResources> {
+        self.resources.lock().ignore_poison()
+    }
+
+    fn start(
+        self: &Arc<Self>,
+        gate: Option<&Gate>,
+        call: QueuedCall,
+    ) -> Result<SharedCall, QueuedCall> {
+        self.update(|it| {
+            let StartedCall { id, is_delayed } = it.machine.start(call)?;
+            it.gates.extend(gate.map(|gate| (id, gate.clone())));
+            Ok(SharedCall {
+                stream: self.clone(),
+                id,
+                is_delayed,
+            })
+        })
+    }
+
+    fn handle(self: &Arc<Self>, input: CallerInput) {
+        let now = self.tasks.runtime().now();
+        self.update(|it| it.machine.handle(now, input));
+    }
+
+    /// Runs `step`, and executes the outputs of the state machine.
+    fn update<T>(self: &Arc<Self>, step: impl FnOnce(&mut StreamResources) -> T) -> T {
+        let resources = &mut *self.lock();
+        let result = step(resources);
+        while let Some(output) = resources.machine.poll_output() {
+            match output {
+                CallerOutput::Wake(id) => {
+                    if let Some(waker) = resources.wakers.remove(&id) {
+                        waker.wake();
+                    }
+                }
+                CallerOutput::Write => self.has_batch.notify_one(),
+                CallerOutput::Fetch { id, token } => {
+                    let connection = resources.connection.clone();
+                    let connection = connection.expect("only an open stream receives messages");
+                    resources
+                        .fetches
+                        .insert(id, self.fetch(connection, id, token));
+                }
+                CallerOutput::EndFetch(id) => drop(resources.fetches.remove(&id)),
+                CallerOutput::Violation => {
+                    if let Some(connection) = &resources.connection {
+                        connection.report_violation(&unexpected_message());
+                    }
+                }
+                CallerOutput::End => resources.connection = None,
+            }
+        }
+        result
+    }
+
+    fn fetch(self: &Arc<Self>, connection: ConnectionGuard, id: CallId, token: u64) -> Fetch {
+        let stream = self.clone();
+        let (_task, ended) = oneshot::channel();
+        self.tasks.spawn("fetch a reply", async move {
+            let fetched = crate::select! {
+                _ = ended => return,
+                fetched = CallStream::fetch(&connection, token) => fetched,
             };
-            self.tasks.spawn("shared stream of calls", driver.run());
-        }
-        SharedCall {
-            outbound: self.clone(),
-            key,
-            id,
-            written,
-            outcome,
-            is_unread: None,
-        }
+            let now = stream.tasks.runtime().now();
+            stream.update(|it| {
+                let result = fetched.map_err(|error| lost(&error)).map(|opened| {
+                    if let Some(fetch) = it.fetches.get_mut(&id) {
+                        *fetch = Fetch::Open(opened);
+                    }
+                });
+                it.machine.handle(now, CallerInput::FetchEnded(id, result));
+            });
+        });
+        Fetch::Opening { _task }
     }
 }
 
 /// A call on a shared stream. Dropping it cancels the call.
 pub(super) struct SharedCall {
-    outbound: Arc<Outbound>,
-    key: StreamKey,
+    stream: Arc<SharedStream>,
     id: CallId,
-    /// Ends when the call leaves the queue, if the stream is being opened or has a backlog.
-    pub(super) written: Option<oneshot::ReplyReceiver<()>>,
-    outcome: oneshot::ReplyReceiver<SharedOutcome>,
-    /// Whether the handler cannot have started the call, once the call has left the stream.
-    is_unread: Option<bool>,
+    /// Whether the call waits for the stream to open, or behind a backlog.
+    pub(super) is_delayed: bool,
 }
 
 impl SharedCall {
-    /// Waits for the outcome, which is `None` if the stream is lost. Cancel safe.
-    pub(super) async fn outcome(&mut self) -> Option<SharedOutcome> {
-        if self.is_unread.is_some() {
-            return None;
-        }
-        let outcome = (&mut self.outcome).await.ok();
-        self.is_unread = Some(matches!(outcome, Some(SharedOutcome::Unread)));
-        outcome
-    }
-
-    /// Removes the call if it has not been written, and returns whether it did so.
-    pub(super) fn take_back(&self) -> bool {
-        let is_unwritten = |stream: &mut StreamState| {
-            stream.take_unwritten(self.id).is_some() && stream.calls.remove(&self.id).is_some()
+    /// Runs `check`, and registers the task of the call unless there is a result.
+    fn poll<T>(
+        &self,
+        cx: &Context<'_>,
+        check: impl FnOnce(&mut CallerStream) -> Option<T>,
+    ) -> Poll<T> {
+        let resources = &mut *self.stream.lock();
+        let Some(result) = check(&mut resources.machine) else {
+            resources.wakers.insert(self.id, cx.waker().clone());
+            return Poll::Pending;
         };
-        self.outbound.with(self.key, is_unwritten)
+        Poll::Ready(result)
     }
 
-    /// Cancels the call, and returns whether the handler cannot have started it.
-    pub(super) fn withdraw(&mut self) -> bool {
-        *self.is_unread.get_or_insert_with(|| {
-            let is_unwritten = self.outbound.with(self.key, |stream| {
-                let is_unwritten = stream.take_unwritten(self.id).is_some();
-                if stream.calls.remove(&self.id).is_some() && !is_unwritten {
-                    stream.cancelled.push(self.id);
-                    stream.changed.notify_one();
-                }
-                is_unwritten
-            });
-            is_unwritten || matches!(self.outcome.inner().try_recv(), Ok(SharedOutcome::Unread))
+    /// Waits until a delayed call has left the queue. Cancel safe.
+    pub(super) async fn written(&self) {
+        poll_fn(|cx| self.poll(cx, |machine| (!machine.is_queued(self.id)).then_some(()))).await;
+    }
+
+    /// Waits for the outcome, which is returned only once. Cancel safe.
+    pub(super) fn outcome(&self) -> impl Future<Output = SharedOutcome> {
+        Budgeted::new(poll_fn(|cx| {
+            self.poll(cx, |machine| machine.take_outcome(self.id))
+        }))
+    }
+
+    /// Returns the stream of a call whose outcome is [`SharedOutcome::Fetched`].
+    pub(super) fn take_fetched(&self) -> Result<Box<CallStream>, Failure> {
+        match self.stream.lock().fetches.remove(&self.id) {
+            Some(Fetch::Open(stream)) => Ok(stream),
+            Some(Fetch::Opening { .. }) | None => Err(Failure::Unknown),
+        }
+    }
+
+    /// See [`CallerStream::take_back`].
+    pub(super) fn take_back(&self) -> bool {
+        self.stream.update(|it| it.machine.take_back(self.id))
+    }
+
+    /// See [`CallerStream::withdraw`].
+    pub(super) fn withdraw(&self) -> SharedOutcome {
+        self.stream.update(|it| {
+            it.wakers.remove(&self.id);
+            it.gates.remove(&self.id);
+            it.machine.withdraw(self.id)
         })
     }
 }
@@ -238,141 +260,89 @@ impl Drop for SharedCall {
 /// The task of one stream. Dropping it ends the stream's calls.
 struct StreamDriver {
     outbound: Arc<Outbound>,
-    key: StreamKey,
+    stream: Arc<SharedStream>,
 }
 
 impl StreamDriver {
     async fn run(self) {
         crate::select! {
             result = self.exchange() => if let Err(error) = result {
-                tracing::debug!(peer = %self.key.0.short(), %error, "lost a shared stream of calls");
+                let peer = self.stream.peer.short();
+                tracing::debug!(%peer, %error, "lost a shared stream of calls");
             },
-            () = self.idle() => {},
+            () = self.run_timer() => {},
         }
     }
 
-    async fn idle(&self) {
-        let runtime = self.outbound.tasks.runtime();
+    /// Handles the timeouts until the stream has ended.
+    async fn run_timer(&self) {
+        let runtime = self.stream.tasks.runtime();
         let mut timer = Timer::new(runtime.clone());
-        let is_needed = |stream: &mut StreamState| {
-            let is_needed = std::mem::take(&mut stream.is_used) || !stream.calls.is_empty();
-            stream.is_closing |= !is_needed;
-            is_needed
-        };
-        while self.outbound.with(self.key, is_needed) {
-            timer
-                .until(Some((
-                    runtime.now() + IDLE_INTERVAL,
-                    "idle stream of calls",
-                )))
-                .await;
-        }
-    }
-
-    /// Opens the stream of a call that has moved, even if the application does not poll the call.
-    fn fetch(&self, connection: &ConnectionGuard, id: CallId, token: u64) {
-        let (outbound, key, connection) = (self.outbound.clone(), self.key, connection.clone());
-        // Each call has at most one task, which ends if the call does.
-        let (sender, ended) = oneshot::channel();
-        let register = |stream: &mut StreamState| {
-            let call = stream.calls.get_mut(&id);
-            call.is_some_and(|(_, fetch)| fetch.is_none() && fetch.replace(sender).is_none())
-        };
-        if outbound.with(key, register) {
-            self.outbound.tasks.spawn("fetch a reply", async move {
-                let fetched = crate::select! {
-                    _ = ended => return,
-                    fetched = CallStream::fetch(&connection, token) => fetched,
-                };
-                let lost = |_| SharedOutcome::Answered(Response::Aborted, Bytes::new());
-                let outcome = fetched.map_or_else(lost, SharedOutcome::Moved);
-                outbound.with(key, |stream| stream.complete(id, outcome));
-            });
+        loop {
+            let Some(timeout) = self.stream.lock().machine.poll_timeout() else {
+                return;
+            };
+            // No input makes the timeout earlier.
+            timer.until(Some(timeout)).await;
+            let now = runtime.now();
+            self.stream.update(|it| it.machine.handle_timeout(now));
         }
     }
 
     async fn exchange(&self) -> Result<(), LinkError> {
-        let (
-            Outbound {
-                tasks, connections, ..
-            },
-            key,
-        ) = (&*self.outbound, self.key);
-        let link = connections.open::<FunctionProtocol>(key.0).await?;
-        let (connection, (mut sender, mut receiver)) = (link.guard().clone(), link.split());
+        let stream = &self.stream;
+        let peer = stream.peer;
+        let connections = &self.outbound.connections;
+        let link = connections.open::<FunctionProtocol>(peer).await?;
+        stream.lock().connection = Some(link.guard().clone());
+        let (mut sender, mut receiver) = link.split();
         sender.queue(&Message::Share)?;
-        let changed = self.outbound.with(key, |stream| {
-            stream.is_open = true;
-            stream.changed.clone()
-        });
-        let mut has_work = true;
-        let unread = loop {
+        stream.handle(CallerInput::Opened);
+        let mut batch = Vec::new();
+        let mut has_batch = false;
+        loop {
             let is_writing = sender.unsent() > 0;
             crate::select! {
-                message = receiver.recv() => match message?.ok_or(LinkError::NoResponse { peer: key.0 })? {
-                    Message::Answer { id, response, payload } if response != Response::Item => {
-                        let outcome = SharedOutcome::Answered(response, payload);
-                        self.outbound.with(key, |stream| stream.complete(id, outcome));
-                    }
-                    Message::Moved { id, token } => self.fetch(&connection, id, token),
-                    Message::Closed { unread } => break unread,
-                    _ => {
-                        let error = "unexpected message on a shared stream of calls".to_owned();
-                        return Err(receiver.violation(LinkError::Violation(error)));
+                message = receiver.recv() => {
+                    let input = CallerInput::Received(message?.ok_or(LinkError::NoResponse { peer })?);
+                    let now = stream.tasks.runtime().now();
+                    let is_open = stream.update(|it| {
+                        it.machine.handle(now, input);
+                        it.machine.is_open()
+                    });
+                    if !is_open {
+                        return std::future::pending().await;
                     }
                 },
                 flushed = optional(is_writing.then(|| sender.flush())) => flushed?,
-                () = optional((has_work && !is_writing).then(|| std::future::ready(()))) => {
-                    let now = tasks.runtime().now();
-                    let take = |it: &mut StreamState| (take_batch(it, key.0, now), !it.unwritten.is_empty());
-                    let (batch, has_more) = self.outbound.with(key, take);
-                    has_work = has_more;
-                    batch.iter().try_for_each(|message| sender.queue(message))?;
+                () = optional((has_batch && !is_writing).then(|| std::future::ready(()))) => {
+                    has_batch = self.next_batch(&mut batch);
+                    batch.drain(..).try_for_each(|message| sender.queue(&message))?;
                 },
-                () = changed.notified() => has_work = true,
+                () = stream.has_batch.notified() => has_batch = true,
             }
-        };
-        self.outbound.with(key, |stream| stream.close(unread));
-        // The calls that have moved may not have read their first response yet.
-        let runtime = tasks.runtime();
-        runtime
-            .sleep_until(runtime.now() + IDLE_INTERVAL, "closed stream of calls")
-            .await;
-        Ok(())
-    }
-}
-
-/// Returns the next messages to write. Their calls then count as possibly started.
-fn take_batch(stream: &mut StreamState, peer: PeerId, now: Instant) -> Vec<Message> {
-    let mut batch = Vec::from_iter(stream.cancelled.drain(..).map(Message::Cancel));
-    let end = stream.unwritten_len.saturating_sub(BATCH_LEN);
-    while stream.unwritten_len > end
-        && let Some(&id) = stream.unwritten.keys().next()
-        && let Some(UnwrittenCall {
-            mut call,
-            deadline,
-            request,
-            gate,
-            ..
-        }) = stream.take_unwritten(id)
-    {
-        // Safety: the application may not have polled the call since it has become invalid.
-        if now >= deadline || gate.is_some_and(|gate| gate.decision(&peer) != Some(true)) {
-            stream.complete(id, SharedOutcome::Unread);
-            continue;
         }
-        call.left = deadline.since(now);
-        batch.push(Message::Start { id, call, request });
     }
-    batch
+
+    /// Appends the next messages to `batch`, and returns whether there are more.
+    fn next_batch(&self, batch: &mut Vec<Message>) -> bool {
+        let now = self.stream.tasks.runtime().now();
+        self.stream.update(|it| {
+            let admits = |gate: &Gate| gate.admits(&self.stream.peer);
+            let has_ticket = |id| it.gates.get(&id).is_none_or(admits);
+            it.machine.next_batch(now, has_ticket, batch);
+            it.machine.has_batch()
+        })
+    }
 }
 
 impl Drop for StreamDriver {
     fn drop(&mut self) {
-        // The lock is held until the outcomes are sent, so that a withdrawal finds them.
-        let mut streams = self.outbound.lock();
-        if let Some(mut stream) = streams.all.remove(&self.key) {
-            stream.close(CallId::MAX);
+        self.stream.handle(CallerInput::Lost);
+        let peer = self.stream.peer;
+        let mut streams = self.outbound.streams.lock().ignore_poison();
+        if (streams.get(&peer)).is_some_and(|latest| Arc::ptr_eq(latest, &self.stream)) {
+            streams.remove(&peer);
         }
     }
 }

@@ -10,6 +10,7 @@ use smalti_base::text;
 use smalti_base::time::Duration;
 use smalti_base::wire::CloseCode;
 use smalti_messaging::datum::Datum;
+use smalti_messaging::functions::handler_stream::CallEvent;
 use smalti_messaging::functions::{CallId, Message, PAYLOAD_LEN_MAX, Response, SHARED_LEN_MAX};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
@@ -67,18 +68,17 @@ pub(super) struct MovedCalls {
 }
 
 /// An event of a call for its shared stream.
-pub(super) enum CallEvent {
-    /// The last event, with the room that a reply occupies until it is written.
-    Answered(Outgoing, Option<OwnedSemaphorePermit>),
-    Moved(u64),
-    /// The last event of a call that has moved.
-    Fetched,
+pub(super) struct CallReport {
+    pub(super) id: CallId,
+    pub(super) event: CallEvent,
+    /// The room that a reply occupies until it is written.
+    pub(super) room: Option<OwnedSemaphorePermit>,
 }
 
 /// The handler's end of a shared stream, as its calls see it.
 pub(super) struct Outbox {
     pub(super) connection: Arc<dyn Connection>,
-    pub(super) events: mpsc::UnboundedSender<(CallId, CallEvent)>,
+    pub(super) reports: mpsc::UnboundedSender<CallReport>,
     /// Limits the bytes of the unwritten replies. A further reply waits in its slot.
     pub(super) room: Arc<Semaphore>,
     pub(super) moved: Arc<Mutex<MovedCalls>>,
@@ -110,13 +110,19 @@ impl SharedResponder {
         )
     }
 
-    fn emit(&mut self, event: CallEvent) {
-        let is_last = !matches!(event, CallEvent::Moved(_));
-        if !self.has_ended {
-            // If the stream is lost, the caller notices that itself.
-            let _ = self.outbox.events.send((self.id, event));
+    fn emit(&mut self, event: CallEvent, room: Option<OwnedSemaphorePermit>) {
+        if self.has_ended {
+            return;
         }
-        self.has_ended |= is_last;
+        self.has_ended = matches!(event, CallEvent::Answered(..) | CallEvent::Fetched);
+        let id = self.id;
+        // If the stream is lost, the caller notices that itself.
+        let _ = self.outbox.reports.send(CallReport { id, event, room });
+    }
+
+    /// Ends the call with a response that has no payload, unless the call has already ended.
+    fn end(&mut self, response: Response) {
+        self.emit(CallEvent::Answered(response, Bytes::new()), None);
     }
 
     /// Queues the only response. Returns `None` if the call is cancelled first.
@@ -132,7 +138,11 @@ impl SharedResponder {
                 }
             }
         };
-        self.emit(CallEvent::Answered(outgoing, Some(permit)));
+        let payload = outgoing.payload.unwrap_or_default();
+        self.emit(
+            CallEvent::Answered(outgoing.response, payload),
+            Some(permit),
+        );
         Some(())
     }
 
@@ -149,12 +159,12 @@ impl SharedResponder {
             token
         };
         self.token = Some(token);
-        self.emit(CallEvent::Moved(token));
+        self.emit(CallEvent::Moved(token), None);
         let link = crate::select! {
             link = fetched => link.ok()?,
             _ = &mut self.cancelled => return None,
         };
-        self.emit(CallEvent::Fetched);
+        self.emit(CallEvent::Fetched, None);
         Some(link)
     }
 }
@@ -165,7 +175,7 @@ impl Drop for SharedResponder {
             let calls = &mut self.outbox.moved.lock().ignore_poison().calls;
             calls.remove(&(self.outbox.connection.peer(), token));
         }
-        self.emit(CallEvent::Answered(Response::Aborted.into(), None));
+        self.end(Response::Aborted);
     }
 }
 
@@ -179,6 +189,13 @@ impl Responder {
         match self {
             Self::Shared(shared) => shared.outbox.connection.rtt(),
             Self::Own(sender) => sender.connection().rtt(),
+        }
+    }
+
+    /// Reports that the caller's tickets have been validated.
+    pub(super) fn report_validated(&mut self) {
+        if let Self::Shared(shared) = self {
+            shared.emit(CallEvent::Validated, None);
         }
     }
 
@@ -225,9 +242,7 @@ impl Responder {
     /// the replies that are still buffered.
     pub(super) fn expire_ticket(&mut self) {
         match self {
-            Self::Shared(shared) => {
-                shared.emit(CallEvent::Answered(Response::TicketExpired.into(), None));
-            }
+            Self::Shared(shared) => shared.end(Response::TicketExpired),
             Self::Own(sender) => sender.reset(CloseCode::CALL_TICKET_EXPIRED),
         }
     }

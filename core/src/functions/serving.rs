@@ -22,6 +22,7 @@ use super::handle::Functions;
 use super::responder::{Outgoing, Responder};
 use super::slots::{CallSlot, Slots};
 use super::stats::{HandlerCounters, Inflight};
+use crate::connections::Permit;
 use crate::connections::link::LinkReceiver;
 use crate::encoder::MessageEncoder;
 use crate::meters::{FunctionMeter, FunctionRole};
@@ -123,9 +124,9 @@ pub(super) enum RequestPayload {
 
 pub(super) enum Admitted {
     Yes(CallSlot),
-    /// The time of arrival, and the value that charges the call to its peer's budget until the
-    /// handler's own limits apply.
-    NotYet(Instant, Box<dyn Send>),
+    /// The time of arrival, and the permit of the call's own stream, which charges the call to its
+    /// peer's budget until the handler's own limits apply.
+    NotYet(Instant, Option<Permit>),
 }
 
 /// The caller of a call, and the version of its tickets when it sent the call.
@@ -241,11 +242,12 @@ impl FunctionServer {
     ) -> Result<(Start, CallContext, CallSlot), Option<CallRefusal>> {
         let slot = match admitted {
             Admitted::Yes(slot) => slot,
-            Admitted::NotYet(arrived, _charge) => {
+            Admitted::NotYet(arrived, _permit) => {
                 crate::select! {
                     () = responder.cancelled() => return Err(None),
                     authorized = self.authorize((caller, call.tickets)) => authorized?,
                 }
+                responder.report_validated();
                 self.admit(arrived, &call)?
             }
         };

@@ -25,10 +25,6 @@ impl<F> Budgeted<F> {
             has_yielded: false,
         }
     }
-
-    pub(crate) const fn inner(&mut self) -> &mut F {
-        &mut self.future
-    }
 }
 
 impl<F: Future + Unpin> Future for Budgeted<F> {

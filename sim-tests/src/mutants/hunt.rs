@@ -125,6 +125,13 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::LeafLeads
         | Mutant::LeafMissesReplicas
         | Mutant::LostCallRetried
+        | Mutant::WithdrawnCallNotStarted
+        | Mutant::UnansweredCallNotStarted
+        | Mutant::CallReadAfterClose
+        | Mutant::FailedFetchNotCancelled
+        | Mutant::ExpiredCallWritten
+        | Mutant::CallWrittenWithoutTicket
+        | Mutant::CallIdReused
         | Mutant::ProbesDespiteHeartbeats
         | Mutant::QueuedDespiteIdleHandler
         | Mutant::OutlierNotEjected

@@ -20,7 +20,7 @@ const RETRY_BACKOFF: Backoff =
 pub const RUNNING_MAX: usize = 1_024;
 
 /// The reason why a call has ended without an answer.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Failure {
     /// No handler was reachable.
     Unavailable,

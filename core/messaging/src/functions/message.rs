@@ -35,7 +35,7 @@ pub fn metadata_len(metadata: &BTreeMap<String, String>) -> usize {
 pub type CallId = u64;
 
 /// A message of the [protocol](super).
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Message {
     /// Starts the stream of one call. The request follows without further encoding.
     Call(Box<Call>),
@@ -80,7 +80,7 @@ pub enum Message {
 }
 
 /// A handler's response to a call.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Response {
     /// The handler has not started the function and will not start it.
     Refused(CallRefusal),
@@ -104,7 +104,7 @@ pub enum Response {
 }
 
 /// The header of a call, which precedes the request.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Call {
     /// The function.
     pub function: FunctionId,
@@ -138,7 +138,7 @@ pub struct Call {
 ///     matches!(refusal, CallRefusal::IncompatibleSchema | CallRefusal::Undecodable(_))
 /// }
 /// ```
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallRefusal {
     /// The node does not serve the function, or no longer serves it.

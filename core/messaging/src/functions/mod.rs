@@ -26,13 +26,19 @@
 //! | [`pool`] | handler selection, for all callers of a function on one node |
 //! | [`call`] | the routing, retries and failure of a call |
 //! | [`admission`] | the limits, the queue and the deadlines of a handler |
+//! | [`caller_stream`] | when a call on a shared stream is written, and whether it may have started |
+//! | [`handler_stream`] | which calls of a shared stream start, and which answers are sent |
 //!
 //! A call of a function that is not idempotent is sent again only if no handler can have started
 //! it.
 
 pub mod admission;
 pub mod call;
+pub mod caller_stream;
+pub mod handler_stream;
 mod message;
+#[cfg(feature = "testing")]
+pub mod model;
 pub mod pool;
 #[cfg(test)]
 mod tests;

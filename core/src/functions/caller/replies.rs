@@ -8,7 +8,7 @@ use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
 use smalti_messaging::datum::Datum;
-use smalti_messaging::functions::call::Failure;
+use smalti_messaging::functions::call::{AttemptError, Failure};
 use smalti_messaging::functions::pool::Health;
 use tokio_util::sync::ReusableBoxFuture;
 
@@ -143,6 +143,12 @@ impl<R: Datum, E: Datum> ReplyReader<R, E> {
             core.answer(attempt.peer, sent),
         );
         let answer = Box::pin(core.functions.0.tasks.timeout(left, "reply", answer)).await;
-        answer.unwrap_or(Err(Failure::TimedOut))
+        answer
+            .ok_or(Failure::TimedOut)?
+            .map_err(|error| match error {
+                AttemptError::Lost(failure) => failure,
+                // The function has started, because it has replied before.
+                _ => Failure::Unknown,
+            })
     }
 }

@@ -9,6 +9,7 @@ use smalti_base::id::PeerId;
 use smalti_base::liveness::Traffic;
 use smalti_base::time::{Duration, Instant};
 use smalti_messaging::functions::call::{Attempt, AttemptError, Failure};
+use smalti_messaging::functions::caller_stream::QueuedCall;
 use smalti_messaging::functions::pool::Health;
 use smalti_messaging::functions::{Call, CallRefusal, SHARED_LEN_MAX};
 use tokio::sync::{Notify, OwnedSemaphorePermit};
@@ -148,19 +149,12 @@ impl RunningAttempt {
         };
         let answer = core.answer(attempt.peer, &mut sent);
         let answer = self.supervise(attempt.deadline, true, pin!(answer)).await;
-        let error = match answer {
-            Ok(Ok(HandlerResponse::Refused(refusal))) => {
-                return Err(AttemptError::Refused(refusal));
-            }
-            Ok(Ok(answer)) => return Ok((answer, sent)),
-            Ok(Err(failure)) => AttemptError::Lost(failure),
-            Err(error) => error,
-        };
-        Err(if sent.withdraw() {
-            AttemptError::Unreachable
-        } else {
-            error
-        })
+        match answer {
+            Ok(Ok(HandlerResponse::Refused(refusal))) => Err(AttemptError::Refused(refusal)),
+            Ok(Ok(answer)) => Ok((answer, sent)),
+            Ok(Err(error)) => Err(error),
+            Err(error) => Err(sent.withdraw(error)),
+        }
     }
 
     /// Passes the call to a stream, and waits until it is written or is about to be.
@@ -169,26 +163,22 @@ impl RunningAttempt {
         contents: &CallContents,
         sent: &mut Option<SentCall>,
     ) -> Result<(), AttemptError> {
-        let (shared, attempt, payload) = (
-            &self.core.functions.0,
-            &self.attempt,
-            contents.request.clone(),
-        );
+        let shared = &self.core.functions.0;
+        let attempt = &self.attempt;
+        let payload = contents.request.clone();
         if payload.len() <= SHARED_LEN_MAX && !contents.is_streaming {
-            let mut call = (shared.outbound).start(
-                (attempt.peer, self.core.gate.clone()),
-                Box::new(self.header(contents)),
-                attempt.deadline,
-                payload,
-            );
-            let written = call.written.take();
-            *sent = Some(SentCall::Shared(call));
-            return match written {
-                Some(written) => self
-                    .supervise(attempt.connect_by, false, pin!(written))
-                    .await
-                    .map(drop),
-                None => Ok(()),
+            let call = QueuedCall {
+                call: Box::new(self.header(contents)),
+                request: payload,
+                deadline: attempt.deadline,
+            };
+            let call = (shared.outbound).start(attempt.peer, self.core.gate.as_ref(), call);
+            return match sent.insert(SentCall::Shared(call)) {
+                SentCall::Shared(call) if call.is_delayed => {
+                    let written = pin!(call.written());
+                    self.supervise(attempt.connect_by, false, written).await
+                }
+                _ => Ok(()),
             };
         }
         let own_stream = async {
@@ -307,11 +297,9 @@ impl CallerCore {
         &self,
         handler: PeerId,
         sent: &mut SentCall,
-    ) -> Result<HandlerResponse, Failure> {
+    ) -> Result<HandlerResponse, AttemptError> {
         let answer = while_admitted(self.gate.as_ref(), &handler, sent.answer()).await;
-        answer.unwrap_or_else(|| {
-            sent.withdraw();
-            Err(Failure::HandlerTicketExpired)
-        })
+        let expired = AttemptError::Lost(Failure::HandlerTicketExpired);
+        answer.unwrap_or_else(|| Err(sent.withdraw(expired)))
     }
 }
