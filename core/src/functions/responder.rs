@@ -11,7 +11,7 @@ use smalti_base::time::Duration;
 use smalti_base::wire::CloseCode;
 use smalti_messaging::datum::Datum;
 use smalti_messaging::functions::handler_stream::CallEvent;
-use smalti_messaging::functions::{CallId, Message, PAYLOAD_LEN_MAX, Response, SHARED_LEN_MAX};
+use smalti_messaging::functions::{CallId, Message, PAYLOAD_LEN_MAX, Response};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::call::FunctionProtocol;
@@ -211,10 +211,8 @@ impl Responder {
 
     /// Sends a response, and returns `None` if the call is lost. Calls `on_wait` unless the
     /// response is certain to be sent without waiting.
-    ///
-    /// Large and streamed replies would delay other calls, so they move to a dedicated stream.
     pub(super) async fn send(&mut self, outgoing: Outgoing, on_wait: impl FnOnce()) -> Option<()> {
-        let is_small = outgoing.response != Response::Item && outgoing.len() <= SHARED_LEN_MAX;
+        let is_small = outgoing.response.fits_shared_stream(outgoing.len());
         match self {
             Self::Shared(shared) if is_small => shared.answer(outgoing, on_wait).await,
             _ => {

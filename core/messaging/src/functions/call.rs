@@ -52,6 +52,9 @@ pub struct Attempt {
     /// Whether the handler was selected by a routing key. An error may then be specific to that
     /// key.
     pub is_routed: bool,
+    /// Whether the call should have a dedicated stream, because the function's previous reply was
+    /// large. That saves the round trip of fetching the reply.
+    pub expects_large_reply: bool,
     /// The time by which the connection must be established.
     pub connect_by: Instant,
     /// The deadline of the call.
@@ -239,6 +242,7 @@ impl Router {
             number,
             may_wait,
             is_routed: self.options.route.is_some(),
+            expects_large_reply: pool.had_large_reply(),
             connect_by: if has_others {
                 now + deadline.since(now) / 2
             } else {

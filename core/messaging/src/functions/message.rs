@@ -103,6 +103,15 @@ pub enum Response {
     Aborted,
 }
 
+impl Response {
+    /// Returns whether this response fits on a shared stream with a payload of `len` bytes. Large
+    /// and streamed replies would delay the other calls.
+    #[must_use]
+    pub fn fits_shared_stream(&self, len: usize) -> bool {
+        *self != Self::Item && len <= SHARED_LEN_MAX
+    }
+}
+
 /// The header of a call, which precedes the request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Call {

@@ -7,10 +7,10 @@
 //!   handler    an Answer for each call, and Closed if the node has drained
 //! ```
 //!
-//! A call with streamed replies or with a request above [`SHARED_LEN_MAX`] has a dedicated stream,
-//! which starts with `Call`. If only its reply is too large, the handler sends `Moved`, and the
-//! caller opens a stream that starts with `Fetch`. The caller cancels such a call by stopping its
-//! stream. The responses are one of these sequences:
+//! A call has a dedicated stream, which starts with `Call`, if its replies are streamed, or if its
+//! request or the function's previous reply exceeds [`SHARED_LEN_MAX`]. If a reply is unexpectedly
+//! large, the handler sends `Moved`, and the caller opens a stream that starts with `Fetch`. The
+//! caller cancels such a call by stopping its stream. The responses are one of these sequences:
 //!
 //! ```text
 //!   Refused                         the function has not started

@@ -15,6 +15,8 @@ use smalti_base::id::{Digest, PeerId};
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
+use super::Response;
+
 /// The half-life of a latency estimate. Estimates decay so that a slow handler is eventually tried
 /// again.
 const HALF_LIFE: Duration = Duration::from_secs(5);
@@ -126,6 +128,8 @@ impl Handler {
 pub struct Pool {
     handlers: BTreeMap<PeerId, Handler>,
     retry_budget: u32,
+    /// Whether the function's previous reply required a dedicated stream.
+    had_large_reply: bool,
     pruned_at: Instant,
     rng: ChaCha8Rng,
     #[cfg(feature = "testing")]
@@ -139,6 +143,7 @@ impl Pool {
         Self {
             handlers: BTreeMap::new(),
             retry_budget: RETRY_BUDGET,
+            had_large_reply: false,
             pruned_at: Instant::ZERO,
             rng,
             #[cfg(feature = "testing")]
@@ -172,6 +177,15 @@ impl Pool {
             handler.ejected_until = now + EJECTION.nth(handler.ejections);
             handler.ejections = handler.ejections.saturating_add(1);
         }
+    }
+
+    /// Records the first reply to a call, whose payload has `len` bytes.
+    pub fn record_reply(&mut self, response: &Response, len: usize) {
+        self.had_large_reply = !response.fits_shared_stream(len);
+    }
+
+    pub(super) const fn had_large_reply(&self) -> bool {
+        self.had_large_reply
     }
 
     /// Returns whether `peer` fails much more often than the other handlers. The test is relative,

@@ -11,7 +11,7 @@ use smalti_base::time::{Duration, Instant};
 use smalti_messaging::functions::call::{Attempt, AttemptError, Failure};
 use smalti_messaging::functions::caller_stream::QueuedCall;
 use smalti_messaging::functions::pool::Health;
-use smalti_messaging::functions::{Call, CallRefusal, SHARED_LEN_MAX};
+use smalti_messaging::functions::{Call, CallRefusal, Response, SHARED_LEN_MAX};
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 
 use super::CallerCore;
@@ -114,6 +114,14 @@ impl RunningAttempt {
             Err(AttemptError::Refused(_) | AttemptError::Unauthorized) => Health::Unknown,
         };
         let (answer, sent) = result?;
+        if let HandlerResponse::Reply(reply, has_more) = &answer {
+            let response = if *has_more {
+                Response::Item
+            } else {
+                Response::Last
+            };
+            self.core.pool().record_reply(&response, reply.len());
+        }
         let now = self.core.now();
         self.latency = Some(now.since(self.started_at));
         self.core.meter.record(now.since(self.call_started_at));
@@ -166,7 +174,8 @@ impl RunningAttempt {
         let shared = &self.core.functions.0;
         let attempt = &self.attempt;
         let payload = contents.request.clone();
-        if payload.len() <= SHARED_LEN_MAX && !contents.is_streaming {
+        let is_large = payload.len() > SHARED_LEN_MAX || attempt.expects_large_reply;
+        if !is_large && !contents.is_streaming {
             let call = QueuedCall {
                 call: Box::new(self.header(contents)),
                 request: payload,
