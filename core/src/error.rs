@@ -90,7 +90,9 @@ classify! {
         Self::Unavailable | Self::Unknown | Self::Rejected(CallRefusal::UnknownFunction) => {
             Unavailable
         },
-        Self::Busy | Self::Rejected(CallRefusal::Busy) => Busy,
+        Self::Busy
+        | Self::ReplyTooSlow
+        | Self::Rejected(CallRefusal::Busy | CallRefusal::RequestTooSlow) => Busy,
         Self::Rejected(CallRefusal::Rejected)
         | Self::CallerTicketExpired
         | Self::HandlerTicketExpired => PermissionDenied,

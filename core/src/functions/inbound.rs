@@ -191,7 +191,7 @@ impl InboundCalls {
         let caller = self.sender.peer();
         let is_authorized = server.is_authorized(&caller);
         let admitted = match is_authorized {
-            true => server.admit(now, &call).map(Admitted::Yes),
+            true => server.admit(now, caller, &call).map(Admitted::Yes),
             false if may_validate => Ok(Admitted::NotYet(now, None)),
             false => Err(CallRefusal::Busy),
         };

@@ -236,12 +236,12 @@ impl Responder {
         }
     }
 
-    /// Notifies the caller that its ticket has expired. A reset can interrupt a reply, and discards
-    /// the replies that are still buffered.
-    pub(super) fn expire_ticket(&mut self) {
+    /// Ends the call with `response` on a shared stream, and otherwise with `code`. A reset can
+    /// interrupt a reply, and discards the replies that are still buffered.
+    pub(super) fn interrupt(&mut self, response: Response, code: CloseCode) {
         match self {
-            Self::Shared(shared) => shared.end(Response::TicketExpired),
-            Self::Own(sender) => sender.reset(CloseCode::CALL_TICKET_EXPIRED),
+            Self::Shared(shared) => shared.end(response),
+            Self::Own(sender) => sender.reset(code),
         }
     }
 

@@ -12,6 +12,7 @@ use futures_util::{Stream, StreamExt, stream};
 use smalti_base::id::{Digest, FunctionId, PeerId};
 use smalti_base::text;
 use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::CloseCode;
 use smalti_discovery::EntryVersion;
 use smalti_messaging::datum::Datum;
 use smalti_messaging::functions::admission::{CallState, HandlerLimits};
@@ -169,12 +170,17 @@ impl FunctionServer {
     }
 
     /// Admits the call of an authorized caller.
-    pub(super) fn admit(&self, arrived: Instant, call: &Call) -> Result<CallSlot, CallRefusal> {
+    pub(super) fn admit(
+        &self,
+        arrived: Instant,
+        caller: PeerId,
+        call: &Call,
+    ) -> Result<CallSlot, CallRefusal> {
         // Bytes of another encoding could be misinterpreted without an error.
         if call.schema != self.function.schema {
             return Err(CallRefusal::IncompatibleSchema);
         }
-        self.slots.admit(arrived, call)
+        self.slots.admit(arrived, caller, call)
     }
 
     pub(super) fn count_refusal(&self) {
@@ -202,7 +208,12 @@ impl FunctionServer {
         };
         let delivery = crate::select! {
             delivery = self.deliver(&mut running, (&mut responder, &slot), credentials) => delivery,
-            _ = slot.leaves(&[CallState::Running]) => Ok(false),
+            state = slot.leaves(&[CallState::Running]) => {
+                if state == CallState::Evicted {
+                    responder.interrupt(Response::ReplyTooSlow, CloseCode::CALL_TOO_SLOW);
+                }
+                Ok(false)
+            },
         };
         match delivery {
             Ok(true) => {
@@ -248,7 +259,7 @@ impl FunctionServer {
                     authorized = self.authorize((caller, call.tickets)) => authorized?,
                 }
                 responder.report_validated();
-                self.admit(arrived, &call)?
+                self.admit(arrived, caller, &call)?
             }
         };
         // Read the whole request before queueing, because unread data on a connection blocks the
@@ -257,7 +268,7 @@ impl FunctionServer {
             RequestPayload::Received(request) => request,
             RequestPayload::Unread(mut receiver) => crate::select! {
                 read = Box::pin(receiver.recv_payload((call.len as usize).min(PAYLOAD_LEN_MAX))) => read.ok().flatten(),
-                _ = slot.leaves(&[CallState::Arriving]) => None,
+                state = slot.leaves(&[CallState::Arriving]) => return Err(refusal_of(state)),
             }
             .ok_or(None)?,
         };
@@ -267,8 +278,7 @@ impl FunctionServer {
             match slot.leaves(&[CallState::Queued]).await {
                 // The caller's ticket may have expired while the call was queued.
                 CallState::Running => Ok(self.authorize((caller, call.tickets)).await?),
-                CallState::Refused(refusal) => Err(Some(refusal)),
-                _ => Err(None),
+                state => Err(refusal_of(state)),
             }
         };
         crate::select! {
@@ -350,9 +360,16 @@ impl FunctionServer {
         };
         let delivery = self.while_authorized(credentials, pin!(delivery)).await;
         delivery.unwrap_or_else(|| {
-            responder.expire_ticket();
+            responder.interrupt(Response::TicketExpired, CloseCode::CALL_TICKET_EXPIRED);
             Ok(false)
         })
+    }
+}
+
+fn refusal_of(state: CallState) -> Option<CallRefusal> {
+    match state {
+        CallState::Refused(refusal) => Some(refusal),
+        _ => None,
     }
 }
 

@@ -5,6 +5,7 @@ use std::future::poll_fn;
 use std::sync::{Arc, Mutex};
 use std::task::{Poll, Waker};
 
+use smalti_base::id::PeerId;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_messaging::functions::admission::{Admission, AdmissionId, CallState, HandlerLimits};
@@ -89,9 +90,10 @@ impl Slots {
     pub(super) fn admit(
         self: &Arc<Self>,
         arrived: Instant,
+        caller: PeerId,
         call: &Call,
     ) -> Result<CallSlot, CallRefusal> {
-        let (id, deadline) = self.update(|state| state.admission.admit(arrived, call))?;
+        let (id, deadline) = self.update(|state| state.admission.admit(arrived, caller, call))?;
         Ok(CallSlot {
             slots: self.clone(),
             id,

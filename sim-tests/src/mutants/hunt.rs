@@ -132,6 +132,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::ExpiredCallWritten
         | Mutant::CallWrittenWithoutTicket
         | Mutant::CallIdReused
+        | Mutant::SlowTransferRetained
         | Mutant::ProbesDespiteHeartbeats
         | Mutant::QueuedDespiteIdleHandler
         | Mutant::OutlierNotEjected

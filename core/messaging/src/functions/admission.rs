@@ -3,11 +3,20 @@
 //! ```text
 //!  admit --> Arriving --> Queued --> Running --> Abandoned
 //!               |           |           |           |
-//!            Expired     Refused     Expired     Expired
+//!            Refused     Refused     Evicted     Expired
+//!            Expired                 Expired
 //! ```
+//!
+//! Liveness: a request that arrives slowly, or a last reply that leaves slowly, occupies capacity
+//! without using it. Such a transfer is evicted if another node's call needs that capacity, and if
+//! that node has a smaller share of it. The second condition keeps two slow nodes from evicting all
+//! of each other's transfers.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use smalti_base::id::PeerId;
+use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
 use super::{Call, CallRefusal, PAYLOAD_LEN_MAX, metadata_len};
@@ -21,10 +30,8 @@ const CALL_TIME_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// The time before its deadline at which a call leaves the queue, in addition to two round trips.
 const REFUSAL_MARGIN: Duration = Duration::from_millis(50);
 
-/// Returns the time for a request or a last reply of `len` bytes, at 256 KiB per second.
-///
-/// Liveness: without this limit, one slow caller could occupy all capacity.
-const fn transfer_timeout(len: usize) -> Duration {
+/// Returns the time after which the transfer of `len` bytes is slow: 10 s, and 1 s per 256 KiB.
+const fn transfer_time(len: usize) -> Duration {
     Duration::from_secs(10 + (len >> 18) as u64)
 }
 
@@ -65,21 +72,41 @@ pub enum CallState {
     Abandoned,
     /// The function must not start.
     Refused(CallRefusal),
+    /// The last reply is too slow, and must not be sent any further.
+    Evicted,
     /// The call must end.
     Expired,
 }
 
 #[derive(Debug)]
 struct AdmittedCall {
+    caller: PeerId,
     state: CallState,
+    /// The size that the call counts towards the limit, which is zero after an eviction.
     len: usize,
     may_wait: bool,
     has_slot: bool,
     deadline: Instant,
     /// The time before the deadline at which the call leaves the queue, without round trips.
     margin: Duration,
-    /// The end of the current state.
+    /// The end of the current state, or the time at which its transfer becomes slow.
     timeout: Instant,
+}
+
+/// The capacity that some calls use.
+#[derive(Clone, Copy, Debug, Default)]
+struct Usage {
+    calls: usize,
+    slots: usize,
+    len: usize,
+}
+
+impl Usage {
+    fn release(&mut self, call: &AdmittedCall) {
+        self.calls -= 1;
+        self.slots -= usize::from(call.has_slot);
+        self.len -= call.len;
+    }
 }
 
 /// The calls of one handler. After each input, the driver must [wake](Self::take_changed) calls.
@@ -90,9 +117,10 @@ pub struct Admission {
     calls: BTreeMap<AdmissionId, AdmittedCall>,
     queue: BTreeSet<AdmissionId>,
     timeouts: BTreeSet<(Instant, AdmissionId)>,
-    running: usize,
-    /// The total size of the calls.
-    len: usize,
+    /// The calls whose transfer is slow.
+    slow: BTreeSet<AdmissionId>,
+    total: Usage,
+    by_caller: BTreeMap<PeerId, Usage>,
     is_closed: bool,
     changed: Vec<AdmissionId>,
 }
@@ -109,7 +137,17 @@ impl Admission {
     }
 
     fn is_full(&self) -> bool {
-        self.running >= self.limits.max_concurrent
+        self.total.slots >= self.limits.max_concurrent
+    }
+
+    /// Returns whether a call of `len` bytes fits in addition to `usage`.
+    fn has_room(&self, usage: Usage, len: usize) -> bool {
+        let capacity = (self.limits.max_concurrent).saturating_add(self.limits.max_waiting);
+        usage.calls < capacity && usage.len + len <= REQUESTS_LEN_MAX
+    }
+
+    fn usage(&self, caller: &PeerId) -> Usage {
+        self.by_caller.get(caller).copied().unwrap_or_default()
     }
 
     /// Admits a call whose header was received at `arrived`, and returns its id and its deadline.
@@ -120,33 +158,39 @@ impl Admission {
     pub fn admit(
         &mut self,
         arrived: Instant,
+        caller: PeerId,
         call: &Call,
     ) -> Result<(AdmissionId, Instant), CallRefusal> {
         let request_len = (call.len as usize).min(PAYLOAD_LEN_MAX);
         let len = OVERHEAD + request_len + metadata_len(&call.metadata);
-        let capacity = (self.limits.max_concurrent).saturating_add(self.limits.max_waiting);
         if self.is_closed {
             return Err(CallRefusal::UnknownFunction);
         }
-        if (self.is_full() && !call.may_wait)
-            || self.calls.len() >= capacity
-            || self.len + len > REQUESTS_LEN_MAX
-        {
+        // A call that may not wait has other handlers to try, so it needs no eviction.
+        if call.may_wait && !self.has_room(self.total, len) {
+            self.evict_for_room(caller, len);
+        }
+        if (self.is_full() && !call.may_wait) || !self.has_room(self.total, len) {
             return Err(CallRefusal::Busy);
         }
         let (id, deadline) = (self.next_id, arrived + call.left.min(CALL_TIME_MAX));
         let admitted = AdmittedCall {
+            caller,
             state: CallState::Arriving,
             len,
             may_wait: call.may_wait,
             has_slot: false,
             deadline,
             margin: (call.left / 10).min(REFUSAL_MARGIN),
-            timeout: deadline.min(arrived + transfer_timeout(request_len)),
+            timeout: deadline.min(arrived + transfer_time(request_len)),
         };
         self.timeouts.insert((admitted.timeout, id));
         self.calls.insert(id, admitted);
-        (self.next_id, self.len) = (id + 1, self.len + len);
+        self.next_id += 1;
+        for usage in [&mut self.total, self.by_caller.entry(caller).or_default()] {
+            usage.calls += 1;
+            usage.len += len;
+        }
         Ok((id, deadline))
     }
 
@@ -167,6 +211,7 @@ impl Admission {
                 CallState::Queued,
                 call.deadline - call.margin - 2 * rtt(),
             );
+            self.evict_for_slots();
         } else {
             self.end(id, CallState::Refused(CallRefusal::Busy));
         }
@@ -182,26 +227,83 @@ impl Admission {
             self.set(
                 id,
                 CallState::Running,
-                call.timeout.min(now + transfer_timeout(len)),
+                call.timeout.min(now + transfer_time(len)),
             );
         }
     }
 
     /// Releases the capacity of a call that has ended.
     pub fn remove(&mut self, now: Instant, id: AdmissionId) {
+        self.release(id);
         let Some(call) = self.calls.remove(&id) else {
             return;
         };
         self.timeouts.remove(&(call.timeout, id));
         self.queue.remove(&id);
-        self.len -= call.len;
-        self.running -= usize::from(call.has_slot);
+        self.slow.remove(&id);
         self.expire(now);
-        if !self.is_full()
-            && let Some(&next) = self.queue.first()
-        {
+    }
+
+    fn release(&mut self, id: AdmissionId) {
+        let Some(call) = self.calls.get_mut(&id).filter(|call| call.len > 0) else {
+            return;
+        };
+        self.total.release(call);
+        let usage = self.by_caller.entry(call.caller).or_default();
+        usage.release(call);
+        if usage.calls == 0 {
+            self.by_caller.remove(&call.caller);
+        }
+        call.len = 0;
+        call.has_slot = false;
+    }
+
+    /// Returns the slow transfers. The newest ones are first, because they lose the least progress.
+    fn slow_transfers(&self) -> impl Iterator<Item = (AdmissionId, &AdmittedCall)> {
+        self.slow.iter().rev().map(|id| (*id, &self.calls[id]))
+    }
+
+    /// Makes room for a call of `len` bytes, unless the evictions would not suffice.
+    fn evict_for_room(&mut self, caller: PeerId, len: usize) {
+        let share = self.usage(&caller).len;
+        let mut rest = self.total;
+        let mut victims = Vec::new();
+        for (id, call) in self.slow_transfers() {
+            if !self.has_room(rest, len) && self.usage(&call.caller).len > share {
+                rest.release(call);
+                victims.push(id);
+            }
+        }
+        if self.has_room(rest, len) {
+            victims.into_iter().for_each(|id| self.evict(id));
+        }
+    }
+
+    /// Passes the slots of slow replies to the queued calls of nodes with fewer slots.
+    fn evict_for_slots(&mut self) {
+        while self.is_full() && !self.queue.is_empty() && !mutant!(SlowTransferRetained) {
+            let slots = |call: &AdmittedCall| self.usage(&call.caller).slots;
+            let replies = self.slow_transfers().filter(|(_, call)| call.has_slot);
+            let Some((victim, reply)) = replies.min_by_key(|(_, call)| Reverse(slots(call))) else {
+                return;
+            };
+            let most = slots(reply);
+            // The call passes the queue, which may consist of the slow node's own calls.
+            let Some(&next) = (self.queue.iter()).find(|id| slots(&self.calls[id]) < most) else {
+                return;
+            };
+            self.evict(victim);
             self.start(next);
         }
+    }
+
+    fn evict(&mut self, id: AdmissionId) {
+        let state = match self.state(id) {
+            CallState::Arriving => CallState::Refused(CallRefusal::RequestTooSlow),
+            _ => CallState::Evicted,
+        };
+        self.end(id, state);
+        self.release(id);
     }
 
     /// Refuses all calls that have not started, so that their callers try another handler.
@@ -212,19 +314,29 @@ impl Admission {
         }
     }
 
-    /// Ends the states that have timed out.
+    /// Ends the states that have timed out, and starts the queued calls for which there is a slot.
     pub fn expire(&mut self, now: Instant) {
         while let Some(&(timeout, id)) = self.timeouts.first()
             && timeout <= now
         {
             match self.state(id) {
                 CallState::Queued => self.end(id, CallState::Refused(CallRefusal::QueueTimeout)),
+                CallState::Arriving | CallState::Running if timeout < self.calls[&id].deadline => {
+                    self.set(id, self.state(id).clone(), self.calls[&id].deadline);
+                    self.slow.insert(id);
+                }
                 CallState::Running if self.limits.runs_to_completion => {
                     self.set(id, CallState::Abandoned, now + CALL_TIME_MAX);
                 }
                 _ => self.end(id, CallState::Expired),
             }
         }
+        while !self.is_full()
+            && let Some(&next) = self.queue.first()
+        {
+            self.start(next);
+        }
+        self.evict_for_slots();
     }
 
     /// Returns the next time at which [`expire`](Self::expire) must be called.
@@ -248,7 +360,9 @@ impl Admission {
 
     fn start(&mut self, id: AdmissionId) {
         if let Some(call) = self.calls.get_mut(&id) {
-            (call.has_slot, self.running) = (true, self.running + 1);
+            call.has_slot = true;
+            self.total.slots += 1;
+            self.by_caller.entry(call.caller).or_default().slots += 1;
             let deadline = call.deadline;
             self.set(id, CallState::Running, deadline);
         }
@@ -269,20 +383,25 @@ impl Admission {
             CallState::Queued => self.queue.insert(id),
             _ => self.queue.remove(&id),
         };
-        (call.state, call.timeout) = (state, timeout);
+        self.slow.remove(&id);
+        call.state = state;
+        call.timeout = timeout;
         self.changed.push(id);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use smalti_base::Mutant;
     use smalti_base::id::Digest;
 
-    use super::CallState::{Abandoned, Expired, Queued, Refused, Running};
+    use super::CallState::{Abandoned, Arriving, Evicted, Expired, Queued, Refused, Running};
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
     const START: Instant = Instant::ZERO;
+    const A: PeerId = PeerId::from_bytes([1; 32]);
+    const B: PeerId = PeerId::from_bytes([2; 32]);
 
     fn handler(runs_to_completion: bool) -> Admission {
         let (max_concurrent, max_waiting) = (1, 2);
@@ -307,7 +426,11 @@ mod tests {
     }
 
     fn submit(handler: &mut Admission) -> AdmissionId {
-        let (id, _) = handler.admit(START, &call(0, true)).unwrap();
+        submit_from(handler, A)
+    }
+
+    fn submit_from(handler: &mut Admission, caller: PeerId) -> AdmissionId {
+        let (id, _) = handler.admit(START, caller, &call(0, true)).unwrap();
         handler.enqueue(id, || SECOND);
         id
     }
@@ -317,11 +440,14 @@ mod tests {
         let mut handler = handler(false);
         let first = submit(&mut handler);
         assert_eq!(
-            handler.admit(START, &call(0, false)),
+            handler.admit(START, A, &call(0, false)),
             Err(CallRefusal::Busy)
         );
         let [second, third] = [submit(&mut handler), submit(&mut handler)];
-        assert_eq!(handler.admit(START, &call(0, true)), Err(CallRefusal::Busy));
+        assert_eq!(
+            handler.admit(START, A, &call(0, true)),
+            Err(CallRefusal::Busy)
+        );
         handler.remove(START, first);
         assert_eq!(
             [handler.state(second), handler.state(third)],
@@ -346,18 +472,62 @@ mod tests {
     }
 
     #[test]
-    fn slow_transfers_are_limited_in_size_and_time() {
+    fn a_slow_request_is_evicted_only_for_another_node_that_needs_its_room() {
         let mut handler = Admission::new(HandlerLimits::default());
-        let large = call(u32::MAX, true);
-        let ids = [(); 3].map(|()| handler.admit(START, &large).unwrap().0);
-        assert_eq!(handler.admit(START, &large), Err(CallRefusal::Busy));
-        let replying = submit(&mut handler);
-        handler.begin_reply(START, replying, 256 << 10);
+        let mut large = call(u32::MAX, true);
+        large.left = 200 * SECOND;
+        let ids = [(); 3].map(|()| handler.admit(START, A, &large).unwrap().0);
+        assert_eq!(handler.admit(START, B, &large), Err(CallRefusal::Busy));
+        let later = START + 100 * SECOND;
+        handler.expire(later);
+        assert_eq!(handler.admit(later, A, &large), Err(CallRefusal::Busy));
+        let elsewhere = call(u32::MAX, false);
+        assert_eq!(handler.admit(later, B, &elsewhere), Err(CallRefusal::Busy));
+        handler.admit(later, B, &call(0, true)).unwrap();
+        assert_eq!(ids.map(|id| handler.state(id)), [&Arriving; 3]);
+        handler.admit(later, B, &large).unwrap();
+        let evicted = Refused(CallRefusal::RequestTooSlow);
+        let states = ids.map(|id| handler.state(id));
+        assert_eq!(states, [&Arriving, &Arriving, &evicted]);
+        handler.expire(START + 200 * SECOND);
+        assert_eq!(handler.state(ids[0]), &Expired);
+    }
+
+    #[test]
+    fn slow_replies_are_evicted_until_the_nodes_have_equal_shares() {
+        let mut handler = Admission::new(HandlerLimits {
+            max_concurrent: 4,
+            ..HandlerLimits::default()
+        });
+        let replying = [(); 4].map(|()| submit(&mut handler));
+        let own = submit(&mut handler);
+        for id in replying {
+            handler.begin_reply(START, id, 256 << 10);
+        }
+        let first = submit_from(&mut handler, B);
+        handler.expire(START + 10 * SECOND);
+        assert_eq!(handler.state(first), &Queued);
         handler.expire(START + 11 * SECOND);
-        assert_eq!(handler.state(replying), &Expired);
-        handler.expire(START + 30 * SECOND);
-        assert_eq!(ids.map(|id| handler.state(id)), [&Expired; 3]);
-        assert_eq!(handler.poll_timeout(), None);
+        assert_eq!(handler.state(first), &Running, "the other node is starved");
+        let [second, third] = [(); 2].map(|()| submit_from(&mut handler, B));
+        let states = replying.map(|id| handler.state(id));
+        assert_eq!(states, [&Running, &Running, &Evicted, &Evicted]);
+        for id in [replying[2], replying[3]] {
+            handler.remove(START + 11 * SECOND, id);
+        }
+        let states = [own, second, third].map(|id| handler.state(id));
+        assert_eq!(states, [&Queued, &Running, &Queued]);
+        for id in 0..=third {
+            handler.remove(START + 11 * SECOND, id);
+        }
+        assert!(handler.by_caller.is_empty() && handler.slow.is_empty());
+    }
+
+    #[test]
+    #[should_panic(expected = "the other node is starved")]
+    fn a_slow_reply_that_is_never_evicted_is_detected() {
+        Mutant::enable_on_thread(Some(Mutant::SlowTransferRetained));
+        slow_replies_are_evicted_until_the_nodes_have_equal_shares();
     }
 
     #[test]
@@ -367,7 +537,7 @@ mod tests {
         handler.expire(START + 30 * SECOND);
         assert_eq!(handler.state(id), &Abandoned);
         assert_eq!(
-            handler.admit(START, &call(0, false)),
+            handler.admit(START, A, &call(0, false)),
             Err(CallRefusal::Busy)
         );
         handler.expire(START + 30 * SECOND + CALL_TIME_MAX);

@@ -101,6 +101,8 @@ pub enum Response {
     TicketExpired,
     /// The call has ended without a result, for example at its deadline.
     Aborted,
+    /// The handler has discarded a slow reply, because another node's call needed its capacity.
+    ReplyTooSlow,
 }
 
 impl Response {
@@ -172,6 +174,9 @@ pub enum CallRefusal {
     /// The metadata exceeds 8 KiB. The caller detects this without sending the call.
     #[error("the metadata exceeds the maximum of {METADATA_LEN_MAX} bytes")]
     MetadataTooLarge,
+    /// The request was arriving slowly, and another node's call needed its capacity.
+    #[error("the request was arriving too slowly, and another node needed the handler's capacity")]
+    RequestTooSlow,
 }
 
 /// The functions that a node serves according to its catalog entry.

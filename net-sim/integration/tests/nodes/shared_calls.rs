@@ -4,10 +4,11 @@
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{join, join_all};
+use futures_util::future::{join, join_all, try_join_all};
 use smalti_core::Network;
 use smalti_core::functions::{CallError, CallRefusal, Caller, Never};
 use smalti_core::streams::Raw;
+use smalti_sim::faults::{FaultPlan, LinkFaults};
 use smalti_sim::{AppResult, Simulation, sleep, timeout};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -111,6 +112,89 @@ fn a_call_that_was_never_written_is_retried() {
     simulation.run().unwrap();
 }
 
+/// Returns a simulation with a server, on links with an RTT of 80 ms and `bandwidth` bytes per
+/// second.
+fn distant_server(bandwidth: u64) -> Simulation {
+    let links = LinkFaults::constant(SECOND / 25).with_bandwidth(bandwidth);
+    Simulation::new(1)
+        .without_tokio_timers()
+        .faults(FaultPlan::default().with_links(links))
+        .duration(300 * SECOND)
+        .service("server", serve)
+}
+
+/// Calls `echo` with a request of `len` bytes, which the reply repeats.
+async fn echo(network: &Network, len: usize, repeats: usize) -> Result<(), CallError<Never>> {
+    let echo = network.functions().caller::<Raw, Raw, Never>("echo");
+    let echo = echo.with_timeout(250 * SECOND).build();
+    let echo = echo.with_metadata("repeat", repeats.to_string());
+    let reply = echo.call(Raw::from(vec![0; len])).await?;
+    assert_eq!(reply.len(), len * repeats);
+    Ok(())
+}
+
+#[test]
+fn a_repeated_large_reply_takes_one_round_trip() {
+    let simulation = distant_server(100_000_000).host("client", async |network| {
+        echo(&network, 1, 200_000).await?;
+        let started = network.clock().now();
+        echo(&network, 1, 17_000).await?;
+        let took = network.clock().now().since(started);
+        assert!(took < SECOND / 8, "{took:?}");
+        Ok(())
+    });
+    simulation.run().unwrap();
+}
+
+#[test]
+fn slow_transfers_continue_until_their_timeout() {
+    for (len, repeats) in [(1, 100_000), (100_000, 0), (100_000, 1)] {
+        let simulation = distant_server(100_000).host("client", move |network| async move {
+            try_join_all((0..40).map(|_| echo(&network, len, repeats))).await?;
+            Ok(())
+        });
+        simulation.run().unwrap();
+    }
+}
+
+#[cfg(feature = "long")]
+#[test]
+fn a_slow_reply_yields_its_slot_to_another_node() {
+    let simulation = distant_server(100_000).host("slow", async |network| {
+        let results = join_all((0..300).map(|_| echo(&network, 1, 60_000))).await;
+        let errors = Vec::from_iter(results.into_iter().filter_map(Result::err));
+        assert_eq!(errors, [CallError::ReplyTooSlow]);
+        Ok(())
+    });
+    let simulation = simulation.host("other", async |network| {
+        sleep(20 * SECOND).await;
+        let result = timeout(2 * SECOND, echo(&network, 1, 1)).await;
+        Ok(result.ok_or("the call is starved")??)
+    });
+    simulation.run().unwrap();
+}
+
+#[cfg(feature = "long")]
+#[test]
+fn unpolled_large_replies_block_no_other_call() {
+    let simulation = distant_server(100_000_000).host("client", async |network| {
+        echo(&network, 1, 1).await?;
+        // These replies are three times the initial window of the connection.
+        let mut unpolled = Vec::from_iter((0..48).map(|_| Box::pin(echo(&network, 1, 2 << 20))));
+        for call in &mut unpolled {
+            assert!(call.now_or_never().is_none());
+        }
+        sleep(20 * SECOND).await;
+        for repeats in [1, 100_000, 100_000] {
+            let result = timeout(SECOND, echo(&network, 1, repeats)).await;
+            result.ok_or("the call is blocked")??;
+        }
+        try_join_all(unpolled).await?;
+        Ok(())
+    });
+    simulation.run().unwrap();
+}
+
 /// The first backlog exceeds the budget of a peer, and the second one takes longer than the time
 /// within which a new stream must deliver its first message.
 #[cfg(feature = "long")]
@@ -132,12 +216,11 @@ fn a_backlog_of_replies_loses_no_call() {
             let all = callers
                 .iter()
                 .flat_map(|it| (0..calls).map(|_| it.call(Raw::from(vec![0]))));
-            futures_util::future::try_join_all(all).await?;
+            try_join_all(all).await?;
             Ok(())
         });
-        let links =
-            smalti_sim::faults::LinkFaults::constant(SECOND / 200).with_bandwidth(bandwidth);
-        let faults = smalti_sim::faults::FaultPlan::default().with_links(links);
+        let links = LinkFaults::constant(SECOND / 200).with_bandwidth(bandwidth);
+        let faults = FaultPlan::default().with_links(links);
         simulation.faults(faults).run().unwrap();
     }
 }
