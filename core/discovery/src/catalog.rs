@@ -14,13 +14,14 @@ use im::ordmap::DiffItem;
 use smalti_base::id::{Incarnation, PeerId};
 use smalti_base::time::{Duration, Instant};
 
+use super::config::Config;
 use super::entry::{EntryVersion, PeerEntry, Status, VerifiedEntry};
 use super::range::{Fingerprint, PARTS, Range};
 
 /// An immutable snapshot of the peers that a node knows. Cloning takes constant time.
 ///
 /// The methods return only *visible* peers. A peer is visible unless it has left, its entry has
-/// expired, or its round-trip time exceeds [`Config::max_rtt`](crate::Config::max_rtt). The catalog
+/// expired, or its round-trip time exceeds [`Config::max_rtt`]. The catalog
 /// is eventually consistent. By default, a crashed peer remains visible for up to 300 s.
 ///
 /// # Examples
@@ -41,6 +42,8 @@ pub struct Catalog {
     unsigned: OrdMap<PeerId, Arc<PeerEntry>>,
     rtts: OrdMap<PeerId, Duration>,
     max_rtt: Option<Duration>,
+    /// The time between the moment at which an entry's renewal is overdue, and its expiry.
+    overdue_for: Duration,
     /// The number of signed entries that are not tombstones, including this node's own.
     alive: usize,
     /// The encoded size of all signed entries.
@@ -134,10 +137,11 @@ impl PartialEq for Record {
 }
 
 impl Catalog {
-    pub(super) fn new(local: PeerId, max_rtt: Option<Duration>) -> Self {
+    pub(super) fn new(local: PeerId, config: &Config) -> Self {
         Self {
             local: Some(local),
-            max_rtt,
+            max_rtt: config.max_rtt,
+            overdue_for: (config.purge_after).saturating_sub(config.announce_interval_max()),
             ..Self::default()
         }
     }
@@ -252,6 +256,14 @@ impl Catalog {
         self.signed.ptr_eq(&other.signed)
             && self.unsigned.ptr_eq(&other.unsigned)
             && self.rtts.ptr_eq(&other.rtts)
+    }
+
+    /// Returns whether the entry of `peer` is older than the longest announce interval.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_overdue(&self, now: Instant, peer: &PeerId) -> bool {
+        let record = self.signed.get(peer).filter(|_| !self.is_local(peer));
+        record.is_some_and(|record| record.expires.since(now) < self.overdue_for)
     }
 
     /// Returns whether `peer` is the node that owns this catalog.

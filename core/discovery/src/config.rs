@@ -114,6 +114,11 @@ impl Default for Config {
 }
 
 impl Config {
+    /// Returns the longest time between two announcements.
+    pub(crate) fn announce_interval_max(&self) -> Duration {
+        self.announce_interval.mul_f64(1.0 + self.announce_jitter)
+    }
+
     /// Returns a builder with the default settings.
     ///
     /// # Examples
@@ -168,7 +173,7 @@ impl Config {
                 self.announce_jitter
             )));
         }
-        let longest = self.announce_interval.mul_f64(1.0 + self.announce_jitter);
+        let longest = self.announce_interval_max();
         if self.purge_after < longest * 2 || self.purge_after > MAX_PURGE_AFTER {
             return Err(invalid_input(format!(
                 "purge_after is {:?}; it must be at least {:?} (twice the longest time between two \

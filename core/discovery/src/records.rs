@@ -94,7 +94,7 @@ impl Records {
         config: &Config,
     ) -> Self {
         Self {
-            catalog: Catalog::new(local, config.max_rtt),
+            catalog: Catalog::new(local, config),
             network,
             local,
             purge_after: config.purge_after,

@@ -74,6 +74,12 @@ impl Liveness {
         state.detector.last_pause(self.0.runtime.now())
     }
 
+    /// Returns whether there is a connection to `peer` for any protocol.
+    pub(super) fn is_connected(&self, peer: &PeerId) -> bool {
+        let state = self.0.state.lock().ignore_poison();
+        state.connections.contains_key(peer)
+    }
+
     pub(crate) fn suspects(&self) -> Suspects {
         self.0.suspects.borrow().clone()
     }

@@ -37,10 +37,11 @@ use smalti_base::id::{Incarnation, PeerId};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::tie_break;
 use smalti_base::tie_break::Resolution;
-use smalti_base::time::Duration;
+use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::{Alpn, CloseCode, HELLO_TIMEOUT, HelloError, PeerAddr};
 use smalti_consensus::clients::CLIENTS_ALPN;
 use smalti_discovery::BootstrapPeer;
+use smalti_discovery::Catalog;
 use smalti_messaging::functions::FUNCTIONS_ALPN;
 use smalti_messaging::streams::STREAMS_ALPN;
 use tokio::sync::mpsc;
@@ -247,6 +248,12 @@ impl Connections {
     /// Returns whether the network has a secret.
     pub(crate) fn has_secret(&self) -> bool {
         !self.0.local.secrets.is_empty()
+    }
+
+    /// Returns whether `peer` has probably failed, because its announcement is overdue and there is
+    /// no connection to it.
+    pub(crate) fn is_stale(&self, catalog: &Catalog, now: Instant, peer: &PeerId) -> bool {
+        catalog.is_overdue(now, peer) && !self.liveness().is_connected(peer)
     }
 
     /// Returns the lowest smoothed round-trip time of the open connections to `peer`.

@@ -92,11 +92,8 @@ struct LostPeer {
 
 impl Seeds {
     pub(super) fn new(now: Instant, local: &PeerId, config: &Config) -> Self {
-        let announce_max = config
-            .announce_interval
-            .mul_f64(1.0 + config.announce_jitter);
         let mut seeds = Self {
-            fresh_age: FRESH_AGE_MIN.max(announce_max * 2),
+            fresh_age: FRESH_AGE_MIN.max(config.announce_interval_max() * 2),
             seeds: Vec::new(),
             seeds_at: Instant::FAR_FUTURE,
             lost: VecDeque::new(),

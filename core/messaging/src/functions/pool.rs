@@ -51,6 +51,8 @@ pub struct Candidates<'a> {
     pub suspects: &'a BTreeSet<PeerId>,
     /// Whether the ticket of another handler is still being validated.
     pub is_validating: bool,
+    /// Returns whether a peer has neither a connection nor a recent announcement.
+    pub is_stale: &'a dyn Fn(&PeerId) -> bool,
     /// Returns the round-trip time to a peer, if it is known.
     pub rtt: &'a dyn Fn(&PeerId) -> Option<Duration>,
 }
@@ -234,26 +236,29 @@ impl Pool {
     }
 
     /// Returns the healthiest handlers that are not `excluded`. Ejected handlers are used only if
-    /// there are no others, and suspected ones only as the last resort.
+    /// there are no others, then stale ones, and suspected ones as the last resort.
     pub(super) fn healthiest(
         &self,
         now: Instant,
         candidates: &Candidates<'_>,
         excluded: &BTreeSet<PeerId>,
     ) -> Vec<PeerId> {
-        let rank = |peer: &PeerId| {
-            let is_ejected = self
-                .handlers
-                .get(peer)
-                .is_some_and(|it| it.ejected_until > now);
-            (candidates.suspects.contains(peer), is_ejected)
-        };
-        let all = candidates
-            .handlers
-            .iter()
-            .filter(|it| !excluded.contains(it));
-        let best = all.clone().map(rank).min();
-        all.filter(|it| Some(rank(it)) == best).copied().collect()
+        let mut best = None;
+        let mut peers = Vec::new();
+        for peer in (candidates.handlers.iter()).filter(|it| !excluded.contains(it)) {
+            let handler = self.handlers.get(peer);
+            let rank = [
+                candidates.suspects.contains(peer),
+                (candidates.is_stale)(peer),
+                handler.is_some_and(|it| it.ejected_until > now),
+            ];
+            if best.is_none_or(|best| rank < best) {
+                best = Some(rank);
+                peers.clear();
+            }
+            peers.extend((best == Some(rank)).then_some(*peer));
+        }
+        peers
     }
 
     /// Returns the handlers that are ejected but not suspected.

@@ -34,6 +34,7 @@ fn healthy(handlers: &[PeerId]) -> Candidates<'_> {
         handlers,
         suspects: &NO_SUSPECTS,
         is_validating: false,
+        is_stale: &|_| false,
         rtt: &|_| None,
     }
 }
@@ -106,6 +107,23 @@ fn a_handler_that_fails_half_of_its_calls_is_ejected() {
         peer == PEERS[0] && call % 2 == 0
     });
     assert!(flaky < 60, "{flaky}");
+}
+
+#[test]
+fn stale_handlers_are_tried_last() {
+    let mut pool = pool(None);
+    let candidates = Candidates {
+        is_stale: &|peer| *peer != PEERS[1],
+        ..healthy(&PEERS)
+    };
+    for _ in 0..10 {
+        let mut router = Router::new(PLAIN, &mut pool);
+        let attempt = send(router.next(NOW, &mut pool, &candidates));
+        assert_eq!(attempt.peer, PEERS[1]);
+        router.report(NOW, &mut pool, &attempt, AttemptError::Unreachable);
+        let attempt = send(router.next(NOW, &mut pool, &candidates));
+        assert_ne!(attempt.peer, PEERS[1]);
+    }
 }
 
 fn tolerates_errors_of_all_handlers(mut pool: Pool) {

@@ -76,14 +76,17 @@ impl CallerCore {
                 decision == Some(true)
             });
         }
-        let suspects = self.functions.0.connections.liveness().suspects();
+        let connections = &self.functions.0.connections;
+        let suspects = connections.liveness().suspects();
+        let now = self.now();
         let candidates = Candidates {
             handlers: &handlers,
             suspects: &suspects,
             is_validating,
+            is_stale: &|peer| connections.is_stale(&known.catalog, now, peer),
             rtt: &|peer| known.catalog.rtt(peer),
         };
-        let (now, mut pool) = (self.now(), self.pool());
+        let mut pool = self.pool();
         let rechecks = pool.take_rechecks(now, &candidates);
         let output = step(now, &mut pool, &candidates);
         drop(pool);
