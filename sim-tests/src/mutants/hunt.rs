@@ -168,6 +168,9 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::EventEpochIgnored
         | Mutant::StaleSourceRetained
         | Mutant::HangingSourceRetained
+        | Mutant::SlowMemberStarved
+        | Mutant::OnlyMemberAbandoned
+        | Mutant::MoveDrainsForever
         | Mutant::SealedMemberServesEvents
         | Mutant::EventDigestsIgnored
         | Mutant::EventDigestsNotExchanged

@@ -22,7 +22,9 @@ pub use self::protocol::{
     GatewayMessage, GatewayRefusal, GatewayStatus, IDLE_INTERVAL, MESSAGE_LEN_MAX, Service,
     WATCHES_MAX,
 };
-pub use self::selection::MemberSelection;
+pub use self::selection::{
+    Candidate, MemberSelection, RequestPurpose, SelectionInput, SelectionOutput,
+};
 pub use self::stream::{ClientStream, GatewayHealth, OFFLINE_TIMEOUT};
 pub use self::window::WindowGrowth;
 pub use crate::replica::Applied;

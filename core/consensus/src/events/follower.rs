@@ -33,8 +33,7 @@ pub enum FollowEnd {
     /// The connection has failed, or the member is unresponsive.
     #[error("the member is unreachable")]
     Lost,
-    /// The member has sent nothing within the
-    /// [timeout](crate::clients::MemberSelection::progress_timeout).
+    /// The member has sent nothing within the timeout, or does not receive requests.
     #[error("the member is unresponsive")]
     Stalled,
     /// The member's events before this offset differ from those that the reader has received.

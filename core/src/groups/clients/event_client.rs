@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::time::Duration;
-use smalti_consensus::clients::Service;
+use smalti_consensus::clients::{SelectionInput, Service};
 use smalti_consensus::events::{
-    EventBatch, EventEpoch, EventFollower, EventLineage, EventPosition, EventStart, FollowEnd,
-    FollowStep,
+    EventBatch, EventEpoch, EventFollower, EventLineage, EventPosition, EventReply, EventStart,
+    FollowEnd, FollowStep,
 };
 
-use super::search::{MemberLink, MemberSearch};
+use super::search::{MemberSearch, SearchEvent};
 use crate::connections::LinkError;
 use crate::groups::{GroupCredentials, Groups};
 
@@ -27,7 +27,6 @@ pub(crate) enum Followed {
 pub(crate) struct EventClient {
     search: MemberSearch,
     follower: EventFollower,
-    source: Option<MemberLink>,
 }
 
 impl EventClient {
@@ -38,9 +37,8 @@ impl EventClient {
         start: EventStart,
     ) -> Self {
         Self {
-            search: MemberSearch::new(groups, name, credentials),
+            search: MemberSearch::new(groups, name, credentials, Service::Events(start)),
             follower: EventFollower::new(start),
-            source: None,
         }
     }
 
@@ -65,7 +63,7 @@ impl EventClient {
             .target
             .members()
             .iter()
-            .all(|peer| *peer == groups.0.local)
+            .all(|member| member.peer == groups.0.local)
         {
             return None;
         }
@@ -96,7 +94,7 @@ impl EventClient {
             let step = tasks
                 .timeout(STALL_TIMEOUT, "read from another member", step)
                 .await;
-            let buffered = self.source.as_ref().map_or(0, |it| it.receiver.buffered());
+            let buffered = self.search.gateway().map_or(0, |it| it.receiver.buffered());
             if step.is_some() || buffered == 0 || buffered == received {
                 return step;
             }
@@ -106,37 +104,48 @@ impl EventClient {
 
     /// Waits for progress, or for the end of a subscription. Cancel safe.
     pub(crate) async fn next(&mut self) -> Followed {
-        let start = self.follower.start();
-        let source = match &mut self.source {
-            Some(source) => source,
-            None => match self.search.next(Service::Events(start)).await {
-                Ok(source) => self.source.insert(source),
-                Err((peer, end)) => return Followed::Ended(peer, end),
-            },
-        };
-        let (peer, search) = (source.peer, &mut self.search);
-        let timeout = search.selection.progress_timeout(peer);
-        let reply = search.target.receive(timeout, &mut source.receiver).await;
-        match reply.and_then(|reply| self.follower.handle(reply)) {
-            Ok(step) => {
-                if step == FollowStep::Live || self.follower.start() != start {
-                    search.cancel_requests();
+        loop {
+            match self.search.poll_event() {
+                Some(SearchEvent::Attached(_)) => self.follower.ended(),
+                Some(SearchEvent::Left(peer, end) | SearchEvent::Failed(peer, end)) => {
+                    return Followed::Ended(peer, end);
                 }
-                // Old failures of a healthy member must not lengthen its timeout.
-                if !matches!(step, FollowStep::Started(_) | FollowStep::Live) {
-                    search.selection.forgive();
+                None => {
+                    if let Some(reply) = self.search.step().await
+                        && let Some(followed) = self.handle(reply)
+                    {
+                        return followed;
+                    }
                 }
-                Followed::Step(peer, step)
             }
+        }
+    }
+
+    fn handle(&mut self, reply: EventReply) -> Option<Followed> {
+        let search = &mut self.search;
+        let now = search.now();
+        let source = search.gateway()?;
+        let peer = source.peer;
+        let start = self.follower.start();
+        let step = match self.follower.handle(reply) {
+            Ok(step) => step,
             Err(end) => {
                 if let FollowEnd::Violation(reason) = end {
                     (source.receiver).violation(LinkError::Violation(reason.to_owned()));
                 }
-                search.selection.failed(peer);
-                self.follower.ended();
-                self.source = None;
-                Followed::Ended(peer, end)
+                search.handle(now, SelectionInput::Failed(peer, end));
+                return None;
             }
+        };
+        // The other requests must end with the position that they name.
+        if step == FollowStep::Live || self.follower.start() != start {
+            search.service = Service::Events(self.follower.start());
+            search.handle(now, SelectionInput::Served);
         }
+        // Old failures of a healthy member must not lengthen its timeout.
+        if !matches!(step, FollowStep::Started(_) | FollowStep::Live) {
+            search.handle(now, SelectionInput::Progressed);
+        }
+        Some(Followed::Step(peer, step))
     }
 }

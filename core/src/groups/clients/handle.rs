@@ -116,13 +116,10 @@ impl ClientOptions {
                 // No handle exists before the first gateway has reported the versions.
                 knows_voters: Arc::new(AtomicBool::new(true)),
             });
-            let search = MemberSearch::new(groups.clone(), queue.name.clone(), credentials.clone());
-            let worker = ClientWorker::new(
-                queue.clone(),
-                state_sender,
-                search,
-                Service::Gateway { allows_stale },
-            );
+            let service = Service::Gateway { allows_stale };
+            let name = queue.name.clone();
+            let search = MemberSearch::new(groups.clone(), name, credentials.clone(), service);
+            let worker = ClientWorker::new(queue.clone(), state_sender, search);
             (groups.0.clients).spawn("client", worker.run(commands, requests, closing.clone()));
             let closing = closing.drop_guard();
 

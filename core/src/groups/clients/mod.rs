@@ -17,6 +17,7 @@ mod gateway;
 mod handle;
 mod search;
 mod server;
+mod target;
 mod worker;
 
 pub(crate) use access::{GroupAccess, decode_parts};

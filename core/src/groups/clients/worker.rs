@@ -4,40 +4,35 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::FutureExt;
 use smalti_base::id::PeerId;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_consensus::clients::{
     ClientMachine, ClientMessage, GatewayMessage, GatewayRefusal, GatewayStatus, ReadAnswer,
-    ReadFailure, ReadMode, Service,
+    ReadFailure, ReadMode, SelectionInput,
 };
 use smalti_consensus::events::FollowEnd;
 use smalti_consensus::{CallId, Outcome, Rejection, Version};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::search::{ClientTarget, MemberLink, MemberSearch};
+use super::search::{AttachedMember, MemberSearch, SearchEvent};
 use super::server::{queue, receive};
+use crate::connections::LinkError;
 use crate::groups::worker::calls::PendingCalls;
 use crate::groups::worker::inbox::Event;
 use crate::groups::{CommandQueue, GroupStatus, QueryError, Stopped};
-use crate::runtime::{BoxFuture, oneshot};
+use crate::runtime::coop::cooperate;
+use crate::runtime::oneshot;
 use crate::task::timer::Timer;
-use crate::task::{optional, warn_limited};
+use crate::task::warn_limited;
 use crate::watch;
 
 /// The maximum number of inputs of one kind in one turn.
 const INPUTS_PER_TURN_MAX: usize = 1_024;
 
-/// The number of received messages at which a stream is no longer read.
+/// The maximum number of messages of the gateway in one turn.
 const RECEIVED_MAX: usize = 64;
-
-/// The longest time for which a move to the leader waits for the commands in flight.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The minimum time between two attempts to move to the leader.
-const MOVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The maximum number of members whose failures an error lists.
 const FAILURES_MAX: usize = 8;
@@ -94,33 +89,13 @@ impl ClientState {
     }
 }
 
-/// The worker's side of the task that runs the stream to a gateway.
-struct GatewayLink {
-    peer: PeerId,
-    outgoing: mpsc::UnboundedSender<ClientMessage>,
-    incoming: mpsc::Receiver<Result<GatewayMessage, FollowEnd>>,
-}
-
-/// The move of a client to a better gateway.
-#[derive(Default)]
-struct GatewayMove {
-    request: Option<BoxFuture<'static, Result<MemberLink, FollowEnd>>>,
-    /// The stream to the new gateway, and the time until which it waits for the commands in flight.
-    ready: Option<(MemberLink, Instant)>,
-    /// The target of the last attempt, and the time before which it is not tried again.
-    tried: Option<(PeerId, Instant)>,
-}
-
 pub(super) struct ClientWorker {
     queue: Arc<CommandQueue>,
     state: watch::Sender<ClientState>,
-    service: Service,
     machine: ClientMachine,
     calls: PendingCalls,
     reads: BTreeMap<u64, oneshot::Sender<Result<ReadAnswer, QueryError>>>,
     search: MemberSearch,
-    link: Option<GatewayLink>,
-    moving: GatewayMove,
     /// The status that was last published.
     published: Option<GatewayStatus>,
     /// The reason that the handles receive when the worker ends.
@@ -132,7 +107,6 @@ impl ClientWorker {
         queue: Arc<CommandQueue>,
         state: watch::Sender<ClientState>,
         search: MemberSearch,
-        service: Service,
     ) -> Self {
         let (groups, timeout) = (&search.target.groups, queue.command_timeout);
         let random = u64::from_le_bytes(queue.tasks.runtime().seed("client").as_chunks().0[0]);
@@ -146,11 +120,8 @@ impl ClientWorker {
             calls: PendingCalls::new(queue.budget.clone()),
             queue,
             state,
-            service,
             reads: BTreeMap::new(),
             search,
-            link: None,
-            moving: GatewayMove::default(),
             published: None,
             stop_reason: Stopped::ShutDown,
         }
@@ -165,20 +136,17 @@ impl ClientWorker {
     ) {
         let runtime = self.queue.tasks.runtime().clone();
         let mut timer = Timer::new(runtime.clone());
-        let (mut events, mut requests, mut messages) = (Vec::new(), Vec::new(), Vec::new());
+        let mut events = Vec::new();
+        let mut requests = Vec::new();
         loop {
             let deadline = self.end_turn(runtime.now());
-            let search = self.link.is_none().then(|| self.search.next(self.service));
-            let incoming = self
-                .link
-                .as_mut()
-                .map(|it| it.incoming.recv_many(&mut messages, RECEIVED_MAX));
             let local = async {
                 crate::select! {
                     count = commands.recv_many(&mut events, INPUTS_PER_TURN_MAX) => count > 0,
                     count = reads.recv_many(&mut requests, INPUTS_PER_TURN_MAX) => count > 0,
                 }
             };
+            let mut message = None;
             crate::select! {
                 () = closing.cancelled() => break,
                 _ = timer.until(deadline.map(|at| (at, "client"))) => {
@@ -186,24 +154,21 @@ impl ClientWorker {
                         self.machine.cancel(call);
                     }
                 },
-                found = optional(search) => match found {
-                    Ok(link) => self.attach(runtime.now(), link),
-                    Err((peer, end)) => self.record_failure(peer, end),
-                },
-                found = optional(self.moving.request.as_mut()) => {
-                    self.moving.request = None;
-                    self.moving.ready = found.ok().map(|link| (link, runtime.now() + DRAIN_TIMEOUT));
-                },
-                count = optional(incoming) => messages.extend((count == 0).then_some(Err(FollowEnd::Lost))),
+                reply = self.search.step() => message = reply,
                 is_open = local => if !is_open { break },
             }
             let now = runtime.now();
-            messages
-                .drain(..)
-                .for_each(|message| self.receive(now, message));
+            for count in 1..=RECEIVED_MAX {
+                let Some(next) = message.take() else { break };
+                self.receive(now, next);
+                message = (count < RECEIVED_MAX)
+                    .then(|| self.search.try_receive())
+                    .flatten();
+            }
             if self.stop_reason == Stopped::Deleted {
                 break;
             }
+            self.handle_search_events(now);
             // A steady flow of one kind of input must not starve the others.
             events
                 .extend(std::iter::from_fn(|| commands.try_recv().ok()).take(INPUTS_PER_TURN_MAX));
@@ -212,24 +177,33 @@ impl ClientWorker {
             requests
                 .drain(..)
                 .for_each(|request| self.read(now, request));
+            // Reading a stream does not yield to the other tasks.
+            cooperate().await;
         }
         // Callers read the reason as soon as their requests fail.
         self.publish_stop();
         commands.close();
-        let link = self.link.take().filter(|_| self.machine.has_session());
+        let link = self
+            .search
+            .take_gateway()
+            .filter(|_| self.machine.has_session());
         self.machine.stop();
         while let Ok(event) = commands.try_recv() {
             self.execute(runtime.now(), event);
         }
         let tasks = self.queue.tasks.clone();
         drop((self, reads));
-        if let Some(mut link) = link
-            && link.outgoing.send(ClientMessage::Close).is_ok()
-        {
-            let closed = async { while let Some(Ok(_)) = link.incoming.recv().await {} };
-            tasks
-                .timeout(CLOSE_TIMEOUT, "close a session", closed)
-                .await;
+        if let Some(mut link) = link {
+            let close = async {
+                queue(&mut link.sender, &ClientMessage::Close)?;
+                link.sender.flush().await?;
+                loop {
+                    receive::<GatewayMessage>(&mut link.receiver).await?;
+                }
+            };
+            // The gateway ends the stream once it has closed the session.
+            let _: Option<Result<(), LinkError>> =
+                tasks.timeout(CLOSE_TIMEOUT, "close a session", close).await;
         }
     }
 
@@ -282,67 +256,58 @@ impl ClientWorker {
         }
     }
 
-    /// Makes `link` the stream to the gateway.
-    fn attach(&mut self, now: Instant, link: MemberLink) {
-        let (outgoing, to_send) = mpsc::unbounded_channel();
-        let (received, incoming) = mpsc::channel(RECEIVED_MAX);
-        let (peer, requires_tickets) = (link.peer, link.accepted.requires_tickets);
-        self.machine.attach(now, link.accepted.may_write);
-        self.published = None;
-        self.state
-            .send_modify(|state| state.requires_tickets = requires_tickets);
-        self.link = Some(GatewayLink {
-            peer,
-            outgoing,
-            incoming,
-        });
-        let (target, timeout) = (
-            self.search.target.clone(),
-            self.search.selection.progress_timeout(peer),
-        );
-        self.queue.tasks.spawn(
-            "stream to a gateway",
-            run_link((target, timeout), link, to_send, received),
-        );
+    fn handle_search_events(&mut self, now: Instant) {
+        while let Some(event) = self.search.poll_event() {
+            match event {
+                SearchEvent::Attached(member) => self.attach(now, &member),
+                SearchEvent::Left(peer, end) => {
+                    let group = &self.queue.name;
+                    let gateway = peer.short();
+                    warn_limited!(self.queue.tasks, %group, %gateway, reason = %end, "client lost its gateway");
+                    self.machine.detach(now);
+                    self.record_failure(peer, end);
+                }
+                SearchEvent::Failed(peer, end) => self.record_failure(peer, end),
+            }
+        }
     }
 
-    fn receive(&mut self, now: Instant, message: Result<GatewayMessage, FollowEnd>) {
-        let Some(peer) = self.link.as_ref().map(|link| link.peer) else {
+    fn attach(&mut self, now: Instant, member: &AttachedMember) {
+        self.machine.attach(now, member.may_write);
+        self.published = None;
+        self.state
+            .send_modify(|state| state.requires_tickets = member.requires_tickets);
+    }
+
+    fn receive(&mut self, now: Instant, message: GatewayMessage) {
+        let Some(peer) = self.search.gateway().map(|link| link.peer) else {
             return;
         };
-        let end = match message {
-            Ok(GatewayMessage::Refused(GatewayRefusal::Deleted)) => {
-                self.stop_reason = Stopped::Deleted;
-                return;
+        match message {
+            GatewayMessage::Refused(GatewayRefusal::Deleted) => self.stop_reason = Stopped::Deleted,
+            GatewayMessage::Refused(refusal) => {
+                let end = FollowEnd::Refused(refusal);
+                self.search.handle(now, SelectionInput::Failed(peer, end));
             }
-            Ok(GatewayMessage::Refused(refusal)) => FollowEnd::Refused(refusal),
-            Err(end) => end,
-            Ok(message) => {
+            message => {
                 // A gateway that fails each time right after its status needs a backoff.
                 if !matches!(message, GatewayMessage::Status(_)) && self.machine.status().is_some()
                 {
-                    self.search.cancel_requests();
-                    self.search.selection.forgive();
+                    self.search.handle(now, SelectionInput::Served);
+                    self.search.handle(now, SelectionInput::Progressed);
                     self.state
                         .send_if_modified(|it| !std::mem::take(&mut it.failures).is_empty());
                 }
                 self.machine.receive(now, message);
-                if !self.machine.is_unheard() || self.search.target.members() == [peer] {
-                    return;
+                if self.machine.is_unheard() {
+                    self.search.handle(now, SelectionInput::Unheard);
                 }
-                FollowEnd::Stalled
             }
-        };
-        let (tasks, group) = (&self.queue.tasks, &self.queue.name);
-        warn_limited!(tasks, %group, gateway = %peer.short(), reason = %end, "client lost its gateway");
-        self.link = None;
-        self.machine.detach(now);
-        self.search.selection.failed(peer);
-        self.record_failure(peer, end);
+        }
     }
 
     fn record_failure(&self, peer: PeerId, end: FollowEnd) {
-        let members = self.search.target.members();
+        let members = Vec::from_iter(self.search.target.members().iter().map(|it| it.peer));
         self.state.send_modify(|state| {
             // The previous gateway is still published if the leader has failed during a move.
             state.gateway = None;
@@ -354,14 +319,10 @@ impl ClientWorker {
 
     /// Sends the messages and the results of a turn, and returns the next deadline.
     fn end_turn(&mut self, now: Instant) -> Option<Instant> {
-        let drained_at = self.change_gateway(now);
-        // New commands wait for the move. The output of a command that is resent to another gateway
-        // may have been evicted.
-        if drained_at.is_none() {
-            for message in self.machine.poll_messages(now) {
-                // If the stream has ended, the reason is in the queue of incoming messages.
-                let _ = self.link.as_ref().map(|link| link.outgoing.send(message));
-            }
+        self.report_preference(now);
+        let is_draining = self.search.is_draining();
+        if !is_draining {
+            self.search.send(self.machine.poll_messages(now));
         }
         self.publish();
         while let Some((call, outcome)) = self.machine.poll_ended() {
@@ -377,40 +338,23 @@ impl ClientWorker {
             let _ = self.reads.remove(&id).map(|reply| reply.send(answer));
         }
         let deadlines = [
-            drained_at.or(self.machine.poll_timeout()),
+            self.machine.poll_timeout().filter(|_| !is_draining),
             self.calls.poll_timeout(),
         ];
         deadlines.into_iter().flatten().min()
     }
 
-    /// Connects to a better gateway while the current one continues to serve. The leader saves a
-    /// hop for each command. Returns the time until which the move waits for the commands in
-    /// flight.
-    fn change_gateway(&mut self, now: Instant) -> Option<Instant> {
-        let (moving, current) = (&mut self.moving, self.link.as_ref().map(|link| link.peer));
-        if let Some((link, until)) = moving.ready.take() {
-            if current.is_some() && self.machine.has_sent() && now < until {
-                moving.ready = Some((link, until));
-                return Some(until);
-            }
-            self.attach(now, link);
-            return None;
+    /// Tells the selection which gateway the client prefers, and whether it is ready to move.
+    fn report_preference(&mut self, now: Instant) {
+        if self.search.gateway().is_some() && self.machine.poll_return(now) {
+            self.search.handle(now, SelectionInput::PreferFirstChoice);
+        } else if let Some(peer) = self.machine.preferred_gateway() {
+            self.search.handle(now, SelectionInput::Prefer(peer));
         }
-        let is_new =
-            |peer: &PeerId| (moving.tried).is_none_or(|(it, until)| it != *peer || now >= until);
-        let target = match current.is_some() && self.machine.poll_return(now) {
-            true => self.search.target.members().first().copied(),
-            false => self.machine.preferred_gateway().filter(is_new),
-        };
-        if let Some(peer) = target.filter(|it| Some(*it) != current && moving.request.is_none()) {
-            moving.tried = Some((peer, now + MOVE_INTERVAL));
-            let service = Service::Gateway {
-                allows_stale: false,
-            };
-            let request = (self.search.target.clone()).connect(peer, service, Duration::ZERO);
-            moving.request = Some(Box::pin(request));
+        if self.search.is_draining() && !self.machine.has_sent() {
+            self.search.handle(now, SelectionInput::Drained);
         }
-        None
+        self.handle_search_events(now);
     }
 
     fn publish(&mut self) {
@@ -424,7 +368,7 @@ impl ClientWorker {
                 .status
                 .send_modify(|it| it.generation = Some(status.generation));
         }
-        let gateway = self.link.as_ref().map(|link| link.peer).zip(status);
+        let gateway = self.search.gateway().map(|link| link.peer).zip(status);
         self.state.send_modify(|state| state.gateway = gateway);
     }
 }
@@ -441,49 +385,5 @@ impl Drop for ClientWorker {
             self.calls.ended(call, outcome);
         }
         self.calls.end_all();
-    }
-}
-
-/// Sends and receives on the stream to a gateway, until the stream fails or the worker leaves it.
-async fn run_link(
-    (target, timeout): (ClientTarget, Duration),
-    mut link: MemberLink,
-    mut outgoing: mpsc::UnboundedReceiver<ClientMessage>,
-    incoming: mpsc::Sender<Result<GatewayMessage, FollowEnd>>,
-) {
-    let (sender, receiver) = (&mut link.sender, &mut link.receiver);
-    let send = async {
-        let mut messages = Vec::new();
-        while outgoing.recv_many(&mut messages, INPUTS_PER_TURN_MAX).await > 0 {
-            let queued = messages
-                .drain(..)
-                .try_for_each(|message| queue(sender, &message));
-            if queued.is_err() || sender.flush().await.is_err() {
-                // The gateway may have sent a refusal, which the other half reports.
-                incoming.closed().await;
-            }
-        }
-    };
-    let receive = async {
-        let mut batch = 0;
-        loop {
-            // A message that has already arrived needs neither a timer nor the failure detector.
-            let arrived = (batch > 0)
-                .then(|| receive(receiver).now_or_never())
-                .flatten();
-            batch = arrived.as_ref().map_or(RECEIVED_MAX, |_| batch - 1);
-            let message = match arrived {
-                Some(message) => message.map_err(|_| FollowEnd::Lost),
-                None => target.receive(timeout, receiver).await,
-            };
-            let has_ended = message.is_err();
-            if incoming.send(message).await.is_err() || has_ended {
-                return;
-            }
-        }
-    };
-    crate::select! {
-        () = send => {},
-        () = receive => {},
     }
 }

@@ -106,6 +106,8 @@ fn read_error_is_damage() {
 
 #[test]
 fn hanging_source_retained() {
+    // The selection of members has no configuration.
+    Mutant::enable_on_thread(Some(Mutant::HangingSourceRetained));
     assert_detected(
         Mutant::HangingSourceRetained,
         failover::assert_hanging_source_is_replaced,

@@ -1,0 +1,128 @@
+//! Lists the members of a group, sends requests to them, and checks their credentials.
+
+use smalti_base::id::{GroupId, PeerId};
+use smalti_base::liveness::Traffic;
+use smalti_consensus::clients::{
+    Candidate, ClientRequest, GatewayAccepted, GatewayRefusal, Service,
+};
+use smalti_consensus::events::FollowEnd;
+use smalti_consensus::keys::{OperatorKeys, OperatorProof};
+
+use super::server::{ClientProtocol, RequestAnswer, receive, session};
+use crate::connections::link::{LinkReceiver, LinkSender};
+use crate::connections::{LinkError, PeerWatch};
+use crate::groups::{GroupCredentials, Groups};
+use crate::tickets::Gate;
+
+/// The stream to a member that has accepted a request.
+pub(super) struct MemberLink {
+    pub(super) peer: PeerId,
+    pub(super) accepted: GatewayAccepted,
+    /// Dropping the sender resets the stream.
+    pub(super) sender: LinkSender<ClientProtocol>,
+    pub(super) receiver: LinkReceiver<ClientProtocol>,
+    _watch: Option<PeerWatch>,
+}
+
+/// A group, and the credentials for it.
+#[derive(Clone)]
+pub(super) struct ClientTarget {
+    pub(super) groups: Groups,
+    group: GroupId,
+    keys: OperatorKeys,
+    gate: Option<Gate>,
+}
+
+impl ClientTarget {
+    pub(super) fn new(groups: Groups, credentials: GroupCredentials) -> Self {
+        let group = credentials.group();
+        let (keys, gate) = groups.complete(credentials);
+        Self {
+            groups,
+            group,
+            keys,
+            gate,
+        }
+    }
+
+    /// Returns the members that hold the group's log.
+    pub(super) fn members(&self) -> Vec<Candidate> {
+        let node = &self.groups.0;
+        let catalog = node.discovery.catalog();
+        let now = node.tasks.runtime().now();
+        let listed = catalog.iter().filter(|entry| {
+            let info = entry.groups().get(&self.group);
+            info.is_some_and(|info| info.generation.is_some())
+        });
+        let candidates = listed.map(|entry| Candidate {
+            peer: *entry.id(),
+            rtt: catalog.rtt(entry.id()),
+            is_stale: node.connections.is_stale(&catalog, now, entry.id()),
+        });
+        candidates.collect()
+    }
+
+    /// Returns whether `peer` still has the tickets that this client requires.
+    pub(super) fn admits(&self, peer: &PeerId) -> bool {
+        self.gate.as_ref().is_none_or(|gate| gate.admits(peer))
+    }
+
+    /// Requests `service` from `peer`.
+    pub(super) async fn connect(
+        self,
+        peer: PeerId,
+        service: Service,
+    ) -> Result<MemberLink, FollowEnd> {
+        let watch = (self.groups.0.connections.liveness()).watch(peer, Traffic::Probes);
+        let answer = self.request(peer, service, watch).await;
+        answer.unwrap_or(Err(FollowEnd::Lost))
+    }
+
+    /// Sends the request, and checks the credentials of `peer`.
+    async fn request(
+        &self,
+        peer: PeerId,
+        service: Service,
+        watch: Option<PeerWatch>,
+    ) -> Result<Result<MemberLink, FollowEnd>, LinkError> {
+        let (groups, group) = (&self.groups, self.group);
+        let (mut sender, mut receiver) = groups
+            .0
+            .connections
+            .open::<ClientProtocol>(peer)
+            .await?
+            .split();
+        let session = session(groups, &**sender.connection(), group)?;
+        let proof = OperatorProof::new(&session, &self.keys);
+        sender
+            .send(&ClientRequest {
+                group,
+                proof,
+                service,
+            })
+            .await?;
+        Ok(match receive::<RequestAnswer>(&mut receiver).await? {
+            // Safety: any node can claim to be a member, so nothing is sent or accepted before a
+            // proof.
+            Ok(accepted) if accepted.proof.is_valid(&session, &self.keys) => {
+                match groups.has_tickets(self.gate.as_ref(), peer).await {
+                    true => Ok(MemberLink {
+                        peer,
+                        accepted,
+                        sender,
+                        receiver,
+                        _watch: watch,
+                    }),
+                    false => Err(FollowEnd::Refused(GatewayRefusal::MissingTicket)),
+                }
+            }
+            Ok(_)
+            | Err(GatewayRefusal::Damaged | GatewayRefusal::Invalid(_) | GatewayRefusal::Deleted) => {
+                Err(FollowEnd::Violation(
+                    "it has not proved that it is a writer with these keys",
+                ))
+            }
+            Err(refusal) => Err(FollowEnd::Refused(refusal)),
+        })
+    }
+}
