@@ -233,6 +233,7 @@ mutants! {
     ExpiredCallWritten: "no call is written after its deadline",
     CallWrittenWithoutTicket: "no call is written after its handler's ticket has expired",
     CallIdReused: "no message starts a call twice",
+    SlowTransferExpires: "a slow transfer continues if no other node needs its capacity",
     SlowTransferRetained: "a slow reply yields its slot to the call of another node",
     ProbesDespiteHeartbeats: "the failure detector does not probe a peer that sends heartbeats",
     QueuedDespiteIdleHandler: "a call queues only if every handler is full",

@@ -321,7 +321,9 @@ impl Admission {
         {
             match self.state(id) {
                 CallState::Queued => self.end(id, CallState::Refused(CallRefusal::QueueTimeout)),
-                CallState::Arriving | CallState::Running if timeout < self.calls[&id].deadline => {
+                CallState::Arriving | CallState::Running
+                    if timeout < self.calls[&id].deadline && !mutant!(SlowTransferExpires) =>
+                {
                     self.set(id, self.state(id).clone(), self.calls[&id].deadline);
                     self.slow.insert(id);
                 }

@@ -1,5 +1,7 @@
 //! Every host makes single calls and bursts of calls, and every server handles both.
 
+mod transfers;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -12,6 +14,7 @@ use smalti_sim::{
     AppResult, Control, Phase, Replica, Workload, phase, reached, sleep, wait_for_phase,
 };
 
+use self::transfers::Transfers;
 use crate::system::run::{Failure, SystemRun, is_server, serve};
 use crate::system::{SECOND, SERVERS};
 use crate::values::Payload;
@@ -109,13 +112,16 @@ pub(super) struct CallWorkload {
     run: SystemRun,
     is_idempotent: bool,
     requests: Requests,
+    transfers: Transfers,
 }
 
 impl CallWorkload {
     pub(super) fn new(run: SystemRun) -> Self {
+        let requests = Requests::default();
         Self {
             is_idempotent: run.roll(2) == 0,
-            requests: Requests::default(),
+            transfers: Transfers::new(run.clone(), requests.clone()),
+            requests,
             run,
         }
     }
@@ -233,10 +239,14 @@ impl Workload for CallWorkload {
                 handlers.push(self.handle(&network, &replica, CALL)?);
                 handlers.push(self.handle(&network, &replica, BURST)?);
             }
+            let _transfers = is_server(&replica)
+                .then(|| self.transfers.handle(&network))
+                .transpose()?;
             wait_for_phase(Phase::Faults).await;
             select! {
                 failure = self.call(&network, host) => failure,
                 failure = self.call_in_bursts(&network, host) => failure,
+                failure = self.transfers.call(&network, host) => failure,
                 failure = self.probe(&network, &replica) => failure,
             }
         })

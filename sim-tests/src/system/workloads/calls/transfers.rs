@@ -1,0 +1,183 @@
+//! Calls with large requests, large replies and streamed replies, some from callers that pause.
+
+use std::cell::Cell;
+use std::pin::pin;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use futures_util::stream;
+use serde::{Deserialize, Serialize};
+use smalti_core::Network;
+use smalti_core::functions::{CallError, Caller, Handler};
+use smalti_sim::{Phase, phase, reached, sleep, timeout};
+
+use super::Requests;
+use crate::system::SECOND;
+use crate::system::run::{Failure, SystemRun};
+
+const FETCH: &str = "fetch";
+const SCAN: &str = "scan";
+
+/// The sizes of requests and replies in bytes, which are on both sides of the shared stream's limit.
+const LENGTHS: [usize; 4] = [0, 15_000, 17_000, 60_000];
+/// A size that exceeds the window of a stream, so that a caller's pause stops the transfer.
+const HUGE_LEN: usize = 1_200_000;
+const TIMEOUT: Duration = Duration::from_secs(60);
+const PAUSE_MAX: Duration = Duration::from_secs(25);
+/// The time after a fault in which a connection may still fail.
+const AFTERMATH: Duration = Duration::from_secs(20);
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Transfer {
+    id: u64,
+    reply_len: usize,
+    replies: u64,
+    padding: Bytes,
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct Part {
+    id: u64,
+    index: u64,
+    bytes: Bytes,
+}
+
+impl Transfer {
+    fn part(&self, index: u64) -> Part {
+        Part {
+            id: self.id,
+            index,
+            bytes: vec![(self.id + index) as u8; self.reply_len].into(),
+        }
+    }
+}
+
+type TransferCaller = Caller<Transfer, Part, String>;
+
+pub(super) struct Transfers {
+    run: SystemRun,
+    requests: Requests,
+    /// The last time at which a process ended, which may have ended the calls that it served.
+    exited_at: Cell<Duration>,
+}
+
+/// The handlers of one process.
+pub(super) struct TransferHandlers<'a> {
+    transfers: &'a Transfers,
+    _handlers: [Handler; 2],
+}
+
+impl Drop for TransferHandlers<'_> {
+    fn drop(&mut self) {
+        let Transfers { run, exited_at, .. } = self.transfers;
+        exited_at.set(run.elapsed());
+    }
+}
+
+impl Transfers {
+    pub(super) fn new(run: SystemRun, requests: Requests) -> Self {
+        Self {
+            run,
+            requests,
+            exited_at: Cell::default(),
+        }
+    }
+
+    pub(super) fn handle(
+        &self,
+        network: &Network,
+    ) -> Result<TransferHandlers<'_>, smalti_core::Error> {
+        let builder = |name| network.functions().handler::<Transfer, Part, String>(name);
+        let requests = self.requests.clone();
+        let fetch = builder(FETCH).serve(move |transfer, _| {
+            requests.start(transfer.id);
+            std::future::ready(Ok(transfer.part(0)))
+        })?;
+        let requests = self.requests.clone();
+        let scan = builder(SCAN).serve_many(move |transfer, _| {
+            requests.start(transfer.id);
+            stream::iter((0..transfer.replies).map(move |index| Ok(transfer.part(index))))
+        })?;
+        Ok(TransferHandlers {
+            transfers: self,
+            _handlers: [fetch, scan],
+        })
+    }
+
+    pub(super) async fn call(&self, network: &Network, host: &str) -> Failure {
+        let run = &self.run;
+        let callers = [FETCH, SCAN].map(|name| {
+            let caller = network.functions().caller(name);
+            caller.with_timeout(TIMEOUT).build()
+        });
+        while phase() < Phase::Check {
+            join_all((0..=run.roll(4)).map(|_| self.call_once(&callers, host))).await;
+            sleep(run.duration(2 * SECOND, 10 * SECOND)).await;
+        }
+        std::future::pending().await
+    }
+
+    fn random_len(&self) -> usize {
+        match self.run.roll(16) {
+            0 => HUGE_LEN,
+            number => LENGTHS[number as usize % LENGTHS.len()],
+        }
+    }
+
+    async fn call_once(&self, [fetch, scan]: &[TransferCaller; 2], host: &str) {
+        let run = &self.run;
+        let is_streamed = run.roll(3) == 0;
+        let replies = if is_streamed { 1 + run.roll(8) } else { 1 };
+        let transfer = Transfer {
+            id: run.unique(),
+            reply_len: self.random_len() / replies as usize,
+            replies,
+            padding: vec![0; self.random_len()].into(),
+        };
+        let is_huge = transfer.padding.len() + transfer.reply_len > HUGE_LEN / 2;
+        let pauses = run.roll(if is_huge { 2 } else { 8 }) == 0;
+        self.requests.open(transfer.id, host, 1);
+        let started_at = run.elapsed();
+        let mut call = pin!(async {
+            if !is_streamed {
+                assert!(fetch.call(transfer.clone()).await? == transfer.part(0));
+                return Ok(());
+            }
+            let mut replies = scan.stream(transfer.clone()).await?;
+            let mut count = 0;
+            while let Some(part) = replies.recv().await {
+                assert!(part? == transfer.part(count), "a streamed reply is wrong");
+                count += 1;
+            }
+            assert_eq!(count, transfer.replies, "streamed replies are missing");
+            Ok(())
+        });
+        let early = timeout(run.duration(SECOND / 1_000, SECOND / 10), call.as_mut()).await;
+        let result = match early {
+            Some(result) => result,
+            None => {
+                sleep(run.duration(SECOND, PAUSE_MAX) * u32::from(pauses)).await;
+                call.await
+            }
+        };
+        self.requests.end(transfer.id, result.as_ref().err());
+        self.check(started_at, &result);
+    }
+
+    /// The handlers are never full, so only a fault or the timeout may end a transfer.
+    fn check(&self, started_at: Duration, result: &Result<(), CallError<String>>) {
+        let took = self.run.elapsed() - started_at;
+        let Err(error) = result else {
+            if took > 15 * SECOND {
+                reached("a slow transfer succeeded");
+            }
+            return;
+        };
+        let is_excused = took >= TIMEOUT * 95 / 100
+            || matches!(error, CallError::ShuttingDown)
+            || self.exited_at.get() + AFTERMATH >= started_at
+            || !self.run.contract().is_faultless_for(took + AFTERMATH);
+        assert!(is_excused, "a transfer failed after {took:?}: {error}");
+    }
+}
