@@ -322,7 +322,7 @@ impl GroupHost {
         &mut self,
         local: PeerId,
         members: &BTreeMap<GroupId, Vec<PeerId>>,
-        requests: &mut FutureSet<(PeerId, Names)>,
+        requests: &mut FutureSet<'static, (PeerId, Names)>,
     ) {
         let mut wanted: BTreeMap<PeerId, Vec<GroupId>> = BTreeMap::new();
         for (group, peers) in members {

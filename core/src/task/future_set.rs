@@ -7,16 +7,16 @@ use crate::runtime::BoxFuture;
 
 /// A small set of futures, which are polled in the order of their insertion. That order makes
 /// simulations deterministic, but each wake-up polls all pending futures.
-pub(crate) struct FutureSet<T>(Vec<BoxFuture<'static, T>>);
+pub(crate) struct FutureSet<'a, T>(Vec<BoxFuture<'a, T>>);
 
-impl<T> Default for FutureSet<T> {
+impl<T> Default for FutureSet<'_, T> {
     fn default() -> Self {
         Self(Vec::new())
     }
 }
 
-impl<T> FutureSet<T> {
-    pub(crate) fn push(&mut self, future: BoxFuture<'static, T>) {
+impl<'a, T> FutureSet<'a, T> {
+    pub(crate) fn push(&mut self, future: BoxFuture<'a, T>) {
         self.0.push(future);
     }
 

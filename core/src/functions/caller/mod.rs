@@ -28,6 +28,7 @@ use super::error::{CallError, payload};
 use super::serving::CallContext;
 use crate::observer::{Activity, Span};
 use crate::task::future_set::FutureSet;
+use crate::task::optional;
 use crate::task::stopped::Stopped;
 
 /// The default timeout of a call.
@@ -292,15 +293,22 @@ async fn route(
     let begun = core.now();
     let permit = core.permit(options.deadline).await.ok_or(Failure::Busy)?;
     let mut router = Router::new(options, &mut core.pool());
-    let (mut attempts, stalled) = (FutureSet::default(), Arc::new(tokio::sync::Notify::new()));
+    let stalled = tokio::sync::Notify::new();
+    // Only a hedged call has further attempts, so the others need no allocation for a set.
+    let mut first = None;
+    let mut hedges = FutureSet::default();
     loop {
         if core.functions.0.shutdown.is_cancelled() {
             router.abort(Failure::ShuttingDown);
         }
         let pause = match core.decide(|now, pool, candidates| router.next(now, pool, candidates)) {
             RouterAction::Send(attempt) => {
-                let running = RunningAttempt::new(core, attempt, begun, stalled.clone());
-                attempts.push(Box::pin(running.send(contents.clone())));
+                let running = RunningAttempt::new(core, attempt, begun);
+                let sending = Box::pin(running.send(contents, &stalled));
+                match first {
+                    None => first = Some(sending),
+                    Some(_) => hedges.push(sending),
+                }
                 None
             }
             RouterAction::Await => None,
@@ -315,14 +323,19 @@ async fn route(
             }
             RouterAction::Fail(failure) => return Err(failure),
         };
-        crate::select! {
-            (attempt, result) = attempts.next() => match result {
-                // Dropping the other attempts cancels them.
-                Ok(answered) => return Ok(answered.holding(permit)),
-                Err(setback) => router.report(core.now(), &mut core.pool(), &attempt, setback),
+        let (attempt, result) = crate::select! {
+            ended = optional(first.as_mut()) => {
+                first = None;
+                ended
             },
-            () = stalled.notified() => {},
-            _ = crate::task::optional(pause) => {},
+            ended = hedges.next() => ended,
+            () = stalled.notified() => continue,
+            _ = optional(pause) => continue,
+        };
+        match result {
+            // Dropping the other attempts cancels them.
+            Ok(answered) => return Ok(answered.holding(permit)),
+            Err(error) => router.report(core.now(), &mut core.pool(), &attempt, error),
         }
     }
 }

@@ -22,7 +22,6 @@ use crate::observer::Outcome;
 use crate::tickets::while_admitted;
 
 /// The contents of a call, which all of its attempts send.
-#[derive(Clone)]
 pub(super) struct CallContents {
     pub(super) request: Bytes,
     pub(super) metadata: BTreeMap<String, String>,
@@ -41,8 +40,6 @@ pub(super) struct RunningAttempt {
     /// The time until the first answer.
     latency: Option<Duration>,
     pub(super) health: Health,
-    /// Notified whenever another attempt should start alongside this one.
-    stalled: Arc<Notify>,
 }
 
 /// An attempt whose handler has started the function and has answered.
@@ -71,12 +68,7 @@ impl AnsweredAttempt {
 }
 
 impl RunningAttempt {
-    pub(super) fn new(
-        core: &Arc<CallerCore>,
-        attempt: Attempt,
-        call_started_at: Instant,
-        stalled: Arc<Notify>,
-    ) -> Self {
+    pub(super) fn new(core: &Arc<CallerCore>, attempt: Attempt, call_started_at: Instant) -> Self {
         Self {
             core: core.clone(),
             attempt,
@@ -84,16 +76,17 @@ impl RunningAttempt {
             started_at: core.now(),
             latency: None,
             health: Health::Unknown,
-            stalled,
         }
     }
 
-    /// Sends the request, and waits for the first answer.
+    /// Sends the request, and waits for the first answer. Notifies `stalled` whenever another
+    /// attempt should start alongside this one.
     pub(super) async fn send(
         self,
-        contents: CallContents,
+        contents: &CallContents,
+        stalled: &Notify,
     ) -> (Attempt, Result<AnsweredAttempt, AttemptError>) {
-        let result = self.exchange(&contents).await;
+        let result = self.exchange(contents, stalled).await;
         (self.attempt, self.record(result))
     }
 
@@ -136,6 +129,7 @@ impl RunningAttempt {
     async fn exchange(
         &self,
         contents: &CallContents,
+        stalled: &Notify,
     ) -> Result<(HandlerResponse, SentCall), AttemptError> {
         let (core, attempt, mut sent) = (&*self.core, &self.attempt, None);
         // Safety: send the request only while the handler has a valid ticket, because the request
@@ -156,7 +150,9 @@ impl RunningAttempt {
             (result, _) => return Err(result.err().unwrap_or(AttemptError::Unreachable)),
         };
         let answer = core.answer(attempt.peer, &mut sent);
-        let answer = self.supervise(attempt.deadline, true, pin!(answer)).await;
+        let answer = self
+            .supervise(attempt.deadline, Some(stalled), pin!(answer))
+            .await;
         match answer {
             Ok(Ok(HandlerResponse::Refused(refusal))) => Err(AttemptError::Refused(refusal)),
             Ok(Ok(answer)) => Ok((answer, sent)),
@@ -185,7 +181,7 @@ impl RunningAttempt {
             return match sent.insert(SentCall::Shared(call)) {
                 SentCall::Shared(call) if call.is_delayed => {
                     let written = pin!(call.written());
-                    self.supervise(attempt.connect_by, false, written).await
+                    self.supervise(attempt.connect_by, None, written).await
                 }
                 _ => Ok(()),
             };
@@ -193,12 +189,12 @@ impl RunningAttempt {
         let own_stream = async {
             let opening = shared.connections.open::<FunctionProtocol>(attempt.peer);
             let link = self
-                .supervise(attempt.connect_by, false, pin!(opening))
+                .supervise(attempt.connect_by, None, pin!(opening))
                 .await?;
             let sending =
                 CallStream::send(link.map_err(unreachable)?, self.header(contents), payload);
             let result = self
-                .supervise(attempt.deadline, false, pin!(sending))
+                .supervise(attempt.deadline, None, pin!(sending))
                 .await?;
             result.map_err(unreachable)
         };
@@ -221,11 +217,11 @@ impl RunningAttempt {
     }
 
     /// Runs `future` until `deadline`. Stops earlier if the request has not been sent, and the
-    /// attempt should move to another handler.
+    /// attempt should move to another handler. `stalled` is `Some` once the request has been sent.
     async fn supervise<F: Future>(
         &self,
         deadline: Instant,
-        is_sent: bool,
+        stalled: Option<&Notify>,
         mut future: Pin<&mut F>,
     ) -> Result<F::Output, AttemptError> {
         let tasks = &self.core.functions.0.tasks;
@@ -236,21 +232,22 @@ impl RunningAttempt {
         if let Some(output) = tasks.timeout_at(watch_from, "call", future.as_mut()).await {
             return Ok(output);
         }
-        let timed_out = match is_sent {
+        let timed_out = match stalled.is_some() {
             true => AttemptError::TimedOut,
             false => AttemptError::Unreachable,
         };
         let watched = Box::pin(async {
             crate::select! {
                 output = tasks.timeout_at(deadline, "call", future) => output.ok_or(timed_out),
-                () = self.suspected(is_sent) => Err(AttemptError::Unreachable),
+                () = self.suspected(stalled) => Err(AttemptError::Unreachable),
             }
         });
         watched.await
     }
 
     /// Watches the handler, and completes if the unsent request should move to another one.
-    async fn suspected(&self, is_sent: bool) {
+    async fn suspected(&self, stalled: Option<&Notify>) {
+        let is_sent = stalled.is_some();
         let (liveness, mut watch) = (self.core.functions.0.connections.liveness(), None);
         loop {
             let changed = self.core.next_change();
@@ -260,9 +257,9 @@ impl RunningAttempt {
                     candidates.handlers.len() > 1,
                 )
             });
-            match (should_move, is_sent) {
-                (true, false) => return,
-                (true, true) => self.stalled.notify_one(),
+            match stalled {
+                None if should_move => return,
+                Some(stalled) if should_move => stalled.notify_one(),
                 _ => {}
             }
             // Watch the handler even if this call cannot move, so that later calls avoid the

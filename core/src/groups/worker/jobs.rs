@@ -37,8 +37,8 @@ pub(super) struct Jobs {
     /// The running job that holds the state, and its start time.
     applying: Option<(JobId, Instant)>,
     /// The jobs that change the state or the group's files.
-    writing: FutureSet<FinishedJob>,
-    reading: FutureSet<FinishedJob>,
+    writing: FutureSet<'static, FinishedJob>,
+    reading: FutureSet<'static, FinishedJob>,
     /// The time at which the progress of the current transfer is logged next.
     log_progress_at: Option<Instant>,
     /// Ends the jobs that wait for disk space.
