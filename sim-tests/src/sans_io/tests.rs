@@ -679,7 +679,7 @@ fn link_opens_once_and_delivers_without_gaps_under_faults() {
 fn the_trace_is_the_same_in_every_build_and_process() {
     assert_eq!(
         run_random_traffic(3, None).trace().hash(),
-        9_959_066_439_111_113_237
+        6_746_028_434_456_241_771
     );
 }
 

@@ -304,9 +304,11 @@ fn a_read_continues_while_its_large_window_drains() {
             let slow = LinkFaults::constant(SECOND / 20).with_bandwidth(60_000);
             control.path("b", "a", slow);
         };
+        let started = control.elapsed();
         join(client.contents(), slow_down).await.0?;
-        let sent = control.bytes_sent("b");
-        assert!(sent < 28_000_000, "the read has restarted: {sent}");
+        // The whole map would take 333 s.
+        let took = control.elapsed() - started;
+        assert!(took < 240 * SECOND, "the read has restarted: {took:?}");
         Ok(())
     });
 }
