@@ -45,6 +45,9 @@ pub struct Config {
     #[serde(deserialize_with = "tags_by_name")]
     pub tags: Vec<Tag>,
     /// The mean interval between two announcements of an unchanged entry. The default is 15 s.
+    ///
+    /// Use the same value on all nodes. Callers and clients try a peer last if its announcement is
+    /// overdue according to their own interval.
     #[serde(with = "humantime_serde")]
     pub announce_interval: Duration,
     /// The maximum random deviation from the announce interval, as a fraction of the interval.

@@ -10,8 +10,8 @@ use smalti_base::wire::CloseCode;
 
 use super::link::{Link, Protocol};
 use super::refusals::Refusals;
-use super::{Listener, RefusalReason};
-use crate::runtime::{Budget, Reservation};
+use super::{LinkError, Listener, RefusalReason};
+use crate::runtime::{Budget, Reservation, StreamError};
 use crate::task::Tasks;
 
 /// The time within which a peer must send its request after it has opened a link.
@@ -25,6 +25,14 @@ const OVERHEAD: usize = 4 << 10;
 const PEER_BYTES_MAX: usize = 32 << 20;
 /// The budget of all peers and protocols together, in bytes.
 const TOTAL_BYTES_MAX: usize = 128 << 20;
+
+impl LinkError {
+    /// Returns whether the peer has reset a link because its request did not arrive in time. The
+    /// peer has then processed nothing of the link.
+    pub(crate) const fn is_request_timeout(&self) -> bool {
+        matches!(self, Self::Stream(StreamError::Reset(CloseCode::TIMED_OUT)))
+    }
+}
 
 /// The budget that all request protocols of a node share.
 #[derive(Clone)]

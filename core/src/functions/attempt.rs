@@ -64,10 +64,14 @@ impl SentCall {
                     SharedOutcome::NotStarted => return Err(AttemptError::Unreachable),
                     SharedOutcome::Lost(failure) => return Err(AttemptError::Lost(failure)),
                 },
-                Self::Own(stream) => {
-                    let answer = stream.answer().await;
-                    break answer.map_err(|error| AttemptError::Lost(lost(&error)))?;
-                }
+                Self::Own(stream) => match stream.answer().await {
+                    Ok(answer) => break answer,
+                    // On a saturated link, a header waits for the turns of all other streams.
+                    Err(error) if error.is_request_timeout() && !stream.has_started => {
+                        return Err(AttemptError::Unreachable);
+                    }
+                    Err(error) => return Err(AttemptError::Lost(lost(&error))),
+                },
             }
         };
         HandlerResponse::new(response, payload).map_err(AttemptError::Lost)
@@ -108,6 +112,8 @@ pub(super) struct CallStream {
     sender: LinkSender<FunctionProtocol>,
     /// A received message whose payload has not been read yet.
     pending_message: Option<Message>,
+    /// Whether the handler is known to have read the call.
+    has_started: bool,
 }
 
 impl CallStream {
@@ -117,6 +123,7 @@ impl CallStream {
             receiver,
             sender,
             pending_message: None,
+            has_started: false,
         })
     }
 
@@ -125,11 +132,18 @@ impl CallStream {
         connection: &ConnectionGuard,
         token: u64,
     ) -> Result<Box<Self>, LinkError> {
-        let mut stream = Self::new(connection.open().await?);
-        stream.sender.send(&Message::Fetch(token)).await?;
-        stream.sender.finish();
-        stream.pending_message = stream.receiver.recv().await?;
-        Ok(stream)
+        loop {
+            let mut stream = Self::new(connection.open().await?);
+            stream.has_started = true;
+            stream.sender.send(&Message::Fetch(token)).await?;
+            stream.sender.finish();
+            stream.pending_message = match stream.receiver.recv().await {
+                // The handler still waits for the token.
+                Err(error) if error.is_request_timeout() => continue,
+                received => received?,
+            };
+            return Ok(stream);
+        }
     }
 
     /// Sends a call to a handler. If this fails, the function cannot have run, because the handler
@@ -181,6 +195,7 @@ impl CallStream {
                 .ok_or(LinkError::NoResponse { peer })?,
         };
         self.pending_message = Some(message.clone());
+        self.has_started = true;
         let Message::Response(response) = message else {
             let error = "unexpected message in the reply to a call".to_owned();
             return Err(self.receiver.violation(LinkError::Violation(error)));

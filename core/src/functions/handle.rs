@@ -9,6 +9,7 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::error::{Error, ErrorKind, shutting_down};
 use smalti_base::id::FunctionId;
 use smalti_base::sync::IgnorePoison;
+use smalti_base::time::{Duration, Instant};
 use smalti_discovery::LocalChange;
 use smalti_messaging::functions::pool::Pool;
 use smalti_messaging::functions::{
@@ -28,6 +29,10 @@ use crate::discovery::Discovery;
 use crate::meters::{FunctionMeters, FunctionMetrics};
 use crate::task::Tasks;
 use crate::tickets::Gates;
+
+/// The time after a call on a dedicated stream, in addition to two round trips, in which a node that
+/// drains still expects further calls.
+const QUIET_PERIOD: Duration = Duration::from_millis(300);
 
 /// Serves and calls functions (RPC). Clones share their state.
 ///
@@ -60,6 +65,8 @@ pub(super) struct FunctionsShared {
     pub(super) gates: Gates,
     pub(super) meters: FunctionMeters,
     registry: Mutex<FunctionRegistry>,
+    /// The end of the latest [`QUIET_PERIOD`].
+    quiet_at: Mutex<Instant>,
     /// Cancelled when the node starts to shut down. Running handlers may still make calls.
     pub(super) draining: CancellationToken,
     /// Cancelled when the calls that this node serves have ended.
@@ -120,6 +127,7 @@ pub(crate) fn start(dependencies: FunctionDependencies<'_>) -> Functions {
         gates: dependencies.gates.clone(),
         meters: FunctionMeters::new(dependencies.tasks),
         registry: Mutex::default(),
+        quiet_at: Mutex::default(),
         draining: CancellationToken::new(),
         shutdown: CancellationToken::new(),
     }));
@@ -223,7 +231,17 @@ impl Functions {
             self.0.discovery.withdraw(offer(std::iter::empty()));
         }
         served.into_values().for_each(|it| it.server.slots.close());
-        self.0.tasks.ended().await;
+        // A dedicated stream has no `Closed`, so a call that is in transit when the connection
+        // closes has an unknown outcome. Refuse calls until the callers have seen the withdrawal.
+        let runtime = self.0.tasks.runtime();
+        loop {
+            self.0.tasks.ended().await;
+            let quiet_at = *self.0.quiet_at.lock().ignore_poison();
+            if runtime.now() >= quiet_at {
+                break;
+            }
+            runtime.sleep_until(quiet_at, "calls in transit").await;
+        }
         self.0.drained.cancel();
         self.0.inbound_tasks.ended().await;
     }
@@ -267,34 +285,36 @@ impl Functions {
                 }
             }
             Message::Call(call) => {
-                let (caller, (sender, receiver)) = (link.peer(), link.split());
-                let responder = Responder::Own(Box::new(sender));
-                match self.server(&call) {
-                    Ok(server) => {
-                        let admitted = Admitted::NotYet(self.0.tasks.runtime().now(), Some(permit));
-                        let request = RequestPayload::Unread(Box::new(receiver));
-                        server
-                            .serve(
-                                IncomingCall {
-                                    caller,
-                                    call,
-                                    request,
-                                    admitted,
-                                },
-                                responder,
-                            )
-                            .await;
-                    }
-                    Err(refusal) => {
-                        // Stops the caller from sending the rest of its request.
-                        drop(receiver);
-                        responder
-                            .finish(Some(Response::Refused(refusal)), &self.0.tasks)
-                            .await;
-                    }
-                }
+                let connection = link.guard().connection().clone();
+                self.serve_dedicated(link, call, permit).await;
+                let end = self.0.tasks.runtime().now() + QUIET_PERIOD + 2 * connection.rtt();
+                let mut quiet_at = self.0.quiet_at.lock().ignore_poison();
+                *quiet_at = end.max(*quiet_at);
             }
             _ => {}
+        }
+    }
+
+    async fn serve_dedicated(&self, link: Link<FunctionProtocol>, call: Box<Call>, permit: Permit) {
+        let caller = link.peer();
+        let (sender, receiver) = link.split();
+        let responder = Responder::Own(Box::new(sender));
+        match self.server(&call) {
+            Ok(server) => {
+                let incoming = IncomingCall {
+                    caller,
+                    call,
+                    request: RequestPayload::Unread(Box::new(receiver)),
+                    admitted: Admitted::NotYet(self.0.tasks.runtime().now(), Some(permit)),
+                };
+                server.serve(incoming, responder).await;
+            }
+            Err(refusal) => {
+                // Stops the caller from sending the rest of its request.
+                drop(receiver);
+                let refused = Some(Response::Refused(refusal));
+                responder.finish(refused, &self.0.tasks).await;
+            }
         }
     }
 }

@@ -21,7 +21,7 @@ use crate::encoder::MessageEncoder;
 use crate::runtime::{Connection, oneshot};
 use crate::task::Tasks;
 
-/// The time within which a caller must acknowledge the last message of a call.
+/// The time for which the end of a call waits without a sign of life from its caller.
 const FINAL_ACK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A response, and its payload if it has one.
@@ -248,19 +248,28 @@ impl Responder {
     /// Sends a last response, if there is one, and holds the connection open until the caller has
     /// acknowledged the call's stream.
     pub(super) async fn finish(mut self, last: Option<Response>, tasks: &Tasks) {
-        let finish = async {
-            if let Some(response) = last {
-                self.send(response.into(), || ()).await?;
-            }
-            if let Self::Own(sender) = &mut self {
-                sender.finish();
-                sender.stopped().await.ok()?;
-            }
-            Some(())
-        };
         // If the response is lost, the caller reports an unknown outcome.
-        let _ = tasks
-            .timeout(FINAL_ACK_TIMEOUT, "end of a call", finish)
-            .await;
+        if let Some(response) = last {
+            let send = self.send(response.into(), || ());
+            let sent = tasks
+                .timeout(FINAL_ACK_TIMEOUT, "end of a call", send)
+                .await;
+            if sent.flatten().is_none() {
+                return;
+            }
+        }
+        let Self::Own(sender) = &mut self else {
+            return;
+        };
+        sender.finish();
+        // On a slow link, the replies that the transport has buffered can take much longer.
+        let mut received = None;
+        while received != Some(sender.connection().received()) {
+            received = Some(sender.connection().received());
+            let acknowledged = tasks.timeout(FINAL_ACK_TIMEOUT, "end of a call", sender.stopped());
+            if acknowledged.await.is_some() {
+                return;
+            }
+        }
     }
 }

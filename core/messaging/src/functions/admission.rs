@@ -288,8 +288,11 @@ impl Admission {
                 return;
             };
             let most = slots(reply);
+            // Passing one slot between nodes with almost equal shares would only swap their roles.
+            let is_deprived = |own: usize| own == 0 || own + 1 < most;
             // The call passes the queue, which may consist of the slow node's own calls.
-            let Some(&next) = (self.queue.iter()).find(|id| slots(&self.calls[id]) < most) else {
+            let mut queue = self.queue.iter();
+            let Some(&next) = queue.find(|id| is_deprived(slots(&self.calls[id]))) else {
                 return;
             };
             self.evict(victim);
@@ -498,10 +501,10 @@ mod tests {
     #[test]
     fn slow_replies_are_evicted_until_the_nodes_have_equal_shares() {
         let mut handler = Admission::new(HandlerLimits {
-            max_concurrent: 4,
+            max_concurrent: 5,
             ..HandlerLimits::default()
         });
-        let replying = [(); 4].map(|()| submit(&mut handler));
+        let replying = [(); 5].map(|()| submit(&mut handler));
         let own = submit(&mut handler);
         for id in replying {
             handler.begin_reply(START, id, 256 << 10);
@@ -513,8 +516,8 @@ mod tests {
         assert_eq!(handler.state(first), &Running, "the other node is starved");
         let [second, third] = [(); 2].map(|()| submit_from(&mut handler, B));
         let states = replying.map(|id| handler.state(id));
-        assert_eq!(states, [&Running, &Running, &Evicted, &Evicted]);
-        for id in [replying[2], replying[3]] {
+        assert_eq!(states, [&Running, &Running, &Running, &Evicted, &Evicted]);
+        for id in [replying[3], replying[4]] {
             handler.remove(START + 11 * SECOND, id);
         }
         let states = [own, second, third].map(|id| handler.state(id));

@@ -195,6 +195,68 @@ fn unpolled_large_replies_block_no_other_call() {
     simulation.run().unwrap();
 }
 
+#[cfg(feature = "long")]
+#[test]
+fn a_call_whose_header_is_delayed_by_other_streams_is_retried() {
+    let simulation = distant_server(25_000).host("client", async |network| {
+        echo(&network, 1, 20_000).await?;
+        try_join_all((0..256).map(|_| echo(&network, 10_000, 0))).await?;
+        Ok(())
+    });
+    simulation.run().unwrap();
+}
+
+/// Runs `calls` while a handler with replies of the requested size shuts down one second later.
+fn shut_down_during(
+    seed: u64,
+    links: LinkFaults,
+    calls: impl AsyncFn(Caller<usize, Raw, Never>) + Copy + 'static,
+) {
+    let simulation = Simulation::new(seed).without_tokio_timers();
+    let simulation = simulation.faults(FaultPlan::default().with_links(links));
+    let simulation = simulation.service("server", async |network| {
+        let handler = network.functions().handler::<usize, Raw, Never>("bytes");
+        let _handler = handler.serve(async |len, _| Ok(Raw::from(vec![0; len])))?;
+        sleep(5 * SECOND).await;
+        network.shutdown().await;
+        std::future::pending().await
+    });
+    let simulation = simulation.host("client", move |network| async move {
+        let caller = network.functions().caller("bytes").build();
+        sleep(4 * SECOND).await;
+        calls(caller.with_timeout(20 * SECOND)).await;
+        Ok(())
+    });
+    simulation.run().unwrap();
+}
+
+#[test]
+fn a_shutdown_waits_for_a_buffered_reply() {
+    let links = LinkFaults::constant(SECOND / 100).with_bandwidth(50_000);
+    shut_down_during(1, links, async |caller| {
+        caller.call(450_000).await.unwrap();
+    });
+}
+
+#[cfg(feature = "long")]
+#[test]
+fn a_shutdown_refuses_the_large_calls_that_are_in_transit() {
+    for seed in 0..8 {
+        shut_down_during(seed, LinkFaults::constant(SECOND / 500), async |caller| {
+            join_all((0..16).map(async |number| {
+                sleep(number * SECOND / 317).await;
+                let error = loop {
+                    if let Err(error) = caller.call(17_000).await {
+                        break error;
+                    }
+                };
+                assert!(!error.may_have_applied(), "{error}");
+            }))
+            .await;
+        });
+    }
+}
+
 /// The first backlog exceeds the budget of a peer, and the second one takes longer than the time
 /// within which a new stream must deliver its first message.
 #[cfg(feature = "long")]
