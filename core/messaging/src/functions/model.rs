@@ -282,6 +282,7 @@ impl StreamModel {
     pub fn forge_for_handler(&mut self, message: Message) {
         self.is_forged = true;
         self.handle(HandlerInput::Received(message));
+        self.run_caller_outputs();
     }
 
     /// Queues an arbitrary message for the caller.
