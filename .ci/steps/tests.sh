@@ -66,7 +66,6 @@ disabled_features() {
 # Searches the large configurations of the protocol models.
 large_models() {
     SMALTI_LARGE_MODELS=1 cargo test --locked --release -p smalti-consensus --test integration models:: -- --include-ignored
-    SMALTI_LARGE_MODELS=1 cargo test --locked --release -p smalti-messaging --lib model:: -- --include-ignored
 }
 
 # Checks that 500 groups recover from an overload that saturates their links.

@@ -5,7 +5,7 @@
 //! rules after each step.
 
 use bytes::Bytes;
-use smalti_messaging::functions::model::{Step, StreamModel, header};
+use smalti_messaging::functions::model::{ModelStep, StreamModel, header};
 use smalti_messaging::functions::{CallId, CallRefusal, Message, Response};
 
 use crate::Seed;
@@ -48,7 +48,7 @@ pub fn run(input: &[u8]) {
             model.run(steps[script.short() % steps.len()]);
         }
     }
-    let is_plain = |step: &Step| !step.is_deviation();
+    let is_plain = |step: &ModelStep| !step.is_deviation();
     while let Some(step) = model.steps().into_iter().find(is_plain) {
         model.run(step);
     }

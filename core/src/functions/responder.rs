@@ -21,7 +21,7 @@ use crate::encoder::MessageEncoder;
 use crate::runtime::{Connection, oneshot};
 use crate::task::Tasks;
 
-/// The time for which the end of a call waits without a sign of life from its caller.
+/// The time for which the end of a call waits while no packet arrives from its caller.
 const FINAL_ACK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A response, and its payload if it has one.

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use smalti_base::error::{Error, shutting_down};
 use smalti_base::id::{PeerId, StreamId};
 use smalti_collections::log::split_key;
-use smalti_consensus::clients::GatewayRefusal;
+use smalti_consensus::clients::{FollowEnd, GatewayRefusal};
 use smalti_consensus::events::{
-    EventBatch, EventEpoch, EventPosition, EventStart, FollowEnd, FollowStep, PositionError,
+    EventBatch, EventEpoch, EventPosition, EventStart, FollowStep, PositionError,
 };
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::segment::{Header, Segment};

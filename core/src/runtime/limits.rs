@@ -51,7 +51,8 @@ pub const CONNECTION_WINDOW: u32 = 16 << 20;
 /// The maximum number of bytes of a connection that have been written but not acknowledged.
 ///
 /// The limit exceeds [`STREAM_WINDOW`], so that one stream cannot block the writes of the others.
-/// Stream windows that have grown are added to it.
+/// Stream windows that have grown are added to it. A transport may let blocked streams overdraw the
+/// limit in small steps, together by the same amount, so that none of them starves.
 pub const SEND_WINDOW: u32 = STREAM_WINDOW + STREAM_WINDOW / 2;
 
 /// Returns the connection window that a receiver requires while it has opened `streams` streams.

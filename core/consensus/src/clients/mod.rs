@@ -18,7 +18,7 @@ mod window;
 pub use self::client::{ClientMachine, ReadAnswer, ReadFailure, ReadMode};
 pub(crate) use self::gateway::{Forwarded, GatewayMachine};
 pub use self::protocol::{
-    CLIENTS_ALPN, ClientId, ClientMessage, ClientRequest, FRAGMENT_LEN, GatewayAccepted,
+    CLIENTS_ALPN, ClientId, ClientMessage, ClientRequest, FRAGMENT_LEN, FollowEnd, GatewayAccepted,
     GatewayMessage, GatewayRefusal, GatewayStatus, IDLE_INTERVAL, MESSAGE_LEN_MAX, Service,
     WATCHES_MAX,
 };

@@ -61,6 +61,37 @@ pub enum Service {
     },
 }
 
+/// The reason why the stream from a member has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum FollowEnd {
+    /// The member has ended the subscription.
+    #[error("{0}")]
+    Refused(GatewayRefusal),
+    /// The member has violated the protocol.
+    #[error("the member has violated the protocol: {0}")]
+    Violation(&'static str),
+    /// The connection has failed, or the member is unresponsive.
+    #[error("the member is unreachable")]
+    Lost,
+    /// The member has sent nothing within the timeout, or does not receive requests.
+    #[error("the member is unresponsive")]
+    Stalled,
+    /// The member's events before this offset differ from those that the reader has received.
+    #[error("the member's events differ before offset {0}")]
+    Differs(u64),
+}
+
+impl FollowEnd {
+    /// Returns the error if no other member could continue the subscription.
+    #[must_use]
+    pub const fn position_error(self) -> Option<PositionError> {
+        match self {
+            Self::Refused(GatewayRefusal::Invalid(error)) => Some(error),
+            _ => None,
+        }
+    }
+}
+
 /// The answer to an authorized request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct GatewayAccepted {

@@ -18,7 +18,7 @@ use smalti_base::id::{Digest, PeerId};
 use smalti_base::time::{Duration, Instant};
 use smalti_base::{Machine, mutant};
 
-use crate::events::FollowEnd;
+use super::protocol::FollowEnd;
 
 /// The delay before a member that has failed is tried again.
 const RETRY_BACKOFF: Backoff =

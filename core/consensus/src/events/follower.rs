@@ -3,8 +3,8 @@
 use smalti_base::mutant;
 
 use super::protocol::EventReply;
-use crate::clients::GatewayRefusal;
-use crate::{EventBatch, EventDigest, EventEpoch, EventPosition, EventStart, PositionError};
+use crate::clients::FollowEnd;
+use crate::{EventBatch, EventDigest, EventEpoch, EventPosition, EventStart};
 
 /// The progress that a reply has made.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,37 +19,6 @@ pub enum FollowStep {
     Live,
     /// The member has no further events.
     Idle,
-}
-
-/// The reason why the stream from a member has ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum FollowEnd {
-    /// The member has ended the subscription.
-    #[error("{0}")]
-    Refused(GatewayRefusal),
-    /// The member has violated the protocol.
-    #[error("the member has violated the protocol: {0}")]
-    Violation(&'static str),
-    /// The connection has failed, or the member is unresponsive.
-    #[error("the member is unreachable")]
-    Lost,
-    /// The member has sent nothing within the timeout, or does not receive requests.
-    #[error("the member is unresponsive")]
-    Stalled,
-    /// The member's events before this offset differ from those that the reader has received.
-    #[error("the member's events differ before offset {0}")]
-    Differs(u64),
-}
-
-impl FollowEnd {
-    /// Returns the error if no other member could continue the subscription.
-    #[must_use]
-    pub const fn position_error(self) -> Option<PositionError> {
-        match self {
-            Self::Refused(GatewayRefusal::Invalid(error)) => Some(error),
-            _ => None,
-        }
-    }
 }
 
 /// Tracks a reader's position.

@@ -8,7 +8,7 @@ mod follower;
 mod protocol;
 mod tracker;
 
-pub use self::follower::{EventFollower, FollowEnd, FollowStep};
+pub use self::follower::{EventFollower, FollowStep};
 pub use self::protocol::EventReply;
 pub(crate) use self::tracker::{EventTracker, SyncPoint};
 pub use crate::common::events::{

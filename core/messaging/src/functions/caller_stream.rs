@@ -110,7 +110,7 @@ pub struct StartedCall {
 }
 
 #[derive(Clone, Debug, Hash)]
-enum CallState {
+enum OutboundCall {
     Queued { call: QueuedCall, is_delayed: bool },
     Written,
     Moved,
@@ -118,7 +118,7 @@ enum CallState {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Phase {
+enum StreamPhase {
     Opening,
     Open,
     /// The handler has drained, and only fetches continue.
@@ -129,8 +129,8 @@ enum Phase {
 /// The calls that a node sends to one peer on one stream.
 #[derive(Clone, Debug, Hash)]
 pub struct CallerStream {
-    phase: Phase,
-    calls: BTreeMap<CallId, CallState>,
+    phase: StreamPhase,
+    calls: BTreeMap<CallId, OutboundCall>,
     next_id: CallId,
     /// The id after that of the last written call. All queued calls have at least this id.
     unwritten: CallId,
@@ -149,7 +149,7 @@ impl CallerStream {
     #[must_use]
     pub fn new(now: Instant) -> Self {
         Self {
-            phase: Phase::Opening,
+            phase: StreamPhase::Opening,
             calls: BTreeMap::new(),
             next_id: 0,
             unwritten: 0,
@@ -166,24 +166,24 @@ impl CallerStream {
     /// # Errors
     /// Returns the call if the stream is closing or has ended. The call then needs a new stream.
     pub fn start(&mut self, call: QueuedCall) -> Result<StartedCall, QueuedCall> {
-        if matches!(self.phase, Phase::Closing | Phase::Ended) {
+        if matches!(self.phase, StreamPhase::Closing | StreamPhase::Ended) {
             return Err(call);
         }
         let id = self.next_id;
-        let is_delayed = self.phase == Phase::Opening || self.queued_len >= BACKLOG_LEN;
+        let is_delayed = self.phase == StreamPhase::Opening || self.queued_len >= BACKLOG_LEN;
         self.announce_write();
         self.next_id += 1;
         self.queued_len += call.len();
         self.is_used = true;
         self.calls
-            .insert(id, CallState::Queued { call, is_delayed });
+            .insert(id, OutboundCall::Queued { call, is_delayed });
         Ok(StartedCall { id, is_delayed })
     }
 
     /// Returns whether a call has neither been written nor ended.
     #[must_use]
     pub fn is_queued(&self, id: CallId) -> bool {
-        matches!(self.calls.get(&id), Some(CallState::Queued { .. }))
+        matches!(self.calls.get(&id), Some(OutboundCall::Queued { .. }))
     }
 
     /// Removes a call if it is still queued, and returns whether it did so.
@@ -198,11 +198,11 @@ impl CallerStream {
     /// Removes a call, cancels it at the handler, and returns what is known about it.
     pub fn withdraw(&mut self, id: CallId) -> SharedOutcome {
         match self.calls.remove(&id) {
-            Some(CallState::Queued { call, .. }) => {
+            Some(OutboundCall::Queued { call, .. }) => {
                 self.queued_len -= call.len();
                 SharedOutcome::NotStarted
             }
-            Some(CallState::Written) => {
+            Some(OutboundCall::Written) => {
                 self.cancel(id);
                 // Safety: the handler may read the call before it reads the cancellation.
                 match mutant!(WithdrawnCallNotStarted) {
@@ -210,23 +210,23 @@ impl CallerStream {
                     false => UNKNOWN,
                 }
             }
-            Some(CallState::Moved) => {
+            Some(OutboundCall::Moved) => {
                 self.cancel(id);
                 self.outputs.push_back(CallerOutput::EndFetch(id));
                 UNKNOWN
             }
-            Some(CallState::Ended(SharedOutcome::Fetched)) => {
+            Some(OutboundCall::Ended(SharedOutcome::Fetched)) => {
                 self.outputs.push_back(CallerOutput::EndFetch(id));
                 UNKNOWN
             }
-            Some(CallState::Ended(outcome)) => outcome,
+            Some(OutboundCall::Ended(outcome)) => outcome,
             None => UNKNOWN,
         }
     }
 
     /// Removes a call that has ended, and returns its outcome.
     pub fn take_outcome(&mut self, id: CallId) -> Option<SharedOutcome> {
-        let CallState::Ended(outcome) = self.calls.get_mut(&id)? else {
+        let OutboundCall::Ended(outcome) = self.calls.get_mut(&id)? else {
             return None;
         };
         let outcome = std::mem::replace(outcome, UNKNOWN);
@@ -238,13 +238,13 @@ impl CallerStream {
     /// stream, because its end would also end the fetches.
     #[must_use]
     pub fn is_open(&self) -> bool {
-        self.phase == Phase::Open
+        self.phase == StreamPhase::Open
     }
 
     /// Returns whether [`next_batch`](Self::next_batch) has work to do.
     #[must_use]
     pub fn has_batch(&self) -> bool {
-        self.phase == Phase::Open && (self.queued_len > 0 || !self.cancelled.is_empty())
+        self.phase == StreamPhase::Open && (self.queued_len > 0 || !self.cancelled.is_empty())
     }
 
     /// Appends the next messages to `batch`. Their calls then count as written. `has_ticket`
@@ -264,8 +264,8 @@ impl CallerStream {
             if self.queued_len <= rest {
                 break;
             }
-            let (mut queued, is_delayed) = match std::mem::replace(state, CallState::Written) {
-                CallState::Queued { call, is_delayed } => (call, is_delayed),
+            let (mut queued, is_delayed) = match std::mem::replace(state, OutboundCall::Written) {
+                OutboundCall::Queued { call, is_delayed } => (call, is_delayed),
                 other => {
                     *state = other;
                     continue;
@@ -279,7 +279,7 @@ impl CallerStream {
                 self.outputs.push_back(CallerOutput::Wake(id));
             }
             if !is_valid {
-                *state = CallState::Ended(SharedOutcome::NotStarted);
+                *state = OutboundCall::Ended(SharedOutcome::NotStarted);
                 continue;
             }
             self.unwritten = id + 1;
@@ -291,13 +291,13 @@ impl CallerStream {
 
     /// Must precede the change that adds work to the next batch.
     fn announce_write(&mut self) {
-        if self.phase == Phase::Open && !self.has_batch() {
+        if self.phase == StreamPhase::Open && !self.has_batch() {
             self.outputs.push_back(CallerOutput::Write);
         }
     }
 
     fn cancel(&mut self, id: CallId) {
-        if self.phase == Phase::Open {
+        if self.phase == StreamPhase::Open {
             self.announce_write();
             self.cancelled.push(id);
         }
@@ -313,13 +313,13 @@ impl CallerStream {
                 self.end_call(id, SharedOutcome::Answered(response, payload));
             }
             Message::Moved { id, token } if id < self.unwritten => {
-                if let Some(state @ CallState::Written) = self.calls.get_mut(&id) {
-                    *state = CallState::Moved;
+                if let Some(state @ OutboundCall::Written) = self.calls.get_mut(&id) {
+                    *state = OutboundCall::Moved;
                     self.outputs.push_back(CallerOutput::Fetch { id, token });
                 }
             }
             Message::Closed { unread } => {
-                self.phase = Phase::Closing;
+                self.phase = StreamPhase::Closing;
                 self.timeout = now + CLOSING_TIMEOUT;
                 self.end_unanswered(unread);
             }
@@ -332,18 +332,19 @@ impl CallerStream {
 
     /// Sets the outcome of a written call, unless the call has ended or was withdrawn.
     fn end_call(&mut self, id: CallId, outcome: SharedOutcome) {
-        let Some(state @ (CallState::Written | CallState::Moved)) = self.calls.get_mut(&id) else {
+        let Some(state @ (OutboundCall::Written | OutboundCall::Moved)) = self.calls.get_mut(&id)
+        else {
             return;
         };
-        if matches!(state, CallState::Moved) && outcome != SharedOutcome::Fetched {
+        if matches!(state, OutboundCall::Moved) && outcome != SharedOutcome::Fetched {
             self.outputs.push_back(CallerOutput::EndFetch(id));
         }
-        *state = CallState::Ended(outcome);
+        *state = OutboundCall::Ended(outcome);
         self.outputs.push_back(CallerOutput::Wake(id));
     }
 
     fn end_fetch(&mut self, id: CallId, result: Result<(), Failure>) {
-        if !matches!(self.calls.get(&id), Some(CallState::Moved)) {
+        if !matches!(self.calls.get(&id), Some(OutboundCall::Moved)) {
             return;
         }
         let Err(failure) = result else {
@@ -362,21 +363,21 @@ impl CallerStream {
         self.queued_len = 0;
         self.cancelled.clear();
         for (&id, state) in &mut self.calls {
-            *state = CallState::Ended(match state {
-                CallState::Queued { .. } => SharedOutcome::NotStarted,
+            *state = OutboundCall::Ended(match state {
+                OutboundCall::Queued { .. } => SharedOutcome::NotStarted,
                 // Safety: only the handler knows which of the written calls it has not read.
-                CallState::Written if id >= unread || mutant!(UnansweredCallNotStarted) => {
+                OutboundCall::Written if id >= unread || mutant!(UnansweredCallNotStarted) => {
                     SharedOutcome::NotStarted
                 }
-                CallState::Written => UNKNOWN,
-                CallState::Moved | CallState::Ended(_) => continue,
+                OutboundCall::Written => UNKNOWN,
+                OutboundCall::Moved | OutboundCall::Ended(_) => continue,
             });
             self.outputs.push_back(CallerOutput::Wake(id));
         }
     }
 
     fn end(&mut self) {
-        self.phase = Phase::Ended;
+        self.phase = StreamPhase::Ended;
         self.end_unanswered(CallId::MAX);
         for id in Vec::from_iter(self.calls.keys().copied()) {
             self.end_call(id, UNKNOWN);
@@ -385,7 +386,7 @@ impl CallerStream {
     }
 
     fn has_pending_calls(&self) -> bool {
-        let is_pending = |state: &CallState| !matches!(state, CallState::Ended(_));
+        let is_pending = |state: &OutboundCall| !matches!(state, OutboundCall::Ended(_));
         self.calls.values().any(is_pending)
     }
 
@@ -402,24 +403,24 @@ impl Machine for CallerStream {
 
     fn handle(&mut self, now: Instant, input: CallerInput) {
         match (self.phase, input) {
-            (Phase::Ended, _) => {}
+            (StreamPhase::Ended, _) => {}
             (_, CallerInput::Lost) => self.end(),
             (_, CallerInput::FetchEnded(id, result)) => self.end_fetch(id, result),
-            (Phase::Opening, CallerInput::Opened) => {
-                self.phase = Phase::Open;
+            (StreamPhase::Opening, CallerInput::Opened) => {
+                self.phase = StreamPhase::Open;
                 self.outputs.push_back(CallerOutput::Write);
             }
-            (Phase::Open, CallerInput::Received(message)) => self.receive(now, message),
+            (StreamPhase::Open, CallerInput::Received(message)) => self.receive(now, message),
             (_, CallerInput::Opened | CallerInput::Received(_)) => {}
         }
     }
 
     fn handle_timeout(&mut self, now: Instant) {
-        if self.phase == Phase::Ended || now < self.timeout {
+        if self.phase == StreamPhase::Ended || now < self.timeout {
             return;
         }
         let is_needed = std::mem::take(&mut self.is_used) || self.has_pending_calls();
-        match self.phase != Phase::Closing && is_needed {
+        match self.phase != StreamPhase::Closing && is_needed {
             true => self.timeout = now + IDLE_INTERVAL,
             false => self.end(),
         }
@@ -427,9 +428,11 @@ impl Machine for CallerStream {
 
     fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         match self.phase {
-            Phase::Opening | Phase::Open => Some((self.timeout, "idle stream of calls")),
-            Phase::Closing => Some((self.timeout, "closed stream of calls")),
-            Phase::Ended => None,
+            StreamPhase::Opening | StreamPhase::Open => {
+                Some((self.timeout, "idle stream of calls"))
+            }
+            StreamPhase::Closing => Some((self.timeout, "closed stream of calls")),
+            StreamPhase::Ended => None,
         }
     }
 
@@ -441,13 +444,16 @@ impl Machine for CallerStream {
         let mut queued_len = 0;
         for (&id, state) in &self.calls {
             match state {
-                CallState::Queued { call, .. } => {
+                OutboundCall::Queued { call, .. } => {
                     assert!(id >= self.unwritten, "call {id} was skipped");
                     queued_len += call.len();
                 }
-                CallState::Written => assert_eq!(self.phase, Phase::Open),
-                CallState::Moved => assert!(matches!(self.phase, Phase::Open | Phase::Closing)),
-                CallState::Ended(_) => {}
+                OutboundCall::Written => assert_eq!(self.phase, StreamPhase::Open),
+                OutboundCall::Moved => assert!(matches!(
+                    self.phase,
+                    StreamPhase::Open | StreamPhase::Closing
+                )),
+                OutboundCall::Ended(_) => {}
             }
         }
         assert_eq!(self.queued_len, queued_len, "the queue has another size");

@@ -71,7 +71,7 @@ pub enum HandlerOutput {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum CallState {
+enum InboundCall {
     Validating,
     Running,
     Moved,
@@ -81,7 +81,7 @@ enum CallState {
 /// [admission](super::admission) of each handler ends its calls.
 #[derive(Clone, Debug, Default, Hash)]
 pub struct HandlerStream {
-    calls: BTreeMap<CallId, CallState>,
+    calls: BTreeMap<CallId, InboundCall>,
     /// The lowest id that the next call may have.
     unread: CallId,
     validating: usize,
@@ -124,7 +124,7 @@ impl HandlerStream {
                 }));
                 self.unread = id + 1;
                 self.validating += 1;
-                self.calls.insert(id, CallState::Validating);
+                self.calls.insert(id, InboundCall::Validating);
             }
             Message::Cancel(id) => self.release(id),
             _ => {
@@ -139,8 +139,8 @@ impl HandlerStream {
         let Some(state) = self.calls.get_mut(&id) else {
             return;
         };
-        if *state == CallState::Validating {
-            *state = CallState::Running;
+        if *state == InboundCall::Validating {
+            *state = InboundCall::Running;
             self.validating -= 1;
         }
         match event {
@@ -154,7 +154,7 @@ impl HandlerStream {
                 });
             }
             CallEvent::Moved(token) => {
-                *state = CallState::Moved;
+                *state = InboundCall::Moved;
                 self.send(Message::Moved { id, token });
             }
             CallEvent::Fetched => self.release(id),
@@ -163,7 +163,7 @@ impl HandlerStream {
 
     fn release(&mut self, id: CallId) {
         if let Some(state) = self.calls.remove(&id) {
-            self.validating -= usize::from(state == CallState::Validating);
+            self.validating -= usize::from(state == InboundCall::Validating);
             self.outputs.push_back(HandlerOutput::Release(id));
         }
     }
@@ -211,7 +211,7 @@ impl Machine for HandlerStream {
 
     fn check_invariants(&self) {
         let states = self.calls.values();
-        let validating = states.filter(|it| **it == CallState::Validating).count();
+        let validating = states.filter(|it| **it == InboundCall::Validating).count();
         assert_eq!(self.validating, validating, "the count of calls is wrong");
     }
 }

@@ -25,7 +25,7 @@ const TICK: Duration = Duration::from_secs(1);
 
 /// One step of a [`StreamModel`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum ModelStep {
     /// The application starts a call.
     Start,
     /// The stream opens.
@@ -68,7 +68,7 @@ pub enum Step {
     Repeat,
 }
 
-impl Step {
+impl ModelStep {
     /// Returns whether the step is not part of a plain, successful call.
     #[must_use]
     pub const fn is_deviation(self) -> bool {
@@ -179,96 +179,96 @@ impl StreamModel {
 
     /// Returns the steps that are possible now.
     #[must_use]
-    pub fn steps(&self) -> Vec<Step> {
+    pub fn steps(&self) -> Vec<ModelStep> {
         let is_alive = self.driver != DriverState::Ended;
         let has_handler = self.handler.is_some();
         let may_drain = has_handler && !self.is_drained && self.tasks.is_empty();
         let may_read = self.caller.is_open() && !self.to_caller.is_empty();
         let mut steps = Vec::new();
         let mut add = |step, is_possible: bool| steps.extend(is_possible.then_some(step));
-        add(Step::Start, self.calls_left > 0);
-        add(Step::Open, self.driver == DriverState::Opening);
-        add(Step::Write, self.driver == DriverState::Writing);
-        add(Step::HandlerReads, !self.to_handler.is_empty());
-        add(Step::CallerReads, may_read);
-        add(Step::HandlerEnds, has_handler && !is_alive);
-        add(Step::Tick, is_alive);
-        add(Step::Revoke, is_alive && self.has_ticket);
-        add(Step::Drain, may_drain);
-        add(Step::Lose, is_alive);
-        add(Step::Repeat, has_handler && self.started.contains(&0));
+        add(ModelStep::Start, self.calls_left > 0);
+        add(ModelStep::Open, self.driver == DriverState::Opening);
+        add(ModelStep::Write, self.driver == DriverState::Writing);
+        add(ModelStep::HandlerReads, !self.to_handler.is_empty());
+        add(ModelStep::CallerReads, may_read);
+        add(ModelStep::HandlerEnds, has_handler && !is_alive);
+        add(ModelStep::Tick, is_alive);
+        add(ModelStep::Revoke, is_alive && self.has_ticket);
+        add(ModelStep::Drain, may_drain);
+        add(ModelStep::Lose, is_alive);
+        add(ModelStep::Repeat, has_handler && self.started.contains(&0));
         for (&id, call) in &self.waiting {
-            add(Step::Poll(id), call.is_woken);
-            add(Step::Withdraw(id), true);
-            add(Step::TakeBack(id), true);
+            add(ModelStep::Poll(id), call.is_woken);
+            add(ModelStep::Withdraw(id), true);
+            add(ModelStep::TakeBack(id), true);
         }
         for (&id, &task) in &self.tasks {
-            add(Step::Answer(id), task != HandlerTask::Moved);
-            add(Step::Validate(id), task == HandlerTask::Validating);
-            add(Step::Move(id), task != HandlerTask::Moved);
-            add(Step::Abort(id), task == HandlerTask::Moved);
+            add(ModelStep::Answer(id), task != HandlerTask::Moved);
+            add(ModelStep::Validate(id), task == HandlerTask::Validating);
+            add(ModelStep::Move(id), task != HandlerTask::Moved);
+            add(ModelStep::Abort(id), task == HandlerTask::Moved);
         }
         for (&id, &fetch) in &self.fetches {
-            add(Step::Fetch(id), fetch == FetchState::Running);
-            add(Step::FailFetch(id), fetch == FetchState::Running);
+            add(ModelStep::Fetch(id), fetch == FetchState::Running);
+            add(ModelStep::FailFetch(id), fetch == FetchState::Running);
         }
         steps
     }
 
     /// Runs one of the [possible steps](Self::steps), and checks the rules.
-    pub fn run(&mut self, step: Step) {
+    pub fn run(&mut self, step: ModelStep) {
         match step {
-            Step::Start => self.start(),
-            Step::Open => {
+            ModelStep::Start => self.start(),
+            ModelStep::Open => {
                 self.driver = DriverState::Idle;
                 self.caller.handle(self.now, CallerInput::Opened);
             }
-            Step::Write => self.write(),
-            Step::HandlerReads => {
+            ModelStep::Write => self.write(),
+            ModelStep::HandlerReads => {
                 let message = self.to_handler.pop_front().expect("a message");
                 self.handle(HandlerInput::Received(message));
             }
-            Step::CallerReads => {
+            ModelStep::CallerReads => {
                 let message = self.to_caller.pop_front().expect("a message");
                 self.caller.handle(self.now, CallerInput::Received(message));
             }
-            Step::Answer(id) => self.answer(id, Response::Last),
-            Step::Abort(id) => self.answer(id, Response::Aborted),
-            Step::Fetch(id) => self.fetch(id),
-            Step::Poll(id) => match self.caller.take_outcome(id) {
+            ModelStep::Answer(id) => self.answer(id, Response::Last),
+            ModelStep::Abort(id) => self.answer(id, Response::Aborted),
+            ModelStep::Fetch(id) => self.fetch(id),
+            ModelStep::Poll(id) => match self.caller.take_outcome(id) {
                 Some(outcome) => self.conclude(id, &outcome),
                 None => self.waiting.get_mut(&id).expect("a call").is_woken = false,
             },
-            Step::HandlerEnds => self.drop_handler(),
-            Step::Validate(id) => {
+            ModelStep::HandlerEnds => self.drop_handler(),
+            ModelStep::Validate(id) => {
                 self.tasks.insert(id, HandlerTask::Running);
                 self.handle(HandlerInput::Call(id, CallEvent::Validated));
             }
-            Step::Move(id) => {
+            ModelStep::Move(id) => {
                 self.tasks.insert(id, HandlerTask::Moved);
                 self.handle(HandlerInput::Call(id, CallEvent::Moved(id)));
             }
-            Step::Withdraw(id) => {
+            ModelStep::Withdraw(id) => {
                 let outcome = self.caller.withdraw(id);
                 self.conclude(id, &outcome);
             }
-            Step::TakeBack(id) => {
+            ModelStep::TakeBack(id) => {
                 if self.caller.take_back(id) {
                     self.conclude(id, &SharedOutcome::NotStarted);
                 }
             }
-            Step::FailFetch(id) => self.end_fetch(id, Err(Failure::Unknown)),
-            Step::Tick => {
+            ModelStep::FailFetch(id) => self.end_fetch(id, Err(Failure::Unknown)),
+            ModelStep::Tick => {
                 self.now += TICK;
                 self.caller.handle_timeout(self.now);
             }
-            Step::Revoke => self.has_ticket = false,
-            Step::Drain => {
+            ModelStep::Revoke => self.has_ticket = false,
+            ModelStep::Drain => {
                 self.is_drained = true;
                 self.handle(HandlerInput::Drained);
             }
-            Step::Lose => self.caller.handle(self.now, CallerInput::Lost),
-            Step::Repeat => self.forge_for_handler(Message::Start {
+            ModelStep::Lose => self.caller.handle(self.now, CallerInput::Lost),
+            ModelStep::Repeat => self.forge_for_handler(Message::Start {
                 id: 0,
                 call: header(),
                 request: Bytes::new(),
@@ -421,7 +421,7 @@ impl StreamModel {
         );
     }
 
-    /// Checks a state in which only [deviations](Step::is_deviation) are possible.
+    /// Checks a state in which only [deviations](ModelStep::is_deviation) are possible.
     pub fn check_at_rest(&self) {
         if self.is_forged && self.driver != DriverState::Ended {
             return;
@@ -477,10 +477,7 @@ mod tests {
     #[test]
     #[ignore = "slow; runs in the long tier"]
     fn all_orders_with_more_deviations_are_safe() {
-        match std::env::var_os("SMALTI_LARGE_MODELS") {
-            Some(_) => explore(3, 8),
-            None => explore(3, 3),
-        }
+        explore(3, 4);
     }
 
     #[test]

@@ -11,9 +11,9 @@ use smalti_base::Machine;
 use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
 use smalti_consensus::clients::{
-    ClientMessage, MemberSelection, RequestPurpose, SelectionInput, SelectionOutput, Service,
+    ClientMessage, FollowEnd, MemberSelection, RequestPurpose, SelectionInput, SelectionOutput,
+    Service,
 };
-use smalti_consensus::events::FollowEnd;
 
 use super::server::{queue, receive};
 use super::target::{ClientTarget, MemberLink};

@@ -3,9 +3,8 @@
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::liveness::Traffic;
 use smalti_consensus::clients::{
-    Candidate, ClientRequest, GatewayAccepted, GatewayRefusal, Service,
+    Candidate, ClientRequest, FollowEnd, GatewayAccepted, GatewayRefusal, Service,
 };
-use smalti_consensus::events::FollowEnd;
 use smalti_consensus::keys::{OperatorKeys, OperatorProof};
 
 use super::server::{ClientProtocol, RequestAnswer, receive, session};

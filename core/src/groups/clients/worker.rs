@@ -8,10 +8,9 @@ use smalti_base::id::PeerId;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_consensus::clients::{
-    ClientMachine, ClientMessage, GatewayMessage, GatewayRefusal, GatewayStatus, ReadAnswer,
-    ReadFailure, ReadMode, SelectionInput,
+    ClientMachine, ClientMessage, FollowEnd, GatewayMessage, GatewayRefusal, GatewayStatus,
+    ReadAnswer, ReadFailure, ReadMode, SelectionInput,
 };
-use smalti_consensus::events::FollowEnd;
 use smalti_consensus::{CallId, Outcome, Rejection, Version};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;

@@ -96,7 +96,10 @@ fn transports_enforce_the_send_window() {
         sleep(&*runtime, 2 * SECOND).await;
         let (mut first, mut second) = (connection.open().await?, connection.open().await?);
         let written = [fill(&mut *first.0).await, fill(&mut *second.0).await];
-        assert_eq!(written[0] + written[1], SEND_WINDOW);
+        // With QUIC, a blocked stream may overdraw the window by 4 KiB before it waits.
+        let total = written[0] + written[1];
+        let expected = SEND_WINDOW..=SEND_WINDOW + (4 << 10);
+        assert!(expected.contains(&total), "{total}");
         assert!(written[1] > 0, "one stream has used the whole send window");
         Ok(())
     });
