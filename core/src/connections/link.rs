@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
+use futures_util::FutureExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smalti_base::id::PeerId;
@@ -300,6 +301,17 @@ impl<P: Protocol> LinkReceiver<P> {
     pub(crate) async fn recv(&mut self) -> Result<Option<P::Message>, LinkError> {
         let frame = self.recv_frame().await?;
         frame.map(|frame| self.decode(&frame)).transpose()
+    }
+
+    /// Returns the next message if it has already begun to arrive, and is complete.
+    ///
+    /// # Errors
+    /// Fails like [`recv`](Self::recv).
+    pub(crate) fn try_recv(&mut self) -> Result<Option<P::Message>, LinkError> {
+        if self.buffered() == 0 {
+            return Ok(None);
+        }
+        self.recv().now_or_never().unwrap_or(Ok(None))
     }
 
     fn decode(&self, frame: &Bytes) -> Result<P::Message, LinkError> {

@@ -8,6 +8,10 @@ use smalti_messaging::functions::{CALL_LEN_MAX, FUNCTIONS_ALPN, Message};
 use crate::connections::LinkError;
 use crate::connections::link::{Access, Protocol};
 
+/// The maximum number of messages that the driver of a shared stream reads in one step. A handler
+/// then lets their calls run, so that the caller can process the first replies meanwhile.
+pub(super) const READ_BATCH: usize = 32;
+
 /// The protocol between callers and handlers.
 pub(crate) struct FunctionProtocol;
 

@@ -15,7 +15,7 @@ use smalti_messaging::functions::handler_stream::{
 use smalti_messaging::functions::{CallId, CallRefusal, Response};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-use super::call::{FunctionProtocol, unexpected_message};
+use super::call::{FunctionProtocol, READ_BATCH, unexpected_message};
 use super::handle::Functions;
 use super::responder::{CallReport, Outbox, Responder, SharedResponder};
 use super::serving::{Admitted, IncomingCall, RequestPayload};
@@ -27,9 +27,6 @@ use crate::task::optional;
 
 /// The estimated memory of the stream and its task, in bytes.
 const OVERHEAD: usize = 8 << 10;
-/// The number of messages after which the reader lets their calls run. The caller can then process
-/// the first replies while this node serves the remaining calls.
-const READ_BATCH: u64 = 32;
 
 /// The driver of a [`HandlerStream`].
 struct InboundCalls {
@@ -98,7 +95,7 @@ impl InboundCalls {
     async fn run(&mut self, charge: &Reservation<PeerId>) -> Result<(), LinkError> {
         let mut drained = pin!(self.functions.0.drained.clone().cancelled_owned());
         let mut reports = Vec::new();
-        let mut read = 0_u64;
+        let mut read = 0;
         loop {
             let unsent = self.sender.unsent();
             let buffered = self.receiver.buffered() + self.machine.validating_len();
@@ -115,10 +112,16 @@ impl InboundCalls {
                     self.occupied = None;
                 },
                 message = optional(may_read.then(|| self.receiver.recv())) => {
-                    let Some(message) = message? else { return Ok(()) };
-                    self.handle(self.now(), HandlerInput::Received(message))?;
+                    let Some(first) = message? else { return Ok(()) };
+                    let now = self.now();
+                    self.handle(now, HandlerInput::Received(first))?;
                     read += 1;
-                    if read.is_multiple_of(READ_BATCH) {
+                    while read < READ_BATCH && let Some(message) = self.receiver.try_recv()? {
+                        self.handle(now, HandlerInput::Received(message))?;
+                        read += 1;
+                    }
+                    if read == READ_BATCH {
+                        read = 0;
                         yield_now().await;
                     }
                 },

@@ -20,7 +20,8 @@ use smalti_messaging::functions::{CallId, Message};
 use tokio::sync::Notify;
 
 use super::attempt::{CallStream, lost};
-use super::call::{FunctionProtocol, unexpected_message};
+use super::call::{FunctionProtocol, READ_BATCH, unexpected_message};
+use crate::connections::link::LinkReceiver;
 use crate::connections::{ConnectionGuard, Connections, LinkError};
 use crate::runtime::coop::Budgeted;
 use crate::runtime::oneshot;
@@ -304,13 +305,8 @@ impl StreamDriver {
             let is_writing = sender.unsent() > 0;
             crate::select! {
                 message = receiver.recv() => {
-                    let input = CallerInput::Received(message?.ok_or(LinkError::NoResponse { peer })?);
-                    let now = stream.tasks.runtime().now();
-                    let is_open = stream.update(|it| {
-                        it.machine.handle(now, input);
-                        it.machine.is_open()
-                    });
-                    if !is_open {
+                    let first = message?.ok_or(LinkError::NoResponse { peer })?;
+                    if !self.receive(first, &mut receiver)? {
                         return std::future::pending().await;
                     }
                 },
@@ -322,6 +318,31 @@ impl StreamDriver {
                 () = stream.has_batch.notified() => has_batch = true,
             }
         }
+    }
+
+    /// Handles `first` and the messages that have arrived with it. Returns whether the stream is
+    /// still open.
+    fn receive(
+        &self,
+        first: Message,
+        receiver: &mut LinkReceiver<FunctionProtocol>,
+    ) -> Result<bool, LinkError> {
+        let now = self.stream.tasks.runtime().now();
+        let mut next = Some(first);
+        for left in (0..READ_BATCH).rev() {
+            let Some(message) = next.take() else { break };
+            let is_open = self.stream.update(|it| {
+                it.machine.handle(now, CallerInput::Received(message));
+                it.machine.is_open()
+            });
+            if !is_open {
+                return Ok(false);
+            }
+            if left > 0 {
+                next = receiver.try_recv()?;
+            }
+        }
+        Ok(true)
     }
 
     /// Appends the next messages to `batch`, and returns whether there are more.

@@ -249,7 +249,7 @@ impl Pool {
             let handler = self.handlers.get(peer);
             let rank = [
                 candidates.suspects.contains(peer),
-                (candidates.is_stale)(peer),
+                candidates.handlers.len() > 1 && (candidates.is_stale)(peer),
                 handler.is_some_and(|it| it.ejected_until > now),
             ];
             if best.is_none_or(|best| rank < best) {

@@ -262,8 +262,9 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
             return Err(CallError::Rejected(CallRefusal::MetadataTooLarge));
         }
         let core = &self.core;
+        let begun = core.now();
         let options = CallOptions {
-            deadline: (core.now() + self.timeout).min(self.not_after),
+            deadline: (begun + self.timeout).min(self.not_after),
             is_idempotent: core.is_idempotent,
             route: self.route,
         };
@@ -274,7 +275,7 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
             metadata,
             is_streaming,
         };
-        match route(core, options, &contents).await {
+        match route(core, begun, options, &contents).await {
             Ok(answered) => {
                 span.end(answered.outcome());
                 Ok(ReplyReader::new(answered))
@@ -287,10 +288,10 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
 /// Makes attempts until a handler answers or the router fails the call.
 async fn route(
     core: &Arc<CallerCore>,
+    begun: Instant,
     options: CallOptions,
     contents: &transfer::CallContents,
 ) -> Result<transfer::AnsweredAttempt, Failure> {
-    let begun = core.now();
     let permit = core.permit(options.deadline).await.ok_or(Failure::Busy)?;
     let mut router = Router::new(options, &mut core.pool());
     let stalled = tokio::sync::Notify::new();
@@ -301,9 +302,11 @@ async fn route(
         if core.functions.0.shutdown.is_cancelled() {
             router.abort(Failure::ShuttingDown);
         }
-        let pause = match core.decide(|now, pool, candidates| router.next(now, pool, candidates)) {
+        let (now, action) =
+            core.decide(|now, pool, candidates| (now, router.next(now, pool, candidates)));
+        let pause = match action {
             RouterAction::Send(attempt) => {
-                let running = RunningAttempt::new(core, attempt, begun);
+                let running = RunningAttempt::new(core, attempt, begun, now);
                 let sending = Box::pin(running.send(contents, &stalled));
                 match first {
                     None => first = Some(sending),

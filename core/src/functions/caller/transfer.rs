@@ -68,12 +68,17 @@ impl AnsweredAttempt {
 }
 
 impl RunningAttempt {
-    pub(super) fn new(core: &Arc<CallerCore>, attempt: Attempt, call_started_at: Instant) -> Self {
+    pub(super) fn new(
+        core: &Arc<CallerCore>,
+        attempt: Attempt,
+        call_started_at: Instant,
+        started_at: Instant,
+    ) -> Self {
         Self {
             core: core.clone(),
             attempt,
             call_started_at,
-            started_at: core.now(),
+            started_at,
             latency: None,
             health: Health::Unknown,
         }
@@ -173,7 +178,7 @@ impl RunningAttempt {
         let is_large = payload.len() > SHARED_LEN_MAX || attempt.expects_large_reply;
         if !is_large && !contents.is_streaming {
             let call = QueuedCall {
-                call: Box::new(self.header(contents)),
+                call: Box::new(self.header(self.started_at, contents)),
                 request: payload,
                 deadline: attempt.deadline,
             };
@@ -191,8 +196,11 @@ impl RunningAttempt {
             let link = self
                 .supervise(attempt.connect_by, None, pin!(opening))
                 .await?;
-            let sending =
-                CallStream::send(link.map_err(unreachable)?, self.header(contents), payload);
+            let sending = CallStream::send(
+                link.map_err(unreachable)?,
+                self.header(self.core.now(), contents),
+                payload,
+            );
             let result = self
                 .supervise(attempt.deadline, None, pin!(sending))
                 .await?;
@@ -202,8 +210,8 @@ impl RunningAttempt {
         Ok(())
     }
 
-    fn header(&self, contents: &CallContents) -> Call {
-        let (core, attempt, now) = (&self.core, &self.attempt, self.core.now());
+    fn header(&self, now: Instant, contents: &CallContents) -> Call {
+        let Self { core, attempt, .. } = self;
         Call {
             function: core.function,
             schema: core.schema,
@@ -228,7 +236,7 @@ impl RunningAttempt {
         // Run for one sampling period of the failure detector before watching the handler. Most
         // calls end sooner, and never involve the detector.
         let period = self.core.functions.0.connections.liveness().period();
-        let watch_from = deadline.min(self.core.now() + period);
+        let watch_from = deadline.min(self.started_at + period);
         if let Some(output) = tasks.timeout_at(watch_from, "call", future.as_mut()).await {
             return Ok(output);
         }
