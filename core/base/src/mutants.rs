@@ -227,7 +227,7 @@ mutants! {
     TicketNotRequired: "a group that requires a ticket admits no member without one",
     LostCallRetried: "a non-idempotent call is not retried if it may have run",
     WithdrawnCallNotStarted: "a call that is withdrawn after it was written may have started",
-    UnansweredCallNotStarted: "a written call may have started if its stream ends without an answer",
+    UnansweredCallNotStarted: "a written call may have started if its stream ends unanswered",
     CallReadAfterClose: "a handler starts no call after it has named the unread ones",
     FailedFetchNotCancelled: "a call whose fetch has failed is cancelled at its handler",
     ExpiredCallWritten: "no call is written after its deadline",

@@ -30,8 +30,8 @@ use crate::meters::{FunctionMeters, FunctionMetrics};
 use crate::task::Tasks;
 use crate::tickets::Gates;
 
-/// The time after a call on a dedicated stream, in addition to two round trips, in which a node that
-/// drains still expects further calls.
+/// The time after a call on a dedicated stream, in addition to two round trips, in which a node
+/// that drains still expects further calls.
 const QUIET_PERIOD: Duration = Duration::from_millis(300);
 
 /// Serves and calls functions (RPC). Clones share their state.

@@ -25,8 +25,8 @@ const WRITE_LEN_MAX: u64 = 256 << 10;
 /// The number of bytes that a stream may write beyond a full send window before it waits.
 ///
 /// Liveness: quinn wakes all blocked writers, and the first one takes all the room. A few bulk
-/// transfers could therefore starve the other streams of their connection. With this overdraft, each
-/// writer makes progress whenever it is woken, and occasional short messages do not wait at all.
+/// transfers could therefore starve the other streams of their connection. With this overdraft,
+/// each writer makes progress whenever it is woken, and occasional short messages do not wait.
 const OVERDRAFT_LEN: usize = 4 << 10;
 
 /// The state of a sending half.

@@ -164,8 +164,8 @@ impl Transmitter {
         (has_room && self.in_flight[stream as usize].len() < FRAMES_IN_FLIGHT_MAX).then_some(stream)
     }
 
-    /// Returns the period over which the rate of the path is measured. Its minimum covers the delays
-    /// of scheduling, which exceed the round trip of a local network.
+    /// Returns the period over which the rate of the path is measured. Its minimum covers the
+    /// delays of scheduling, which exceed the round trip of a local network.
     fn horizon(&self, config: &Config) -> Duration {
         let rtt = self.base_rtt.unwrap_or_default();
         (config.heartbeat_interval / 5).max(2 * rtt)

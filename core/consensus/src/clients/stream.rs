@@ -141,7 +141,8 @@ impl ClientStream {
             }
             ClientMessage::Received(bytes) => {
                 // A large window can take minutes to drain if the path has become slower.
-                if self.window.record_report(now, *bytes) {
+                let has_progressed = self.window.record_report(now, *bytes);
+                if has_progressed {
                     self.stalls = 0;
                 }
             }

@@ -1,6 +1,6 @@
 //! The state machine of the caller's end of a shared stream.
 //!
-//! It decides whether a call may have started, on which at-most-once execution depends.
+//! At-most-once execution depends on its decision whether a call may have started.
 //!
 //! | State | Withdrawal | The stream is lost | `Closed { unread }` |
 //! | --- | --- | --- | --- |

@@ -26,7 +26,7 @@
 //! | [`pool`] | handler selection, for all callers of a function on one node |
 //! | [`call`] | the routing, retries and failure of a call |
 //! | [`admission`] | the limits, the queue and the deadlines of a handler |
-//! | [`caller_stream`] | when a call on a shared stream is written, and whether it may have started |
+//! | [`caller_stream`] | when a shared call is written, and whether it may have started |
 //! | [`handler_stream`] | which calls of a shared stream start, and which answers are sent |
 //!
 //! A call of a function that is not idempotent is sent again only if no handler can have started

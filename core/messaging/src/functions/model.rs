@@ -135,7 +135,7 @@ pub struct StreamModel {
     to_caller: VecDeque<Message>,
     started: BTreeSet<CallId>,
     not_started: BTreeSet<CallId>,
-    /// Whether a forged message has been sent, after which each end is checked only by itself.
+    /// Whether a forged message has been sent, after which the two ends may disagree.
     is_forged: bool,
 }
 

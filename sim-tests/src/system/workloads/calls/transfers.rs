@@ -19,7 +19,7 @@ use crate::system::run::{Failure, SystemRun};
 const FETCH: &str = "fetch";
 const SCAN: &str = "scan";
 
-/// The sizes of requests and replies in bytes, which are on both sides of the shared stream's limit.
+/// The sizes of requests and replies in bytes, on both sides of the shared stream's limit.
 const LENGTHS: [usize; 4] = [0, 15_000, 17_000, 60_000];
 /// A size that exceeds the window of a stream, so that a caller's pause stops the transfer.
 const HUGE_LEN: usize = 1_200_000;
