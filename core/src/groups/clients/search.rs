@@ -17,6 +17,7 @@ use smalti_consensus::clients::{
 
 use super::server::{queue, receive};
 use super::target::{ClientTarget, MemberLink};
+use crate::connections::link::LinkSender;
 use crate::connections::{LinkError, Suspects};
 use crate::discovery::CatalogWatch;
 use crate::groups::{GroupCredentials, Groups};
@@ -213,7 +214,7 @@ impl MemberSearch {
             input = poll_fn(|cx| poll_requests(&mut self.pending, cx)) => {
                 self.handle(self.now(), input);
             },
-            flushed = optional(sender.flatten().map(|it| it.flush())) => {
+            flushed = optional(sender.flatten().map(LinkSender::flush)) => {
                 self.gateway.as_mut()?.is_stopped = flushed.is_err();
             },
             // Replies precede the timeout, because the application may not have read for long.
@@ -267,7 +268,7 @@ impl MemberSearch {
 /// Waits for a change, and never completes once the node has shut down.
 async fn changed<T, E>(change: impl Future<Output = Result<T, E>>) {
     if change.await.is_err() {
-        std::future::pending().await
+        std::future::pending::<()>().await;
     }
 }
 

@@ -283,7 +283,7 @@ fn the_large_reads_of_many_clients_starve_no_other_client_of_their_node() {
             }
         };
         smalti_core::select! {
-            read = try_join_all(clients.iter().map(|it| it.contents())) => Ok(read.map(drop)?),
+            read = try_join_all(clients.iter().map(async |it| it.contents().await)) => Ok(read.map(drop)?),
             failure = short_reads => failure,
         }
     });
