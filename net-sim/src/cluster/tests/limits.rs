@@ -90,17 +90,34 @@ fn transports_enforce_stream_and_connection_windows() {
     });
 }
 
+/// Writes until the stream would wait, and returns the number of bytes.
+fn fill_now(send: &mut dyn SendStream) -> u32 {
+    let write = || {
+        let mut chunks = [Bytes::from_static(&[7; 65_536])];
+        let written = poll_fn(|cx| send.poll_write(cx, &mut chunks)).now_or_never()?;
+        Some(written.expect("the stream is open") as u32)
+    };
+    std::iter::from_fn(write).sum()
+}
+
 #[test]
 fn transports_enforce_the_send_window() {
     on_each(Some(SECOND), |runtime, connection| async move {
         sleep(&*runtime, 2 * SECOND).await;
-        let (mut first, mut second) = (connection.open().await?, connection.open().await?);
-        let written = [fill(&mut *first.0).await, fill(&mut *second.0).await];
-        // With QUIC, a blocked stream may overdraw the window by 4 KiB before it waits.
-        let total = written[0] + written[1];
-        let expected = SEND_WINDOW..=SEND_WINDOW + (4 << 10);
-        assert!(expected.contains(&total), "{total}");
-        assert!(written[1] > 0, "one stream has used the whole send window");
+        let mut streams = Vec::new();
+        for _ in 0..4 {
+            streams.push(connection.open().await?);
+        }
+        let first = fill_now(&mut *streams[0].0);
+        let second = fill_now(&mut *streams[1].0);
+        assert!(second > 0, "one stream has used the whole send window");
+        // With QUIC, a blocked stream may overdraw the window by 4 KiB each time it is polled.
+        let mut total = first + second;
+        assert!((SEND_WINDOW..=SEND_WINDOW + (4 << 10)).contains(&total));
+        for index in (0..4).cycle().take(1_000) {
+            total += fill_now(&mut *streams[index].0);
+        }
+        assert!(total <= 2 * SEND_WINDOW, "{total}");
         Ok(())
     });
 }
