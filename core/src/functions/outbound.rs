@@ -305,7 +305,11 @@ impl StreamDriver {
             let is_writing = sender.unsent() > 0;
             crate::select! {
                 message = receiver.recv() => {
-                    let first = message?.ok_or(LinkError::NoResponse { peer })?;
+                    let first = match message {
+                        // The handler has not even read `Share`, so no call has started.
+                        Err(error) if error.is_request_timeout() => Message::Closed { unread: 0 },
+                        message => message?.ok_or(LinkError::NoResponse { peer })?,
+                    };
                     if !self.receive(first, &mut receiver)? {
                         return std::future::pending().await;
                     }

@@ -61,7 +61,6 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::DownloadSpaceUnchecked
         | Mutant::RestoreSpaceUnchecked
         | Mutant::FailedNodeNotAvoided
-        | Mutant::SlowTransferExpires
         | Mutant::SessionOutlivesTtl
         | Mutant::ReceivedMessagesRequestedAgain
         | Mutant::SoleSlowConsumerDropped
@@ -133,6 +132,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::ExpiredCallWritten
         | Mutant::CallWrittenWithoutTicket
         | Mutant::CallIdReused
+        | Mutant::SlowTransferExpires
         | Mutant::SlowTransferRetained
         | Mutant::ProbesDespiteHeartbeats
         | Mutant::QueuedDespiteIdleHandler

@@ -536,6 +536,24 @@ mod tests {
     }
 
     #[test]
+    fn a_slow_reply_continues_until_its_deadline() {
+        let mut handler = handler(false);
+        let id = submit(&mut handler);
+        handler.begin_reply(START, id, 0);
+        handler.expire(START + 29 * SECOND);
+        assert_eq!(handler.state(id), &Running, "the reply has ended early");
+        handler.expire(START + 30 * SECOND);
+        assert_eq!(handler.state(id), &Expired);
+    }
+
+    #[test]
+    #[should_panic(expected = "the reply has ended early")]
+    fn a_slow_reply_that_expires_early_is_detected() {
+        Mutant::enable_on_thread(Some(Mutant::SlowTransferExpires));
+        a_slow_reply_continues_until_its_deadline();
+    }
+
+    #[test]
     fn a_call_that_runs_to_completion_keeps_its_slot_for_a_day() {
         let mut handler = handler(true);
         let id = submit(&mut handler);

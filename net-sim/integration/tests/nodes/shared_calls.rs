@@ -200,8 +200,20 @@ fn unpolled_large_replies_block_no_other_call() {
 fn a_call_whose_header_is_delayed_by_other_streams_is_retried() {
     let simulation = distant_server(25_000).host("client", async |network| {
         echo(&network, 1, 20_000).await?;
-        try_join_all((0..256).map(|_| echo(&network, 10_000, 0))).await?;
-        Ok(())
+        let wait = network.functions().caller::<u32, (), Never>("wait");
+        let wait = wait.with_timeout(250 * SECOND).build();
+        // Each of these calls opens a new shared stream.
+        let small_calls = async {
+            loop {
+                wait.call(0).await?;
+                sleep(3 * SECOND).await;
+            }
+        };
+        let large_calls = try_join_all((0..256).map(|_| echo(&network, 10_000, 0)));
+        smalti_core::select! {
+            result = large_calls => Ok(result.map(drop)?),
+            failure = small_calls => failure,
+        }
     });
     simulation.run().unwrap();
 }

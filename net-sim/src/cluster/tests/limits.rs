@@ -1,5 +1,6 @@
 //! Tests that the transport enforces its limits.
 
+use futures_util::FutureExt;
 use smalti_core::runtime::SendStream;
 use smalti_core::runtime::limits::{
     CONNECTION_WINDOW, HANDSHAKE_TIMEOUT, IDLE_TIMEOUT, KEEP_ALIVE_INTERVAL, SEND_WINDOW,
