@@ -17,6 +17,8 @@ pub mod processes;
 pub mod raft;
 pub mod sans_io;
 #[cfg(feature = "all-scenarios")]
+mod short_lived;
+#[cfg(feature = "all-scenarios")]
 pub mod system;
 #[cfg(feature = "all-scenarios")]
 pub mod transport_suite;

@@ -1,8 +1,9 @@
 //! `discovery-churn`: hosts join, leave, crash and are partitioned, and their catalogs must then
 //! converge.
 //!
-//! Every third seed has no churn. Instead, packets are lost, duplicated, reordered, corrupted and
-//! delayed throughout the run, and the catalogs must converge despite these faults.
+//! Every fourth seed runs the workload of short-lived nodes. A third of the others have no churn.
+//! Instead, packets are lost, duplicated, reordered, corrupted and delayed throughout the run, and
+//! the catalogs must converge despite these faults.
 
 use std::time::Duration;
 
@@ -13,7 +14,10 @@ use smalti_sim::rng::{Streams, below, between, chance};
 use smalti_sim::{Control, Simulation};
 
 use super::catalogs::{Catalogs, LEARNT_LATE, LIVE_PEER_PURGED, REDISCOVERED};
-use super::{Findings, HOSTS, convergence_timeout, name, observe, random_config, random_faults};
+use super::{
+    Findings, HOSTS, convergence_timeout, jobs, name, observe, random_config, random_faults,
+};
+use crate::short_lived::{BURST_EXITED, has_jobs};
 use crate::{Nodes, Options, Outcome, Scenario};
 
 /// The scenario `discovery-churn`.
@@ -53,10 +57,14 @@ impl Scenario for DiscoveryChurn {
             LEARNT_LATE,
             LIVE_PEER_PURGED,
             REDISCOVERED,
+            BURST_EXITED,
         ]
     }
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
+        if has_jobs(seed) {
+            return jobs::run(seed, options.nodes(HOSTS), options);
+        }
         let hosts = options.nodes(HOSTS) as usize;
         let (faults, plan) = HostPlan::generate(seed, hosts);
         let mut generated = vec![format!("{faults:?}"), format!("{:?}", plan.config)];

@@ -5,6 +5,7 @@ mod catalogs;
 mod churn;
 mod clocks;
 mod crowd;
+mod jobs;
 
 use std::cell::RefCell;
 use std::rc::Rc;

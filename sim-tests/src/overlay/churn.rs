@@ -1,5 +1,7 @@
 //! `overlay-churn`: nodes join, leave, crash and are partitioned, and the network must then
 //! converge.
+//!
+//! Every fourth seed runs the workload of short-lived nodes instead.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,10 +14,11 @@ use smalti_sim::rng::{Streams, below, between, chance};
 use smalti_sim::time::SimTime;
 
 use super::checks::{check_catalogs, check_connectivity, observe};
-use super::coverage_points;
 use super::network::{Overlay, OverlayEnvironment};
 use super::shrinking::retain_allowed;
+use super::{coverage_points, jobs};
 use crate::sans_io::EventLoop;
+use crate::short_lived::has_jobs;
 use crate::{Nodes, Options, Outcome, Scenario};
 
 /// The scenario `overlay-churn`.
@@ -66,6 +69,9 @@ impl Scenario for OverlayChurn {
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         let nodes = options.nodes(self.nodes());
+        if has_jobs(seed) {
+            return jobs::run(seed, nodes, options);
+        }
         let streams = Streams::new(seed);
         let mut plan = ChurnPlan::generate(&streams, nodes);
         let operations = retain_allowed(&mut plan.steps, options, |(_, step)| step.subject());

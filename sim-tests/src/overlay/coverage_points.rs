@@ -40,4 +40,5 @@ pub(super) const ALL: &[&str] = &[
     REDISCOVERED,
     RESTARTED_AFTER_LEAVING,
     ISOLATED,
+    crate::short_lived::BURST_EXITED,
 ];

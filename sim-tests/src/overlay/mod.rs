@@ -6,6 +6,7 @@ mod checks;
 mod churn;
 mod coverage_points;
 mod gossip;
+mod jobs;
 mod membership;
 mod network;
 mod scale;
