@@ -263,7 +263,11 @@ impl Catalog {
     #[must_use]
     pub fn is_overdue(&self, now: Instant, peer: &PeerId) -> bool {
         let record = self.signed.get(peer).filter(|_| !self.is_local(peer));
-        record.is_some_and(|record| record.expires.since(now) < self.overdue_for)
+        record.is_some_and(|record| self.is_record_overdue(now, record))
+    }
+
+    pub(super) fn is_record_overdue(&self, now: Instant, record: &Record) -> bool {
+        record.expires.since(now) < self.overdue_for
     }
 
     /// Returns whether `peer` is the node that owns this catalog.

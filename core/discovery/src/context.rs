@@ -8,9 +8,12 @@ use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::PeerAddr;
 
+use super::catalog::Record;
 use super::io::Output;
 use super::messages::Message;
+use super::range::Range;
 use super::records::Records;
+use super::uptime::Weight;
 
 pub(super) struct Context<'a> {
     pub(super) now: Instant,
@@ -61,6 +64,40 @@ impl Context<'_> {
             start = successor(&found);
         }
         None
+    }
+
+    /// Returns a random live peer that satisfies `accept`, with a probability that is proportional
+    /// to its [`Weight`].
+    ///
+    /// This scans the catalog, because a sample would miss a few servers among many dead clients.
+    pub(super) fn long_lived_peer(&mut self, accept: impl Fn(&Record) -> bool) -> Option<PeerAddr> {
+        let mut total = 0;
+        let mut candidates = Vec::new();
+        for record in self.records.catalog().records(&Range::ALL) {
+            // A tombstone has no addresses.
+            if !record.entry.addresses().is_empty() && accept(record) {
+                total += Weight::of_record(self.records, self.now, record).0;
+                candidates.push((total, record));
+            }
+        }
+        let point = (total > 0).then(|| self.rng.random_range(0..total))?;
+        let chosen = candidates.partition_point(|(end, _)| *end <= point);
+        Some(candidates[chosen].1.entry.address())
+    }
+
+    /// Returns whether the next choice of a peer prefers long-lived ones. The other choices are
+    /// uniform, so that newcomers find neighbours and partitions heal.
+    pub(super) fn prefers_long_lived(&mut self) -> bool {
+        self.rng.random()
+    }
+
+    /// Returns the position of a random peer among those in `peers` with the lowest [`Weight`].
+    pub(super) fn shortest_lived(&mut self, peers: impl Iterator<Item = PeerId>) -> Option<usize> {
+        let weights = peers.map(|peer| Weight::of_peer(self.records, self.now, &peer));
+        let weights: Vec<_> = weights.collect();
+        let lowest = *weights.iter().min()?;
+        let positions = (0..weights.len()).filter(|position| weights[*position] == lowest);
+        self.choose(&positions.collect::<Vec<_>>())
     }
 
     /// Returns a uniformly random duration between `mean * (1 - part)` and `mean * (1 + part)`.

@@ -345,6 +345,13 @@ impl PeerEntry {
         now.since(self.started_at())
     }
 
+    /// Returns the peer's uptime when it created this entry. It stops growing if the peer exits.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn announced_uptime(&self) -> Duration {
+        self.uptime(self.updated_at)
+    }
+
     /// Returns `true` if both entries have the same incarnation, status and content, regardless of
     /// their versions and timestamps.
     #[must_use]

@@ -28,6 +28,7 @@ mod sync;
 #[cfg(feature = "testing")]
 pub mod testing;
 pub mod tickets;
+mod uptime;
 
 pub use bootstrap_peer::BootstrapPeer;
 pub use catalog::{Catalog, PeerInfo};
@@ -48,6 +49,7 @@ pub use messages::{
 };
 pub use range::{Fingerprint, Range};
 pub use selection::Selection;
+pub use uptime::LONG_LIVED;
 
 #[cfg(test)]
 mod tests;

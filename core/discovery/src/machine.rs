@@ -287,6 +287,7 @@ impl Discovery {
             .push_back(Output::Event(Event::PeerDiscovered(entry.entry().clone())));
         self.prober.add(now, peer, &mut self.rng);
         self.views.discovered(now);
+        self.views.check_older_neighbour(now);
     }
 
     /// Handles an entry that has replaced `before`. Returns `false` if it is only a renewal.
@@ -438,7 +439,10 @@ impl Discovery {
         }
         let local = self.own.id();
         let mut ctx = context!(self, now);
-        let peer = ctx.random_peer(|peer| *peer != local);
+        let peer = match ctx.prefers_long_lived() {
+            true => ctx.long_lived_peer(|record| *record.entry.id() != local),
+            false => ctx.random_peer(|peer| *peer != local),
+        };
         if let Some(address) = peer.or_else(|| self.views.random_passive(&mut ctx)) {
             self.sessions.open(&mut ctx, address, None);
         }

@@ -39,7 +39,7 @@ pub(super) const UNSIGNED_MAX: usize = 1_024;
 const PURGED_MAX: usize = 8_192;
 /// The maximum error of an entry's age. Ages exclude the time in transit, which is bounded because
 /// links time out after this duration.
-const TRANSIT_TIME_MAX: Duration = Duration::from_secs(10);
+pub(super) const TRANSIT_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The outcome of merging an entry into the catalog.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -111,6 +111,11 @@ impl Records {
 
     pub(super) const fn catalog(&self) -> &Catalog {
         &self.catalog
+    }
+
+    /// Returns this node's own record.
+    pub(super) fn own(&self) -> Option<&Record> {
+        self.catalog.record(&self.local)
     }
 
     pub(super) fn set_wall(&mut self, now: Instant, wall: WallTime) {

@@ -4,12 +4,13 @@
 //! only hints, and each peer still proves its key. A failure to read or write the file therefore
 //! loses only the hints.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 
 use smalti_base::id::PeerId;
 use smalti_base::time::Duration;
 use smalti_base::wire::PeerAddr;
-use smalti_discovery::Catalog;
+use smalti_discovery::{Catalog, LONG_LIVED};
 use tokio_util::sync::CancellationToken;
 
 use super::Discovery;
@@ -22,6 +23,8 @@ use crate::task::Tasks;
 const NAME: &str = "peers";
 /// The maximum number of stored peers.
 const PEERS_MAX: usize = 64;
+/// The maximum number of stored peers that are not long-lived. Most of them may be exited clients.
+const NEWCOMERS_MAX: usize = 8;
 /// The minimum interval between two writes.
 const WRITE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -48,10 +51,15 @@ impl KnownPeers {
     ) -> Self {
         let tasks = tasks.child();
         let closing = CancellationToken::new();
+        // The file contains no uptimes, and lists its long-lived peers first.
+        let known = known.into_iter().map(|address| StoredPeer {
+            address,
+            is_long_lived: true,
+        });
         let writer = KnownPeersWriter {
             runtime: tasks.runtime().clone(),
             disk,
-            known,
+            known: known.collect(),
             local: discovery.local_id(),
         };
         let run = writer.run(discovery.clone(), closing.clone());
@@ -75,7 +83,7 @@ struct KnownPeersWriter {
     runtime: Arc<dyn Runtime>,
     disk: Arc<dyn Disk>,
     /// The current content of the file.
-    known: Vec<PeerAddr>,
+    known: Vec<StoredPeer>,
     local: PeerId,
 }
 
@@ -111,38 +119,53 @@ impl KnownPeersWriter {
         if known == self.known {
             return;
         }
-        let text: String = known.iter().map(|peer| format!("{peer}\n")).collect();
+        let text: String = known.iter().map(|it| format!("{}\n", it.address)).collect();
         if files::write(&*self.runtime, self.disk.clone(), NAME, text).await {
             self.known = known;
         }
     }
 }
 
-/// Returns the peers to store: current peers first, followed by previously stored ones.
+/// A line of the file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct StoredPeer {
+    address: PeerAddr,
+    is_long_lived: bool,
+}
+
+/// Returns the peers to store: long-lived peers first, followed by a few newcomers. In each part,
+/// current peers precede previously stored ones.
 ///
 /// In a large network, each node stores the peers whose ids follow its own, wrapping around at the
 /// end. If all nodes restart simultaneously, their dials then connect the whole network. If every
 /// node stored the same few peers instead, removing those peers would leave the network
 /// disconnected.
-fn peers_to_store(known: &[PeerAddr], catalog: &Catalog, local: PeerId) -> Vec<PeerAddr> {
+fn peers_to_store(known: &[StoredPeer], catalog: &Catalog, local: PeerId) -> Vec<StoredPeer> {
     let following = catalog.signed_peers().filter(|peer| *peer.id() > local);
     let others = catalog.signed_peers().filter(|peer| *peer.id() < local);
-    let present = following
+    let mut present: Vec<_> = following
         .chain(others)
-        .filter(|peer| !peer.has_tag(&CLI_TAG));
-    let present = present.map(|peer| peer.address());
-    let present = present.filter(|peer| !peer.addresses.is_empty());
-    let mut peers: Vec<_> = present.take(PEERS_MAX).collect();
-    for previous in known {
-        if peers.len() < PEERS_MAX && peers.iter().all(|peer| peer.id != previous.id) {
-            peers.push(previous.clone());
-        }
-    }
+        .filter(|peer| !peer.has_tag(&CLI_TAG) && !peer.addresses().is_empty())
+        .collect();
+    // The sort is stable, so long-lived peers remain in the order of their ids.
+    present.sort_by_key(|peer| Reverse(peer.announced_uptime().min(LONG_LIVED)));
+    let present = present.into_iter().map(|peer| StoredPeer {
+        address: peer.address(),
+        is_long_lived: peer.announced_uptime() >= LONG_LIVED,
+    });
+    let is_absent = |peer: &&StoredPeer| catalog.get_signed(&peer.address.id).is_none();
+    let all = present.chain(known.iter().filter(is_absent).cloned());
+    let (mut peers, mut newcomers): (Vec<_>, Vec<_>) = all.partition(|peer| peer.is_long_lived);
+    newcomers.truncate(NEWCOMERS_MAX);
+    peers.truncate(PEERS_MAX - newcomers.len());
+    peers.append(&mut newcomers);
     peers
 }
 
 #[cfg(test)]
 mod tests {
+    use std::ops::Range;
+
     use rand::SeedableRng;
     use rand_chacha::ChaCha8Rng;
     use smalti_base::Machine;
@@ -165,13 +188,18 @@ mod tests {
         smalti_discovery::Discovery::new(Instant::ZERO, identity, Config::default(), rng)
     }
 
-    /// Returns node 0 with the nodes `others` in its catalog.
-    fn node_with_peers(others: impl Iterator<Item = u16>) -> smalti_discovery::Discovery {
+    /// Returns node 0 with the long-lived nodes `servers` and the new nodes `clients` as its peers.
+    fn node_with_peers(servers: &[u16], clients: Range<u16>) -> smalti_discovery::Discovery {
+        let servers = servers.iter().map(|index| {
+            let mut server = node(*index);
+            server.handle_timeout(Instant::ZERO + LONG_LIVED);
+            server
+        });
         let mut machine = node(0);
-        for index in others {
+        for peer in servers.chain(clients.map(node)) {
             let input = Input::Request {
-                request: RequestId(index.into()),
-                command: Command::Feed(node(index).local().clone()),
+                request: RequestId(0),
+                command: Command::Feed(peer.local().clone()),
             };
             machine.handle(Instant::ZERO, input);
             while machine.poll_output().is_some() {}
@@ -179,30 +207,44 @@ mod tests {
         machine
     }
 
+    fn server(index: u16) -> StoredPeer {
+        StoredPeer {
+            address: node(index).local().address(),
+            is_long_lived: true,
+        }
+    }
+
+    fn store(known: &[StoredPeer], node: &smalti_discovery::Discovery) -> Vec<StoredPeer> {
+        peers_to_store(known, node.catalog(), *node.local().id())
+    }
+
     #[test]
     fn successors_on_the_id_ring_are_stored() {
-        let count = PEERS_MAX as u16 + 20;
-        let node_0 = node_with_peers(1..=count);
-        let local = *node_0.local().id();
-        let stored = peers_to_store(&[], node_0.catalog(), local);
-        let mut all: Vec<_> = (1..=count)
-            .map(|index| node(index).local().address())
-            .collect();
-        all.sort_by_key(|peer| (peer.id < local, peer.id));
-        assert_eq!(stored, all[..PEERS_MAX]);
+        let servers: Vec<_> = (1..=PEERS_MAX as u16 + 20).collect();
+        let node_0 = node_with_peers(&servers, 0..0);
+        let mut all: Vec<_> = servers.into_iter().map(server).collect();
+        all.sort_by_key(|peer| (peer.address.id < *node_0.local().id(), peer.address.id));
+        assert_eq!(store(&[], &node_0), all[..PEERS_MAX]);
     }
 
     #[test]
     fn current_peers_are_stored_before_absent_ones() {
-        let previous: Vec<_> = (1..=PEERS_MAX as u16)
-            .map(|index| node(index).local().address())
-            .collect();
-        let node_0 = node_with_peers([5, 1_000].into_iter());
-        let stored = peers_to_store(&previous, node_0.catalog(), *node_0.local().id());
+        let previous: Vec<_> = (1..=PEERS_MAX as u16).map(server).collect();
+        let stored = store(&previous, &node_with_peers(&[5, 1_000], 0..0));
         assert_eq!(stored.len(), PEERS_MAX);
-        let present = [5, 1_000].map(|index| node(index).local().address());
+        let present = [5, 1_000].map(server);
         assert!(present.iter().all(|peer| stored[..2].contains(peer)));
         let others = previous.iter().filter(|peer| !present.contains(peer));
         assert!(stored[2..].iter().eq(others.take(PEERS_MAX - 2)));
+    }
+
+    #[test]
+    fn short_lived_clients_displace_neither_present_nor_absent_servers() {
+        let mut stored = vec![server(2)];
+        for first in [100, 200, 300] {
+            stored = store(&stored, &node_with_peers(&[1], first..first + 70));
+            assert_eq!(stored[..2], [server(1), server(2)]);
+            assert_eq!(stored.len(), 2 + NEWCOMERS_MAX);
+        }
     }
 }

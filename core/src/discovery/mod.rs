@@ -41,6 +41,7 @@ mod isolation;
 pub(crate) mod known_peers;
 mod links;
 mod peer_condition;
+mod peer_log;
 mod predicate;
 mod renewal;
 mod sessions;

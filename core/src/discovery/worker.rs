@@ -1,6 +1,6 @@
 //! The worker that drives the discovery state machine.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -17,9 +17,9 @@ use smalti_discovery::{
 };
 use tokio::sync::{broadcast, mpsc};
 
-use super::cli::CLI_TAG;
 use super::handle::{ClockSkewReport, Discovery, DiscoveryParts};
 use super::links::{Gossip, GossipLinkId, Links};
+use super::peer_log::PeerLog;
 use super::sessions::{CatalogSync, Sessions};
 use super::shared::SharedMachine;
 use crate::connections::link::{Link, Protocol};
@@ -129,7 +129,7 @@ pub(crate) fn start(
         events: events.clone(),
         receiving: receiving.clone(),
         replies: BTreeMap::new(),
-        cli_peers: BTreeSet::new(),
+        peer_log: PeerLog::default(),
         completed: Vec::new(),
         requests: 0,
         catalog,
@@ -196,8 +196,7 @@ struct DiscoveryWorker {
     sessions: Sessions,
     /// The reply channels of pending requests.
     replies: BTreeMap<RequestId, oneshot::Sender<Result<(), RequestError>>>,
-    /// The peers in the catalog that belong to the `smalti` command, and are not logged.
-    cli_peers: BTreeSet<PeerId>,
+    peer_log: PeerLog,
     /// The results of the requests that have completed in this turn.
     completed: Vec<(RequestId, Result<(), RequestError>)>,
     requests: u64,
@@ -379,25 +378,18 @@ impl DiscoveryWorker {
         match &event {
             machine::Event::PeerDiscovered(entry) | machine::Event::PeerUpdated(entry) => {
                 self.receiving.runtime().record_name(entry);
-                if matches!(event, machine::Event::PeerDiscovered(_)) {
-                    let (peer, addresses) = (entry.id().short(), entry.addresses());
-                    if entry.has_tag(&CLI_TAG) {
-                        self.cli_peers.insert(*entry.id());
-                    } else {
-                        tracing::info!(%peer, ?addresses, "peer joined");
-                    }
-                    // The handshake may have preceded the peer's entry.
-                    if self.connections.rtt(*entry.id()).is_some() {
-                        self.probe(*entry.id());
-                    }
+                self.peer_log.seen(self.receiving.runtime().now(), entry);
+                // The handshake may have preceded the peer's entry.
+                if matches!(event, machine::Event::PeerDiscovered(_))
+                    && self.connections.rtt(*entry.id()).is_some()
+                {
+                    self.probe(*entry.id());
                 }
                 addresses.set_announced(*entry.id(), entry.addresses());
                 addresses.set_public(*entry.id(), Reachability::of(entry).public_address);
             }
             machine::Event::PeerDeparted(peer) => {
-                if !self.cli_peers.remove(peer) {
-                    tracing::info!(peer = %peer.short(), "peer left");
-                }
+                self.peer_log.left(peer);
                 addresses.forget(*peer);
             }
             machine::Event::ClockBehind { peers, at_least } => {

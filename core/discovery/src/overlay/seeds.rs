@@ -6,6 +6,7 @@
 //! they renew their entries. This lets the two sides of a partition reconnect even after they have
 //! purged each other's entries.
 
+use std::cmp::Reverse;
 use std::collections::VecDeque;
 
 use smalti_base::backoff::Backoff;
@@ -16,11 +17,12 @@ use smalti_base::wire::PeerAddr;
 use super::super::config::Config;
 use super::super::context::Context;
 use super::super::entry::EntryVersion;
+use super::super::uptime::Weight;
 
 /// The maximum number of seeds. A *seed* is a bootstrap peer, a peer from the previous run or a
 /// manually dialled peer, and the limit allows for 64 of each kind.
 const SEEDS_MAX: usize = 192;
-/// The maximum number of lost peers that are tracked. The oldest is evicted first.
+/// The maximum number of lost peers that are tracked. Short-lived peers are evicted first.
 const LOST_MAX: usize = 64;
 /// The initial redial backoff, which doubles after each failure.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
@@ -86,6 +88,8 @@ struct LostPeer {
     /// The version of the peer's entry when it was lost. A newer entry shows that the peer is
     /// reachable.
     version: Option<EntryVersion>,
+    /// The peer's weight when it was lost. Its entry may have been purged since.
+    weight: Weight,
     next_at: Instant,
     backoff: Duration,
 }
@@ -215,14 +219,20 @@ impl Seeds {
         if self.dial_soon(ctx, &address.id) {
             return;
         }
-        if self.lost.len() == LOST_MAX {
-            self.lost.pop_front();
+        if self.lost.len() == LOST_MAX
+            && let Some(position) = (0..LOST_MAX).min_by_key(|it| self.lost[*it].weight)
+        {
+            self.lost.remove(position);
         }
+        // The weight ignores that the entry may have become overdue while the link timed out.
+        let record = ctx.records.catalog().record(&address.id);
+        let uptime = record.map_or(Duration::ZERO, |record| record.entry.announced_uptime());
         let version = version_of(ctx, &address.id);
         let next_at = ctx.now + BACKOFF_MIN;
         self.lost.push_back(LostPeer {
             address,
             version,
+            weight: Weight::of_uptime(uptime),
             next_at,
             backoff: BACKOFF_MIN,
         });
@@ -313,7 +323,12 @@ impl Seeds {
             let known = ctx.records.catalog().record(&lost.address.id);
             known.is_none_or(|r| !r.entry.is_departed() && Some(r.entry.version()) <= lost.version)
         });
-        let position = self.lost.iter().position(|lost| lost.next_at <= ctx.now);
+        let now = ctx.now;
+        let due = (0..self.lost.len()).filter(|it| self.lost[*it].next_at <= now);
+        let position = match ctx.prefers_long_lived() {
+            true => due.min_by_key(|it| Reverse(self.lost[*it].weight)),
+            false => due.min(),
+        };
         let due = position
             .and_then(|position| self.lost.remove(position))
             .map(|mut lost| {

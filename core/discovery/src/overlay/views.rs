@@ -4,6 +4,11 @@
 //! Each node has a small, symmetric active view of neighbours with open links, and a passive view
 //! of replacement candidates. The paper opens a new connection for a shuffle reply. Here, the reply
 //! follows the reverse path of the request, so no connection is opened for a single message.
+//!
+//! The paper chooses peers uniformly, so short-lived nodes that exit without a leave message soon
+//! fill all views. Here, evictions and repairs prefer long-lived peers, and each node requires one
+//! neighbour that is older than itself. These links form a tree in which the path between two nodes
+//! contains no node that is younger than both.
 
 use std::collections::VecDeque;
 use std::collections::btree_map::{BTreeMap, Entry};
@@ -13,10 +18,12 @@ use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::PeerAddr;
 
+use super::super::catalog::Record;
 use super::super::config::Config;
 use super::super::context::Context;
 use super::super::io::Output;
 use super::super::messages::{Message, Priority, SHUFFLE_MAX, WALK_MAX};
+use super::super::uptime::is_older;
 use super::seeds::Seeds;
 
 /// The maximum size of the active view.
@@ -43,6 +50,9 @@ const REPAIRS_MAX: usize = 2;
 const REPAIR_DELAY: Duration = Duration::from_millis(50);
 /// The initial backoff between repairs, which doubles after each unsuccessful attempt.
 const REPAIR_BACKOFF_MIN: Duration = Duration::from_millis(250);
+/// The mean interval between two requests to older peers. A request does not wait for the previous
+/// one, whose peer may be dead.
+const OLDER_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(in super::super) struct Views {
     local: PeerAddr,
@@ -56,6 +66,8 @@ pub(in super::super) struct Views {
     repair_at: Instant,
     /// The previous delay between repairs, or zero if the backoff was reset.
     repair_backoff: Duration,
+    /// The time of the next check that a neighbour is older than this node.
+    older_check_at: Instant,
     shuffle_at: Instant,
     changes: VecDeque<NeighbourChange>,
 }
@@ -99,6 +111,7 @@ impl Views {
             deadlines: VecDeque::new(),
             repair_at: Instant::FAR_FUTURE,
             repair_backoff: Duration::ZERO,
+            older_check_at: Instant::FAR_FUTURE,
             // The first shuffle is scheduled when the first neighbour is added.
             shuffle_at: Instant::FAR_FUTURE,
             changes: VecDeque::new(),
@@ -160,6 +173,13 @@ impl Views {
         if self.active.len() < ACTIVE_MAX / 2 {
             self.repair_backoff = Duration::ZERO;
             self.repair_at = self.repair_at.min(now + REPAIR_DELAY);
+        }
+    }
+
+    /// Schedules a check that this node has an older neighbour, unless one is already scheduled.
+    pub(in super::super) fn check_older_neighbour(&mut self, now: Instant) {
+        if self.older_check_at == Instant::FAR_FUTURE {
+            self.older_check_at = now + REPAIR_DELAY;
         }
     }
 
@@ -430,6 +450,7 @@ impl Views {
         (link, "link")
             .min(self.seeds.deadline())
             .min((self.repair_at, "repair"))
+            .min((self.older_check_at, "older neighbour"))
             .min((self.shuffle_at, "shuffle"))
     }
 
@@ -463,6 +484,9 @@ impl Views {
         if let Some(address) = self.seeds.due_lost(ctx) {
             self.connect(ctx, address, Priority::High);
         }
+        if self.older_check_at <= ctx.now {
+            self.request_older_neighbour(ctx);
+        }
         if self.repair_at <= ctx.now {
             self.repair(ctx);
         }
@@ -492,6 +516,25 @@ impl Views {
                 peers,
             },
         );
+    }
+
+    /// Requests an older peer as a neighbour if this node has none, even if the view is full.
+    /// Otherwise, all neighbours could be short-lived nodes, whose exit takes seconds to detect.
+    fn request_older_neighbour(&mut self, ctx: &mut Context<'_>) {
+        self.older_check_at = Instant::FAR_FUTURE;
+        let records = ctx.records;
+        let now = ctx.now;
+        let is_older = |record: &Record| is_older(records, now, record);
+        let neighbours = self.active.iter();
+        let mut neighbours = neighbours.filter_map(|peer| records.catalog().record(peer));
+        if neighbours.any(is_older) {
+            return;
+        }
+        // The oldest node finds no peer.
+        if let Some(address) = ctx.long_lived_peer(is_older) {
+            self.connect(ctx, address, Priority::High);
+            self.older_check_at = now + ctx.jittered(OLDER_REQUEST_INTERVAL, 0.5);
+        }
     }
 
     /// Dials candidates if the active view is not full.
@@ -534,6 +577,11 @@ impl Views {
         let links = &self.links;
         let local = self.local.id;
         let is_free = |peer: &PeerId| *peer != local && !links.contains_key(peer);
+        if ctx.prefers_long_lived()
+            && let Some(address) = ctx.long_lived_peer(|record| is_free(record.entry.id()))
+        {
+            return Some(address);
+        }
         let passive: Vec<_> = self
             .passive
             .iter()
@@ -590,8 +638,9 @@ impl Views {
             return;
         }
         if self.active.len() >= ACTIVE_MAX
-            && let Some(other) = ctx.choose(&self.active)
+            && let Some(position) = ctx.shortest_lived(self.active.iter().copied())
         {
+            let other = self.active[position];
             ctx.send(other, Message::Disconnect);
             let address = self.links.get(&other).map(|link| link.address.clone());
             self.close(ctx, &other);
@@ -624,6 +673,7 @@ impl Views {
         self.repair_backoff = Duration::ZERO;
         self.repair_at = Instant::FAR_FUTURE;
         self.repair_soon(ctx);
+        self.check_older_neighbour(ctx.now);
     }
 
     /// Closes the link to `peer`, or stops dialling it.
@@ -636,7 +686,7 @@ impl Views {
         self.repair_soon(ctx);
     }
 
-    /// Adds `peer` to the passive view, evicting a random peer if the view is full.
+    /// Adds `peer` to the passive view, evicting a short-lived peer if the view is full.
     fn add_passive(&mut self, ctx: &mut Context<'_>, peer: PeerAddr) {
         let is_departed = ctx
             .records
@@ -651,9 +701,10 @@ impl Views {
         {
             return;
         }
-        if self.passive.len() >= PASSIVE_MAX {
-            ctx.sample(&mut self.passive, 1);
-            self.passive.swap_remove(0);
+        if self.passive.len() >= PASSIVE_MAX
+            && let Some(position) = ctx.shortest_lived(self.passive.iter().map(|other| other.id))
+        {
+            self.passive.swap_remove(position);
         }
         self.passive.push(peer);
     }
