@@ -290,6 +290,7 @@ impl LeaseDriver {
         let mut ended = Condition::when(&self.table.access.commands.status, |_| false);
         let mut command = None;
         let mut closed: Option<Stopped> = None;
+        let mut hold = None;
         loop {
             let moment = now(&*runtime);
             let granted = |session, claim| self.grants.granted.get(&(session, claim)).copied();
@@ -308,6 +309,12 @@ impl LeaseDriver {
                 command = Some(submit(&self.table, &operation));
             }
             self.grants.watch(&self.table, self.client.waiting());
+            // The next renewal must not have to wait for a failover.
+            if self.leases.is_empty() {
+                hold = None;
+            } else if hold.is_none() {
+                hold = self.table.access.hold_gateway();
+            }
             let timeout = self
                 .client
                 .poll_timeout(moment.monotonic)

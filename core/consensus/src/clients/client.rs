@@ -117,6 +117,10 @@ pub struct ClientMachine {
     /// The number of consecutive idle intervals in which the gateway has neither received nor
     /// answered a pending request.
     unheard: u32,
+    /// The number of users that require a fast failover even without a pending request.
+    holds: usize,
+    /// Whether a request has been pending since the gateway's last heartbeat.
+    was_used: bool,
     return_interval: Duration,
     return_at: Instant,
     /// The beginning of the next part.
@@ -147,6 +151,8 @@ impl ClientMachine {
             watch_count: 0,
             progress: None,
             unheard: 0,
+            holds: 0,
+            was_used: false,
             return_interval: RETURN_INTERVAL_MIN * (1_000 + random as u32 % 2_000) / 1_000,
             return_at: Instant::ZERO,
             fragments: Vec::new(),
@@ -192,6 +198,28 @@ impl ClientMachine {
     #[must_use]
     pub const fn is_unheard(&self) -> bool {
         self.unheard >= UNHEARD_INTERVALS_MAX
+    }
+
+    /// Returns whether the failure detector must probe the gateway. An idle client saves those
+    /// packets, and its next request starts the probes again.
+    #[must_use]
+    pub fn requires_probes(&self) -> bool {
+        self.was_used || self.is_in_use()
+    }
+
+    fn is_in_use(&self) -> bool {
+        let has_reads = !self.reads.is_empty() || !self.watches.is_empty();
+        has_reads || self.holds > 0 || !self.session.is_idle()
+    }
+
+    /// Requires a fast failover until the matching [`release`](Self::release).
+    pub const fn hold(&mut self) {
+        self.holds += 1;
+    }
+
+    /// Ends one [`hold`](Self::hold).
+    pub const fn release(&mut self) {
+        self.holds -= 1;
     }
 
     /// Returns whether the client has a session, which it should close when it ends.
@@ -394,6 +422,7 @@ impl ClientMachine {
             }
             (GatewayMessage::Progress(count, version), _) => self.progress = Some((count, version)),
             (GatewayMessage::Idle(_), _) => {
+                self.was_used = false;
                 let mut is_waiting = !self.session.is_idle();
                 for read in self.reads.values_mut() {
                     match read.mode {
@@ -440,6 +469,7 @@ impl ClientMachine {
 
     /// Returns the messages for the gateway, and fails the reads that have timed out.
     pub fn poll_messages(&mut self, now: Instant) -> Vec<ClientMessage> {
+        self.was_used |= self.is_in_use();
         if now >= self.check_at {
             self.check_at = now + READ_CHECK_INTERVAL;
             let late = self

@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smalti_base::wire;
 
-use super::handle::{Gateway, WatchSlot};
+use super::handle::{Gateway, GatewayHold, WatchSlot};
 use crate::groups::api::service::ReadOutput;
 use crate::groups::{
     ClientService, CommandSender, Group, Groups, QueryError, ReadAnswer, ReadContext, ReadMode,
@@ -44,6 +44,14 @@ impl GroupAccess {
             commands: gateway.commands(),
             groups: gateway.groups().clone(),
             reads: ReadPath::Client(gateway.clone()),
+        }
+    }
+
+    /// Requires a fast failover until the result is dropped. A member has no gateway.
+    pub(crate) fn hold_gateway(&self) -> Option<GatewayHold> {
+        match &self.reads {
+            ReadPath::Client(gateway) => Some(GatewayHold::new(gateway)),
+            ReadPath::Member(_) => None,
         }
     }
 

@@ -247,6 +247,23 @@ impl Drop for ReadGuard {
     }
 }
 
+/// Makes a client detect the failure of its gateway quickly, even if no request is pending.
+pub(crate) struct GatewayHold(mpsc::UnboundedSender<ReadRequest>);
+
+impl GatewayHold {
+    pub(super) fn new(gateway: &Gateway) -> Self {
+        // Sending fails only if the client has stopped.
+        let _ = gateway.0.reads.send(ReadRequest::Hold);
+        Self(gateway.0.reads.clone())
+    }
+}
+
+impl Drop for GatewayHold {
+    fn drop(&mut self) {
+        let _ = self.0.send(ReadRequest::Release);
+    }
+}
+
 /// The permission of a client to have one watch at its gateway.
 pub(crate) struct WatchSlot {
     gateway: Gateway,

@@ -108,6 +108,21 @@ impl MemberSearch {
         self.gateway.take().map(|gateway| gateway.link)
     }
 
+    /// Makes the failure detector probe the gateway, as it does for each new one.
+    pub(super) fn start_probes(&mut self) {
+        if let Some(GatewayLink { link, .. }) = &mut self.gateway
+            && link.watch.is_none()
+        {
+            link.watch = self.target.watch(link.peer);
+        }
+    }
+
+    pub(super) fn stop_probes(&mut self) {
+        if let Some(gateway) = &mut self.gateway {
+            gateway.link.watch = None;
+        }
+    }
+
     /// See [`MemberSelection::is_draining`].
     pub(super) fn is_draining(&self) -> bool {
         self.selection.is_draining()

@@ -20,7 +20,8 @@ pub(super) struct MemberLink {
     /// Dropping the sender resets the stream.
     pub(super) sender: LinkSender<ClientProtocol>,
     pub(super) receiver: LinkReceiver<ClientProtocol>,
-    _watch: Option<PeerWatch>,
+    /// Makes the failure detector probe the member.
+    pub(super) watch: Option<PeerWatch>,
 }
 
 /// A group, and the credentials for it.
@@ -66,13 +67,19 @@ impl ClientTarget {
         self.gate.as_ref().is_none_or(|gate| gate.admits(peer))
     }
 
+    /// Makes the failure detector probe `peer` until the result is dropped.
+    pub(super) fn watch(&self, peer: PeerId) -> Option<PeerWatch> {
+        let liveness = self.groups.0.connections.liveness();
+        liveness.watch(peer, Traffic::Probes)
+    }
+
     /// Requests `service` from `peer`.
     pub(super) async fn connect(
         self,
         peer: PeerId,
         service: Service,
     ) -> Result<MemberLink, FollowEnd> {
-        let watch = (self.groups.0.connections.liveness()).watch(peer, Traffic::Probes);
+        let watch = self.watch(peer);
         let answer = self.request(peer, service, watch).await;
         answer.unwrap_or(Err(FollowEnd::Lost))
     }
@@ -110,7 +117,7 @@ impl ClientTarget {
                         accepted,
                         sender,
                         receiver,
-                        _watch: watch,
+                        watch,
                     }),
                     false => Err(FollowEnd::Refused(GatewayRefusal::MissingTicket)),
                 }

@@ -45,7 +45,7 @@ pub(super) enum ReadKind {
     Watch(Option<Version>),
 }
 
-/// A read of a handle, or its cancellation.
+/// A request of a handle that is not a command.
 pub(super) enum ReadRequest {
     Start(
         u64,
@@ -54,6 +54,9 @@ pub(super) enum ReadRequest {
         oneshot::Sender<Result<ReadAnswer, QueryError>>,
     ),
     Cancel(u64),
+    /// See [`ClientMachine::hold`].
+    Hold,
+    Release,
 }
 
 /// The state of a client that its handles can see.
@@ -252,6 +255,8 @@ impl ClientWorker {
                 self.reads.remove(&id);
                 self.machine.cancel_read(id);
             }
+            ReadRequest::Hold => self.machine.hold(),
+            ReadRequest::Release => self.machine.release(),
         }
     }
 
@@ -322,6 +327,10 @@ impl ClientWorker {
         let is_draining = self.search.is_draining();
         if !is_draining {
             self.search.send(self.machine.poll_messages(now));
+        }
+        match self.machine.requires_probes() {
+            true => self.search.start_probes(),
+            false => self.search.stop_probes(),
         }
         self.publish();
         while let Some((call, outcome)) = self.machine.poll_ended() {

@@ -22,6 +22,7 @@ mod bonds;
 #[cfg(feature = "long")]
 mod by_address;
 #[cfg(feature = "long")]
+mod client_processes;
 mod conflicts;
 #[cfg(feature = "long")]
 mod crash_loop;
