@@ -57,8 +57,9 @@ pub enum JobResult {
     EventsWritten(Box<EventsWritten>),
     /// The first events of the range. The list is empty after an error that may be transient.
     Events(Vec<EventBatch>),
-    /// The events from the start of the range up to this offset cannot be read.
-    EventsDamaged(u64),
+    /// These events cannot be read. They include the first one of the range, and can extend beyond
+    /// both of its ends.
+    EventsDamaged(EventRange),
     /// All stored data has been read, with this damage.
     Verified(Vec<Damage>),
     /// The disk has failed, which stops the member.

@@ -507,8 +507,11 @@ impl GroupMachine {
             (JobPurpose::ServeEvents(peer, _, range), JobResult::Events(batches)) => {
                 node.events.read(&mut node.ctx, peer, range, batches);
             }
-            (JobPurpose::ServeEvents(peer, generation, range), JobResult::EventsDamaged(end)) => {
-                node.events.read_damaged(peer, (generation, range), end);
+            (
+                JobPurpose::ServeEvents(peer, generation, range),
+                JobResult::EventsDamaged(damaged),
+            ) => {
+                node.events.read_damaged(peer, (generation, range), damaged);
             }
             (JobPurpose::WriteDownload, JobResult::DownloadWritten(part)) => {
                 self.with_member(|member, _| member.on_download_written(now, &part));

@@ -302,14 +302,14 @@ impl LocalEvents {
         }
     }
 
-    /// Handles a read for `peer` that has found the events of `range` damaged up to `end`.
+    /// Handles a read for `peer` that has found the start of `range` within `damaged`.
     pub(crate) fn read_damaged(
         &mut self,
         peer: PeerId,
         (generation, range): (Generation, EventRange),
-        end: u64,
+        damaged: EventRange,
     ) {
-        self.damaged(EventRange { end, ..range });
+        self.damaged(damaged);
         self.requests.entry(peer).or_insert((generation, range));
     }
 }

@@ -118,7 +118,8 @@ impl EventDisk {
         let batches: Vec<_> = events.map(|event| event.batch.clone()).collect();
         if batches.is_empty() {
             let end = range.offsets().find(|offset| intact(*offset).is_some());
-            return JobResult::EventsDamaged(end.unwrap_or(range.end));
+            let end = end.unwrap_or(range.end);
+            return JobResult::EventsDamaged(EventRange { end, ..range });
         }
         JobResult::Events(batches)
     }

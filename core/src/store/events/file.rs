@@ -39,12 +39,18 @@ impl SparseIndex {
         }
     }
 
-    /// Returns a position at or before the batch that contains `offset`.
-    fn position_before(&self, offset: u64) -> u64 {
+    /// Returns the last indexed batch that starts at or before `offset`.
+    fn entry_before(&self, offset: u64) -> Option<IndexEntry> {
         let positions = self.0.lock().ignore_poison();
-        let earlier = positions.range(..=offset).next_back();
-        earlier.map_or(HEADER_LEN, |(_, position)| *position)
+        let (&first, &position) = positions.range(..=offset).next_back()?;
+        Some(IndexEntry { first, position })
     }
+}
+
+/// The first offset of a batch, and its position in the file.
+struct IndexEntry {
+    first: u64,
+    position: u64,
 }
 
 /// The metadata of a file.
@@ -143,6 +149,8 @@ pub(crate) struct FileCursor {
     truncated_len: Option<u64>,
     /// The last batch that was read.
     last: Option<EventBatch>,
+    /// The end of the intact batch before `last`, or the offset at which the cursor has started.
+    skipped_until: u64,
 }
 
 impl FileCursor {
@@ -153,12 +161,17 @@ impl FileCursor {
             true => 0,
             false => handle.len()?,
         };
+        let start = file.index.entry_before(offset).unwrap_or(IndexEntry {
+            first: file.range.first,
+            position: HEADER_LEN,
+        });
         Ok(Self {
             // A file that was truncated still has its earlier events.
             truncated_len: Some(len).filter(|len| *len < file.len),
             stem: file.stem.clone(),
-            records: RecordReader::new(handle, file.id(), file.index.position_before(offset)),
+            records: RecordReader::new(handle, file.id(), start.position),
             last: None,
+            skipped_until: start.first,
         })
     }
 
@@ -170,6 +183,9 @@ impl FileCursor {
     /// Returns the first intact batch that ends after `offset`.
     pub(super) fn seek(&mut self, file: &EventFile, offset: u64) -> io::Result<Option<EventBatch>> {
         while self.last.as_ref().is_none_or(|last| last.end() <= offset) {
+            if let Some(skipped) = &self.last {
+                self.skipped_until = skipped.end();
+            }
             let len = self.truncated_len.unwrap_or(file.len);
             let Some((extent, payload)) = self.records.next_record(len)? else {
                 return Ok(None);
@@ -189,8 +205,9 @@ impl FileCursor {
 pub(crate) enum FileRead {
     /// The first events of the range.
     Events(Vec<EventBatch>),
-    /// No file has an intact copy of the events before this offset.
-    Missing(u64),
+    /// No file has an intact copy of these events, which include the first one of the range. They
+    /// can extend beyond both ends of the range, because damage affects whole records.
+    Missing(EventRange),
 }
 
 /// Returns the files that should have the first event of `range`. A file that repairs another one
@@ -221,25 +238,39 @@ pub(crate) fn read_range(
     range: EventRange,
     len_max: usize,
 ) -> io::Result<FileRead> {
-    let later = (position_after(files, range.first)..files.len()).map(|index| &files[index].range);
-    let mut later = later.take_while(|later| later.first < range.end);
-    let later = later.find(|later| later.epoch == range.epoch);
-    let mut missing_until = later.map_or(range.end, |later| later.first);
+    let mut missing: Option<EventRange> = None;
     let mut failure = None;
     for file in covering(files, range) {
-        match read_file(disk, file, cursor, range, len_max) {
-            Ok(FileRead::Missing(end)) => missing_until = missing_until.min(end),
+        let gap = match read_file(disk, file, cursor, range, len_max) {
+            Ok(FileRead::Missing(gap)) => gap,
             Ok(events) => return Ok(events),
-            Err(error) if is_permanent(&error) => missing_until = missing_until.min(file.range.end),
+            Err(error) if is_permanent(&error) => file.range,
             Err(error) => {
-                failure = Some(io::Error::new(
-                    error.kind(),
-                    format!("{}: {error}", file.name()),
-                ));
+                let message = format!("{}: {error}", file.name());
+                failure = Some(io::Error::new(error.kind(), message));
+                continue;
             }
+        };
+        let missing = missing.get_or_insert(gap);
+        missing.first = missing.first.max(gap.first);
+        missing.end = missing.end.min(gap.end);
+    }
+    if let Some(failure) = failure {
+        return Err(failure);
+    }
+    let mut missing = missing.unwrap_or(range);
+    // An operator may declare missing events lost, so those of other files must not count.
+    for other in files.iter().map(|file| file.range) {
+        if !other.overlaps(&missing) {
+            continue;
+        }
+        if other.end <= range.first {
+            missing.first = other.end;
+        } else if other.first > range.first {
+            missing.end = other.first;
         }
     }
-    failure.map_or(Ok(FileRead::Missing(missing_until)), Err)
+    Ok(FileRead::Missing(missing))
 }
 
 /// Returns whether `error` proves that data is gone. An operator may declare missing events lost,
@@ -269,7 +300,7 @@ fn read_file(
     let mut len = 0;
     while next < end && len < len_max {
         let batch = cursor.seek(file, next)?;
-        let first = batch.as_ref().map_or(end, |batch| batch.first);
+        let first = batch.as_ref().map_or(file.range.end, |batch| batch.first);
         let events = batch.and_then(|batch| batch.slice(next, end));
         match events.filter(|_| first <= next) {
             Some(events) => {
@@ -277,7 +308,13 @@ fn read_file(
                 len += events.len_in_memory();
                 batches.push(events);
             }
-            None if batches.is_empty() => return Ok(FileRead::Missing(first.min(end))),
+            None if batches.is_empty() => {
+                return Ok(FileRead::Missing(EventRange {
+                    epoch: range.epoch,
+                    first: cursor.skipped_until,
+                    end: first.min(file.range.end),
+                }));
+            }
             None => break,
         }
     }

@@ -251,7 +251,7 @@ impl EventFiles {
                 )?
             } else {
                 self.cursor = None;
-                FileRead::Missing(rest.end())
+                FileRead::Missing(rest.range())
             };
             match stored {
                 FileRead::Events(stored) => {
@@ -264,7 +264,8 @@ impl EventFiles {
                         next = offset + 1;
                     }
                 }
-                FileRead::Missing(end) => {
+                FileRead::Missing(missing) => {
+                    let end = missing.end.min(rest.end());
                     if let Some(events) = rest.slice(next, end) {
                         self.append(EventOrigin::Emitted, &events)?;
                     }

@@ -241,7 +241,14 @@ impl EventStore {
                 "failed to read stored events; readers use another member"
             );
         });
-        read.ok()
+        let mut read = read.ok()?;
+        // A replay that is running writes the later events again.
+        if let FileRead::Missing(missing) = &mut read
+            && let Some(unverified_from) = self.view.borrow().status.unverified_from
+        {
+            missing.end = missing.end.min(unverified_from.max(range.end));
+        }
+        Some(read)
     }
 
     /// Reads about `len_max` bytes from the start of `offsets`. Cancel safe.
@@ -293,20 +300,20 @@ impl EventStore {
             ReadPlan::Done(read) => return read,
             ReadPlan::Files(range) => range,
         };
-        let missing_until = match self.read_files(range, purpose.len_max()).await {
+        let missing = match self.read_files(range, purpose.len_max()).await {
             Some(FileRead::Events(batches)) => return EventRead::Events(batches),
-            Some(FileRead::Missing(end)) => Some(end),
+            Some(FileRead::Missing(missing)) => Some(missing),
             None => None,
         };
         // Retention or a generation change may have removed the file during the read.
-        match (self.plan(&offsets, purpose).await, missing_until) {
+        match (self.plan(&offsets, purpose).await, missing) {
             (ReadPlan::Done(read), _) => read,
-            (ReadPlan::Files(now), Some(end)) if now.epoch == range.epoch => {
+            (ReadPlan::Files(now), Some(missing)) if now.epoch == range.epoch => {
                 for file in covering(&self.view.borrow().files, range) {
                     tracing::warn!(group = %self.name, file = file.name(), "a file is damaged or missing");
                 }
-                report(EventRange { end, ..range });
-                EventRead::Damaged(end)
+                report(missing);
+                EventRead::Damaged(missing.end)
             }
             (ReadPlan::Files(_), _) => EventRead::Failed,
         }

@@ -128,7 +128,7 @@ impl EventWriter {
         Box::pin(async move {
             match store.read_files(range, READ_LEN).await {
                 Some(FileRead::Events(batches)) => JobResult::Events(batches),
-                Some(FileRead::Missing(end)) => JobResult::EventsDamaged(end),
+                Some(FileRead::Missing(damaged)) => JobResult::EventsDamaged(damaged),
                 None => JobResult::Events(Vec::new()),
             }
         })

@@ -95,13 +95,49 @@ fn a_restart_finds_the_stored_events() {
 }
 
 #[test]
+fn a_read_reports_all_events_of_a_damaged_record_that_no_other_file_has() {
+    let disk = Arc::default();
+    let (mut files, _) = open(&disk);
+    let mut emitted = batches(OURS, 0..10);
+    let merged = emitted.drain(3..8).reduce(|first, next| EventBatch {
+        count: first.count + next.count,
+        bytes: [first.bytes.clone(), next.bytes].concat().into(),
+        ..first
+    });
+    emitted.insert(3, merged.unwrap());
+    files.write(&write_of(OURS, emitted)).unwrap();
+    damage(&disk);
+    let missing = |first, end| FileRead::Missing(range(OURS, first, end));
+    for offset in 3..8 {
+        assert_eq!(read(&files, range(OURS, offset, offset + 1)), missing(3, 8));
+    }
+    let mut write = write_of(OURS, Vec::new());
+    write.copied = batches(OURS, 5..6);
+    files.write(&write).unwrap();
+    assert_eq!(read(&files, range(OURS, 3, 4)), missing(3, 5));
+    assert_eq!(read(&files, range(OURS, 7, 8)), missing(6, 8));
+}
+
+#[test]
+fn a_read_reports_all_events_of_a_removed_file() {
+    let disk = with_ten_events();
+    let (files, _) = open(&disk);
+    disk.remove(&disk.list().unwrap()[0]).unwrap();
+    let missing = FileRead::Missing(range(OURS, 0, 10));
+    assert_eq!(read(&files, range(OURS, 5, 6)), missing);
+}
+
+#[test]
 fn a_damaged_bit_costs_one_batch_until_a_copy_repairs_it() {
     let disk = with_ten_events();
     let (mut files, _) = open(&disk);
     damage(&disk);
     let events = |offsets| FileRead::Events(batches(OURS, offsets));
     assert_eq!(read(&files, range(OURS, 0, 10)), events(0..5));
-    assert_eq!(read(&files, range(OURS, 5, 10)), FileRead::Missing(6));
+    assert_eq!(
+        read(&files, range(OURS, 5, 10)),
+        FileRead::Missing(range(OURS, 5, 6))
+    );
     assert_eq!(read(&files, range(OURS, 6, 10)), events(6..10));
     let mut write = write_of(OURS, Vec::new());
     write.copied = batches(OURS, 5..6);

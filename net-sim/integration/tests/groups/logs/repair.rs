@@ -185,3 +185,33 @@ fn a_recovery_continues_from_the_intact_part_of_a_damaged_log() {
         Ok(())
     });
 }
+
+#[test]
+fn a_read_of_one_message_repairs_its_whole_record() {
+    run(3, async |cluster| {
+        let logs = cluster.open_texts(MEMBERS, Retention::default()).await;
+        // The newest 4 MiB are read from memory.
+        for first in (0..500).step_by(10) {
+            append_texts(&logs[0], first..first + 10).await;
+        }
+        sleep(2 * SECOND).await;
+        let disk = cluster.control().disk("c");
+        let mut names = disk.files().into_keys();
+        let name = names.find(|name| name.contains("events-")).unwrap();
+        let contents = disk.contents(&name).unwrap();
+        let end_of_message = &text(15).into_bytes()[9_980..];
+        let at = contents.windows(20).position(|it| it == end_of_message);
+        disk.flip_bit(&name, at.unwrap() as u64, 0);
+
+        assert_eq!(logs[2].read(15).await?, text(15));
+        sleep(2 * SECOND).await;
+        let metrics = || cluster.node("c").metrics().read().disk.unwrap();
+        assert_eq!((metrics().damage_found, metrics().repairs), (1, 1));
+        cluster.control().crash(["a", "b"]);
+        for offset in 10..20 {
+            assert_eq!(logs[2].read(offset).await?, text(offset));
+        }
+        assert_eq!(metrics().damage_found, 1);
+        Ok(())
+    });
+}
