@@ -11,8 +11,9 @@ use smalti_consensus::creation::{GroupInput, GroupSettings, Prover};
 use smalti_consensus::group::GroupMachine;
 use smalti_consensus::keys::{GroupKey, WriteAccess, WriteKey, WriteVerifier};
 use smalti_consensus::{
-    Config, Damage, Identity, Input, InstallError, LeadershipPreference, LocalName, MemberOptions,
-    NodeName, Position, Recovered, ReplicatedState, RestoreError, Storage, StorageError,
+    Config, Damage, Difference, Identity, Input, InstallError, LeadershipPreference, LocalName,
+    MemberOptions, NodeName, Position, Recovered, ReplicatedState, RestoreError, Storage,
+    StorageError,
 };
 use tokio::sync::{Semaphore, broadcast, mpsc};
 
@@ -94,16 +95,7 @@ impl JoinOptions {
         let access = self.validate()?;
         let group = self.key.group_id(access.verifier().as_ref());
         let name = self.name_of(group);
-        // The start would fail, but only after the durable member has been stopped for it.
-        let is_stored = |it: &JoinedGroup| {
-            let status = it.status.borrow();
-            it.is_durable && status.generation.is_some() && status.stopped.is_none()
-        };
-        if self.storage == Storage::InMemory
-            && self.groups.members().get(&group).is_some_and(is_stored)
-        {
-            return Err(self.stored_in_memory(group));
-        }
+        self.check_running_member(group, &replica)?;
         let settings = Arc::new(self.settings(name.clone(), &access, &replica));
         let (mut claim, timeout) = (Claim::new(&self.groups, group), self.command_timeout);
         let member = match claim
@@ -121,6 +113,30 @@ impl JoinOptions {
             }
         };
         Ok(Membership::new(&member, claim, timeout))
+    }
+
+    /// Refuses options that would fail only after the durable member has been stopped for them.
+    fn check_running_member(&self, group: GroupId, replica: &LocalReplica) -> Result<(), Error> {
+        let is_stored = |it: &JoinedGroup| {
+            let status = it.status.borrow();
+            let has_data = status.generation.is_some() || status.flags.is_suspended;
+            it.is_durable && has_data && status.stopped.is_none()
+        };
+        if self.storage == Storage::InMemory
+            && self.groups.members().get(&group).is_some_and(is_stored)
+        {
+            return Err(self.stored_in_memory(group));
+        }
+        let ours = replica.state.signature();
+        if self.groups.standby_member(group).is_some()
+            && let Some(theirs) = self.groups.stored_signature(group)
+            && ours != theirs
+        {
+            let difference = Difference::Machine { ours, theirs };
+            let message = format!("failed to open '{}': {difference}", self.name_of(group));
+            return Err(Error::new(ErrorKind::Incompatible, message));
+        }
+        Ok(())
     }
 
     /// Returns the settings of a member with these options, which must have been validated.
@@ -197,9 +213,8 @@ impl JoinOptions {
         let (key, multiplexer) = (self.key.clone(), node.multiplexer.clone());
         multiplexer.join(group, key, access.clone(), gate, is_leaf, mailbox);
 
-        if let Some(store) = store.as_ref().filter(|_| self.joiner != Joiner::Store) {
-            self.groups.remember(store, group, &descriptor);
-        }
+        let replaced = (store.as_ref().filter(|_| self.joiner != Joiner::Store))
+            .and_then(|store| self.groups.remember(store, group, &descriptor));
         let event_disk = disk.clone().filter(|_| self.storage == Storage::Durable);
         let name = (group, registration.name.clone());
         let worker = registration.events.downgrade();
@@ -245,7 +260,7 @@ impl JoinOptions {
         }
         // The worker may end immediately, which must not precede this input.
         self.groups.supervise(group, supervisor::Input::Started);
-        self.spawn_worker(parts, access, registration.guard);
+        self.spawn_worker(parts, access, registration.guard, replaced);
         Ok(member)
     }
 
@@ -319,12 +334,13 @@ impl JoinOptions {
             status: status.clone(),
             meter: meter.clone(),
             running: None,
-            _settings: settings,
+            settings,
             is_passive: self.joiner == Joiner::Store,
             joined_at: runtime.now(),
             counts_downtime: self.counts_downtime,
             is_durable: self.storage == Storage::Durable,
             has_failed: false,
+            is_refused: false,
             outputs: None,
             attachment: None,
             service: None,
@@ -460,8 +476,15 @@ impl JoinOptions {
         }
     }
 
-    /// Spawns the task that runs the group and cleans up after it.
-    fn spawn_worker(self, parts: GroupWorkerParts, access: WriteAccess, guard: RegistryGuard) {
+    /// Spawns the task that runs the group and cleans up after it. `replaced` is the descriptor
+    /// with which the group was stored before this join.
+    fn spawn_worker(
+        self,
+        parts: GroupWorkerParts,
+        access: WriteAccess,
+        guard: RegistryGuard,
+        replaced: Option<GroupDescriptor>,
+    ) {
         let (group, multiplexer) = (parts.group, parts.multiplexer.clone());
         let name = parts.name.clone();
         let (key, worker) = (self.key, Box::new(GroupWorker::new(parts)));
@@ -472,7 +495,7 @@ impl JoinOptions {
                 mut departed,
             } = worker.run().await;
             if let Some((store, cleanup)) = store
-                && let Err(error) = guard.groups.clean_up(store, group, cleanup).await
+                && let Err(error) = guard.groups.clean_up(store, group, cleanup, replaced).await
             {
                 tracing::error!(
                     group = %name,

@@ -116,7 +116,7 @@ pub(in crate::groups) struct JoinedGroup {
     /// The handles' side of the member, once its worker has started.
     pub(super) running: Option<Arc<LocalMember>>,
     /// Retains the settings until the supervisor has dropped them, as a claim does.
-    pub(super) _settings: Arc<MemberSettings>,
+    pub(super) settings: Arc<MemberSettings>,
     pub(super) is_passive: bool,
     pub(super) joined_at: Instant,
     /// Whether the node stores the group on disk.
@@ -126,6 +126,8 @@ pub(in crate::groups) struct JoinedGroup {
     /// Whether the group has failed on this node, which may then join it again. The entry is
     /// retained so that operators can see the failure.
     pub(super) has_failed: bool,
+    /// Whether the member has rejected the state that an earlier member had stored.
+    pub(super) is_refused: bool,
     /// The retained events, once the worker has started.
     pub(in crate::groups) outputs: Option<Arc<EventStore>>,
     /// The state that a higher layer has attached to the group.
@@ -589,10 +591,11 @@ impl Groups {
                 (None | Some(Stopped::Left | Stopped::ShutDown | Stopped::Deleted), _) => {
                     Ending::Stopped
                 }
+                (Some(_), _) if joined.is_refused => Ending::Refused,
                 (Some(_), _) => Ending::Failed,
             };
             supervisor.handle(group, supervisor::Input::Ended(ending));
-            if !matches!(ending, Ending::Failed) {
+            if !matches!(ending, Ending::Failed | Ending::Refused) {
                 return members.remove(&group);
             }
             (joined.has_failed, joined.running) = (true, None);

@@ -196,17 +196,27 @@ impl Groups {
             .retain(|it| *it != group);
     }
 
-    /// Stores the descriptor of a durable group that is about to start.
+    /// Stores the descriptor of a durable group that is about to start. Returns the previous one,
+    /// unless the store has held no data of the group.
     pub(super) fn remember(
         &self,
         store: &GroupStore,
         group: GroupId,
         descriptor: &GroupDescriptor,
-    ) {
+    ) -> Option<GroupDescriptor> {
         let encoded = descriptor.encode();
         store.set_descriptor(encoded.clone());
         let mut descriptors = self.0.stored.descriptors.lock().ignore_poison();
-        descriptors.insert(group, encoded);
+        let previous = descriptors.insert(group, encoded)?;
+        let previous: GroupDescriptor = wire::decode(&previous).ok()?;
+        (!previous.is_deleted).then_some(previous)
+    }
+
+    /// Returns the signature of the state machine with which `group` is stored.
+    pub(super) fn stored_signature(&self, group: GroupId) -> Option<UniqueId> {
+        let descriptors = self.0.stored.descriptors.lock().ignore_poison();
+        let descriptor: GroupDescriptor = wire::decode(descriptors.get(&group)?).ok()?;
+        Some(descriptor.signature)
     }
 
     /// Changes the descriptor of a stored group in memory, and returns its new encoding.
@@ -312,15 +322,26 @@ impl Groups {
         }
     }
 
-    /// Waits until the store reflects the reason why its member has ended.
+    /// Waits until the store reflects the reason why its member has ended. `replaced` is the
+    /// descriptor that the member has replaced when it started.
     pub(super) async fn clean_up(
         &self,
         store: GroupStore,
         group: GroupId,
         cleanup: StoreCleanup,
+        replaced: Option<GroupDescriptor>,
     ) -> Result<(), StorageError> {
+        if cleanup == StoreCleanup::UndoJoin {
+            if let Some(replaced) = replaced {
+                self.remember(&store, group, &replaced);
+                if let Some(joined) = self.members().get_mut(&group) {
+                    joined.is_refused = true;
+                }
+            }
+            return Ok(());
+        }
         let updated = self.update_descriptor(group, |descriptor| match cleanup {
-            StoreCleanup::Forget => {}
+            StoreCleanup::Forget | StoreCleanup::UndoJoin => {}
             StoreCleanup::RecordDeletion => descriptor.is_deleted = true,
             StoreCleanup::RecordTickets => descriptor.requires_tickets = true,
         });

@@ -1,5 +1,6 @@
 //! The driver of the node's [`MemberSupervisor`].
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::{Arc, MutexGuard};
 
@@ -11,14 +12,21 @@ use smalti_consensus::Generation;
 use super::membership::LocalMember;
 use super::registry::{Groups, JoinedGroup};
 use crate::groups::supervisor::{
-    ClaimId, Decision, Input, Joiner, MemberRequest, MemberSettings, MemberSupervisor, Output,
-    Refusal,
+    ClaimId, ContentType, Decision, Input, Joiner, MemberRequest, MemberSettings, MemberSupervisor,
+    Output, Refusal,
 };
 use crate::groups::worker::inbox::Event;
 use crate::runtime::oneshot;
 
 /// A decision, with the member that was running when it was made.
 type Answer = (Decision, Option<Arc<LocalMember>>);
+
+/// A running durable member that has neither a handle nor a host.
+pub(super) struct StandbyMember {
+    pub(super) contents: Option<ContentType>,
+    /// See [`LocalMember::shared`].
+    pub(super) shared: Option<Arc<dyn Any + Send + Sync>>,
+}
 
 /// The supervisor, and the requests that wait for its answers. Its lock is taken before that of the
 /// registry.
@@ -111,6 +119,8 @@ impl Groups {
 
     /// Calls `change`, and executes the supervisor's outputs.
     pub(super) fn with_supervisor<R>(&self, change: impl FnOnce(&mut MemberSupervisor) -> R) -> R {
+        // An entry owns settings, so it is dropped after the lock has been released.
+        let mut removed = Vec::new();
         let mut supervision = self.supervision();
         let result = change(&mut supervision.supervisor);
         while let Some((group, output)) = supervision.supervisor.poll_output() {
@@ -120,6 +130,10 @@ impl Groups {
                     let reply = supervision.waiting.remove(&id);
                     // Sending fails only if the claim is about to be dropped.
                     let _ = reply.map(|reply| reply.send((decision, member)));
+                    continue;
+                }
+                Output::ClearFailure => {
+                    removed.extend(self.members().remove(&group));
                     continue;
                 }
                 Output::Vacant => {
@@ -137,6 +151,23 @@ impl Groups {
             self.send_event(group, event);
         }
         result
+    }
+
+    /// Returns the member of `group` that a request with other settings would restart, if that
+    /// member has joined a generation.
+    pub(super) fn standby_member(&self, group: GroupId) -> Option<StandbyMember> {
+        let supervisor = &self.supervision().supervisor;
+        if supervisor.is_open(&group) || supervisor.is_hosted(&group) {
+            return None;
+        }
+        let members = self.members();
+        let joined = members.get(&group).filter(|it| it.is_durable)?;
+        let status = joined.status.get();
+        let standby = StandbyMember {
+            contents: joined.settings.contents,
+            shared: joined.running.as_ref()?.shared.clone(),
+        };
+        (status.generation.is_some() && status.stopped.is_none()).then_some(standby)
     }
 
     /// Returns whether a host must join `group`.

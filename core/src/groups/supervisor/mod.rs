@@ -10,7 +10,8 @@
 //! 4. A handle shares a member only if their [settings](MemberSettings) are equal.
 //!
 //! A durable member without a handle or a host is restarted for other settings, because it loads
-//! its state from the disk as it would after a crash.
+//! its state from the disk as it would after a crash. If the new member rejects that state, the
+//! store resumes the group once the last handle is gone.
 
 mod settings;
 #[cfg(test)]
@@ -73,6 +74,9 @@ pub(super) enum Ending {
     Left(Generation),
     /// Only the application starts the member again, because it would probably fail again.
     Failed,
+    /// The member has rejected the stored state before it came online. This is a failure only
+    /// while the member has a handle or a host.
+    Refused,
 }
 
 /// The way in which a node uses its member.
@@ -118,6 +122,8 @@ pub(super) enum Output {
     ShutDown,
     /// Stop the durable member without a change of the voters, because it will start again.
     Restart,
+    /// Remove the record of the failed member.
+    ClearFailure,
     /// The group has no member, so a host or the store may want to request one.
     Vacant,
 }
@@ -138,6 +144,8 @@ struct Member {
     preference: Option<LeadershipPreference>,
     is_passive: bool,
     is_hosted: bool,
+    /// Whether the member has ended with [`Ending::Refused`].
+    is_refused: bool,
     handles: BTreeMap<ClaimId, MemberRequest>,
     closing: BTreeSet<ClaimId>,
     /// The usage that the member knows of.
@@ -322,7 +330,10 @@ impl MemberSupervisor {
 
     fn end(&mut self, group: GroupId, ending: Ending) {
         match (ending, self.members.get_mut(&group)) {
-            (Ending::Failed, Some(member)) => member.phase = Phase::Failed,
+            (Ending::Failed | Ending::Refused, Some(member)) => {
+                member.phase = Phase::Failed;
+                member.is_refused = matches!(ending, Ending::Refused);
+            }
             (Ending::Left(generation), Some(member)) if member.is_hosted => {
                 self.left.insert(group, generation);
                 self.members.remove(&group);
@@ -334,6 +345,12 @@ impl MemberSupervisor {
 
     /// Stops the member if nothing needs it, and answers the requests that can be answered.
     fn reconcile(&mut self, group: GroupId) {
+        // The group still counts this node as a voter, and nothing would report the failure.
+        let is_abandoned = |it: &Member| it.is_refused && it.usage().is_standby;
+        if self.members.get(&group).is_some_and(is_abandoned) {
+            self.outputs.push_back((group, Output::ClearFailure));
+            self.end(group, Ending::Stopped);
+        }
         let member = self.members.get_mut(&group);
         if let Some(member) = member.filter(|it| it.phase == Phase::Running) {
             let is_in_memory = member.settings.config.storage == Storage::InMemory;
@@ -425,6 +442,7 @@ impl MemberSupervisor {
             preference,
             is_passive: request.joiner == Joiner::Store,
             is_hosted,
+            is_refused: false,
             handles: handle.into_iter().collect(),
             closing: BTreeSet::new(),
             announced: Usage {

@@ -125,7 +125,9 @@ impl Node {
         while let Some((_, output)) = self.supervisor.poll_output() {
             match output {
                 Output::Answer(id, decision) => self.answered(id.0 as usize, &decision),
-                Output::Vacant => assert!(self.process.is_none(), "the group is not vacant"),
+                Output::Vacant | Output::ClearFailure => {
+                    assert!(self.process.is_none(), "the group is not vacant");
+                }
                 Output::SetUsage(usage) => self.process.as_mut().unwrap().usage = usage,
                 Output::SetPreference(_) => self.process.as_mut().unwrap().votes = true,
                 Output::ShutDown | Output::Restart => {
@@ -454,4 +456,32 @@ fn validators_are_compared_by_their_type_and_class_in_any_order() {
     let rejects = |_: &[u8], _: &Holder<'_>| false;
     other.push(TicketPredicate::new(TicketClass::from("b"), rejects));
     assert!(current.difference(&other).is_some());
+}
+
+#[test]
+fn a_refused_member_is_a_failure_only_while_it_is_used() {
+    let mut config = Config::default();
+    config.storage = Storage::Durable;
+    for (joiner, ending, is_resumed) in [
+        (Joiner::Application, Ending::Refused, true),
+        (Joiner::Application, Ending::Failed, false),
+        (Joiner::Host, Ending::Refused, false),
+    ] {
+        let mut supervisor = MemberSupervisor::default();
+        let request = Input::Request(MemberRequest {
+            id: ClaimId(0),
+            joiner,
+            settings: Arc::new(settings(Op::Writer, &config)),
+            join_only: false,
+        });
+        let mut clears = |input| {
+            supervisor.handle(GROUP, input);
+            let outputs = Vec::from_iter(std::iter::from_fn(|| supervisor.poll_output()));
+            outputs.contains(&(GROUP, Output::ClearFailure))
+        };
+        for input in [request, Input::Started, Input::Ended(ending)] {
+            assert!(!clears(input));
+        }
+        assert_eq!(clears(Input::Released(ClaimId(0))), is_resumed);
+    }
 }

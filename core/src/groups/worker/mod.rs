@@ -120,6 +120,9 @@ pub(super) enum StoreCleanup {
     RecordDeletion,
     /// The member was passive, and has learned that the group requires tickets.
     RecordTickets,
+    /// The state machine has rejected the group's state before the member came online, so the
+    /// settings of this join must not replace the stored ones.
+    UndoJoin,
 }
 
 /// The worker of one group.

@@ -69,6 +69,7 @@ impl GroupWorker {
         for query in reads.map(|it| it.1).chain(self.weak_reads.drain(..)) {
             query(Err(QueryError::Stopped(reason.clone())));
         }
+        let is_refused = is_mismatch(&reason) && !self.published.has_been_online;
         self.notice(GroupEvent::Stopped(reason));
         let machine = &self.parts.machine;
         let (is_permanent, is_deleted) = (machine.ends_permanently(), machine.is_deleted());
@@ -77,9 +78,10 @@ impl GroupWorker {
             Some(StoreCleanup::RecordDeletion)
         } else if must_delete {
             Some(StoreCleanup::Forget)
+        } else if machine.status().flags.is_passive {
+            self.lacks_validators.then_some(StoreCleanup::RecordTickets)
         } else {
-            let is_passive = machine.status().flags.is_passive;
-            (is_passive && self.lacks_validators).then_some(StoreCleanup::RecordTickets)
+            is_refused.then_some(StoreCleanup::UndoJoin)
         };
         let departed = || self.parts.machine.departed_member(self.parts.after_leaving);
         WorkerExit {
@@ -88,6 +90,18 @@ impl GroupWorker {
             store: self.parts.store.take().zip(cleanup),
         }
     }
+}
+
+/// Returns whether `reason` means that the state machine does not match the group's intact state.
+const fn is_mismatch(reason: &Stopped) -> bool {
+    matches!(
+        reason,
+        Stopped::Refused(_)
+            | Stopped::Snapshot(_)
+            | Stopped::Incompatible(_)
+            | Stopped::IncompatibleVersion { .. }
+            | Stopped::UndecodableCommand { .. }
+    )
 }
 
 impl Drop for GroupWorker {
