@@ -282,8 +282,12 @@ impl<K: Key, V: Value> Leases<K, V, Gateway> {
     ///
     /// # Examples
     /// ```no_run
+    /// use smalti::prelude::*;
+    ///
+    /// collection!(Locks = smalti::leases::Leases<String>, "locks", durable);
+    ///
     /// # async fn example(network: smalti::Network) -> Result<(), smalti::Error> {
-    /// let locks = smalti::leases::Leases::<String>::builder(&network, "locks").client().await?;
+    /// let locks = Locks::client(&network).await?;
     /// let is_held = locks.get("leader").await?.is_some();
     /// # Ok(()) }
     /// ```
