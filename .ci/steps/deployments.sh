@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # Steps that run the examples in containers and virtual machines.
 
-# Runs the Compose deployment of the flags example under write load.
+# Runs the flags example under write load, with Compose and with published ports.
 containers() {
     local code=0
     if command -v python3 >/dev/null; then

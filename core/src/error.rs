@@ -87,9 +87,10 @@ classify! {
 
     for<E> type CallError<E> {
         Self::Application(_) | Self::NoReply | Self::UnencodableReply(_) => Application,
-        Self::Unavailable | Self::Unknown | Self::Rejected(CallRefusal::UnknownFunction) => {
-            Unavailable
-        },
+        Self::Unavailable
+        | Self::Unreachable(_)
+        | Self::Unknown
+        | Self::Rejected(CallRefusal::UnknownFunction) => Unavailable,
         Self::Busy
         | Self::ReplyTooSlow
         | Self::Rejected(CallRefusal::Busy | CallRefusal::RequestTooSlow) => Busy,

@@ -208,18 +208,24 @@ async fn search(
     }
 }
 
+/// Returns the addresses of this node's listing. `seen` is its address according to the DHT.
+fn listed_addresses(presence: &Presence, seen: Option<IpAddr>) -> Vec<SocketAddr> {
+    let mut addresses = presence.advertised.clone();
+    if addresses.is_empty() {
+        let port = presence.addresses.first().map_or(0, SocketAddr::port);
+        // The public address is reachable if the NAT or cloud firewall forwards the port.
+        addresses.extend(seen.map(|ip| SocketAddr::new(ip, port)));
+        addresses.extend(&presence.addresses);
+    }
+    addresses.dedup();
+    addresses.truncate(ADDRESSES_MAX);
+    addresses
+}
+
 /// Adds this node's listing to its slot, preserving the other listings.
 async fn publish(dht: &AsyncDht, writer: &SlotClient, presence: &Presence) -> Result<(), String> {
     let seen = dht.info().await.public_address();
-    let port = presence.addresses.first().map_or(0, SocketAddr::port);
-    // The public address is reachable if the NAT or cloud firewall forwards the port.
-    let mut addresses: Vec<SocketAddr> = seen
-        .iter()
-        .map(|seen| SocketAddr::new(IpAddr::V4(*seen.ip()), port))
-        .collect();
-    addresses.extend(&presence.addresses);
-    addresses.dedup();
-    addresses.truncate(ADDRESSES_MAX);
+    let addresses = listed_addresses(presence, seen.map(|it| IpAddr::V4(*it.ip())));
     let me = Listing {
         peer: presence.peer,
         addresses,
@@ -331,5 +337,24 @@ mod tests {
         assert!(sealed.len() <= ENTRY_LEN_MAX, "{}", sealed.len());
         assert_eq!(writer.open(&sealed), Some(all));
         assert_eq!(writer.open(&sealed[1..]), None);
+    }
+
+    #[test]
+    fn advertised_addresses_replace_all_others() {
+        let address = |host, port| SocketAddr::from(([192, 0, 2, host], port));
+        let mut presence = Presence {
+            network: "network".into(),
+            peer: PeerId::from_bytes([1; 32]),
+            addresses: vec![address(1, 1)],
+            advertised: Vec::new(),
+            uses_all_interfaces: true,
+        };
+        let seen = Some(address(2, 0).ip());
+        assert_eq!(
+            listed_addresses(&presence, seen),
+            [address(2, 1), address(1, 1)]
+        );
+        presence.advertised = vec![address(3, 3)];
+        assert_eq!(listed_addresses(&presence, seen), [address(3, 3)]);
     }
 }

@@ -23,6 +23,7 @@
 //! | `SMALTI_NETWORK_SECRET`, `SMALTI_ACCEPTED_SECRET`, `SMALTI_NODE_KEY` | a secret |
 //! | the same names followed by `_FILE` | the path of a file that contains the secret |
 //! | `SMALTI_LISTEN`, `SMALTI_PROMETHEUS_ADDR` | `IP:PORT` |
+//! | `SMALTI_ADVERTISE` | one or more `IP:PORT`, separated by commas |
 //! | `SMALTI_DATA_DIR` | a path |
 //! | `SMALTI_BOOTSTRAP` | bootstrap peers, separated by spaces |
 //! | `SMALTI_BOOTSTRAP_WAIT` | a number of seconds |
@@ -155,14 +156,10 @@ impl Variables {
             .split_whitespace();
         let peers: Result<Vec<BootstrapPeer>, _> = peers.map(str::parse).collect();
         let peers = peers.map_err(|error| invalid("SMALTI_BOOTSTRAP", error))?;
-        let tags = self
-            .text("SMALTI_TAG")?
-            .into_iter()
-            .flat_map(|tags| tags.split(','));
-        let tags: Result<Vec<_>, _> = tags.map(list_item).collect();
-        let tags = tags.map_err(|error| invalid("SMALTI_TAG", error))?;
+        let tags: Vec<String> = self.list("SMALTI_TAG")?;
         let mut builder = NetworkBuilder::new(network)
             .with_addresses(self.parse::<SocketAddr>("SMALTI_LISTEN")?)
+            .with_advertised_addresses(self.list::<SocketAddr>("SMALTI_ADVERTISE")?)
             .with_bootstrap(peers)
             .with_discovery(
                 discovery::Config::builder().with_tags(tags.iter().map(String::as_str)),
@@ -235,6 +232,16 @@ impl Variables {
     fn parse<T: FromStr<Err: Display>>(&self, name: &str) -> Result<Option<T>, Error> {
         let value = self.text(name)?.map(str::parse).transpose();
         value.map_err(|error| invalid(name, error))
+    }
+
+    /// Parses a list that is separated by commas.
+    fn list<T: FromStr<Err: Display>>(&self, name: &str) -> Result<Vec<T>, Error> {
+        let parse = |item| {
+            let item = list_item(item).map_err(|error| invalid(name, error))?;
+            item.parse().map_err(|error| invalid(name, error))
+        };
+        let items = self.text(name)?.into_iter().flat_map(|it| it.split(','));
+        items.map(parse).collect()
     }
 
     fn secret(&self, name: &str) -> Result<Option<String>, Error> {

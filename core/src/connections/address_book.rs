@@ -10,7 +10,7 @@ use smalti_base::wire::{HostAddr, PeerAddr};
 use tokio::sync::Notify;
 
 /// The maximum number of announced addresses that are stored per peer.
-const ADDRESSES_PER_PEER_MAX: usize = 8;
+pub(crate) const ADDRESSES_PER_PEER_MAX: usize = 8;
 
 /// The maximum number of peers. If the book is full, each new peer evicts an arbitrary peer. The
 /// addresses of an evicted peer are added again at its next dial.

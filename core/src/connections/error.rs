@@ -1,9 +1,19 @@
 //! The errors of links to peers.
 
 use smalti_base::id::PeerId;
-use smalti_base::wire::{CloseCode, FrameError, HelloError, WireDecodeError};
+use smalti_base::wire::{CloseCode, FrameError, HelloError, PeerAddr, WireDecodeError};
 
 use crate::runtime::{ConnectionError, DialError, StreamError};
+
+/// Describes the addresses that were tried to reach `peer`, for an error message.
+pub(crate) fn describe_attempt(peer: &PeerAddr) -> String {
+    let addresses = peer.addresses.iter().map(ToString::to_string);
+    let tried = Vec::from_iter(addresses.chain(peer.hosts.iter().map(ToString::to_string)));
+    match tried.is_empty() {
+        true => "no address is known".to_owned(),
+        false => format!("tried {}", tried.join(", ")),
+    }
+}
 
 /// An error that prevented a link to a peer from opening, or that ended the link.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -17,11 +17,13 @@ mod relay_fallback;
 mod requests;
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-pub(crate) use address_book::AddressBook;
+pub(crate) use address_book::{ADDRESSES_PER_PEER_MAX, AddressBook};
 pub use error::LinkError;
+pub(crate) use error::describe_attempt;
 use guard::AdmittedConnection;
 pub(crate) use guard::ConnectionGuard;
 pub(crate) use handshake::LocalIdentity;
@@ -42,6 +44,7 @@ use smalti_base::wire::{Alpn, CloseCode, HELLO_TIMEOUT, HelloError, PeerAddr};
 use smalti_consensus::clients::CLIENTS_ALPN;
 use smalti_discovery::BootstrapPeer;
 use smalti_discovery::Catalog;
+use smalti_discovery::paths::is_synthetic;
 use smalti_messaging::functions::FUNCTIONS_ALPN;
 use smalti_messaging::streams::STREAMS_ALPN;
 use tokio::sync::mpsc;
@@ -69,6 +72,8 @@ pub(crate) struct Connections(Arc<ConnectionsShared>);
 struct ConnectionsShared {
     tasks: Tasks,
     endpoint: Arc<dyn Endpoint>,
+    /// The addresses that replace those of the endpoint, if any.
+    advertised: Vec<SocketAddr>,
     local: LocalIdentity,
     addresses: AddressBook,
     liveness: Liveness,
@@ -150,6 +155,7 @@ impl Connections {
     pub(crate) fn start(
         tasks: Tasks,
         endpoint: Arc<dyn Endpoint>,
+        advertised: Vec<SocketAddr>,
         local: LocalIdentity,
         protocols: Protocols,
         relay_requests: mpsc::UnboundedSender<RelayRequest>,
@@ -160,6 +166,7 @@ impl Connections {
             liveness: Liveness::start(&tasks, local.peer, heartbeat_interval),
             tasks,
             endpoint,
+            advertised,
             local,
             addresses: AddressBook::default(),
             table: Mutex::default(),
@@ -176,6 +183,22 @@ impl Connections {
 
     pub(crate) fn addresses(&self) -> &AddressBook {
         &self.0.addresses
+    }
+
+    /// Returns the addresses at which other nodes dial this node.
+    pub(crate) fn local_addresses(&self) -> Vec<SocketAddr> {
+        match self.0.advertised.is_empty() {
+            true => self.0.endpoint.addresses(),
+            false => self.0.advertised.clone(),
+        }
+    }
+
+    /// Returns `peer` with the addresses and host names at which this node dials it directly.
+    pub(crate) fn dialled_addr(&self, peer: PeerId) -> PeerAddr {
+        let known = self.0.addresses.addresses(peer).into_iter();
+        let mut dialled = PeerAddr::new(peer, known.filter(|it| !is_synthetic(it)));
+        dialled.hosts = self.0.addresses.hosts(peer);
+        dialled
     }
 
     /// Returns a receiver of the peers that complete a handshake from now on.

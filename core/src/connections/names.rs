@@ -79,7 +79,8 @@ impl Connections {
         let (mut found, failure) = self.look_up(hosts).await;
         // If the dial accepts any node, skip this node's own addresses unless there are no others.
         // Resolvers list local addresses first, so the node would otherwise always reach itself.
-        let own = self.0.endpoint.addresses();
+        let mut own = self.0.endpoint.addresses();
+        own.extend(&self.0.advertised);
         if peer.is_none() && found.iter().any(|address| !own.contains(address)) {
             found.retain(|address| !own.contains(address));
         }

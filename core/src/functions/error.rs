@@ -9,7 +9,9 @@ use smalti_messaging::datum::{Datum, DecodeError, EncodeError, serde_schema};
 use smalti_messaging::functions::call::Failure;
 use smalti_messaging::functions::{CallRefusal, PAYLOAD_LEN_MAX};
 
+use crate::connections::describe_attempt;
 use crate::encoder::MessageEncoder;
+use smalti_base::wire::PeerAddr;
 
 /// The error type of a function that cannot fail.
 ///
@@ -101,9 +103,12 @@ pub enum CallError<E> {
     /// `Display` prints the value's `Debug` representation, escaped and truncated. `CallError<E>`
     /// therefore implements `Error` for every `E` that implements `Debug`, including `()`.
     Application(E),
-    /// No handler was reachable before the timeout. If the caller requires a ticket, only handlers
-    /// with a valid ticket count. The function has not run.
+    /// No node served the function before the timeout. If the caller requires a ticket, only
+    /// handlers with a valid ticket count. The function has not run.
     Unavailable,
+    /// No handler was reachable before the timeout. The list has up to 8 of the handlers, each with
+    /// the addresses that were tried. The function has not run.
+    Unreachable(Vec<PeerAddr>),
     /// All handlers refused the call. The function has not run.
     Rejected(CallRefusal),
     /// All handlers were at capacity until the timeout. The function has not run.
@@ -162,6 +167,17 @@ impl<E: fmt::Debug> fmt::Display for CallError<E> {
                 write!(f, "the function returned an error: {error}")
             }
             Self::Unavailable => f.write_str("no node that serves the function can be reached"),
+            Self::Unreachable(handlers) => {
+                f.write_str("no node that serves the function can be reached")?;
+                handlers.iter().try_for_each(|handler| {
+                    write!(
+                        f,
+                        "; peer {}: {}",
+                        handler.id.short(),
+                        describe_attempt(handler)
+                    )
+                })
+            }
             Self::Rejected(refusal) => write!(f, "the call was refused: {refusal}"),
             Self::Busy => f.write_str("all handlers are busy"),
             Self::TimedOut => f.write_str("the call has timed out"),
@@ -220,6 +236,7 @@ impl<E> CallError<E> {
             | Self::UnencodableReply(_)
             | Self::Decode(_) => true,
             Self::Unavailable
+            | Self::Unreachable(_)
             | Self::Rejected(_)
             | Self::Busy
             | Self::Encode(_)

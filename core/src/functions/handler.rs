@@ -14,6 +14,7 @@ use smalti_messaging::functions::admission::HandlerLimits;
 use super::handle::Functions;
 use super::serving::{CallContext, ErasedFunction, FunctionServer};
 use super::stats::{HandlerCounters, HandlerStats};
+use crate::task::HandleGuard;
 use crate::tickets::{TicketValidator, Validators};
 
 /// A handle that serves a function until it is dropped.
@@ -38,6 +39,7 @@ pub struct Handler {
     function: FunctionId,
     generation: u64,
     counters: Arc<HandlerCounters>,
+    _handle: HandleGuard,
 }
 
 impl std::fmt::Debug for Handler {
@@ -256,6 +258,7 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
         let counters = server.counters.clone();
         let generation = functions.register(function, server)?;
         Ok(Handler {
+            _handle: functions.0.tasks.open_handle(),
             functions,
             function,
             generation,

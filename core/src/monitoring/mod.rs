@@ -24,6 +24,7 @@ mod openmetrics;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use smalti_base::id::{NetworkId, PeerId};
@@ -37,6 +38,7 @@ use crate::functions::Functions;
 use crate::groups::Groups;
 pub use crate::groups::metrics::{DiskMetrics, GroupMetrics};
 use crate::logs::ExportedLog;
+use crate::meters::Histogram;
 pub use crate::meters::{
     Direction, FunctionMetrics, FunctionRole, HistogramSnapshot, Retained, StreamMetrics,
 };
@@ -68,6 +70,8 @@ pub struct Metrics {
     /// `None` if the node has no data directory.
     pub(crate) store: Option<Store>,
     pub(crate) served_at: Arc<OnceLock<SocketAddr>>,
+    pub(crate) pauses: Arc<Histogram>,
+    pub(crate) orphaned_handles: Arc<AtomicUsize>,
 }
 
 impl std::fmt::Debug for Metrics {
@@ -101,12 +105,21 @@ pub struct MetricsSnapshot {
     /// A lower bound on how far this node's clock is behind the clocks of most other nodes. Zero if
     /// the offset is less than [`max_time_drift`](crate::discovery::Config::max_time_drift).
     pub clock_behind: Duration,
+    /// The periods of at least 0.5 s in which the node's runtime was blocked or its process was
+    /// paused. Each duration can be up to 0.5 s too short.
+    pub pauses: HistogramSnapshot,
+    /// The number of handles that remained after the last [`Network`](crate::Network) was dropped
+    /// without a call of [`shutdown`](crate::Network::shutdown). Zero while the node is running.
+    pub orphaned_handles: usize,
     /// The number of protocol violations by peers.
     pub violations: u64,
     /// The number of refused connections and requests, by reason.
     pub refusals: BTreeMap<RefusalReason, u64>,
     /// The latency of disk writes, including the sync, or `None` without a data directory.
     pub disk_writes: Option<HistogramSnapshot>,
+    /// The number of disk writes that took more than 0.5 s, including the sync, or `None` without a
+    /// data directory.
+    pub slow_syncs: Option<u64>,
     /// The size and the health of the data directory, if the node has one.
     pub disk: Option<DiskMetrics>,
     /// The streams that are open on this node, or were closed in the last five minutes.
@@ -155,9 +168,12 @@ impl Metrics {
                 .into_iter()
                 .collect(),
             clock_behind: self.discovery.clock_behind(),
+            pauses: self.pauses.read(),
+            orphaned_handles: self.orphaned_handles.load(Ordering::Relaxed),
             violations: self.violations(),
             refusals: self.connections.refusals(),
             disk_writes: self.store.as_ref().map(Store::writes),
+            slow_syncs: self.store.as_ref().map(Store::slow_syncs),
             disk: self.groups.disk_metrics(),
             streams: self.streams.metrics(),
             groups: (groups.groups.into_iter())

@@ -87,9 +87,12 @@ impl Collector for SnapshotCollector {
             peers,
             unreachable_bootstrap_peers,
             clock_behind,
+            pauses,
+            orphaned_handles,
             violations,
             refusals,
             disk_writes,
+            slow_syncs,
             disk,
             streams,
             groups,
@@ -122,6 +125,11 @@ impl Collector for SnapshotCollector {
         let help =
             "Whole seconds by which this node's clock is behind most peers, or 0 if less than 10.";
         metrics.gauge("clock_behind_seconds", help, series)?;
+        let help = "Periods in which the runtime was blocked or the process was paused.";
+        metrics.histogram("pause", help, [(no_labels(), pauses)])?;
+        let series = [(no_labels(), *orphaned_handles as u64)];
+        let help = "Handles that remained after the last Network was dropped without a shutdown.";
+        metrics.gauge("orphaned_handles", help, series)?;
         let series = [(no_labels(), *violations)];
         let help = "Protocol violations by peers, each of which closed a connection.";
         metrics.counter("protocol_violations", help, None, series)?;
@@ -132,6 +140,10 @@ impl Collector for SnapshotCollector {
         if let Some(writes) = disk_writes {
             let help = "Latency of durable writes.";
             metrics.histogram("disk_write", help, [(no_labels(), writes)])?;
+        }
+        if let Some(count) = slow_syncs {
+            let help = "Durable writes that took more than 0.5 s.";
+            metrics.counter("disk_slow_syncs", help, None, [(no_labels(), *count)])?;
         }
         if let Some(disk) = disk {
             encode_disk(&mut metrics, disk)?;

@@ -54,6 +54,7 @@ pub struct NetworkBuilder {
     accepted_secrets: Vec<String>,
     is_open: bool,
     addresses: Vec<SocketAddr>,
+    advertised: Vec<SocketAddr>,
     bootstrap_wait: Option<Duration>,
     bootstrap_expect: Option<u32>,
     cache_bytes: Option<u64>,
@@ -99,6 +100,7 @@ impl NetworkBuilder {
             accepted_secrets: Vec::new(),
             is_open: false,
             addresses: Vec::new(),
+            advertised: Vec::new(),
             bootstrap_wait: None,
             bootstrap_expect: None,
             cache_bytes: None,
@@ -242,6 +244,38 @@ impl NetworkBuilder {
     /// By default, the node listens on all interfaces at a free port.
     pub fn with_addresses(mut self, addresses: impl IntoIterator<Item = SocketAddr>) -> Self {
         self.addresses = addresses.into_iter().collect();
+        self
+    }
+
+    /// Sets the addresses at which other nodes dial this node.
+    ///
+    /// By default, a node announces the addresses of its interfaces. Replace them if other nodes
+    /// cannot reach those, for example in a container with a published port. UDP packets to each
+    /// address must be forwarded to the [listen address](Self::with_addresses), whose port may
+    /// differ. Gossip, the DHT and [`Local::addr`](super::Local::addr) use these addresses, whereas
+    /// mDNS still announces the interfaces.
+    ///
+    /// [`build`](Self::build) fails if there are more than 8 addresses, or if one of them has the
+    /// port 0, or an unspecified or multicast IP address.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     builder: smalti::NetworkBuilder,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// // The container runs with `--publish 5000:4433/udp` on the host 192.0.2.7.
+    /// let network = builder
+    ///     .with_addresses(["0.0.0.0:4433".parse()?])
+    ///     .with_advertised_addresses(["192.0.2.7:5000".parse()?])
+    ///     .build()
+    ///     .await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn with_advertised_addresses(
+        mut self,
+        addresses: impl IntoIterator<Item = SocketAddr>,
+    ) -> Self {
+        self.advertised = addresses.into_iter().collect();
         self
     }
 

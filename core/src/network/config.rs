@@ -54,6 +54,9 @@ pub struct Config {
     /// The addresses to listen on, of which the first available one is used.
     /// See [`with_addresses`](super::NetworkBuilder::with_addresses).
     pub listen: Vec<SocketAddr>,
+    /// The addresses at which other nodes dial this node, instead of those of its interfaces.
+    /// See [`with_advertised_addresses`](super::NetworkBuilder::with_advertised_addresses).
+    pub advertise: Vec<SocketAddr>,
     /// The directory for the node's key and durable data.
     /// See [`with_data_dir`](super::NetworkBuilder::with_data_dir).
     pub data_dir: Option<PathBuf>,

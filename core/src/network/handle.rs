@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use smalti_base::id::{NetworkId, PeerId, SecretKey};
 use smalti_base::time::{Duration, Instant};
@@ -18,20 +19,22 @@ use crate::functions::Functions;
 use crate::groups::Groups;
 use crate::monitoring::Metrics;
 use crate::network::Build;
-use crate::runtime::Endpoint;
 use crate::store::Store;
 use crate::streams::Streams;
 use crate::task::SessionTasks;
-use crate::task::Tasks;
 use crate::task::clock::Clock;
+use crate::task::pauses::report_pauses;
 use crate::task::stopped::Stopped;
+use crate::task::{Tasks, warn_limited};
 use crate::watch;
 
 /// A handle to a running node, and the entry point to discovery, streams, functions and groups.
 ///
 /// Clones refer to the same node. When the last clone is dropped, the node shuts down gracefully in
 /// the background. Call [`shutdown`](Self::shutdown) to start the shutdown explicitly and wait for
-/// it. Handles of subsystems, such as [`Discovery`], do not keep the node alive.
+/// it. Other handles, such as collections, streams and [`Discovery`], do not keep the node alive.
+/// The node logs a warning if it was dropped while handles of groups, collections, streams or
+/// functions remain, because those stop working.
 ///
 /// # Examples
 /// ```no_run
@@ -63,10 +66,14 @@ pub(super) struct NetworkInner {
     tasks: Tasks,
     depart: CancellationToken,
     departed: watch::Receiver<bool>,
+    /// Whether the drop of this value has started the shutdown.
+    is_dropped: Arc<AtomicBool>,
 }
 
 impl Drop for NetworkInner {
     fn drop(&mut self) {
+        let is_running = !self.depart.is_cancelled();
+        self.is_dropped.store(is_running, Ordering::Release);
         self.depart.cancel();
     }
 }
@@ -78,7 +85,6 @@ pub(crate) struct NetworkParts {
     pub(crate) secret_key: SecretKey,
     /// See [`Local::has_fresh_key`].
     pub(crate) is_key_fresh: bool,
-    pub(crate) endpoint: Arc<dyn Endpoint>,
     pub(crate) connections: Connections,
     pub(crate) discovery: Discovery,
     pub(crate) streams: Streams,
@@ -173,7 +179,7 @@ impl Network {
             name: parts.name,
             secret_key: parts.secret_key,
             is_key_fresh: parts.is_key_fresh,
-            endpoint: parts.endpoint,
+            connections: parts.connections.clone(),
             depart: depart.clone(),
         };
         let metrics = Metrics {
@@ -185,7 +191,12 @@ impl Network {
             connections: parts.connections.clone(),
             store: parts.store.clone(),
             served_at: Arc::default(),
+            pauses: Arc::default(),
+            orphaned_handles: Arc::default(),
         };
+        let pauses = metrics.pauses.clone();
+        let reporting = report_pauses(parts.tasks.clone(), move |it| pauses.record(it, 1));
+        parts.tasks.spawn("report pauses", reporting);
         let leases = SessionTasks::new(&parts.tasks);
         let supervisor = Supervisor {
             leases: leases.clone(),
@@ -200,6 +211,10 @@ impl Network {
             departure_window: parts.departure_window,
         };
         let requested = depart.clone();
+        let is_dropped = Arc::new(AtomicBool::new(false));
+        let was_dropped = is_dropped.clone();
+        let orphaned = metrics.orphaned_handles.clone();
+        let tasks = parts.tasks.clone();
         // The supervisor is not one of the node's tasks, because it cancels them and waits for
         // them.
         parts.tasks.runtime().spawn(
@@ -207,6 +222,18 @@ impl Network {
             Box::pin(async move {
                 requested.cancelled().await;
                 supervisor.shut_down().await;
+                // The tasks have ended, so the remaining handles belong to the application. It has
+                // also had the time to drop those that it owned together with the `Network`.
+                let handles = tasks.open_handles();
+                if was_dropped.load(Ordering::Acquire) && handles > 0 {
+                    orphaned.store(handles, Ordering::Relaxed);
+                    warn_limited!(
+                        tasks,
+                        handles,
+                        "the last `Network` was dropped while handles remain; the node has shut \
+                         down, so they receive no updates"
+                    );
+                }
                 departed_sender.send_replace(true);
             }),
         );
@@ -223,6 +250,7 @@ impl Network {
             tasks: parts.tasks,
             depart,
             departed,
+            is_dropped,
         }))
     }
 
@@ -442,7 +470,7 @@ pub struct Local {
     name: Option<Arc<str>>,
     secret_key: SecretKey,
     is_key_fresh: bool,
-    endpoint: Arc<dyn Endpoint>,
+    connections: Connections,
     depart: CancellationToken,
 }
 
@@ -466,10 +494,11 @@ impl Local {
         PeerAddr::new(self.id, self.addresses())
     }
 
-    /// Returns the addresses at which the node can be reached.
+    /// Returns the addresses at which the node can be reached. These are the
+    /// [advertised addresses](NetworkBuilder::with_advertised_addresses), if there are any.
     #[must_use]
     pub fn addresses(&self) -> Vec<SocketAddr> {
-        self.endpoint.addresses()
+        self.connections.local_addresses()
     }
 
     /// Waits until the node accepts connections.
@@ -503,5 +532,65 @@ impl std::fmt::Debug for Local {
         f.debug_struct("Local")
             .field("id", &self.id)
             .finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::any::Any;
+
+    use super::*;
+    use crate::GroupKey;
+    use crate::network::isolated_runtime::IsolatedRuntime;
+
+    /// Drops a node whose application retains the result of `open`, and returns the number of
+    /// handles that the node reports.
+    fn orphaned_by(open: impl AsyncFnOnce(&Network) -> Box<dyn Any>) -> usize {
+        let runtime = Arc::new(IsolatedRuntime::default());
+        let network = runtime.node();
+        let _retained = runtime.run(open(&network));
+        let metrics = network.metrics().clone();
+        let mut departed = network.0.departed.clone();
+        drop(network);
+        runtime.run(departed.wait_for(|it| *it)).unwrap();
+        metrics.read().orphaned_handles
+    }
+
+    /// Returns one handle of each kind that a single node can open.
+    async fn open_all(network: &Network) -> Box<dyn Any> {
+        let group = network.groups().with_key(GroupKey::named("group")).join();
+        let leases = crate::leases::Leases::<u8>::builder(network, "locks");
+        let log = crate::logs::Log::<u8>::builder(network, "log");
+        let map = || crate::collections::Map::<u8, u8>::builder(network, "map");
+        let functions = network.functions();
+        let handler = functions.handler::<u8, u8, ()>("echo");
+        let handles: [Box<dyn Any>; 9] = [
+            Box::new(group.await.unwrap()),
+            Box::new(leases.online_writer().await.unwrap()),
+            Box::new(log.online_writer().await.unwrap()),
+            Box::new(map().online_writer().await.unwrap()),
+            Box::new(map().client().await.unwrap()),
+            Box::new(network.streams().produce::<u8>()),
+            Box::new(network.streams().consume::<u8>()),
+            Box::new(handler.serve(async |it, _| Ok(it)).unwrap()),
+            Box::new(functions.caller::<u8, u8, ()>("echo").build()),
+        ];
+        Box::new(handles)
+    }
+
+    #[test]
+    fn a_dropped_node_reports_only_the_handles_that_remain() {
+        assert_eq!(orphaned_by(open_all), 9);
+        let drops_handles = async |network: &Network| {
+            drop(open_all(network).await);
+            Box::new(()) as Box<dyn Any>
+        };
+        assert_eq!(orphaned_by(drops_handles), 0);
+        let shuts_down = async |network: &Network| {
+            let handles = open_all(network).await;
+            network.shutdown().await;
+            handles
+        };
+        assert_eq!(orphaned_by(shuts_down), 0);
     }
 }

@@ -18,6 +18,8 @@ pub struct Presence {
     pub peer: PeerId,
     /// The addresses on which the node listens.
     pub addresses: Vec<SocketAddr>,
+    /// The addresses that replace `addresses` beyond the local link, if any.
+    pub advertised: Vec<SocketAddr>,
     /// Whether the node listens on all interfaces, including those that are added later. If not,
     /// discovery uses only the interfaces of `addresses`.
     pub uses_all_interfaces: bool,

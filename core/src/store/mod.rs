@@ -184,6 +184,11 @@ impl Store {
         self.write_queue.0.writes()
     }
 
+    /// Returns the number of [writes](Self::writes) that a slow disk has delayed.
+    pub(crate) fn slow_syncs(&self) -> u64 {
+        self.write_queue.0.slow_syncs()
+    }
+
     /// Stops repeating writes that fail, so that a failing disk cannot block a shutdown.
     pub(crate) fn stop_retrying(&self) {
         self.write_queue.0.stop_retrying();

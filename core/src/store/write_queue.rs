@@ -5,11 +5,12 @@
 //! thread wake-ups: the blocking thread and the group's thread.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use smalti_base::id::GroupId;
 use smalti_base::sync::IgnorePoison;
-use smalti_base::time::Instant;
+use smalti_base::time::{Duration, Instant};
 use smalti_consensus::{DiskLevel, DiskLimits, Recovered, StorageEngine, StorageError};
 use tokio::sync::Notify;
 
@@ -28,6 +29,10 @@ const ROUND_MAX: usize = 1_024;
 /// The approximate limit on the snapshot bytes that one group writes per round. The snapshot of a
 /// recovery is queued as a whole, and would otherwise delay the writes of other groups.
 const STAGED_PER_ROUND_MAX: usize = 1 << 20;
+
+/// The duration from which a round that writes is reported. Replies to heartbeats wait for pending
+/// writes, so such rounds can cause elections.
+const SLOW_SYNC: Duration = Duration::from_millis(500);
 
 /// A request to the store.
 pub(super) enum StoreRequest {
@@ -73,6 +78,7 @@ pub(super) struct WriteQueue {
     runtime: Arc<dyn Runtime>,
     state: Mutex<WriteQueueState>,
     writes: Histogram,
+    slow_syncs: AtomicU64,
     round_started: Notify,
     /// The space on the disk after the last round.
     pub(super) limits: watch::Sender<DiskLimits>,
@@ -147,6 +153,7 @@ impl WriteQueue {
                 round_started_at: Instant::ZERO,
             }),
             writes: Histogram::default(),
+            slow_syncs: AtomicU64::new(0),
             round_started: Notify::new(),
             limits: watch::Sender::new(DiskLimits::default()),
         })
@@ -196,12 +203,11 @@ impl WriteQueue {
             Ok(()) if round.retries > 0 => tracing::info!("the disk accepts writes again"),
             _ => {}
         }
-        let now = self.runtime.now();
+        let mut jobs = round.jobs.iter();
+        if jobs.any(|job| matches!(job, StoreJob::Write { .. })) {
+            self.record_write(&round);
+        }
         self.update(|state| {
-            let mut jobs = round.jobs.iter();
-            if jobs.any(|job| matches!(job, StoreJob::Write { .. })) {
-                self.writes.record(now.since(state.round_started_at), 1);
-            }
             state.storage = StorageState::Idle(round.storage);
             for (number, error) in &round.failed {
                 if let Some(open) = state.open.get_mut(number) {
@@ -213,6 +219,26 @@ impl WriteQueue {
                 state.fail(error);
             }
         });
+    }
+
+    /// Records the latency of `round`, which has written data and has just ended.
+    fn record_write(&self, round: &Round) {
+        let now = self.runtime.now();
+        let started_at = self.lock().round_started_at;
+        let duration = now.since(started_at);
+        self.writes.record(duration, 1);
+        // Errors and pauses have their own warnings, and the speed of the disk is not their cause.
+        if duration > SLOW_SYNC
+            && round.retries == 0
+            && !self.tasks.pauses().has_paused_since(started_at, now)
+        {
+            self.slow_syncs.fetch_add(1, Ordering::Relaxed);
+            warn_limited!(
+                self.tasks,
+                ?duration,
+                "slow disk sync; durable groups may lose their leaders and leases"
+            );
+        }
     }
 
     fn retry(self: &Arc<Self>, mut round: Round) {
@@ -228,6 +254,11 @@ impl WriteQueue {
     /// See [`Store::writes`](super::Store::writes).
     pub(super) fn writes(&self) -> HistogramSnapshot {
         self.writes.read()
+    }
+
+    /// See [`Store::slow_syncs`](super::Store::slow_syncs).
+    pub(super) fn slow_syncs(&self) -> u64 {
+        self.slow_syncs.load(Ordering::Relaxed)
     }
 
     /// Returns the start time of the current round, or `None` if the storage is idle.

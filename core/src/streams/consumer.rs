@@ -35,6 +35,7 @@ use crate::discovery::PeerCondition;
 use crate::discovery::PeerPredicate;
 use crate::meters::Direction;
 use crate::runtime::Runtime;
+use crate::task::HandleGuard;
 use crate::task::Tasks;
 use crate::task::events::{BACKLOG, Events};
 use crate::task::stopped::Stopped;
@@ -88,6 +89,7 @@ pub struct Consumer<D> {
     /// Cancelled to close the consumer.
     pub(super) close: CancellationToken,
     runtime: Arc<dyn Runtime>,
+    _handle: HandleGuard,
     message: PhantomData<fn() -> D>,
 }
 
@@ -418,6 +420,7 @@ pub(super) struct ConsumerParts {
     /// The initial position.
     pub(super) position: Position,
     pub(super) skips_undecodable: bool,
+    handle: HandleGuard,
 }
 
 impl<D> From<ConsumerParts> for Consumer<D> {
@@ -431,6 +434,7 @@ impl<D> From<ConsumerParts> for Consumer<D> {
             runtime,
             position,
             skips_undecodable,
+            handle,
         } = parts;
         let (current, message) = (None, PhantomData);
         Self {
@@ -444,6 +448,7 @@ impl<D> From<ConsumerParts> for Consumer<D> {
             events,
             close,
             runtime,
+            _handle: handle,
             message,
         }
     }
@@ -834,6 +839,7 @@ impl Streams {
             runtime: self.0.tasks.runtime().clone(),
             position: Position::default(),
             skips_undecodable: true,
+            handle: self.0.tasks.open_handle(),
         }
     }
 

@@ -181,7 +181,7 @@ impl Streams {
                 && let Some(registered) = registry.producers.get(&stream.stream)
                 && let Some(handle) = registered.handle.upgrade()
             {
-                stream.retained = handle.0.fanout.retained();
+                stream.retained = handle.core.fanout.retained();
             }
         }
         streams

@@ -85,7 +85,7 @@ pub struct Producer<D> {
 
 impl<D: Datum> Producer<D> {
     fn new(handle: Arc<ProducerGuard>) -> Self {
-        let core = handle.0.clone();
+        let core = handle.core.clone();
         Self {
             sender: core.senders.fetch_add(1, Ordering::Relaxed),
             core,
@@ -864,7 +864,7 @@ impl Streams {
             },
         );
         let state = core.folding.as_ref().map(|folding| folding.digest);
-        let handle = Arc::new(ProducerGuard(core));
+        let handle = ProducerGuard::new(core, &self.0.tasks);
         let registered = RegisteredProducer {
             schema,
             type_id: TypeId::of::<D>(),
@@ -907,6 +907,6 @@ impl Streams {
         let core = self.core(D::stream_id(), &empty_config, ended.downgrade());
         core.fanout.close();
         core.table.end(reason);
-        Producer::new(Arc::new(ProducerGuard(core)))
+        Producer::new(ProducerGuard::new(core, &self.0.tasks))
     }
 }

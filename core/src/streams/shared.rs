@@ -22,14 +22,27 @@ use super::subscription_table::SubscriptionTable;
 use crate::encoder::MessageEncoder;
 use crate::runtime::Runtime;
 use crate::task::stopped::Stopped;
+use crate::task::{HandleGuard, Tasks};
 use crate::watch;
 
 /// Keeps a producer open. The producer starts to drain when its last handle is dropped.
-pub(super) struct ProducerGuard(pub(super) Arc<ProducerCore>);
+pub(super) struct ProducerGuard {
+    pub(super) core: Arc<ProducerCore>,
+    _handle: HandleGuard,
+}
+
+impl ProducerGuard {
+    pub(super) fn new(core: Arc<ProducerCore>, tasks: &Tasks) -> Arc<Self> {
+        Arc::new(Self {
+            core,
+            _handle: tasks.open_handle(),
+        })
+    }
+}
 
 impl Drop for ProducerGuard {
     fn drop(&mut self) {
-        self.0.retire.cancel();
+        self.core.retire.cancel();
     }
 }
 

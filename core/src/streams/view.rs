@@ -23,6 +23,7 @@ use super::inbox::Delivery;
 use super::subscription::Subscription;
 use super::subscription_table::SubscriptionTable;
 use crate::runtime::{Runtime, run_blocking};
+use crate::task::HandleGuard;
 use crate::task::condition::Condition;
 use crate::task::events::Events;
 use crate::task::stopped::Stopped;
@@ -86,11 +87,14 @@ impl<S> ViewStates<S> {
 }
 
 /// Closes the underlying consumer when it is dropped.
-struct ViewCloseGuard(CancellationToken);
+struct ViewCloseGuard {
+    close: CancellationToken,
+    _handle: HandleGuard,
+}
 
 impl Drop for ViewCloseGuard {
     fn drop(&mut self) {
-        self.0.cancel();
+        self.close.cancel();
     }
 }
 
@@ -327,7 +331,10 @@ impl<D: Datum, S: Fold<D>> ViewBuilder<D, S> {
             changes,
             table: consumer.table.clone(),
             events: consumer.events.clone(),
-            _close_guard: Arc::new(ViewCloseGuard(consumer.close.clone())),
+            _close_guard: Arc::new(ViewCloseGuard {
+                close: consumer.close.clone(),
+                _handle: tasks.open_handle(),
+            }),
         };
         let runtime = tasks.runtime().clone();
         let following = follow::<D, S>(runtime, consumer, states, changed);

@@ -7,6 +7,7 @@ pub(crate) mod driver;
 pub(crate) mod events;
 pub(crate) mod future_set;
 pub(crate) mod log_limit;
+pub(crate) mod pauses;
 mod race;
 pub mod select;
 mod sessions;
@@ -18,7 +19,7 @@ pub mod watch;
 pub(crate) use self::log_limit::warn_limited;
 pub(crate) use self::race::race;
 pub(crate) use self::sessions::SessionTasks;
-pub(crate) use self::tasks::{Tasks, is_task_panicking};
+pub(crate) use self::tasks::{HandleGuard, Tasks, is_task_panicking};
 
 /// Awaits `future` if there is one, and otherwise never completes.
 pub(crate) async fn optional<F: Future>(future: Option<F>) -> F::Output {

@@ -9,6 +9,7 @@ use smalti_base::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::log_limit::{Callsite, LogLimits};
+use super::pauses::Pauses;
 use super::{optional, race};
 use crate::runtime::{BoxFuture, Runtime};
 use crate::watch;
@@ -49,7 +50,21 @@ pub(crate) struct Tasks {
     cancelled: CancellationToken,
     running: Arc<TaskCounter>,
     /// Shared by all owners of a node.
-    log_limits: Arc<LogLimits>,
+    node: Arc<NodeMonitors>,
+}
+
+/// The state from which a node derives its warnings.
+#[derive(Default)]
+struct NodeMonitors {
+    log_limits: LogLimits,
+    pauses: Pauses,
+    /// Each [`HandleGuard`] has a clone.
+    handles: Arc<()>,
+}
+
+/// A guard that counts as an open handle of the node until it is dropped.
+pub(crate) struct HandleGuard {
+    _counted: Arc<()>,
 }
 
 /// The number of running tasks of an owner and its descendants.
@@ -84,7 +99,7 @@ impl Tasks {
             runtime,
             cancelled: CancellationToken::new(),
             running: TaskCounter::new(None),
-            log_limits: Arc::default(),
+            node: Arc::default(),
         }
     }
 
@@ -95,7 +110,7 @@ impl Tasks {
             runtime: self.runtime.clone(),
             cancelled: self.cancelled.child_token(),
             running: TaskCounter::new(Some(self.running.clone())),
-            log_limits: self.log_limits.clone(),
+            node: self.node.clone(),
         }
     }
 
@@ -105,7 +120,23 @@ impl Tasks {
 
     /// Applies the rate limit of [`warn_limited`](super::warn_limited).
     pub(crate) fn admit_log(&self, callsite: Callsite) -> Option<u64> {
-        self.log_limits.admit(self.runtime.now(), callsite)
+        self.node.log_limits.admit(self.runtime.now(), callsite)
+    }
+
+    pub(crate) fn pauses(&self) -> &Pauses {
+        &self.node.pauses
+    }
+
+    /// Returns the guard for a handle that stops working when the node shuts down.
+    pub(crate) fn open_handle(&self) -> HandleGuard {
+        HandleGuard {
+            _counted: self.node.handles.clone(),
+        }
+    }
+
+    /// Returns the number of [`HandleGuard`]s of the node.
+    pub(crate) fn open_handles(&self) -> usize {
+        Arc::strong_count(&self.node.handles) - 1
     }
 
     /// Spawns `task`. If the owner is cancelled, the task is dropped at its current await point.

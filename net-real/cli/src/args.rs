@@ -560,6 +560,19 @@ pub(crate) struct NodeArguments {
     #[command(flatten)]
     pub(crate) key: NodeKey,
 
+    /// Announce this address instead of those of the interfaces
+    ///
+    /// Use this option if other nodes reach the node through a forwarded port, such as the
+    /// published port of a container. Repeat the option, or separate addresses with commas.
+    #[arg(
+        long,
+        env = "SMALTI_ADVERTISE",
+        value_name = "IP:PORT",
+        value_delimiter = ',',
+        value_parser = |text: &str| text.trim().parse::<SocketAddr>()
+    )]
+    pub(crate) advertise: Vec<SocketAddr>,
+
     /// Confirm that the network intentionally has no secret
     ///
     /// Any host that knows or guesses the name of an open network can join it. Without this flag, a

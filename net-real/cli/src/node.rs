@@ -13,7 +13,9 @@ pub(crate) async fn run(arguments: NodeArguments) -> Result<(), Failure> {
     let config = Config::builder()
         .with_bootstrap(arguments.bootstrap)
         .with_tags(arguments.tag);
-    let mut builder = configure(&arguments.common).with_discovery(config);
+    let mut builder = configure(&arguments.common)
+        .with_advertised_addresses(arguments.advertise)
+        .with_discovery(config);
     if let Some(key) = arguments.key.get() {
         builder = builder.with_secret_key(key);
     }

@@ -112,6 +112,21 @@ async fn a_node_starts_from_variables() {
 }
 
 #[tokio::test]
+async fn advertised_addresses_replace_those_of_the_interfaces() {
+    let builder = NetworkBuilder::from_vars([
+        ("SMALTI_NETWORK", "advertised"),
+        ("SMALTI_LISTEN", "127.0.0.1:0"),
+        ("SMALTI_ADVERTISE", "127.0.0.1:1, [::1]:2"),
+        ("SMALTI_NO_AUTO_BOOTSTRAP", "true"),
+    ]);
+    let network = builder.unwrap().build().await.unwrap();
+    let expected = ["127.0.0.1:1", "[::1]:2"].map(|it| it.parse().unwrap());
+    assert_eq!(network.local().addresses(), expected);
+    assert_eq!(network.discovery().me().addresses(), expected);
+    network.shutdown().await;
+}
+
+#[tokio::test]
 async fn the_host_name_is_known() {
     let name = QuicRuntime::new().host_name().unwrap();
     assert!(!name.is_empty() && name == name.trim(), "{name:?}");
@@ -131,6 +146,7 @@ fn an_error_names_the_variable_and_hides_the_secret() {
         ("SMALTI_NODE_KEY", "hunter2"),
         ("SMALTI_NODE_KEY_FILE", "/dev/null"),
         ("SMALTI_LISTEN", "4433"),
+        ("SMALTI_ADVERTISE", "192.0.2.1:1,host:1"),
         ("SMALTI_BOOTSTRAP", "host:1 host"),
         ("SMALTI_BOOTSTRAP", "a:1,b:1,c:1"),
         ("SMALTI_TAG", "a b"),

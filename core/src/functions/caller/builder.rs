@@ -211,6 +211,7 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
             running: Arc::new(Semaphore::new(RUNNING_MAX)),
             pool: functions.pool(function),
             state: Mutex::default(),
+            _handle: functions.0.tasks.open_handle(),
             functions,
         })
     }

@@ -7,17 +7,17 @@ mod shared;
 mod transfer;
 mod when;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::marker::PhantomData;
 use std::sync::Arc;
 
 pub use builder::CallerBuilder;
 use bytes::Bytes;
 pub use replies::Replies;
-use smalti_base::id::Digest;
+use smalti_base::id::{Digest, PeerId};
 use smalti_base::time::{Duration, Instant};
 use smalti_messaging::datum::Datum;
-use smalti_messaging::functions::call::{CallOptions, Failure, Router, RouterAction};
+use smalti_messaging::functions::call::{AttemptError, CallOptions, Failure, Router, RouterAction};
 use smalti_messaging::functions::{CallRefusal, METADATA_LEN_MAX, metadata_len};
 pub use when::CallerConditions;
 
@@ -33,6 +33,9 @@ use crate::task::stopped::Stopped;
 
 /// The default timeout of a call.
 const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The maximum number of handlers that [`CallError::Unreachable`] lists.
+const LISTED_HANDLERS_MAX: usize = 8;
 
 /// Calls a function on any node that serves it, including this node. Clones are cheap.
 ///
@@ -275,22 +278,35 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
             metadata,
             is_streaming,
         };
-        match route(core, begun, options, &contents).await {
+        let mut unreachable = BTreeSet::new();
+        match route(core, begun, options, &contents, &mut unreachable).await {
             Ok(answered) => {
                 span.end(answered.outcome());
                 Ok(ReplyReader::new(answered))
             }
-            Err(failure) => Err(core.fail(failure, span)),
+            Err(failure) => Err(match core.fail(failure, span) {
+                CallError::Unavailable if !unreachable.is_empty() => {
+                    let connections = &core.functions.0.connections;
+                    let handlers = unreachable.into_iter().take(LISTED_HANDLERS_MAX);
+                    CallError::Unreachable(
+                        handlers.map(|it| connections.dialled_addr(it)).collect(),
+                    )
+                }
+                error => error,
+            }),
         }
     }
 }
 
 /// Makes attempts until a handler answers or the router fails the call.
+///
+/// Adds the handlers that it fails to reach to `unreachable`.
 async fn route(
     core: &Arc<CallerCore>,
     begun: Instant,
     options: CallOptions,
     contents: &transfer::CallContents,
+    unreachable: &mut BTreeSet<PeerId>,
 ) -> Result<transfer::AnsweredAttempt, Failure> {
     let permit = core.permit(options.deadline).await.ok_or(Failure::Busy)?;
     let mut router = Router::new(options, &mut core.pool());
@@ -338,7 +354,12 @@ async fn route(
         match result {
             // Dropping the other attempts cancels them.
             Ok(answered) => return Ok(answered.holding(permit)),
-            Err(error) => router.report(core.now(), &mut core.pool(), &attempt, error),
+            Err(error) => {
+                if matches!(error, AttemptError::Unreachable) {
+                    unreachable.insert(attempt.peer);
+                }
+                router.report(core.now(), &mut core.pool(), &attempt, error);
+            }
         }
     }
 }

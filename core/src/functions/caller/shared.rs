@@ -20,6 +20,7 @@ use crate::functions::{CallError, Functions};
 use crate::meters::FunctionMeter;
 use crate::observer::{Outcome, Span};
 use crate::runtime::coop::Budgeted;
+use crate::task::HandleGuard;
 use crate::task::stopped::Stopped;
 use crate::tickets::Gate;
 
@@ -38,6 +39,7 @@ pub(super) struct CallerCore {
     pub(super) running: Arc<Semaphore>,
     pub(super) pool: Arc<Mutex<Pool>>,
     pub(super) state: Mutex<Arc<KnownHandlers>>,
+    pub(super) _handle: HandleGuard,
 }
 
 #[derive(Default)]

@@ -20,6 +20,7 @@ use crate::groups::status::generation_changes::GenerationChanges;
 use crate::groups::worker::inbox::{Event, LeaveRequest};
 use crate::runtime::oneshot;
 use crate::store::events::reader::EventStore;
+use crate::task::HandleGuard;
 use crate::tickets::Gate;
 use crate::watch;
 
@@ -30,13 +31,18 @@ pub(in crate::groups) struct Membership {
     /// A copy whose queue has the command timeout of this handle.
     member: LocalMember,
     pub(super) claim: Claim,
+    _handle: HandleGuard,
 }
 
 impl Membership {
     pub(super) fn new(member: &LocalMember, claim: Claim, timeout: Duration) -> Arc<Self> {
         let mut member = member.clone();
         member.queue = member.queue.with_timeout(timeout);
-        Arc::new(Self { member, claim })
+        Arc::new(Self {
+            _handle: member.tasks.open_handle(),
+            member,
+            claim,
+        })
     }
 }
 

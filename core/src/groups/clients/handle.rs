@@ -30,6 +30,7 @@ use crate::groups::{
     GroupCredentials, GroupStatus, Groups, Queried, QueryError, ReadAnswer, ReadMode, StateMachine,
 };
 use crate::runtime::{BoxFuture, oneshot};
+use crate::task::HandleGuard;
 use crate::watch;
 
 /// The size in bytes of the encoded bounds for which a watch occupies one slot.
@@ -71,6 +72,7 @@ struct ClientShared {
     signature: UniqueId,
     allows_stale: bool,
     _closing: DropGuard,
+    _handle: HandleGuard,
 }
 
 impl AsRef<CommandQueue> for ClientShared {
@@ -141,13 +143,15 @@ impl ClientOptions {
                     true => ErrorKind::PermissionDenied,
                     false => ErrorKind::Unavailable,
                 };
-                let (name, reason) = (&queue.name, decided.explain());
+                let name = &queue.name;
+                let reason = decided.explain(&groups.0.connections);
                 return Err(Error::new(
                     kind,
                     format!("failed to connect to '{name}': {reason}"),
                 ));
             };
             Ok(Gateway(Arc::new(ClientShared {
+                _handle: groups.tasks().open_handle(),
                 groups,
                 credentials,
                 queue,

@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::search::{AttachedMember, MemberSearch, SearchEvent};
 use super::server::{queue, receive};
 use crate::connections::LinkError;
+use crate::connections::{Connections, describe_attempt};
 use crate::groups::worker::calls::PendingCalls;
 use crate::groups::worker::inbox::Event;
 use crate::groups::{CommandQueue, GroupStatus, QueryError, Stopped};
@@ -70,11 +71,15 @@ pub(super) struct ClientState {
 
 impl ClientState {
     /// Returns why the client has no result.
-    pub(super) fn explain(&self) -> String {
+    pub(super) fn explain(&self, connections: &Connections) -> String {
         let failures = self.failures.iter().take(FAILURES_MAX);
         let failures = Vec::from_iter(failures.map(|(peer, end)| match end {
             // The usual cause is a wrong key on this node, and not a faulty member.
             FollowEnd::Violation(reason) => format!("peer {}: {reason}", peer.short()),
+            FollowEnd::Lost | FollowEnd::Stalled => {
+                let attempt = describe_attempt(&connections.dialled_addr(*peer));
+                format!("peer {}: {end} ({attempt})", peer.short())
+            }
             end => format!("peer {}: {end}", peer.short()),
         }));
         match (self.gateway, failures.is_empty()) {
@@ -330,7 +335,10 @@ impl ClientWorker {
         while let Some((id, answer)) = self.machine.poll_answer() {
             let answer = answer.map_err(|failure| match failure {
                 ReadFailure::Busy => QueryError::Busy,
-                ReadFailure::TimedOut => QueryError::Unreachable(self.state.borrow().explain()),
+                ReadFailure::TimedOut => {
+                    let connections = &self.search.target.groups.0.connections;
+                    QueryError::Unreachable(self.state.borrow().explain(connections))
+                }
                 ReadFailure::Invalid(reason) => QueryError::Invalid(reason),
             });
             // The caller may have dropped its future.

@@ -38,6 +38,9 @@ impl NetworkBuilder {
         if self.addresses.is_empty() {
             self.addresses = config.listen;
         }
+        if self.advertised.is_empty() {
+            self.advertised = config.advertise;
+        }
         self.zone = self.zone.or(config.zone);
         self.data_dir = self.data_dir.or(config.data_dir);
         self.bootstrap_wait = self.bootstrap_wait.or(config.bootstrap_wait);
@@ -78,7 +81,7 @@ mod tests {
             "data_dir": "data", "bootstrap_wait": "1m 500ms", "bootstrap_expect": 3, "dht": true,
             "relay": true, "relay_mode": { "only": [operator] }, "prometheus_addr": "127.0.0.1:2",
             "operators": [operator], "discovery": { "max_rtt": "80ms" },
-            "bonds": { "handshake_timeout": "9s" },
+            "bonds": { "handshake_timeout": "9s" }, "advertise": ["192.0.2.1:3"],
         }));
         assert!(!format!("{config:?}").contains("hunter"));
         assert_eq!(config.bonds.handshake_timeout, Duration::from_secs(9));
@@ -95,6 +98,7 @@ mod tests {
         assert!(builder.is_open && builder.uses_dht && builder.is_relay);
         assert_eq!(builder.addresses[0].port(), 1);
         assert_eq!(builder.prometheus_addr.unwrap().port(), 2);
+        assert_eq!(builder.advertised[0].port(), 3);
         assert_eq!(builder.data_dir, Some("data".into()));
         assert_eq!(builder.bootstrap_wait, Some(Duration::from_millis(60_500)));
         assert_eq!(builder.bootstrap_expect, Some(3));
@@ -189,6 +193,22 @@ mod tests {
         let network = build(3).unwrap();
         let group = runtime.run(network.groups().with_key(GroupKey::named("a")).join());
         assert_eq!(group.unwrap().config().max_voters, 3);
+    }
+
+    #[test]
+    fn advertised_addresses_must_be_dialable() {
+        let runtime = Arc::new(IsolatedRuntime::default());
+        for (addresses, expected) in [
+            (vec!["0.0.0.0:1"], "cannot be dialled"),
+            (vec!["192.0.2.1:1", "192.0.2.1:0"], "cannot be dialled"),
+            (vec!["[ff02::1]:1"], "cannot be dialled"),
+            (vec!["192.0.2.1:1"; 9], "exceed the maximum of 8"),
+        ] {
+            let config = parse(json!({ "advertise": addresses }));
+            let builder = NetworkBuilder::new("test").with_config(config);
+            let error = runtime.run(builder.build_on(runtime.clone())).unwrap_err();
+            assert!(error.to_string().contains(expected), "{error}");
+        }
     }
 
     #[test]

@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use super::NetworkBuilder;
 use crate::admin::inspection::InspectionSources;
 use crate::admin::protocol::AdminProtocol;
-use crate::connections::{Connections, Listener, LocalIdentity, Protocols};
+use crate::connections::{ADDRESSES_PER_PEER_MAX, Connections, Listener, LocalIdentity, Protocols};
 use crate::discovery::known_peers::{self, KnownPeers};
 use crate::discovery::ticket_store::TicketProtocol;
 use crate::groups::{BondLinks, Registrations, SkippedEntries};
@@ -111,6 +111,7 @@ impl NetworkBuilder {
         let connections = Connections::start(
             tasks.clone(),
             endpoint.clone(),
+            self.advertised.clone(),
             local,
             protocols,
             relay_requests,
@@ -121,7 +122,7 @@ impl NetworkBuilder {
             secret_key: state.secret_key.clone(),
             name: name.clone(),
             incarnation,
-            addresses: endpoint.addresses(),
+            addresses: connections.local_addresses(),
             wall: runtime.wall(),
         };
         let departure_window = config.graceful_departure_window;
@@ -148,15 +149,15 @@ impl NetworkBuilder {
             .map(|disk| KnownPeers::start(&tasks, disk, remembered, &discovery));
         // Other nodes can list this node by its address alone only if the port is fixed and the
         // network has a secret. Without a secret, a bootstrap entry must include the id.
-        let has_fixed_port = self.addresses.iter().any(|it| it.port() != 0);
+        let configured = || self.addresses.iter().chain(&self.advertised);
+        let has_fixed_port = configured().any(|it| it.port() != 0);
         let is_listed_by_address = has_fixed_port && self.network_secret.is_some();
         let creation = groups::CreationSetup {
             list: bootstrap,
             wait: self.bootstrap_wait,
             expect: self.bootstrap_expect,
             may_have_been_listed: !state.is_key_new || is_listed_by_address,
-            is_loopback: !self.addresses.is_empty()
-                && self.addresses.iter().all(|it| it.ip().is_loopback()),
+            is_loopback: !self.addresses.is_empty() && configured().all(|it| it.ip().is_loopback()),
             listener: listeners.registrations,
             local_discovery,
             disk: state.disk.clone(),
@@ -202,16 +203,15 @@ impl NetworkBuilder {
             functions: functions.clone(),
         };
         admin::start(&tasks, inspected, self.operators, listeners.admin);
-        tasks.spawn(
-            "announce addresses",
-            discovery.clone().announce_addresses(endpoint.clone()),
-        );
+        if self.advertised.is_empty() {
+            let announcing = discovery.clone().announce_addresses(endpoint);
+            tasks.spawn("announce addresses", announcing);
+        }
         Ok(NetworkParts {
             network: self.network,
             name,
             secret_key: state.secret_key,
             is_key_fresh: self.secret_key.is_none() && self.data_dir.is_none(),
-            endpoint,
             connections,
             discovery,
             streams,
@@ -241,6 +241,7 @@ impl NetworkBuilder {
             .validate()
             .map_err(|error| context("invalid consensus settings", error))?;
         self.naming.validate()?;
+        self.validate_advertised()?;
         self.validate_secrets()?;
         match config.bootstrap.iter().find(|peer| peer.id.is_none()) {
             Some(peer) if self.network_secret.is_none() => Err(invalid_input(format!(
@@ -249,6 +250,25 @@ impl NetworkBuilder {
             ))),
             _ => Ok(config),
         }
+    }
+
+    fn validate_advertised(&self) -> Result<(), Error> {
+        let count = self.advertised.len();
+        if count > ADDRESSES_PER_PEER_MAX {
+            return Err(invalid_input(format!(
+                "{count} advertised addresses exceed the maximum of {ADDRESSES_PER_PEER_MAX}"
+            )));
+        }
+        for address in &self.advertised {
+            let ip = address.ip().to_canonical();
+            if address.port() == 0 || ip.is_unspecified() || ip.is_multicast() {
+                return Err(invalid_input(format!(
+                    "the advertised address {address} cannot be dialled; set the IP address and \
+                     the port at which other nodes reach this node"
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Opens the data directory, if any, and adds the peers of the previous run to `config`.
@@ -323,6 +343,7 @@ impl NetworkBuilder {
             network: self.network,
             peer: secret_key.peer_id(),
             addresses: endpoint.addresses(),
+            advertised: self.advertised.clone(),
             uses_all_interfaces: self.addresses.iter().all(|it| it.ip().is_unspecified()),
         };
         let lacks_address = |peer: &BootstrapPeer| !peer.has_address();

@@ -2,6 +2,7 @@
 
 mod functions;
 mod leases;
+mod local_causes;
 mod local_delivery;
 mod local_discovery;
 mod locks;
