@@ -14,6 +14,10 @@ use smalti_base::value::{self, DecodeError, EncodeError};
 
 use super::collection::{Key, Value};
 
+/// The bytes that a shared element occupies apart from its fields and their contents: the reference
+/// counts, and the allocator's headers and padding for the element and for one buffer.
+pub(crate) const SHARED_OVERHEAD: usize = 48;
+
 /// The object-safe interface of a [`Value`].
 pub trait Element: Any + Send + Sync {
     /// Returns whether `other` has the same type and is equal.
@@ -282,6 +286,15 @@ impl<I: UpcastElement + ?Sized> ErasedElement<I> {
     /// Returns whether the element is stored inline, so that handling it runs no application code.
     pub(super) const fn is_plain(&self) -> bool {
         matches!(self, Self::Plain(_))
+    }
+
+    /// Returns the approximate bytes that the element occupies on the heap, in addition to its
+    /// encoded size.
+    pub(crate) fn overhead(&self) -> usize {
+        match self {
+            Self::Plain(_) => 0,
+            Self::Shared(element) => SHARED_OVERHEAD + size_of_val(&**element),
+        }
     }
 
     /// Returns the element as a trait object.

@@ -8,9 +8,20 @@ use smalti_consensus::Index;
 /// The maximum number of retained changes.
 const CHANGES_MAX: usize = 16_384;
 
-/// The maximum size of the retained changes, in bytes. The changes of one command are charged at
-/// their encoded size or at the size of the command, whichever is larger.
+/// The maximum memory of the retained changes, in bytes.
 const BYTES_MAX: usize = 16 << 20;
+
+/// The bytes that an entry occupies apart from its changes: two allocations and a slot in the queue.
+const ENTRY_OVERHEAD: usize = 96;
+
+/// The approximate memory that a change refers to, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ChangeSize {
+    /// The encoded size of the elements, or zero if the command contains them.
+    pub(crate) encoded: usize,
+    /// The memory that the elements occupy in addition to their encoded size.
+    pub(crate) overhead: usize,
+}
 
 /// The changes that one command made.
 #[derive(Debug)]
@@ -30,20 +41,23 @@ pub struct HistoryEntry<T> {
 #[derive(Debug)]
 pub struct ChangeCollector<T> {
     changes: Vec<T>,
-    size_of_change: fn(&T) -> usize,
+    size_of_change: fn(&T) -> ChangeSize,
     /// The total size of the changes.
-    bytes: usize,
+    size: ChangeSize,
     /// Whether the changes have exceeded the limits of the history.
     has_overflowed: bool,
 }
 
 impl<T> ChangeCollector<T> {
     /// Creates an empty collector. `size_of_change` returns the size of a change.
-    pub(super) const fn new(size_of_change: fn(&T) -> usize) -> Self {
+    pub(super) const fn new(size_of_change: fn(&T) -> ChangeSize) -> Self {
         Self {
             changes: Vec::new(),
             size_of_change,
-            bytes: 0,
+            size: ChangeSize {
+                encoded: 0,
+                overhead: 0,
+            },
             has_overflowed: false,
         }
     }
@@ -54,13 +68,15 @@ impl<T> ChangeCollector<T> {
             return;
         }
         let change = change();
-        self.bytes += (self.size_of_change)(&change);
+        let size = (self.size_of_change)(&change);
+        self.size.encoded += size.encoded;
+        self.size.overhead += size.overhead + size_of::<T>();
         // Most commands have one change, and the history would have to shrink a longer vector.
         if self.changes.is_empty() {
             self.changes.reserve_exact(1);
         }
         self.changes.push(change);
-        if self.changes.len() > CHANGES_MAX || self.bytes > BYTES_MAX {
+        if self.changes.len() > CHANGES_MAX || self.size.encoded > BYTES_MAX {
             self.has_overflowed = true;
             self.changes = Vec::new();
         }
@@ -118,9 +134,10 @@ impl<T> History<T> {
         if collector.has_overflowed {
             self.skip(Some(index));
         } else {
-            // Charge the larger of the two sizes, so that the history never retains more memory
-            // than it accounts for.
-            self.push(index, bytes.max(collector.bytes), collector.changes);
+            // The elements are either in the command, or the changes have counted them.
+            let encoded = bytes.max(collector.size.encoded);
+            let memory = ENTRY_OVERHEAD + encoded + collector.size.overhead;
+            self.push(index, memory, collector.changes);
         }
     }
 
@@ -226,6 +243,8 @@ impl<T> History<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::contents::AnyChange;
+    use crate::value::AnyValue;
 
     fn history(indexes: &[u64]) -> History<u64> {
         let mut history = History::new();
@@ -267,12 +286,15 @@ mod tests {
     #[test]
     fn changes_beyond_the_limit_are_not_constructed() {
         let mut created = 0;
-        let mut collector = ChangeCollector::new(|_| 1 << 20);
+        let mut collector = ChangeCollector::new(|_| ChangeSize {
+            encoded: 1 << 20,
+            overhead: 0,
+        });
         for _ in 0..100 {
             collector.push(|| created += 1);
         }
         assert_eq!(created, (BYTES_MAX >> 20) + 1);
-        let mut few = ChangeCollector::new(|_| 0);
+        let mut few = ChangeCollector::new(|_| ChangeSize::default());
         few.push(|| ());
         let mut history = History::new();
         history.record(Index(1), 1, few);
@@ -282,6 +304,28 @@ mod tests {
             (history.above(Index(1)), history.above(Index(2))),
             (None, Some(history.end()))
         );
+    }
+
+    #[test]
+    fn changes_are_charged_for_their_memory() {
+        let charge = |value: fn() -> AnyValue| {
+            let mut collector = ChangeCollector::new(AnyChange::retained_size);
+            for _ in 0..100 {
+                collector.push(|| AnyChange::Cell(Some(value())));
+            }
+            let mut history = History::new();
+            history.record(Index(1), 100, collector);
+            history.bytes / 100
+        };
+        let inline = charge(|| AnyValue::new(0_u8));
+        assert!(inline >= size_of::<AnyChange>());
+        assert!(charge(|| AnyValue::new(String::new())) >= inline + size_of::<String>());
+        // A struct is stored both decoded and as its writer's bytes.
+        let decoded = charge(|| {
+            let bytes = AnyValue::new(("x".repeat(1_000),)).to_bytes();
+            AnyValue::written::<(String,)>(&bytes)
+        });
+        assert!(decoded >= inline + 1_000);
     }
 
     #[test]

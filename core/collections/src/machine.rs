@@ -17,9 +17,6 @@ use super::history::{ChangeCollector, History};
 use super::leases::LeaseTable;
 use super::snapshot::{self, FrozenContents, Metadata};
 
-/// The bytes that each command counts for in the history, in addition to its encoded size.
-const COMMAND_OVERHEAD: usize = 128;
-
 /// The id of the only timer of a map, which is set to the earliest deadline of its keys.
 const EXPIRY_TIMER: u64 = 0;
 
@@ -208,8 +205,7 @@ impl CollectionMachine {
             // The changes may include undecodable values, so change streams must resynchronize.
             self.history.skip(Some(entry.index));
         } else {
-            self.history
-                .record(entry.index, len + COMMAND_OVERHEAD, changes);
+            self.history.record(entry.index, len, changes);
         }
         self.set_expiry_timer(entry);
     }

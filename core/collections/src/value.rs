@@ -16,7 +16,9 @@ use smalti_base::{mutant, text};
 
 use super::codec::{Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder};
 use super::collection::Value;
-use super::element::{AnyKey, Element, ErasedElement, Plain, decode, downcast, is_builtin};
+use super::element::{
+    AnyKey, Element, ErasedElement, Plain, SHARED_OVERHEAD, decode, downcast, is_builtin,
+};
 use super::operations::Expectation;
 
 /// A type-erased [`Value`]. Clones share the value.
@@ -94,6 +96,16 @@ impl AnyValue {
     fn visible(&self) -> &dyn Element {
         self.decoded()
             .expect("contents with an undecodable value are never shown")
+    }
+
+    /// Returns the approximate bytes that the value occupies on the heap, in addition to its
+    /// encoded size. The buffers of a decoded value are assumed to be as large as its encoding.
+    pub(crate) fn overhead(&self) -> usize {
+        match self {
+            Self::Bare(value) => value.overhead(),
+            Self::Decoded(value) => SHARED_OVERHEAD + size_of_val(&**value) + value.bytes.len(),
+            Self::Undecodable(value) => SHARED_OVERHEAD + size_of_val(&**value),
+        }
     }
 
     /// Returns one if the local type cannot decode the value, and otherwise zero.

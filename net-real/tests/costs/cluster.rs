@@ -9,16 +9,19 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
-use smalti::Network;
 use smalti::collections::{CollectionConfig, Map, MapWriter};
 use smalti::groups::{GroupStatus, Storage};
 use smalti::logs::Log;
+use smalti::{Network, NetworkBuilder};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::backend::{Counters, CountingBackend};
 
 /// The limit of each step on the paused clock, which advances only while all nodes are idle.
 const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Changes the settings of a node.
+type Configure = fn(NetworkBuilder) -> NetworkBuilder;
 
 /// The work of all nodes, per operation.
 #[derive(Clone, Copy, Debug)]
@@ -72,11 +75,17 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     pub(crate) fn start(members: usize) -> Self {
-        Self::start_on(Builder::new_current_thread().start_paused(true), members)
+        Self::start_with(members, |node| node)
+    }
+
+    /// Starts nodes whose settings `configure` changes.
+    pub(crate) fn start_with(members: usize, configure: Configure) -> Self {
+        let mut runtime = Builder::new_current_thread();
+        Self::start_on(runtime.start_paused(true), members, configure)
     }
 
     /// Starts the nodes on another runtime. The allocations of its threads are not counted.
-    pub(crate) fn start_on(runtime: &mut Builder, members: usize) -> Self {
+    pub(crate) fn start_on(runtime: &mut Builder, members: usize, configure: Configure) -> Self {
         static STARTED: AtomicU64 = AtomicU64::new(0);
         let number = STARTED.fetch_add(1, Ordering::Relaxed);
         let name = format!("costs-{}-{number}", std::process::id());
@@ -86,7 +95,7 @@ impl Cluster {
         let counters = Arc::new(Counters::default());
         let mut nodes: Vec<Network> = Vec::new();
         for number in 0..=members {
-            let mut builder = Network::builder("costs")
+            let mut builder = configure(Network::builder("costs"))
                 .no_auto_bootstrap()
                 .with_addresses([(Ipv4Addr::LOCALHOST, 0).into()])
                 .with_bootstrap(Vec::from_iter(nodes.first().map(|it| it.local().addr())));
@@ -197,6 +206,6 @@ impl Drop for Cluster {
     }
 }
 
-fn durable() -> CollectionConfig {
+pub(crate) fn durable() -> CollectionConfig {
     CollectionConfig::default().with_storage(Storage::Durable)
 }

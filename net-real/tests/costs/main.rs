@@ -19,10 +19,11 @@ use futures_util::future::join_all;
 use smalti::collections::{Map, MapWriter};
 use smalti::declare::FunctionDef;
 use smalti::functions::{Caller, Handler, Never};
+use smalti::leases::Leases;
 use smalti::logs::Log;
 use tokio::runtime::Builder;
 
-use self::cluster::{Cluster, Cost};
+use self::cluster::{Cluster, Cost, durable};
 
 smalti::function!(Echo = fn(String) -> String, "costs.echo");
 
@@ -145,7 +146,9 @@ fn calls<const N: usize>(in_flight: [usize; N]) -> [Cost; N] {
 #[test]
 fn concurrent_tasks_share_packets() {
     const CALLS: usize = 200;
-    let cluster = Cluster::start_on(Builder::new_multi_thread().worker_threads(1), 1);
+    let cluster = Cluster::start_on(Builder::new_multi_thread().worker_threads(1), 1, |node| {
+        node
+    });
     let (_handler, caller) = echo(&cluster);
     let cost = cluster.cost(4, 1, async |_| {
         let call = |caller: Caller<_, _, _>| async move { caller.call(String::new()).await };
@@ -215,4 +218,35 @@ fn memory_of_an_idle_group() {
     let bytes = allocated.bytes_current / i64::from(3 * GROUPS);
     println!("a member of an idle group occupies {bytes} B");
     assert!(bytes < 110_000, "{bytes} B");
+}
+
+/// A round adds about 2 kB to the logs, the histories and the recent messages, so the rounds fill
+/// the budget several times.
+#[test]
+#[ignore = "slow; runs in the long tier"]
+fn memory_of_busy_groups_is_within_the_budget() {
+    const CACHE_BYTES: u64 = 3 << 20;
+    let cluster = Cluster::start_with(1, |node| node.with_cache_bytes(CACHE_BYTES));
+    let map = &cluster.open_map("map")[0];
+    let locks = Leases::<u64>::builder(&cluster.members[0], "locks").with_config(durable());
+    let locks = cluster.run(locks.online_writer());
+    let locks = locks.expect("failed to open the locks");
+    let log = &cluster.open_log("log")[0];
+    let mut watch = map.watch(None);
+    let allocated = allocation_counter::measure(|| {
+        for number in 0..6_000 {
+            cluster.run(async {
+                let written = map.insert(number % 100, "x".repeat(100)).await;
+                written.expect("the put failed");
+                assert!(matches!(watch.next().await, Some(Ok(_))));
+                let lock = locks.lock(0).await.expect("failed to lock");
+                lock.release().await;
+                let appended = log.append("x".repeat(100)).await;
+                appended.expect("the append failed");
+            });
+        }
+    });
+    let peak = allocated.bytes_max;
+    println!("the heap has grown by up to {peak} B");
+    assert!(peak <= CACHE_BYTES * 5 / 4, "{peak} B");
 }

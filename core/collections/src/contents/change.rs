@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec::encoded;
 use crate::element::AnyKey;
+use crate::history::ChangeSize;
 use crate::value::AnyValue;
 
 /// A type-erased change of any kind of collection.
@@ -22,11 +23,34 @@ pub enum AnyChange {
 }
 
 impl AnyChange {
+    /// Returns the memory that the change retains once its elements have left the collection.
+    pub(crate) fn retained_size(&self) -> ChangeSize {
+        ChangeSize {
+            encoded: self.encoded_size(),
+            overhead: self.overhead(),
+        }
+    }
+
+    /// Returns the memory that the elements occupy in addition to their encoded size.
+    fn overhead(&self) -> usize {
+        match self {
+            Self::Queue(QueueChange::Inserted(priority, key, value)) => {
+                priority.overhead() + key.overhead() + value.overhead()
+            }
+            Self::Map(MapChange::Inserted(key, value)) => key.overhead() + value.overhead(),
+            Self::Map(MapChange::Removed(key))
+            | Self::Set(SetChange::Inserted(key) | SetChange::Removed(key))
+            | Self::Queue(QueueChange::Removed(key)) => key.overhead(),
+            Self::Vec(VecChange::Inserted(_, value)) | Self::Cell(Some(value)) => value.overhead(),
+            _ => 0,
+        }
+    }
+
     /// Returns the encoded size of a change that can be larger than its command, and 0 otherwise.
     ///
     /// A command lacks the keys that expire or are in a range, and the parts of a queue's entry
     /// that did not change.
-    pub(crate) fn retained_size(&self) -> usize {
+    fn encoded_size(&self) -> usize {
         match self {
             Self::Queue(QueueChange::Inserted(priority, key, value)) => {
                 encoded(&(priority, key, value)).len()

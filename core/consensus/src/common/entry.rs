@@ -13,6 +13,11 @@ use super::rules::Rules;
 use super::types::{Generation, Genesis, Index, Member, Position, Run, Sequence, Term};
 use crate::RestoreStep;
 
+/// The bytes that an entry in the log occupies in addition to its [size](Entry::size): its slot in
+/// the log, the headers of its buffer, and its location in the store's index. This is a constant,
+/// so that members on all platforms save the same snapshots.
+const ENTRY_OVERHEAD: u64 = 256;
+
 /// A log entry. Cloning is cheap, because the command bytes are shared.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Entry {
@@ -34,7 +39,13 @@ impl Entry {
         }
     }
 
-    /// Returns the approximate size in memory and on the wire, for enforcing limits.
+    /// Returns the approximate memory in bytes that `count` entries occupy in the log, if their
+    /// [sizes](Self::size) add up to `bytes`.
+    pub(crate) const fn memory_of(count: u64, bytes: u64) -> u64 {
+        bytes.saturating_add(count.saturating_mul(ENTRY_OVERHEAD))
+    }
+
+    /// Returns the approximate size on the wire and on disk, for enforcing limits.
     #[must_use]
     pub fn size(&self) -> usize {
         const FIXED: usize = 64;
@@ -373,11 +384,11 @@ impl Commands {
         (first, others)
     }
 
-    /// Concatenates `parts`, which must share one kind. Copies unless there is only one part.
+    /// Concatenates `parts`, which must share one kind.
+    ///
+    /// A single part is copied too. Its buffer can be twice as large as its commands, and the
+    /// leader's log would retain all of it.
     pub(crate) fn concat(parts: &mut Vec<Self>) -> Self {
-        if parts.len() == 1 {
-            return parts.pop().unwrap_or_default();
-        }
         let len = parts.iter().map(Self::len_bytes).sum();
         let kind = parts.first().map(Self::kind).unwrap_or_default();
         let mut bytes = BytesMut::with_capacity(len);

@@ -119,8 +119,8 @@ pub struct Status<'a> {
     /// The retained events that the member lacks, although it is
     /// [current](MemberFlags::is_current).
     pub missing_events: &'a [EventRange],
-    /// The total size in bytes of the entries that were applied in this generation.
-    pub log_bytes: u64,
+    /// The memory in bytes that the applied entries would occupy without compaction.
+    pub log_memory: u64,
     /// The release of the rules under which the next entry is applied.
     pub release: u16,
     /// The generation's phase, according to the applied log.

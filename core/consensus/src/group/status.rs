@@ -61,7 +61,7 @@ impl GroupMachine {
             saving: None,
             events_to_copy: events.count_to_copy(),
             missing_events: if is_current { events.missing() } else { &[] },
-            log_bytes: replica.log_bytes(),
+            log_memory: replica.log_memory(),
             release: replica.rules().release,
             phase: replica.conflict_state().phase(),
             conflict: None,

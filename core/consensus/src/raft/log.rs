@@ -155,6 +155,10 @@ impl Log {
             | Payload::SharedName(_)
             | Payload::Reopened { .. } => {}
         }
+        // Doubling the capacity would waste more memory than a short entry needs.
+        if self.entries.len() == self.entries.capacity() {
+            self.entries.reserve_exact(self.entries.len() / 4 + 4);
+        }
         self.entries.push_back(entry);
     }
 
@@ -176,6 +180,9 @@ impl Log {
         {
             self.base = first.position();
             self.entries.pop_front();
+        }
+        if self.entries.len() < self.entries.capacity() / 4 {
+            self.entries.shrink_to(2 * self.entries.len());
         }
         let base = self.base.index;
         let at_base = self.configurations.iter().rposition(|(at, _)| *at <= base);
@@ -207,14 +214,15 @@ impl Log {
             .sum()
     }
 
-    /// Returns the start of the longest retained range that ends at `end` and is within both
-    /// limits. Returns the index after `end` if that range is empty.
+    /// Returns the start of the longest retained range that ends at `end`, has at most `entries`
+    /// entries and occupies at most `bytes` of memory. Returns the index after `end` if that range
+    /// is empty.
     pub(crate) fn window_from(&self, end: Index, entries: u64, bytes: u64) -> Index {
         let lowest = end.0.saturating_sub(entries);
         let (mut from, mut left) = (end.next(), bytes);
         while from.0 > lowest + 1
             && let Some(entry) = self.entry(from.previous())
-            && let Some(rest) = left.checked_sub(entry.size() as u64)
+            && let Some(rest) = left.checked_sub(Entry::memory_of(1, entry.size() as u64))
         {
             (from, left) = (from.previous(), rest);
         }
@@ -357,13 +365,24 @@ mod tests {
     #[test]
     fn a_window_is_bounded_by_entries_and_by_bytes() {
         let mut log = log(&[1; 9]);
-        let size = entry(1, 1).size() as u64;
+        let size = Entry::memory_of(1, entry(1, 1).size() as u64);
         assert_eq!(log.window_from(Index(8), 3, u64::MAX), Index(6));
         assert_eq!(log.window_from(Index(8), 3, 2 * size), Index(7));
         assert_eq!(log.window_from(Index(8), 0, u64::MAX), Index(9));
         assert_eq!(log.window_from(Index(8), u64::MAX, u64::MAX), Index(1));
         log.compact_through(Index(4));
         assert_eq!(log.window_from(Index(8), u64::MAX, u64::MAX), Index(5));
+    }
+
+    #[test]
+    fn the_capacity_follows_the_number_of_entries() {
+        let mut log = log(&[1; 1_025]);
+        let slots = log.entries.capacity() * size_of::<Entry>();
+        // The rest of the charge is for the buffer's headers and the store's index.
+        let charged = Entry::memory_of(1_025, 0);
+        assert!(slots as u64 <= charged, "{slots} B exceed {charged} B");
+        log.compact_through(Index(1_000));
+        assert!(log.entries.capacity() <= 100);
     }
 
     #[test]

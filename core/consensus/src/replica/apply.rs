@@ -302,6 +302,11 @@ impl Replica {
         self.log_bytes
     }
 
+    /// Returns the memory in bytes that the applied entries would occupy without compaction.
+    pub(crate) const fn log_memory(&self) -> u64 {
+        Entry::memory_of(self.applied.index.0, self.log_bytes)
+    }
+
     pub(crate) const fn effects(&self) -> &Effects {
         &self.effects
     }

@@ -62,6 +62,11 @@ pub(crate) struct SnapshotHeader {
 }
 
 impl Frozen {
+    /// Returns the memory in bytes that the log up to this point would occupy without compaction.
+    pub(crate) const fn log_memory(&self) -> u64 {
+        crate::Entry::memory_of(self.position.index.0, self.log_bytes)
+    }
+
     pub(crate) const fn summary(&self) -> Summary {
         self.conflict_state.summary(self.generation)
     }

@@ -129,6 +129,8 @@ struct SnapshotSize {
     position: Position,
     /// The total size of the log at the snapshot's position.
     log_bytes: u64,
+    /// See [`Frozen::log_memory`].
+    log_memory: u64,
     /// The encoded size in bytes.
     len: u64,
     /// See [`crate::ReplicatedState::size_hint`].
@@ -211,6 +213,7 @@ impl SnapshotEncoder {
         self.last = Some(SnapshotSize {
             position: point.position,
             log_bytes: point.log_bytes,
+            log_memory: point.log_memory(),
             len,
             size_hint: point.size_hint,
         });
@@ -244,9 +247,9 @@ impl SnapshotEncoder {
         self.last.filter(|last| last.len > self.cheap_len)
     }
 
-    /// Returns the number of bytes by which the log grows between two encoded snapshots. This is
-    /// the size of the previous snapshot, rounded down to a power of two. The cost of snapshots per
-    /// written byte is therefore constant (Ongaro 2014, section 5.1.2).
+    /// Returns the number of bytes by which the log's memory grows between two encoded snapshots.
+    /// This is the size of the previous snapshot, rounded down to a power of two. The cost of
+    /// snapshots per written byte is therefore constant (Ongaro 2014, section 5.1.2).
     ///
     /// Rounding to a power of two makes the members encode the same snapshot points, so that they
     /// can compare their states and serve a transfer together.
@@ -258,7 +261,7 @@ impl SnapshotEncoder {
     pub(crate) fn is_due(&self, point: &Frozen) -> bool {
         let period = self.period();
         self.last.is_none_or(|last| {
-            let has_grown = point.log_bytes / period > last.log_bytes / period;
+            let has_grown = point.log_memory() / period > last.log_memory / period;
             point.position > last.position && (has_grown || self.has_shrunk(|| point.size_hint))
         })
     }

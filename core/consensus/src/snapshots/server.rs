@@ -55,6 +55,12 @@ fn is_continued(log: &Log, snapshot: Position) -> bool {
     snapshot.index.next() >= log.first_retained()
 }
 
+/// Returns the memory in bytes for the entries below the latest snapshot, and again for those above
+/// it. The log has half of the group's budget.
+fn memory_share(ctx: &Context) -> u64 {
+    (ctx.limits.cache_bytes / 4).max(LIMIT_MIN)
+}
+
 /// The snapshots of one member in one generation.
 pub(crate) struct SnapshotServer {
     cache: SnapshotCache,
@@ -473,12 +479,11 @@ impl SnapshotServer {
 
     // ---- Compaction ----
 
-    /// Returns the size in bytes of the log between two snapshots, and of the log that is retained
-    /// below a snapshot. It is at least the size of the state, which bounds the cost of snapshots,
-    /// unless space is low.
+    /// Returns the size in bytes of the log between two snapshots. It is at least the size of the
+    /// state, which bounds the cost of snapshots, unless space is low.
     pub(crate) fn distance(&self, ctx: &Context) -> u64 {
         let disk = &ctx.limits.disk;
-        let share = (ctx.limits.cache_bytes / 4).min(disk.reserve / 2);
+        let share = memory_share(ctx).min(disk.reserve / 2);
         let distance = match disk.is_tight() {
             true => disk.reserve / 4,
             false => share.max(self.encoder.last_len()),
@@ -507,7 +512,10 @@ impl SnapshotServer {
         let has_shrunk = ctx.disk.is_persistent()
             && has_shrunk(&|| replica.state().size_hint())
             && !latest.is_some_and(|point| has_shrunk(&|| point.size_hint));
-        if has_shrunk || growth >= self.distance(ctx) {
+        // Short entries occupy several times their size.
+        let memory = replica.log_memory() - latest.map_or(0, |point| point.log_memory());
+        let exceeds_budget = memory >= memory_share(ctx).max(self.encoder.last_len());
+        if has_shrunk || exceeds_budget || growth >= self.distance(ctx) {
             raft.record_input(ctx, now, true);
             raft.append_own(ctx, crate::Payload::SnapshotPoint);
             self.requested_point = raft.last();
@@ -535,7 +543,9 @@ impl SnapshotServer {
         let (log, distance) = (raft.log(), self.distance(ctx));
         let sizes = match ctx.limits.disk.is_tight() {
             true => (distance, 0),
-            false => (ctx.config.snapshot_bytes, distance),
+            // Only the entries above the snapshot make snapshots rarer, so the entries below it
+            // stay within the budget even if the state is large.
+            false => (ctx.config.snapshot_bytes, distance.min(memory_share(ctx))),
         };
         let (longest, shortest) = self.writer.windows(covered, sizes, &ctx.config, log);
         // A leader exceeds its budget rather than make a busy follower download a snapshot.

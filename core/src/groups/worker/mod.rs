@@ -565,7 +565,7 @@ impl GroupWorker {
         self.update_leaf();
         let now = self.now();
         let status = self.parts.machine.status();
-        let demand = self.parts.resources.demand_of(status.log_bytes);
+        let demand = self.parts.resources.demand_of(status.log_memory);
         if std::mem::replace(&mut self.demand, demand) != demand {
             self.parts.resources.set_demand(self.parts.group, demand);
         }

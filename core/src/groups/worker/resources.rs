@@ -83,10 +83,12 @@ impl NodeResources {
         });
     }
 
-    /// Returns the demand of a group that has applied `log_bytes`. It is rounded up to a power of
-    /// two, so that the shares rarely change.
-    pub(super) fn demand_of(&self, log_bytes: u64) -> u64 {
-        let rounded = log_bytes.max(16 << 10).checked_next_power_of_two();
+    /// Returns the demand of a group whose applied entries would occupy `log_memory`, and whose
+    /// changes or events occupy about as much again. It is rounded up to a power of two, so that
+    /// the shares rarely change.
+    pub(super) fn demand_of(&self, log_memory: u64) -> u64 {
+        let bytes = log_memory.saturating_mul(2);
+        let rounded = bytes.max(16 << 10).checked_next_power_of_two();
         rounded.unwrap_or(u64::MAX).min(self.cache_bytes)
     }
 
@@ -171,9 +173,16 @@ fn fair_share(budget: u64, mut demands: Vec<u64>) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::fair_share;
+    use super::{NodeResources, fair_share};
 
     const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn the_demand_covers_the_log_and_the_history() {
+        let resources = NodeResources::new(None, 32 * MIB);
+        assert_eq!(resources.demand_of(MIB), 2 * MIB);
+        assert_eq!(resources.demand_of(u64::MAX), 32 * MIB);
+    }
 
     #[test]
     fn busy_groups_share_what_the_small_ones_leave() {

@@ -72,7 +72,8 @@ impl StoreView {
     }
 
     pub(super) fn limit_tail(&mut self, bytes: usize) {
-        self.tail_budget = Some(bytes);
+        // The queue and the buffer of each batch grow by doubling, so up to half of them is unused.
+        self.tail_budget = Some(bytes / 2);
         self.trim_tail();
     }
 

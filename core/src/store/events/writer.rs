@@ -87,7 +87,7 @@ impl EventWriter {
         });
     }
 
-    /// Limits the size in bytes of the newest events that are read from memory.
+    /// Limits the memory in bytes that the newest events occupy.
     pub(crate) fn set_cache_limit(&self, bytes: u64) {
         self.store.view.send_if_modified(|view| {
             view.limit_tail(bytes.try_into().unwrap_or(usize::MAX));
