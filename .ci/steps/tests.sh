@@ -78,6 +78,13 @@ huge_state() {
     cargo test "${LONG[@]}" --bench huge_state
 }
 
+# Checks the formula for a container's memory limit with 100 MB of state.
+memory() {
+    cargo test "${LONG[@]}" --bench memory
+    cargo test "${LONG[@]}" --bench memory -- structs small
+    cargo test "${LONG[@]}" --bench memory -- in-memory
+}
+
 # Measures how many of 100 seeds detect each bug of the shop example, and runs 500 seeds without a
 # bug.
 shop() {

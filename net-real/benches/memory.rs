@@ -25,6 +25,8 @@ type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 /// The environment variable that makes the process a member, and names its data directory.
 const MEMBER: &str = "BENCH_MEMBER";
+/// The default of `cache_bytes`.
+const CACHE_MB: u64 = 34;
 const BATCH_BYTES: u64 = 50_000;
 const BATCHES_IN_FLIGHT: usize = 32;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -87,8 +89,7 @@ impl Options {
         let encoded = self.megabytes;
         let copies = 1 + u64::from(self.has_structs);
         let state = copies * (encoded + self.keys() * 150 / 1_000_000);
-        let cache = 34;
-        200 + cache * 5 / 4 + 3 * state + 2 * encoded
+        150 + 2 * CACHE_MB + 4 * state + 2 * encoded
     }
 }
 

@@ -101,10 +101,11 @@ fn convert<T, U>(
 /// A write does not wake the watches of other keys. The clients of one node have at most 32,768
 /// watches, each of which counts once for every 128 bytes of its bounds. A member has no limit.
 ///
-/// Each member retains its latest 16,384 changes, up to 16 MiB. The watch yields [`Lagged`] if the
-/// next change that it needs is no longer retained, if writes to any keys that are applied together
-/// exceed these limits, if the member has caught up from a snapshot or has had an undecodable
-/// value, or after a restore or a [generation change](crate::groups::GenerationChange).
+/// Each member retains its latest 16,384 changes, in at most 16 MiB of memory. The watch yields
+/// [`Lagged`] if the next change that it needs is no longer retained, if writes to any keys that
+/// are applied together exceed these limits, if the member has caught up from a snapshot or has had
+/// an undecodable value, or after a restore or a [generation
+/// change](crate::groups::GenerationChange).
 ///
 /// # Examples
 /// ```no_run

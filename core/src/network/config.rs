@@ -60,9 +60,10 @@ pub struct Config {
     /// The memory in bytes that all groups together use for applied log entries, change histories
     /// and recent messages. Default: 32 MiB.
     ///
-    /// The states themselves are not included. A group exceeds its share if its state is larger
-    /// than a quarter of that share, because it retains about twice the state's size in entries. A
-    /// larger budget lets members and watches lag further before they need a snapshot.
+    /// The budget includes indexes and the overhead of allocations, but not the states themselves.
+    /// A group exceeds its share if its state is larger than a quarter of that share, because the
+    /// entries since its last snapshot can occupy about as much as the encoded state. A larger
+    /// budget lets members and watches lag further before they need a snapshot.
     pub cache_bytes: Option<u64>,
     /// How long bootstrap peers without stored state wait for existing members.
     /// See [`with_bootstrap_wait`](super::NetworkBuilder::with_bootstrap_wait).
