@@ -250,3 +250,28 @@ fn memory_of_busy_groups_is_within_the_budget() {
     println!("the heap has grown by up to {peak} B");
     assert!(peak <= CACHE_BYTES * 5 / 4, "{peak} B");
 }
+
+#[test]
+#[ignore = "slow; runs in the long tier"]
+fn log_of_a_large_state_occupies_about_as_much_as_the_state() {
+    const STATE_BYTES: u64 = 1_500_000;
+    let cluster = Cluster::start_with(1, |node| node.with_cache_bytes(1 << 20));
+    let map = &cluster.open_map("map")[0];
+    let put = |key, len| {
+        let written = cluster.run(map.insert(key, "x".repeat(len as usize)).into_future());
+        written.expect("the put failed");
+        let status = map.status();
+        status.committed.0 + 1 - status.first_retained.0
+    };
+    for key in 1..=100 {
+        put(key, STATE_BYTES / 100);
+    }
+    for len in [10_000, 10] {
+        let entry_bytes = len + 320;
+        let retained = (0..3 * STATE_BYTES / entry_bytes).map(|_| put(0, len));
+        let bytes = retained.fold(0, u64::max) * entry_bytes;
+        println!("the log of values of {len} B occupies up to {bytes} B");
+        let expected = STATE_BYTES * 3 / 4..STATE_BYTES * 3 / 2;
+        assert!(expected.contains(&bytes), "{bytes} B");
+    }
+}
