@@ -11,7 +11,7 @@ const CHANGES_MAX: usize = 16_384;
 /// The maximum memory of the retained changes, in bytes.
 const BYTES_MAX: usize = 16 << 20;
 
-/// The bytes that an entry occupies apart from its changes: two allocations and a slot in the queue.
+/// The bytes that an entry occupies apart from its changes: two allocations and a queue slot.
 const ENTRY_OVERHEAD: usize = 96;
 
 /// The approximate memory that a change refers to, in bytes.
