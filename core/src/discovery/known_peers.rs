@@ -192,7 +192,7 @@ mod tests {
     fn node_with_peers(servers: &[u16], clients: Range<u16>) -> smalti_discovery::Discovery {
         let servers = servers.iter().map(|index| {
             let mut server = node(*index);
-            server.handle_timeout(Instant::ZERO + LONG_LIVED);
+            server.handle_timeout(Instant::ZERO + 2 * LONG_LIVED);
             server
         });
         let mut machine = node(0);
