@@ -6,6 +6,7 @@
 )]
 
 mod backups;
+mod client_processes;
 mod forming;
 mod journal;
 mod leaving;
@@ -22,7 +23,6 @@ mod bonds;
 #[cfg(feature = "long")]
 mod by_address;
 #[cfg(feature = "long")]
-mod client_processes;
 mod conflicts;
 #[cfg(feature = "long")]
 mod crash_loop;
