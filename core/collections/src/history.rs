@@ -165,7 +165,10 @@ impl<T> History<T> {
     }
 
     fn evict(&mut self) {
-        while self.changes > CHANGES_MAX || self.bytes > self.bytes_max {
+        // The newest entry may exceed the size limit, because even a prompt watch would lag
+        // without it. It shares most of its memory with the state.
+        while self.changes > CHANGES_MAX || (self.bytes > self.bytes_max && self.entries.len() > 1)
+        {
             let Some(dropped) = self.entries.pop_front() else {
                 break;
             };
@@ -276,7 +279,8 @@ mod tests {
             (None, Some(1))
         );
         assert!(history.get(0).is_none());
-        history.push(Index(3), BYTES_MAX + 1, vec![3]);
+        history.push(Index(3), BYTES_MAX, vec![3]);
+        history.push(Index(4), 1, vec![4]);
         assert_eq!(
             (history.above(Index(2)), history.above(Index(3))),
             (None, Some(3))
@@ -326,6 +330,16 @@ mod tests {
             AnyValue::written::<(String,)>(&bytes)
         });
         assert!(decoded >= inline + 1_000);
+    }
+
+    #[test]
+    fn the_newest_entry_may_exceed_the_size_limit() {
+        let mut history = history(&[1]);
+        history.set_limit(1_000);
+        history.push(Index(2), 2_000, vec![2]);
+        assert_eq!((history.after, history.bytes), (Some(Index(1)), 2_000));
+        history.push(Index(3), 1, vec![3]);
+        assert_eq!((history.after, history.bytes), (Some(Index(2)), 1));
     }
 
     #[test]
