@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Discovery;
 use super::cli::CLI_TAG;
+use super::peer_log::is_server;
 use crate::runtime::{Disk, Runtime};
 use crate::store::files;
 use crate::task::Tasks;
@@ -23,16 +24,45 @@ use crate::task::Tasks;
 const NAME: &str = "peers";
 /// The maximum number of stored peers.
 const PEERS_MAX: usize = 64;
-/// The maximum number of stored peers that are not long-lived. Most of them may be exited clients.
+/// The maximum number of stored peers that are newcomers, most of which may be exited clients.
 const NEWCOMERS_MAX: usize = 8;
+/// The end of a newcomer's line.
+const NEWCOMER_SUFFIX: &str = " new";
 /// The minimum interval between two writes.
 const WRITE_INTERVAL: Duration = Duration::from_secs(5);
+/// The maximum interval between two updates. Peers become long-lived without a change of content.
+const UPDATE_INTERVAL_MAX: Duration = Duration::from_secs(60);
+
+/// A line of the file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct StoredPeer {
+    pub(crate) address: PeerAddr,
+    /// Whether the peer is long-lived or is a server. The other peers are *newcomers*.
+    is_established: bool,
+}
 
 /// Reads the stored peers. Returns an empty list if the file is missing or unreadable.
-pub(crate) async fn read(runtime: &dyn Runtime, disk: Arc<dyn Disk>) -> Vec<PeerAddr> {
-    let text = files::read(runtime, disk, NAME).await;
-    let peers = text.lines().filter_map(|line| line.parse().ok());
+pub(crate) async fn read(runtime: &dyn Runtime, disk: Arc<dyn Disk>) -> Vec<StoredPeer> {
+    parse(&files::read(runtime, disk, NAME).await)
+}
+
+fn parse(text: &str) -> Vec<StoredPeer> {
+    let peers = text.lines().filter_map(|line| {
+        let newcomer = line.strip_suffix(NEWCOMER_SUFFIX);
+        Some(StoredPeer {
+            address: newcomer.unwrap_or(line).parse().ok()?,
+            is_established: newcomer.is_none(),
+        })
+    });
     peers.take(PEERS_MAX).collect()
+}
+
+fn format(peers: &[StoredPeer]) -> String {
+    let line = |peer: &StoredPeer| match peer.is_established {
+        true => format!("{}\n", peer.address),
+        false => format!("{}{NEWCOMER_SUFFIX}\n", peer.address),
+    };
+    peers.iter().map(line).collect()
 }
 
 /// Keeps the file up to date while the node runs.
@@ -46,20 +76,15 @@ impl KnownPeers {
     pub(crate) fn start(
         tasks: &Tasks,
         disk: Arc<dyn Disk>,
-        known: Vec<PeerAddr>,
+        known: Vec<StoredPeer>,
         discovery: &Discovery,
     ) -> Self {
         let tasks = tasks.child();
         let closing = CancellationToken::new();
-        // The file contains no uptimes, and lists its long-lived peers first.
-        let known = known.into_iter().map(|address| StoredPeer {
-            address,
-            is_long_lived: true,
-        });
         let writer = KnownPeersWriter {
             runtime: tasks.runtime().clone(),
             disk,
-            known: known.collect(),
+            known,
             local: discovery.local_id(),
         };
         let run = writer.run(discovery.clone(), closing.clone());
@@ -97,9 +122,11 @@ impl KnownPeersWriter {
                     std::future::pending::<()>().await;
                 }
             };
+            let update_at = self.runtime.now() + UPDATE_INTERVAL_MAX;
             crate::select! {
                 () = closing.cancelled() => break,
                 () = next => {},
+                () = self.runtime.sleep_until(update_at, "known peers") => {},
             }
             self.save(&watch.current()).await;
             let written = self.runtime.now();
@@ -119,21 +146,14 @@ impl KnownPeersWriter {
         if known == self.known {
             return;
         }
-        let text: String = known.iter().map(|it| format!("{}\n", it.address)).collect();
+        let text = format(&known);
         if files::write(&*self.runtime, self.disk.clone(), NAME, text).await {
             self.known = known;
         }
     }
 }
 
-/// A line of the file.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct StoredPeer {
-    address: PeerAddr,
-    is_long_lived: bool,
-}
-
-/// Returns the peers to store: long-lived peers first, followed by a few newcomers. In each part,
+/// Returns the peers to store: established peers first, followed by a few newcomers. In each part,
 /// current peers precede previously stored ones.
 ///
 /// In a large network, each node stores the peers whose ids follow its own, wrapping around at the
@@ -151,11 +171,11 @@ fn peers_to_store(known: &[StoredPeer], catalog: &Catalog, local: PeerId) -> Vec
     present.sort_by_key(|peer| Reverse(peer.announced_uptime().min(LONG_LIVED)));
     let present = present.into_iter().map(|peer| StoredPeer {
         address: peer.address(),
-        is_long_lived: peer.announced_uptime() >= LONG_LIVED,
+        is_established: is_server(peer) || peer.announced_uptime() >= LONG_LIVED,
     });
     let is_absent = |peer: &&StoredPeer| catalog.get_signed(&peer.address.id).is_none();
     let all = present.chain(known.iter().filter(is_absent).cloned());
-    let (mut peers, mut newcomers): (Vec<_>, Vec<_>) = all.partition(|peer| peer.is_long_lived);
+    let (mut peers, mut newcomers): (Vec<_>, Vec<_>) = all.partition(|peer| peer.is_established);
     newcomers.truncate(NEWCOMERS_MAX);
     peers.truncate(PEERS_MAX - newcomers.len());
     peers.append(&mut newcomers);
@@ -171,7 +191,7 @@ mod tests {
     use smalti_base::Machine;
     use smalti_base::id::{Incarnation, NetworkId, SecretKey};
     use smalti_base::time::{Instant, WallTime};
-    use smalti_discovery::{Command, Config, Identity, Input, RequestId};
+    use smalti_discovery::{Command, Config, GroupInfo, Identity, Input, LocalChange, RequestId};
 
     use super::*;
 
@@ -197,20 +217,24 @@ mod tests {
         });
         let mut machine = node(0);
         for peer in servers.chain(clients.map(node)) {
-            let input = Input::Request {
-                request: RequestId(0),
-                command: Command::Feed(peer.local().clone()),
-            };
-            machine.handle(Instant::ZERO, input);
-            while machine.poll_output().is_some() {}
+            feed(&mut machine, &peer);
         }
         machine
+    }
+
+    fn feed(machine: &mut smalti_discovery::Discovery, peer: &smalti_discovery::Discovery) {
+        let input = Input::Request {
+            request: RequestId(0),
+            command: Command::Feed(peer.local().clone()),
+        };
+        machine.handle(Instant::ZERO, input);
+        while machine.poll_output().is_some() {}
     }
 
     fn server(index: u16) -> StoredPeer {
         StoredPeer {
             address: node(index).local().address(),
-            is_long_lived: true,
+            is_established: true,
         }
     }
 
@@ -239,10 +263,26 @@ mod tests {
     }
 
     #[test]
+    fn a_new_server_is_not_a_newcomer() {
+        let mut new_server = node(1);
+        let info = GroupInfo {
+            generation: None,
+            is_leaf: false,
+        };
+        let change = LocalChange::SetGroup("prices".into(), info);
+        new_server.change_local(Instant::ZERO, change).unwrap();
+        let mut node_0 = node_with_peers(&[], 100..170);
+        feed(&mut node_0, &new_server);
+        assert_eq!(store(&[], &node_0)[0], server(1));
+    }
+
+    #[test]
     fn short_lived_clients_displace_neither_present_nor_absent_servers() {
         let mut stored = vec![server(2)];
         for first in [100, 200, 300] {
-            stored = store(&stored, &node_with_peers(&[1], first..first + 70));
+            // The node restarts before each group of clients.
+            let known = parse(&format(&stored));
+            stored = store(&known, &node_with_peers(&[1], first..first + 70));
             assert_eq!(stored[..2], [server(1), server(2)]);
             assert_eq!(stored.len(), 2 + NEWCOMERS_MAX);
         }

@@ -9,7 +9,12 @@ use smalti_discovery::PeerEntry;
 use super::cli::CLI_TAG;
 use crate::task::log_limit::LogLimit;
 
-/// Logs each peer that serves a group or a function, and other peers up to a rate limit. The
+/// Returns whether the peer has joined a group or serves a function.
+pub(super) fn is_server(entry: &PeerEntry) -> bool {
+    !entry.groups().is_empty() || !entry.functions().is_empty()
+}
+
+/// Logs each [server](is_server), and other peers up to a rate limit. The
 /// departure of a peer is logged only if its arrival was.
 #[derive(Default)]
 pub(super) struct PeerLog {
@@ -30,9 +35,8 @@ impl PeerLog {
         if previous == Some(Arrival::Logged) || entry.has_tag(&CLI_TAG) {
             return;
         }
-        let is_server = !entry.groups().is_empty() || !entry.functions().is_empty();
         let admitted = match previous {
-            _ if is_server => Some(0),
+            _ if is_server(entry) => Some(0),
             None => self.clients.admit(now),
             Some(_) => return,
         };

@@ -16,7 +16,7 @@ use super::NetworkBuilder;
 use crate::admin::inspection::InspectionSources;
 use crate::admin::protocol::AdminProtocol;
 use crate::connections::{ADDRESSES_PER_PEER_MAX, Connections, Listener, LocalIdentity, Protocols};
-use crate::discovery::known_peers::{self, KnownPeers};
+use crate::discovery::known_peers::{self, KnownPeers, StoredPeer};
 use crate::discovery::ticket_store::TicketProtocol;
 use crate::groups::{BondLinks, Registrations, SkippedEntries};
 use crate::network::handle::NetworkParts;
@@ -40,6 +40,7 @@ struct LocalState {
     /// The descriptors of the groups in the store.
     descriptors: Vec<(GroupId, Bytes)>,
     disk: Option<Arc<dyn Disk>>,
+    peers: Vec<StoredPeer>,
 }
 
 /// The incoming links of each protocol.
@@ -126,7 +127,7 @@ impl NetworkBuilder {
             wall: runtime.wall(),
         };
         let departure_window = config.graceful_departure_window;
-        let (bootstrap, remembered) = (config.bootstrap.clone(), config.remembered.clone());
+        let bootstrap = config.bootstrap.clone();
         let discovery =
             discovery::start(&tasks, &connections, listeners.discovery, identity, config);
         discovery::warn_if_isolated(&tasks, &discovery, &bootstrap, local_discovery.is_some());
@@ -146,7 +147,7 @@ impl NetworkBuilder {
         let known_peers = state
             .disk
             .clone()
-            .map(|disk| KnownPeers::start(&tasks, disk, remembered, &discovery));
+            .map(|disk| KnownPeers::start(&tasks, disk, state.peers.clone(), &discovery));
         // Other nodes can list this node by its address alone only if the port is fixed and the
         // network has a secret. Without a secret, a bootstrap entry must include the id.
         let configured = || self.addresses.iter().chain(&self.advertised);
@@ -297,17 +298,20 @@ impl NetworkBuilder {
                 store: None,
                 descriptors: Vec::new(),
                 disk: None,
+                peers: Vec::new(),
             });
         };
         let descriptors = opened.storage.descriptors();
         let store = Store::new(tasks, opened.storage);
-        config.remembered = known_peers::read(&**runtime, opened.disk.clone()).await;
+        let peers = known_peers::read(&**runtime, opened.disk.clone()).await;
+        config.remembered = peers.iter().map(|peer| peer.address.clone()).collect();
         Ok(LocalState {
             secret_key: opened.secret_key,
             is_key_new: is_key_new && opened.is_new,
             store: Some(store),
             descriptors,
             disk: Some(opened.disk),
+            peers,
         })
     }
 

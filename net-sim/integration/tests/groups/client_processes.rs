@@ -33,13 +33,6 @@ fn cluster() -> Simulation {
     SERVERS.into_iter().fold(simulation, add)
 }
 
-async fn bytes_per_minute(control: &Control) -> u64 {
-    sleep(5 * SECOND).await;
-    let before = control.bytes_sent("client");
-    sleep(60 * SECOND).await;
-    control.bytes_sent("client") - before
-}
-
 /// Runs `test` on a client. The test receives a function that crashes the client's gateway.
 fn with_client(test: impl AsyncFn(&Control, &LockClient, &dyn Fn()) -> AppResult + Copy + 'static) {
     let simulation = cluster().with_stable_keys();
@@ -75,17 +68,8 @@ fn with_client(test: impl AsyncFn(&Control, &LockClient, &dyn Fn()) -> AppResult
 }
 
 #[test]
-fn only_a_client_that_holds_a_lease_probes_its_gateway() {
-    with_client(async |control, locks, crash_gateway| {
-        let lease = locks.lock(0).await?;
-        let holding = bytes_per_minute(control).await;
-        drop(lease);
-        let idle = bytes_per_minute(control).await;
-        assert!(
-            idle * 2 < holding,
-            "{idle} bytes, and {holding} with a lease"
-        );
-
+fn a_client_that_holds_a_lease_probes_its_gateway() {
+    with_client(async |_, locks, crash_gateway| {
         let _lease = locks.lock(0).await?;
         // The gateway's heartbeat ends the probes for the request, and no renewal is due yet.
         sleep(2 * SECOND + SECOND / 10).await;
@@ -98,14 +82,18 @@ fn only_a_client_that_holds_a_lease_probes_its_gateway() {
 }
 
 #[test]
-fn the_request_of_an_idle_client_detects_a_crashed_gateway() {
+fn an_idle_client_probes_its_gateway_only_for_its_next_request() {
     with_client(async |control, locks, crash_gateway| {
-        sleep(10 * SECOND).await;
+        drop(locks.lock(0).await?);
+        sleep(30 * SECOND).await;
+        let crashed = locks.peer();
         crash_gateway();
+        sleep(SECOND).await;
+        assert_eq!(locks.peer(), crashed, "the idle client has sent probes");
         let start = control.elapsed();
         locks.lock(0).await?;
         let elapsed = control.elapsed() - start;
-        assert!(elapsed < 2 * SECOND, "{elapsed:?}");
+        assert!(elapsed < SECOND, "{elapsed:?}");
         Ok(())
     });
 }
@@ -133,6 +121,9 @@ fn clients_that_exit_do_not_fill_the_log() {
         simulation.run().expect("the script ends");
     });
     let (_, log) = log.split_once("SCRIPT").expect("the script has run");
-    let lines: Vec<_> = log.lines().filter(|it| it.contains(" s a ")).collect();
+    let lines: Vec<_> = log
+        .lines()
+        .filter(|it| it.contains(" s a  INFO peer "))
+        .collect();
     assert_eq!(lines.len(), 10, "five arrivals and departures: {lines:#?}");
 }
