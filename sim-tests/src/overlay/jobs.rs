@@ -16,8 +16,8 @@ use crate::sans_io::EventLoop;
 use crate::short_lived::{BURST_EXITED, JobNetwork, JobPlan, JobRun, PlannedNode, TICK};
 use crate::{Options, Outcome};
 
-/// The maximum error of a clock in hours, in the runs with wrong clocks.
-const SKEW_HOURS_MAX: u32 = 2;
+/// The maximum error of a clock in the runs with wrong clocks.
+const SKEW_MAX: Duration = Duration::from_secs(2 * 3_600);
 
 /// Runs up to `nodes` jobs at once, with the default settings.
 pub(super) fn run(seed: u64, nodes: u32, options: &Options) -> Outcome {
@@ -31,8 +31,7 @@ pub(super) fn run(seed: u64, nodes: u32, options: &Options) -> Outcome {
         events: Vec::new(),
     });
     let mut rng = streams.stream("clocks");
-    let hours = SKEW_HOURS_MAX * below(&mut rng, 2) as u32;
-    let skew_max = Duration::from_hours(hours.into());
+    let skew_max = SKEW_MAX * below(&mut rng, 2) as u32;
     let skews = (0..plan.nodes).map(|_| between(&mut rng, Duration::ZERO, skew_max));
     let skews = skews.map(|skew| skew.as_micros() as i64).collect();
     observe(world, plan.describe(), |world, measured| {

@@ -64,7 +64,7 @@ fn with_client(test: impl AsyncFn(&Control, &LockClient, &dyn Fn()) -> AppResult
             test(control, &locks, &crash_gateway).await
         }
     });
-    simulation.run().unwrap();
+    simulation.run().expect("the test passes");
 }
 
 #[test]
@@ -91,7 +91,7 @@ fn an_idle_client_probes_its_gateway_only_for_its_next_request() {
         sleep(SECOND).await;
         assert_eq!(locks.peer(), crashed, "the idle client has sent probes");
         let start = control.elapsed();
-        locks.lock(0).await?;
+        let _lease = locks.lock(0).await?;
         let elapsed = control.elapsed() - start;
         assert!(elapsed < SECOND, "{elapsed:?}");
         Ok(())

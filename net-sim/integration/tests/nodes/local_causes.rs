@@ -59,12 +59,12 @@ fn observe(sync: Duration, faults: impl AsyncFn(&Control) + Copy + 'static) -> O
             control.wait_until(|| node.get().is_some()).await;
             control.disk("a").set_faults(disk);
             faults(&control).await;
-            measured.get_or_init(|| node.get().unwrap().metrics().read());
+            measured.get_or_init(|| node.get().expect("the node runs").metrics().read());
         }
     });
     Observed {
-        log: warnings(|| drop(simulation.run().unwrap())),
-        metrics: metrics.get().unwrap().clone(),
+        log: warnings(|| drop(simulation.run().expect("the script ends"))),
+        metrics: metrics.get().expect("the script has ended").clone(),
     }
 }
 
