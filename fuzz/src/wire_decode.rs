@@ -398,6 +398,7 @@ pub fn seeds() -> Vec<Seed> {
         schema: stream.schema,
         consumer: ConsumerNumber(1),
         criteria: None,
+        is_best_effort: false,
     };
     add(
         "subscribe",

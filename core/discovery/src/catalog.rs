@@ -49,6 +49,8 @@ pub struct Catalog {
     /// The encoded size of all signed entries.
     bytes: usize,
     fingerprints: CatalogFingerprints,
+    /// Whether the node has bootstrap peers, and has not completed a sync yet.
+    awaits_sync: bool,
 }
 
 /// A peer's catalog entry and the round-trip time (RTT) that this node has measured to the peer.
@@ -142,8 +144,21 @@ impl Catalog {
             local: Some(local),
             max_rtt: config.max_rtt,
             overdue_for: (config.purge_after).saturating_sub(config.announce_interval_max()),
+            awaits_sync: config.bootstrap.iter().any(|peer| peer.id != Some(local)),
             ..Self::default()
         }
+    }
+
+    /// Returns whether the node has synced with a peer since it started, or has no bootstrap peer.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn is_synced(&self) -> bool {
+        !self.awaits_sync
+    }
+
+    /// Records a completed sync, and returns whether it was awaited.
+    pub(super) fn record_sync(&mut self) -> bool {
+        std::mem::take(&mut self.awaits_sync)
     }
 
     /// Returns all visible peers except this node, in the order of [`iter`](Self::iter).

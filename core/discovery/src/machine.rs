@@ -388,6 +388,8 @@ impl Discovery {
                 let is_up = self.views.neighbor_reply(&mut ctx, from, accepted);
                 if is_up && summary != ctx.records.catalog().summary() {
                     self.sync_with(now, from);
+                } else if is_up {
+                    self.record_sync();
                 }
             }
             Message::Disconnect => self.views.disconnect(&mut context!(self, now), &from),
@@ -484,6 +486,10 @@ impl Discovery {
             return;
         }
         let peer = ended.peer.id;
+        // The peer of an incoming session may be another newcomer, which knows as little.
+        if ended.failure.is_none() && ended.is_outgoing {
+            self.record_sync();
+        }
         if let Some(request) = ended.request {
             let result = match ended.failure.clone() {
                 None => Ok(()),
@@ -509,6 +515,12 @@ impl Discovery {
             self.sync_at = self.sync_at.min(soon);
         } else {
             self.start_pending_syncs(now);
+        }
+    }
+
+    fn record_sync(&mut self) {
+        if self.records.record_sync() {
+            self.change(CatalogChange::Content);
         }
     }
 

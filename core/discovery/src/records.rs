@@ -118,6 +118,11 @@ impl Records {
         self.catalog.record(&self.local)
     }
 
+    /// See [`Catalog::record_sync`].
+    pub(super) fn record_sync(&mut self) -> bool {
+        self.catalog.record_sync()
+    }
+
     pub(super) fn set_wall(&mut self, now: Instant, wall: WallTime) {
         self.wall = wall;
         self.wall_read_at = now;

@@ -417,7 +417,11 @@ impl Supervisor {
             // are about to leave the catalog too.
             known_peers.close();
         }
-        let streams = self.until(at(5), "end of streams", self.streams.shut_down());
+        let streams = async {
+            self.until(at(5), "end of streams", self.streams.shut_down())
+                .await;
+            self.streams.abort();
+        };
         let calls = async {
             self.until(at(12), "end of calls", self.functions.drain())
                 .await;

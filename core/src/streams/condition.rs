@@ -126,7 +126,7 @@ impl StreamConditions {
     /// One producer must have accepted the consumer. Every other selected producer must have
     /// answered, be suspected, or have been unresponsive for 2 s. Await this condition before you
     /// cause messages that any producer may send. For a producer, it is met while there is at least
-    /// one subscription.
+    /// one subscription, once the [wait for the known consumers](super::Producer::send) has ended.
     ///
     /// # Errors
     /// The condition resolves to [`Stopped`] if it is not met and the producer or consumer has

@@ -481,6 +481,7 @@ struct ConsumerSettings {
     capacity: Capacity,
     predicates: Vec<PeerPredicate>,
     excludes_local: bool,
+    is_best_effort: bool,
     validators: Validators,
     preferences: Vec<Preference>,
     criteria: Option<Criteria>,
@@ -495,6 +496,7 @@ impl<D: Datum> ConsumerBuilder<D> {
             capacity: Capacity::default(),
             predicates: Vec::new(),
             excludes_local: false,
+            is_best_effort: false,
             validators: Validators::default(),
             preferences: Vec::new(),
             criteria: None,
@@ -531,6 +533,24 @@ impl<D: Datum> ConsumerBuilder<D> {
         predicate: impl Fn(&PeerInfo<'_>) -> bool + Send + Sync + 'static,
     ) -> Self {
         self.settings.predicates.push(Arc::new(predicate));
+        self
+    }
+
+    /// Makes the consumer best effort, so that watching a stream does not change it.
+    ///
+    /// A producer never waits for a best-effort consumer. If its queue is full, the consumer misses
+    /// messages, which it reports as [`Lagged`](Event::Lagged). The consumer counts towards none of
+    /// the producer's conditions, so it does not bring the producer online. It causes no other
+    /// consumer to be disconnected or to wait for a slot, and neither delays nor fails `close`.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(network: smalti::Network) -> Result<(), smalti::Error> {
+    /// let monitor = network.streams().consumer::<String>().best_effort().build()?;
+    /// # Ok(()) }
+    /// ```
+    pub const fn best_effort(mut self) -> Self {
+        self.settings.is_best_effort = true;
         self
     }
 
@@ -789,15 +809,14 @@ impl Streams {
         let rng = ChaCha8Rng::from_seed(self.0.tasks.runtime().seed("consumer"));
         let name = name::<D>(stream);
         consumer_worker::start(
-            &self.0.tasks,
-            &self.0.connections,
-            &self.0.discovery,
+            self,
             consumer_worker::ConsumerWorkerParams {
                 subscribe: Subscribe {
                     stream,
                     schema,
                     consumer: ConsumerNumber(self.0.consumers.fetch_add(1, Ordering::Relaxed)),
                     criteria: settings.criteria,
+                    is_best_effort: settings.is_best_effort,
                 },
                 excludes_local: settings.excludes_local,
                 has_producer_limit: settings.config.max_producers.is_some(),
@@ -812,13 +831,11 @@ impl Streams {
                 gate: self.0.gates.open(&*name, settings.validators),
                 preferences: settings.preferences,
                 online_when: settings.online_when,
-                receivers: self.0.receivers.clone(),
                 inbox: parts.inbox.clone(),
                 table: parts.table.clone(),
                 app_events,
                 meter: self.0.meters.open((stream, Direction::Consumed), &name),
                 close: parts.close.clone(),
-                shutdown: self.0.shutdown.clone(),
             },
         );
         Ok(parts.into())

@@ -18,12 +18,13 @@ use smalti_messaging::streams::{StartAt, Subscribe, consumer as machine};
 use tokio::sync::{broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 
+use super::handle::Streams;
 use super::inbox::ConsumerInbox;
+use super::invitations::RegisteredConsumer;
 use super::preference;
 use super::preference::Preference;
 use super::reader::SubscriptionReader;
 use super::shared::stop_reason;
-use super::shared_receiver::SharedReceivers;
 use super::subscription::{Event, Subscription};
 use super::subscription_table::{
     SubscriptionCounters, SubscriptionRow, SubscriptionState, SubscriptionTable, entry,
@@ -33,7 +34,7 @@ use crate::discovery::PeerCondition;
 use crate::discovery::{CatalogWatch, Discovery, PeerPredicate, satisfies};
 use crate::meters::StreamMeter;
 use crate::observer;
-use crate::runtime::TimeSource;
+use crate::runtime::{TimeSource, oneshot};
 use crate::task::driver::{MachineHost, drive};
 use crate::task::{Tasks, warn_limited};
 use crate::tickets::{Decisions, Gate, changes};
@@ -52,25 +53,27 @@ pub(super) struct ConsumerWorkerParams {
     pub(super) gate: Option<Gate>,
     pub(super) preferences: Vec<Preference>,
     pub(super) online_when: PeerCondition,
-    pub(super) receivers: SharedReceivers,
     pub(super) inbox: Arc<ConsumerInbox>,
     pub(super) table: watch::Sender<SubscriptionTable>,
     pub(super) app_events: broadcast::Sender<machine::Event>,
     pub(super) meter: Arc<StreamMeter>,
     /// Cancelled to close the consumer.
     pub(super) close: CancellationToken,
-    /// Cancelled when the node shuts down.
-    pub(super) shutdown: CancellationToken,
 }
 
 /// Starts the worker.
-pub(super) fn start(
-    tasks: &Tasks,
-    connections: &Connections,
-    discovery: &Discovery,
-    start: ConsumerWorkerParams,
-) {
+pub(super) fn start(streams: &Streams, start: ConsumerWorkerParams) {
+    let tasks = streams.tasks();
+    let connections = &streams.0.connections;
+    let discovery = &streams.0.discovery;
     let (events, queue) = mpsc::channel(EVENTS_MAX);
+    if !start.subscribe.is_best_effort {
+        let consumer = RegisteredConsumer {
+            events: events.clone(),
+            gate: start.gate.clone(),
+        };
+        streams.register_consumer(start.subscribe.stream, start.subscribe.consumer, consumer);
+    }
     let catalog = match start
         .preferences
         .iter()
@@ -112,7 +115,8 @@ pub(super) fn start(
     let worker = ConsumerWorker {
         excludes_local: start.excludes_local,
         watches: BTreeMap::new(),
-        shutdown: start.shutdown,
+        streams: streams.clone(),
+        answers: BTreeMap::new(),
         tasks: tasks.clone(),
         connections: connections.clone(),
         discovery: discovery.clone(),
@@ -122,7 +126,6 @@ pub(super) fn start(
         decisions: Decisions::new(),
         preferences: start.preferences,
         online_when: start.online_when,
-        receivers: start.receivers,
         inbox: start.inbox,
         published: start.table,
         app_events: start.app_events,
@@ -147,7 +150,7 @@ pub(super) fn start(
 
 /// Forwards catalog changes and the close signal to the worker.
 async fn watch(close: CancellationToken, mut catalog: CatalogWatch, events: mpsc::Sender<Event>) {
-    let mut event = Event::Catalog(catalog.current());
+    let mut event = Event::CatalogChanged;
     loop {
         let is_last = matches!(event, Event::Close);
         if events.send(event).await.is_err() || is_last {
@@ -156,7 +159,7 @@ async fn watch(close: CancellationToken, mut catalog: CatalogWatch, events: mpsc
         event = crate::select! {
             () = close.cancelled() => Event::Close,
             changed = catalog.changed() => match changed {
-                Ok(catalog) => Event::Catalog(catalog),
+                Ok(_) => Event::CatalogChanged,
                 Err(_) => Event::Close,
             },
         };
@@ -167,7 +170,9 @@ struct ConsumerWorker {
     excludes_local: bool,
     /// The producers that the failure detector watches for this consumer.
     watches: BTreeMap<PeerId, Option<PeerWatch>>,
-    shutdown: CancellationToken,
+    streams: Streams,
+    /// The producers that wait for this consumer's answer to their invitations.
+    answers: BTreeMap<PeerId, oneshot::Sender<()>>,
     tasks: Tasks,
     connections: Connections,
     discovery: Discovery,
@@ -178,7 +183,6 @@ struct ConsumerWorker {
     decisions: Decisions,
     preferences: Vec<Preference>,
     online_when: PeerCondition,
-    receivers: SharedReceivers,
     inbox: Arc<ConsumerInbox>,
     published: watch::Sender<SubscriptionTable>,
     app_events: broadcast::Sender<machine::Event>,
@@ -205,15 +209,20 @@ impl MachineHost for ConsumerWorker {
 
     fn input(&mut self, event: Event) -> Option<Input> {
         match event {
-            Event::Catalog(catalog) => {
-                let before = std::mem::replace(&mut self.catalog, catalog);
-                let touched = self.catalog.touched_since(&before);
-                self.table_changed |= self.table.refresh(&self.catalog, &touched);
-                if let (Some(before), Some(now)) = (before.local(), self.catalog.local())
-                    && !now.has_same_content(before)
-                {
-                    self.follow_ups.push_back(Input::LocalChanged);
-                }
+            Event::CatalogChanged => {
+                let touched = self.read_catalog();
+                Some(self.catalog_changed(touched))
+            }
+            Event::Invited {
+                peer,
+                instance,
+                answer,
+            } => {
+                // The invitation can overtake the notifications about the entry and the tickets.
+                let mut touched = self.read_catalog();
+                touched.insert(peer);
+                self.answers.insert(peer, answer);
+                self.follow_ups.push_back(Input::Invited { peer, instance });
                 Some(self.catalog_changed(touched))
             }
             Event::TicketsChanged(decisions) => {
@@ -279,6 +288,12 @@ impl MachineHost for ConsumerWorker {
                     Some((*peer, cost))
                 });
                 self.follow_ups.push_back(Input::Reviewed(costs.collect()));
+            }
+            Output::Answer(peer) => {
+                if let Some(answer) = self.answers.remove(&peer) {
+                    // Sending fails only if the producer no longer waits.
+                    let _ = answer.send(());
+                }
             }
             Output::Changed(peer) => {
                 self.changed.insert(peer);
@@ -351,6 +366,19 @@ impl MachineHost for ConsumerWorker {
 }
 
 impl ConsumerWorker {
+    /// Reads the current catalog, and returns the peers that may have changed.
+    fn read_catalog(&mut self) -> BTreeSet<PeerId> {
+        let before = std::mem::replace(&mut self.catalog, self.discovery.catalog());
+        let touched = self.catalog.touched_since(&before);
+        self.table_changed |= self.table.refresh(&self.catalog, &touched);
+        if let (Some(before), Some(now)) = (before.local(), self.catalog.local())
+            && !now.has_same_content(before)
+        {
+            self.follow_ups.push_back(Input::LocalChanged);
+        }
+        touched
+    }
+
     /// Returns the catalog update for the peers in `touched`.
     fn catalog_changed(&mut self, touched: BTreeSet<PeerId>) -> Input {
         let (mut listed, mut unlisted, mut far) = (Vec::new(), Vec::new(), Vec::new());
@@ -408,7 +436,7 @@ impl ConsumerWorker {
         self.attempts.insert(attempt, subscription.clone());
         let reader = SubscriptionReader {
             tasks: self.tasks.clone(),
-            receivers: self.receivers.clone(),
+            receivers: self.streams.0.receivers.clone(),
             subscribe: self.subscribe.clone(),
             start_at,
             tickets: self.discovery.ticket_version(),
@@ -450,6 +478,7 @@ impl ConsumerWorker {
             let row = SubscriptionRow {
                 entry: entry(&self.catalog, &peer),
                 state,
+                is_best_effort: false,
                 since: self.since.get(&peer).copied(),
                 counters: self.counters(peer).clone(),
             };
@@ -465,6 +494,7 @@ impl ConsumerWorker {
 impl Drop for ConsumerWorker {
     /// Cleans up, even if the node stops before the consumer is closed.
     fn drop(&mut self) {
+        (self.streams).unregister_consumer(self.subscribe.stream, self.subscribe.consumer);
         for subscription in self.attempts.values() {
             subscription.cancelled.cancel();
         }
@@ -472,7 +502,7 @@ impl Drop for ConsumerWorker {
         self.published.send_replace(SubscriptionTable::default());
         // Set the stop reason before closing the inbox, so that the reason is available as soon as
         // the application sees that the inbox is closed.
-        self.published.end(stop_reason(&self.shutdown));
+        self.published.end(stop_reason(&self.streams.0.shutdown));
         self.inbox.close();
     }
 }

@@ -121,6 +121,7 @@ impl ConsumerFeed {
                     true => SubscriptionState::Subscribed,
                     false => SubscriptionState::Standby,
                 },
+                is_best_effort: false,
                 since: is_source.then(|| self.tasks().runtime().now()),
                 counters: counters.clone(),
             };

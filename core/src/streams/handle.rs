@@ -19,6 +19,7 @@ use smalti_messaging::streams::{HANDSHAKE_LEN_MAX, STREAMS_ALPN, StartAt, Subscr
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
+use super::invitations::ConsumerRegistry;
 use super::json::Json;
 use super::request::{Event, SubscriptionRequest};
 use super::shared::ProducerGuard;
@@ -35,7 +36,7 @@ use crate::tickets::{Gate, Gates};
 /// than the consumer's reply timeout.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The subscription protocol. Only the consumers' requests are typed messages, and the producer
+/// The subscription protocol. Only requests and invitations are typed messages, and the producer
 /// writes raw frames.
 pub(crate) struct Subscriptions;
 
@@ -73,10 +74,13 @@ pub(super) struct StreamsShared {
     pub(super) discovery: Discovery,
     pub(super) gates: Gates,
     registry: Mutex<ProducerRegistry>,
+    pub(super) consumer_registry: Mutex<ConsumerRegistry>,
     pub(super) receivers: SharedReceivers,
     pub(super) consumers: AtomicU64,
     pub(super) meters: StreamMeters,
     pub(super) shutdown: CancellationToken,
+    /// Cancelled when the shutdown no longer waits for the producers.
+    pub(super) abort: CancellationToken,
 }
 
 /// The node's producers.
@@ -132,9 +136,11 @@ pub(crate) fn start(
         discovery: discovery.clone(),
         gates: gates.clone(),
         registry: Mutex::default(),
+        consumer_registry: Mutex::default(),
         consumers: AtomicU64::new(0),
         meters: StreamMeters::new(tasks),
         shutdown: CancellationToken::new(),
+        abort: CancellationToken::new(),
     }));
     tasks.spawn("accept subscriptions", streams.clone().accept(listener));
     streams
@@ -153,6 +159,12 @@ impl Streams {
     pub(crate) async fn shut_down(&self) {
         self.0.shutdown.cancel();
         self.0.tasks.ended().await;
+    }
+
+    /// Makes the producers discard and log the messages that [`shut_down`](Self::shut_down) has not
+    /// delivered in time.
+    pub(crate) fn abort(&self) {
+        self.0.abort.cancel();
     }
 
     /// Unregisters a producer that is closing, so that a new producer can replace it.
@@ -190,7 +202,12 @@ impl Streams {
     /// Accepts incoming subscription requests.
     async fn accept(self, listener: Listener<Subscriptions>) {
         let tasks = self.0.tasks.clone();
-        let answer = |link, request, permit| serve(self, link, request, permit);
+        let answer = |link, request, permit| async move {
+            match request {
+                Request::Invite(invitation) => self.serve_invitation(link, *invitation).await,
+                request => serve(self, link, request, permit).await,
+            }
+        };
         listener.serve(tasks, "answer a subscription", answer).await;
     }
 

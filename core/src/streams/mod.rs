@@ -57,6 +57,7 @@ mod feed;
 mod folding;
 mod handle;
 mod inbox;
+mod invitations;
 mod json;
 mod preference;
 mod producer;

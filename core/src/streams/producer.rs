@@ -54,8 +54,10 @@ const SEND_BATCH_LEN: usize = 256;
 /// Clones are handles to the same producer. Messages sent through one handle arrive in order. They
 /// are transmitted automatically, so flushing has no effect.
 ///
-/// When the last handle is dropped or closed, the stream is no longer announced, and consumers have
-/// 5 s to receive the queued messages. A new producer of the stream can be built immediately.
+/// When the last handle is dropped or closed, the stream is no longer announced, and a new producer
+/// of the stream can be built immediately. `SinkExt::close` waits while the consumers make progress,
+/// and fails if it discards messages. After a drop, consumers have 5 s to receive the queued
+/// messages.
 ///
 /// # Cancel safety
 /// If the future of `SinkExt::close` is dropped after its first poll, the handle is closed and the
@@ -80,6 +82,8 @@ pub struct Producer<D> {
     sender: u64,
     /// The number of sends since this handle last yielded.
     ready: AtomicU32,
+    /// Whether this handle counts in [`ProducerCore::closing`].
+    is_closing: bool,
     message: PhantomData<fn(D)>,
 }
 
@@ -90,6 +94,7 @@ impl<D: Datum> Producer<D> {
             sender: core.senders.fetch_add(1, Ordering::Relaxed),
             core,
             handle: Some(handle),
+            is_closing: false,
             ready: AtomicU32::new(0),
             message: PhantomData,
         }
@@ -99,6 +104,9 @@ impl<D: Datum> Producer<D> {
     ///
     /// The method returns once the message is queued, which does not mean that a consumer has
     /// received it. Several tasks can send through one handle concurrently.
+    ///
+    /// A new producer with the default [condition](ProducerBuilder::online_when) first waits for up
+    /// to 2 s until the consumers that its node knows have subscribed.
     ///
     /// # Errors
     /// Fails if the producer is closed, or if the message cannot be encoded or
@@ -116,7 +124,10 @@ impl<D: Datum> Producer<D> {
     /// ```
     pub async fn send(&self, message: D) -> Result<(), Error> {
         poll_fn(|cx| self.poll_turn(cx)).await?;
-        let mut pushed = self.push(&message, false);
+        let mut pushed = match self.core.fanout.is_held() {
+            true => Err(PushError::Offline),
+            false => self.push(&message, false),
+        };
         if matches!(pushed, Err(PushError::Offline | PushError::Full)) {
             // A handle stores one waker, so each waiting call uses its own clone.
             let waiter = self.clone();
@@ -127,7 +138,7 @@ impl<D: Datum> Producer<D> {
         pushed.map_err(|error| send_error(error, || self.close_reason()))
     }
 
-    /// Sends `message` without waiting.
+    /// Sends `message` without waiting, even for the known consumers of a new producer.
     ///
     /// # Errors
     /// On any error, the message has not been sent and is returned in the error.
@@ -223,6 +234,12 @@ impl<D: Datum> Producer<D> {
 }
 
 impl<D> Producer<D> {
+    fn end_closing(&mut self) {
+        if std::mem::take(&mut self.is_closing) {
+            self.core.closing.fetch_sub(1, Ordering::Release);
+        }
+    }
+
     /// Returns the reason why the queue is closed although this handle is open.
     fn close_reason(&self) -> Stopped {
         // During a shutdown, the queue closes while the worker is still draining it.
@@ -275,7 +292,7 @@ impl<D> Producer<D> {
     }
 
     /// Returns the nodes of the subscribed consumers. A node appears once for each of its
-    /// consumers.
+    /// consumers that is not best effort.
     #[must_use]
     pub fn consumers(&self) -> Vec<PeerId> {
         self.core.table.get().peers().collect()
@@ -327,12 +344,38 @@ impl<D: Datum> Sink<D> for Producer<D> {
     /// Closes this handle, and waits until all sent messages have left the queue. Other handles can
     /// still send.
     ///
-    /// Closing the last handle ends the producer. The wait is then bounded by the drain timeout,
-    /// after which the remaining messages are dropped. If other handles exist, there is no such
-    /// bound, and a lagging consumer delays this call unless it is disconnected.
+    /// Closing the last handle ends the producer, and waits until its connections have accepted all
+    /// messages. The wait lasts as long as the consumers make progress, and does not include
+    /// best-effort consumers. If other handles exist, a lagging consumer delays this call until it
+    /// is disconnected.
+    ///
+    /// # Errors
+    /// Returns [`ErrorKind::TimedOut`] if messages were discarded, because a consumer has read
+    /// nothing for 10 s or the node has shut down. The error contains an upper bound of their
+    /// number. A consumer that is dropped or loses its connection causes no error.
     fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
-        self.handle = None;
-        self.core.fanout.poll_empty(cx, self.sender).map(Ok)
+        if self.handle.is_some() {
+            // The worker must see this count as soon as the last handle is gone.
+            self.core.closing.fetch_add(1, Ordering::Release);
+            self.is_closing = true;
+            self.handle = None;
+        }
+        let core = &self.core;
+        if core.retire.is_cancelled() || core.fanout.poll_taken(cx, self.sender).is_pending() {
+            ready!(core.fanout.poll_drained(cx, self.sender));
+        }
+        self.end_closing();
+        Poll::Ready(match self.core.discarded.load(Ordering::Acquire) {
+            0 => Ok(()),
+            discarded => Err(Error::new(
+                ErrorKind::TimedOut,
+                format!(
+                    "discarded up to {discarded} messages of stream {}, because a consumer did not \
+                     read them in time",
+                    self.core.stream.label()
+                ),
+            )),
+        })
     }
 }
 
@@ -341,6 +384,7 @@ impl<D> Clone for Producer<D> {
         Self {
             core: self.core.clone(),
             handle: self.handle.clone(),
+            is_closing: false,
             sender: self.core.senders.fetch_add(1, Ordering::Relaxed),
             ready: AtomicU32::new(0),
             message: PhantomData,
@@ -350,6 +394,7 @@ impl<D> Clone for Producer<D> {
 
 impl<D> Drop for Producer<D> {
     fn drop(&mut self) {
+        self.end_closing();
         self.core.fanout.remove_sender(self.sender);
     }
 }
@@ -486,7 +531,7 @@ impl<D: Datum> ProducerBuilder<D> {
     /// Sets the maximum number of consumers. The default and upper bound is 131,072.
     ///
     /// Up to 1,024 further consumers wait for a free slot in FIFO order. Any others are refused,
-    /// and retry later.
+    /// and retry later. Best-effort consumers have as many separate slots, and do not wait.
     pub const fn with_max_consumers(mut self, max: usize) -> Self {
         self.settings.config.max_consumers = max;
         self
@@ -641,7 +686,10 @@ impl<D: Datum> ProducerBuilder<D> {
     /// By default, a producer is online while at least one consumer is subscribed. A producer with
     /// a [history](Self::with_history) or a [fold](Self::with_fold) is always online by default. If
     /// the condition requires a minimum of zero consumers, messages are accepted even if no
-    /// consumer receives them.
+    /// consumer receives them. Best-effort consumers do not count.
+    ///
+    /// If this method is not called and there is no history or fold, sending also waits once, for
+    /// up to 2 s after the producer's creation, until all known consumers have subscribed.
     ///
     /// # Examples
     /// ```no_run
@@ -812,6 +860,7 @@ impl Streams {
         // With a history, no consumer is required, because late consumers can replay it.
         let minimum = usize::from(history.is_none());
         let online_when = settings.online_when;
+        let invites = online_when.is_none() && history.is_none();
         let online_when =
             online_when.unwrap_or_else(|| PeerCondition::default().minimum_of(minimum));
         let (app_events, _) = broadcast::channel(BACKLOG);
@@ -858,6 +907,7 @@ impl Streams {
                 predicates: settings.predicates,
                 gate: admission.gate.clone(),
                 online_when,
+                invites_as: invites.then_some(instance),
                 generation,
                 streams: self.clone(),
                 meter: self.0.meters.open((stream, Direction::Produced), &name),

@@ -4,16 +4,18 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::poll_fn;
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use smalti_base::id::{PeerId, UniqueId};
 use smalti_base::time::{Duration, WallTime};
 use smalti_base::wire::CloseCode;
 use smalti_discovery::Catalog;
-use smalti_messaging::streams::is_closing;
 use smalti_messaging::streams::lag::Observation;
 use smalti_messaging::streams::producer::{Input, Output, ProducerMachine, SubscriptionId};
 use smalti_messaging::streams::{Criteria, ProducerPosition, Reply, StartAt, producer as machine};
+use smalti_messaging::streams::{ProducerInstance, is_closing};
 use tokio::sync::{broadcast, mpsc};
+use tokio_util::sync::CancellationToken;
 
 use super::handle::Streams;
 use super::request::{Event, SubscriptionRequest};
@@ -46,6 +48,8 @@ pub(super) struct ProducerWorkerParams {
     pub(super) predicates: Vec<PeerPredicate>,
     pub(super) gate: Option<Gate>,
     pub(super) online_when: PeerCondition,
+    /// The producer's run, if it waits for the known consumers before its first `send`.
+    pub(super) invites_as: Option<ProducerInstance>,
     /// Distinguishes this producer from later producers of the same stream.
     pub(super) generation: u64,
     pub(super) streams: Streams,
@@ -66,6 +70,7 @@ pub(super) fn start(
         predicates,
         gate,
         online_when,
+        invites_as,
         generation,
         streams,
         meter,
@@ -75,6 +80,7 @@ pub(super) fn start(
         watch(
             core.clone(),
             discovery.catalog_watch_for(&predicates),
+            streams.0.abort.clone(),
             events.clone(),
         ),
     );
@@ -88,7 +94,21 @@ pub(super) fn start(
             }
         });
     }
-    let online = online_when.is_met(&SubscriptionTable::default());
+    let mut table = SubscriptionTable::default();
+    if let Some(instance) = invites_as {
+        table.awaits_answer = true;
+        core.fanout.hold_senders();
+        let waiting = streams.clone().wait_for_consumers(core.stream, instance);
+        let waiting = core.retire.clone().run_until_cancelled_owned(waiting);
+        let events = events.clone();
+        tasks.spawn("wait for consumers", async move {
+            if waiting.await.is_some() {
+                // Sending fails only if the producer has ended.
+                let _ = events.send(Event::ConsumersAnswered).await;
+            }
+        });
+    }
+    let online = online_when.is_met(&table);
     core.fanout.set_online(online);
     let worker = ProducerWorker {
         tasks: tasks.clone(),
@@ -108,7 +128,7 @@ pub(super) fn start(
         finishing: Vec::new(),
         leaving: Vec::new(),
         next_id: 0,
-        table: SubscriptionTable::default(),
+        table,
         table_changed: true,
         follow_ups: VecDeque::new(),
         draining: false,
@@ -121,8 +141,13 @@ pub(super) fn start(
     (events, running)
 }
 
-/// Forwards catalog changes, full-queue notifications and the close signal to the worker.
-async fn watch(core: Arc<ProducerCore>, mut catalog: CatalogWatch, events: mpsc::Sender<Event>) {
+/// Forwards catalog changes, full-queue notifications and the close signals to the worker.
+async fn watch(
+    core: Arc<ProducerCore>,
+    mut catalog: CatalogWatch,
+    abort: CancellationToken,
+    events: mpsc::Sender<Event>,
+) {
     let mut checking = std::pin::pin!(check_fields(&core));
     loop {
         let event = crate::select! {
@@ -136,8 +161,12 @@ async fn watch(core: Arc<ProducerCore>, mut catalog: CatalogWatch, events: mpsc:
         };
         let is_last = matches!(event, Event::Retire);
         if events.send(event).await.is_err() || is_last {
-            return;
+            break;
         }
+    }
+    crate::select! {
+        () = events.closed() => {},
+        () = abort.cancelled() => drop(events.send(Event::Abort).await),
     }
 }
 
@@ -162,6 +191,7 @@ async fn check_fields(core: &ProducerCore) -> std::convert::Infallible {
 /// An accepted subscription.
 struct ActiveSubscription {
     peer: PeerId,
+    is_best_effort: bool,
     control: Arc<WriterControl>,
     counters: Arc<SubscriptionCounters>,
 }
@@ -242,7 +272,14 @@ impl MachineHost for ProducerWorker {
             }
             Event::TicketsChanged => Some(self.evaluate_consumers(|_| true)),
             Event::QueueFull => Some(Input::QueueFull),
+            Event::ConsumersAnswered => {
+                self.table.awaits_answer = false;
+                self.table_changed = true;
+                self.core.fanout.release_senders();
+                None
+            }
             Event::Retire => Some(Input::Retire),
+            Event::Abort => Some(Input::Abort),
         }
     }
 
@@ -277,13 +314,19 @@ impl MachineHost for ProducerWorker {
                     request.channel.end(code);
                 }
                 if let Some(live) = self.live.remove(&id) {
+                    if code == CloseCode::STREAM_TOO_SLOW {
+                        self.report_drop(id, &live);
+                    }
                     live.control.channel.end(code);
                 }
                 self.waiting.remove(&id);
                 self.leaving.push(id);
             }
             Output::Examine => {
-                let live = self.core.fanout.examine();
+                let live = match self.draining {
+                    true => self.awaited_by_close(),
+                    false => self.core.fanout.examine(),
+                };
                 let observations = live.map(|live| self.observe(&live));
                 self.follow_ups.push_back(Input::Examined(observations));
             }
@@ -298,6 +341,8 @@ impl MachineHost for ProducerWorker {
                 self.table_changed = true;
                 self.streams.retired(self.core.stream, self.generation);
                 self.core.fanout.close();
+                let is_awaited = self.awaited_by_close().is_some();
+                self.follow_ups.extend(is_awaited.then_some(Input::Closing));
             }
             Output::Ended => self.ended = true,
             Output::Event(event) => {
@@ -347,6 +392,50 @@ impl MachineHost for ProducerWorker {
 }
 
 impl ProducerWorker {
+    /// Returns the subscriptions that block a call of `close`, or `None` if no such call waits.
+    fn awaited_by_close(&self) -> Option<Vec<(SubscriptionId, bool)>> {
+        let is_closing = self.core.closing.load(Ordering::Acquire) > 0;
+        let awaited = self.live.iter().filter(|(_, live)| !live.is_best_effort);
+        let awaited = Vec::from_iter(awaited.map(|(id, _)| (*id, true)));
+        (is_closing && !awaited.is_empty() && !self.streams.0.shutdown.is_cancelled())
+            .then_some(awaited)
+    }
+
+    /// Reports the messages that a consumer loses because the producer no longer waits for it.
+    fn report_drop(&self, id: SubscriptionId, live: &ActiveSubscription) {
+        if live.is_best_effort {
+            return;
+        }
+        let stream = self.core.stream.label();
+        let peer = live.peer.short();
+        if !self.draining {
+            warn_limited!(
+                self.tasks,
+                %stream,
+                %peer,
+                "disconnected a slow consumer, which misses messages; use `with_history`, \
+                 `with_buffer_size` or `disconnect_lagging(false)`, or make the faster consumers \
+                 `best_effort`"
+            );
+            return;
+        }
+        // The transport may discard the messages that it has accepted, so only read ones are safe.
+        let channel = live.control.channel.state();
+        let read = channel.map_or(0, |channel| channel.report.read);
+        let messages = live.counters.messages().saturating_sub(read) + self.core.fanout.backlog(id);
+        self.core.discarded.fetch_max(messages, Ordering::Release);
+        if messages > 0 {
+            warn_limited!(
+                self.tasks,
+                %stream,
+                %peer,
+                messages,
+                "the producer has ended before a consumer read its last messages; await `close` to \
+                 wait for slow consumers"
+            );
+        }
+    }
+
     /// Returns the state of the subscriptions that [`Fanout::examine`] has listed.
     ///
     /// [`Fanout::examine`]: super::fanout::Fanout::examine
@@ -409,6 +498,10 @@ impl ProducerWorker {
         let control = Arc::new(WriterControl::new(channel));
         let counters = Arc::new(SubscriptionCounters::new(self.meter.clone()));
         let criteria = subscribe.criteria;
+        let is_best_effort = subscribe.is_best_effort;
+        if is_best_effort {
+            self.core.fanout.mark_best_effort(id);
+        }
         let history_start = self.start_in_history(id, criteria.as_ref(), start_at, instance);
         let next = match history_start {
             HistoryStart::From(next) => next,
@@ -419,6 +512,7 @@ impl ProducerWorker {
         let row = SubscriptionRow {
             entry: entry(&self.catalog, &peer),
             state: SubscriptionState::Subscribed,
+            is_best_effort,
             since: Some(TimeSource::now(&*self.core.runtime)),
             counters: counters.clone(),
         };
@@ -428,6 +522,7 @@ impl ProducerWorker {
             id,
             ActiveSubscription {
                 peer,
+                is_best_effort,
                 control: control.clone(),
                 counters: counters.clone(),
             },
@@ -498,7 +593,9 @@ impl Drop for ProducerWorker {
     fn drop(&mut self) {
         self.streams.retired(self.core.stream, self.generation);
         self.core.fanout.close();
+        self.draining = true;
         for (id, live) in &self.live {
+            self.report_drop(*id, live);
             live.control.channel.end(CloseCode::CANCELLED);
             self.core.fanout.unsubscribe(*id);
         }

@@ -18,7 +18,10 @@ pub(super) enum Event {
     /// The results of validating the consumers' tickets have changed.
     TicketsChanged,
     QueueFull,
+    /// The new producer no longer waits for the known consumers.
+    ConsumersAnswered,
     Retire,
+    Abort,
 }
 
 /// A subscription request that has not been accepted or refused yet.

@@ -1,7 +1,7 @@
 //! The state that all tasks and handles of one producer share.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 
 use bytes::Bytes;
 use smalti_base::id::{Digest, StreamId};
@@ -76,6 +76,10 @@ pub(super) struct ProducerCore {
     pub(super) folding: Option<Arc<Folding>>,
     /// The id of the next handle.
     pub(super) senders: AtomicU64,
+    /// The number of handles that are waiting in `close`.
+    pub(super) closing: AtomicUsize,
+    /// The largest number of messages that the drain has discarded for one consumer.
+    pub(super) discarded: AtomicU64,
 }
 
 /// The configuration of a [`ProducerCore`].
@@ -133,6 +137,8 @@ impl ProducerCore {
             schema: queue.schema,
             folding: queue.folding.clone(),
             senders: AtomicU64::new(0),
+            closing: AtomicUsize::new(0),
+            discarded: AtomicU64::new(0),
         }
     }
 }

@@ -153,7 +153,7 @@ impl SharedSender {
     ) -> Result<(), LinkError> {
         let (mut next, mut timed_out) = (Some(first), None);
         while let Some(request) = next {
-            self.update(Some(request.channel()), |it| it.handle(&request))
+            self.update(request.channel(), |it| it.handle(&request))
                 .map_err(|error| requests.violation(LinkError::Violation(error.to_string())))?;
             if let Request::Open(id, from) = request {
                 let shared = self.clone();

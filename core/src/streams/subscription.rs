@@ -9,7 +9,6 @@ use smalti_base::id::PeerId;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
 use smalti_base::wire::CloseCode;
-use smalti_discovery::Catalog;
 use smalti_messaging::datum::{Datum, DecodeError};
 use smalti_messaging::streams::consumer::AttemptId;
 use smalti_messaging::streams::{ProducerInstance, ProducerPosition, SubscriptionRefusal};
@@ -128,7 +127,13 @@ impl Subscription {
 
 /// An event for the worker of a consumer.
 pub(super) enum Event {
-    Catalog(Catalog),
+    CatalogChanged,
+    /// A new producer waits for `answer`.
+    Invited {
+        peer: PeerId,
+        instance: ProducerInstance,
+        answer: oneshot::Sender<()>,
+    },
     /// The results of validating the producers' tickets have changed.
     TicketsChanged(Decisions),
     /// The failure detector suspects these peers now.

@@ -35,6 +35,8 @@ pub(super) struct SubscriptionRow {
     /// The peer's catalog entry, if the peer is in the catalog.
     pub(super) entry: Option<Arc<PeerEntry>>,
     pub(super) state: SubscriptionState,
+    /// Whether the row is a producer's best-effort consumer, which counts towards no condition.
+    pub(super) is_best_effort: bool,
     /// The time at which the subscription started.
     pub(super) since: Option<Instant>,
     pub(super) counters: Arc<SubscriptionCounters>,
@@ -221,6 +223,7 @@ impl SubscriptionTable {
             SubscriptionRow {
                 entry: Some(entry),
                 state,
+                is_best_effort: false,
                 since: None,
                 counters: Arc::default(),
             },
@@ -234,10 +237,11 @@ impl SubscriptionRow {
     }
 
     fn is_subscribed(&self) -> bool {
-        matches!(
-            self.state,
-            SubscriptionState::Subscribed | SubscriptionState::Leaving
-        )
+        !self.is_best_effort
+            && matches!(
+                self.state,
+                SubscriptionState::Subscribed | SubscriptionState::Leaving
+            )
     }
 }
 

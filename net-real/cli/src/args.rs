@@ -215,8 +215,8 @@ pub(crate) enum Command {
     },
     /// Print the messages of a stream as JSON lines
     ///
-    /// The command is an ordinary consumer. It needs the stream's tickets, counts as a subscriber,
-    /// and applies backpressure if its output is slow.
+    /// The command is a best-effort consumer, which needs the stream's tickets. It does not bring a
+    /// producer online, and misses messages if its output is slow.
     ///
     /// Example: smalti tap orders --count 10 -n market -b "$NODE"
     Tap(TapArguments),

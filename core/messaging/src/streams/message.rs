@@ -36,6 +36,8 @@ pub struct Subscribe {
     pub consumer: ConsumerNumber,
     /// The message filter, or `None` for all messages.
     pub criteria: Option<Criteria>,
+    /// Whether the producer discards messages instead of waiting for this consumer.
+    pub is_best_effort: bool,
 }
 
 /// A subscription request with a start position.
@@ -218,6 +220,7 @@ mod tests {
             schema: digest,
             consumer: ConsumerNumber(u64::MAX),
             criteria: None,
+            is_best_effort: false,
         };
         let from = SubscribeFrom {
             start_at: StartAt::At(ProducerPosition {

@@ -23,6 +23,7 @@ pub mod consumer;
 pub mod criteria;
 pub mod egress;
 pub mod history;
+pub mod interest;
 pub mod lag;
 mod message;
 pub mod producer;

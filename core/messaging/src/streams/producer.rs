@@ -9,12 +9,17 @@
 //! If the producer is at capacity, new consumers join a FIFO waiting list. Admission is therefore
 //! fair, and consumers do not need to poll.
 //!
+//! Best-effort subscriptions have separate slots and no waiting list, so they displace no consumer.
+//!
+//! The drain timeout restarts for as long as the application waits in `close`. Only the rule for a
+//! consumer that has stopped reading applies in that time.
+//!
 //! ```text
 //!             Retire                 last subscription ended, or drain timeout
 //!   Serving ----------> Draining ------------------------------------------------> Ended
 //! ```
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use smalti_base::id::PeerId;
@@ -41,8 +46,8 @@ pub struct Config {
     pub max_waiting: usize,
     /// Whether a [lagging](super::lag) consumer is disconnected. Defaults to `true`.
     pub disconnect_lagging: bool,
-    /// The time that consumers have to receive the queued messages when the producer closes.
-    /// Defaults to 5 s. Consumers that take longer are disconnected as too slow.
+    /// The time that consumers have to receive the queued messages once the application no longer
+    /// waits for that. Defaults to 5 s. Consumers that take longer are disconnected as too slow.
     pub drain_timeout: Duration,
     /// Whether the producer has a history. If so, a lagging consumer catches up from the history
     /// instead of being disconnected. Defaults to `false`.
@@ -91,10 +96,14 @@ pub enum Input {
     /// reported that no sender waits.
     QueueFull,
     /// The response to [`Output::Examine`], which lists the live subscriptions, or is `None` if no
-    /// sender waits for capacity.
+    /// handle waits for capacity or for the end of the drain.
     Examined(Option<Vec<Observation>>),
     /// The last handle was dropped, or the node is shutting down.
     Retire,
+    /// A handle waits for the end of the drain.
+    Closing,
+    /// The node cannot wait any longer for the end of the drain.
+    Abort,
 }
 
 /// An action for the producer's worker.
@@ -209,6 +218,8 @@ pub struct ProducerMachine {
     subscriptions: BTreeMap<SubscriptionId, Subscription>,
     /// The waiting list, in order of arrival.
     waiting: BTreeMap<SubscriptionId, Subscription>,
+    /// The best-effort subscriptions, which are also in `subscriptions`.
+    best_effort: BTreeSet<SubscriptionId>,
     /// An index of both `subscriptions` and `waiting`.
     by_consumer: BTreeMap<(PeerId, ConsumerNumber), SubscriptionId>,
     /// The number of subscriptions that use each distinct set of criteria.
@@ -229,6 +240,7 @@ impl ProducerMachine {
             phase: Phase::Serving,
             subscriptions: BTreeMap::new(),
             waiting: BTreeMap::new(),
+            best_effort: BTreeSet::new(),
             by_consumer: BTreeMap::new(),
             criteria: CriteriaIndex::default(),
             examine_at: None,
@@ -247,6 +259,11 @@ impl ProducerMachine {
         self.config.max_consumers.min(CONSUMERS_MAX)
     }
 
+    /// Returns the number of subscriptions that are not best effort.
+    fn used_slots(&self) -> usize {
+        self.subscriptions.len() - self.best_effort.len()
+    }
+
     fn subscribe(&mut self, id: SubscriptionId, peer: PeerId, request: &Subscribe, accepted: bool) {
         if let Err(refusal) = self.admit(request, accepted) {
             self.refuse(id, peer, refusal);
@@ -254,12 +271,19 @@ impl ProducerMachine {
         }
         let consumer_key = (peer, request.consumer);
         let replaced = self.by_consumer.get(&consumer_key).copied();
-        let has_slot = replaced.is_some_and(|id| self.subscriptions.contains_key(&id));
-        let waits = replaced.is_some() && !has_slot;
+        let waits = replaced.is_some_and(|id| self.waiting.contains_key(&id));
+        // After a restart of its node, the number may belong to another kind of consumer.
+        let is_same_kind = |id| self.best_effort.contains(&id) == request.is_best_effort;
+        let has_slot = !waits && replaced.is_some_and(is_same_kind);
         let max = self.max_consumers();
-        let is_full = self.subscriptions.len() >= max && !has_slot;
+        let used = match request.is_best_effort {
+            true => self.best_effort.len(),
+            false => self.used_slots(),
+        };
+        let is_full = used >= max && !has_slot;
         let max_waiting = self.config.max_waiting.min(WAITING_MAX);
-        if is_full && self.waiting.len() - usize::from(waits) >= max_waiting {
+        let can_wait = self.waiting.len() - usize::from(waits) < max_waiting;
+        if is_full && (request.is_best_effort || !can_wait) {
             let max = max as u64;
             self.refuse(id, peer, SubscriptionRefusal::NoCapacity { max });
             return;
@@ -281,6 +305,8 @@ impl ProducerMachine {
             self.outputs
                 .push_back(Output::Event(Event::Waiting { id, peer }));
         } else {
+            self.best_effort
+                .extend(request.is_best_effort.then_some(id));
             self.accept(id, subscription);
         }
     }
@@ -336,7 +362,7 @@ impl ProducerMachine {
     /// Assigns free slots to waiting consumers in FIFO order.
     fn admit_waiting(&mut self) {
         while self.phase == Phase::Serving
-            && self.subscriptions.len() < self.max_consumers()
+            && self.used_slots() < self.max_consumers()
             && let Some((id, subscription)) = self.waiting.pop_first()
         {
             match self.admit_criteria(subscription.criteria.as_ref()) {
@@ -383,6 +409,7 @@ impl ProducerMachine {
             return;
         };
         self.unindex(&subscription);
+        self.best_effort.remove(&id);
         if let Some(criteria) = &subscription.criteria
             && let Some(number) = self.criteria.find(criteria)
             && let Some(count) = self.criteria.get_mut(number)
@@ -406,8 +433,12 @@ impl ProducerMachine {
     }
 
     fn examined(&mut self, now: Instant, observations: Vec<Observation>) {
+        if let Phase::Draining { until } = &mut self.phase {
+            *until = now + self.config.drain_timeout;
+        }
         for (id, action) in self.lag.examine(now, observations) {
             match action {
+                Action::Drop if !self.config.disconnect_lagging => {}
                 Action::Probe => self.outputs.push_back(Output::Probe(id)),
                 Action::Extend(messages) => self.outputs.push_back(Output::Extend(id, messages)),
                 Action::Drop if self.can_switch_to_history(id) => {
@@ -418,9 +449,20 @@ impl ProducerMachine {
         }
     }
 
-    /// Returns whether a subscription can catch up from the history.
+    /// Returns whether a subscription can catch up from the history, which ends with the drain.
     fn can_switch_to_history(&self, id: SubscriptionId) -> bool {
-        self.config.has_history && self.subscriptions.contains_key(&id)
+        self.config.has_history
+            && self.phase == Phase::Serving
+            && self.subscriptions.contains_key(&id)
+    }
+
+    /// Ends the drain by disconnecting the remaining consumers.
+    fn abort(&mut self) {
+        for id in Vec::from_iter(self.subscriptions.keys().copied()) {
+            // The consumer loses its queued messages, so the close code must not indicate a clean
+            // end.
+            self.disconnect(id, CloseCode::STREAM_TOO_SLOW);
+        }
     }
 
     fn end_if_drained(&mut self) {
@@ -474,6 +516,9 @@ impl smalti_base::Machine for ProducerMachine {
                     self.examine_at.get_or_insert(now + INTERVAL);
                 }
             }
+            Input::Closing | Input::Abort if !matches!(self.phase, Phase::Draining { .. }) => {}
+            Input::Closing => self.examine_at = Some(now + INTERVAL),
+            Input::Abort => self.abort(),
             Input::Examined(Some(observations)) => self.examined(now, observations),
             Input::Examined(None) => self.examine_at = None,
             Input::Retire => {
@@ -497,23 +542,20 @@ impl smalti_base::Machine for ProducerMachine {
             self.examine_at = Some(now + INTERVAL);
             self.outputs.push_back(Output::Examine);
         }
+        // While a handle waits, the inspection extends the deadline, even after a pause.
         if let Phase::Draining { until } = self.phase
             && now >= until
+            && self.examine_at.is_none()
         {
-            let left: Vec<SubscriptionId> = self.subscriptions.keys().copied().collect();
-            for id in left {
-                // The consumer loses its queued messages, so the close code must not indicate a
-                // clean end.
-                self.disconnect(id, CloseCode::STREAM_TOO_SLOW);
-            }
+            self.abort();
             self.end_if_drained();
         }
     }
 
     fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         let drain = match self.phase {
-            Phase::Draining { until } => Some((until, "drain")),
-            Phase::Serving | Phase::Ended => None,
+            Phase::Draining { until } if self.examine_at.is_none() => Some((until, "drain")),
+            Phase::Serving | Phase::Draining { .. } | Phase::Ended => None,
         };
         let lag = self.examine_at.map(|at| (at, "lag"));
         lag.into_iter().chain(drain).min()
@@ -530,7 +572,7 @@ impl smalti_base::Machine for ProducerMachine {
             "a consumer has at most one subscription"
         );
         assert!(
-            self.waiting.is_empty() || self.subscriptions.len() >= self.max_consumers(),
+            self.waiting.is_empty() || self.used_slots() >= self.max_consumers(),
             "no consumer waits while a slot is free"
         );
         assert!(
@@ -552,7 +594,7 @@ impl smalti_base::Machine for ProducerMachine {
             "the criteria counts are correct and within the limit"
         );
         assert!(
-            self.subscriptions.len() <= self.config.max_consumers.min(CONSUMERS_MAX),
+            self.used_slots().max(self.best_effort.len()) <= self.max_consumers(),
             "the number of subscriptions is within the limit"
         );
         assert!(
@@ -593,6 +635,7 @@ mod tests {
                 schema: Digest::from_bytes([1; 32]),
                 consumer: ConsumerNumber(consumer),
                 criteria: None,
+                is_best_effort: false,
             },
             accepted: true,
         }

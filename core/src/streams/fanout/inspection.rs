@@ -30,7 +30,8 @@ impl Fanout {
             // default queue at a time. The last quarter therefore counts as blocking.
             is_long && 4 * send_queue.backlog(cursor) > 3 * messages
         };
-        let cursors = state.cursors.iter();
+        // A best-effort subscription neither blocks the queue nor starves.
+        let cursors = state.cursors.iter().filter(|(_, it)| !it.is_best_effort);
         Some(cursors.map(|(id, it)| (*id, is_blocking(it))).collect())
     }
 

@@ -14,6 +14,7 @@
 //! queue. It joins the live queue under the same lock as its last read from the history, so that no
 //! message is skipped or duplicated.
 
+mod best_effort;
 mod inspection;
 mod replay;
 mod selected;
@@ -25,7 +26,8 @@ mod history_tests;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker, ready};
 use std::vec;
@@ -89,6 +91,8 @@ pub(super) struct Fanout {
     /// Notified when the queue becomes full, and not again until [`Fanout::examine`] finds that no
     /// sender waits.
     pub(super) full: Notify,
+    /// Whether the senders that can wait must do so, even if the queue is online.
+    is_held: AtomicBool,
 }
 
 struct FanoutState {
@@ -101,6 +105,8 @@ struct FanoutState {
     cursors: BTreeMap<SubscriptionId, Cursor>,
     /// The subscriptions that are reading from the history instead of a send queue.
     readers: BTreeMap<SubscriptionId, ReplayingSubscription>,
+    /// The subscriptions in `cursors` and `readers` for which no sender waits.
+    best_effort: BTreeSet<SubscriptionId>,
     /// The buffer for encoding a message before it is copied into the send queues.
     scratch: BytesMut,
     /// The wakers of blocked senders, by handle id.
@@ -139,6 +145,7 @@ impl Fanout {
                 next: 0,
                 cursors: BTreeMap::new(),
                 readers: BTreeMap::new(),
+                best_effort: BTreeSet::new(),
                 scratch: BytesMut::new(),
                 senders: BTreeMap::new(),
                 undelivered: collects_undelivered.then(Undelivered::default),
@@ -152,6 +159,7 @@ impl Fanout {
             }),
             capacity,
             full: Notify::new(),
+            is_held: AtomicBool::new(false),
         }
     }
 
@@ -164,6 +172,22 @@ impl Fanout {
         // Poisoning is harmless. Bytes left by a panicking encoder are truncated before the next
         // write or seal, and no other update can be interrupted.
         self.state.lock().ignore_poison()
+    }
+
+    /// Makes senders wait until [`release_senders`](Self::release_senders). This does not affect
+    /// [`push`](Self::push).
+    pub(super) fn hold_senders(&self) {
+        self.is_held.store(true, Ordering::Release);
+    }
+
+    pub(super) fn release_senders(&self) {
+        self.is_held.store(false, Ordering::Release);
+        let wakers = std::mem::take(&mut self.lock().senders);
+        wakers.into_values().for_each(Waker::wake);
+    }
+
+    pub(super) fn is_held(&self) -> bool {
+        self.is_held.load(Ordering::Acquire)
     }
 
     pub(super) fn with_encoder(self, encoder: MessageEncoder) -> Self {
@@ -216,7 +240,7 @@ impl Fanout {
                 break Poll::Ready(Ok(()));
             };
             if unchecked == 0 {
-                if state.room(self.capacity) != QueueStatus::Free {
+                if self.is_held() || state.room(self.capacity) != QueueStatus::Free {
                     break Poll::Pending;
                 }
                 unchecked = state.unchecked_capacity(self.capacity);
@@ -249,27 +273,57 @@ impl Fanout {
     pub(super) fn poll_room(&self, cx: &Context<'_>, sender: u64) -> Poll<Result<(), PushError>> {
         let mut state = self.lock();
         match state.room(self.capacity) {
-            QueueStatus::Free => {
+            QueueStatus::Free if !self.is_held() => {
                 state.senders.remove(&sender);
                 return Poll::Ready(Ok(()));
             }
             QueueStatus::Closed => return Poll::Ready(Err(PushError::Closed)),
             QueueStatus::Full => self.notify_full(&mut state),
-            QueueStatus::Offline => {}
+            QueueStatus::Free | QueueStatus::Offline => {}
         }
         state.senders.insert(sender, cx.waker().clone());
         Poll::Pending
     }
 
-    /// Polls until the writers have taken all queued messages.
-    pub(super) fn poll_empty(&self, cx: &Context<'_>, sender: u64) -> Poll<()> {
+    /// Polls until the writers have taken all queued messages. Best-effort subscriptions do not
+    /// count, and a closed queue is never ready.
+    pub(super) fn poll_taken(&self, cx: &Context<'_>, sender: u64) -> Poll<()> {
+        self.poll_until(cx, sender, |state| {
+            let mut awaited = state.cursors.values().filter(|it| !it.is_best_effort);
+            !state.closed && awaited.all(|cursor| state.backlog(cursor) == 0)
+        })
+    }
+
+    /// Polls until the queue is closed, and only best-effort subscriptions remain.
+    pub(super) fn poll_drained(&self, cx: &Context<'_>, sender: u64) -> Poll<()> {
+        self.poll_until(cx, sender, |state| {
+            state.closed && state.cursors.len() + state.readers.len() == state.best_effort.len()
+        })
+    }
+
+    fn poll_until(
+        &self,
+        cx: &Context<'_>,
+        sender: u64,
+        holds: fn(&FanoutState) -> bool,
+    ) -> Poll<()> {
         let mut state = self.lock();
-        if state.is_empty() || state.closed && state.cursors.is_empty() {
+        if holds(&state) {
             state.senders.remove(&sender);
             return Poll::Ready(());
         }
         state.senders.insert(sender, cx.waker().clone());
         Poll::Pending
+    }
+
+    /// Returns the number of messages that a subscription has yet to take. In the history, this
+    /// includes the messages that its criteria do not match.
+    pub(super) fn backlog(&self, id: SubscriptionId) -> u64 {
+        let state = self.lock();
+        let position = state.readers.get(&id).and_then(|it| it.cursor.position());
+        let replayed = position.map(|next| state.next.saturating_sub(next));
+        let live = state.cursors.get(&id).map(|cursor| state.backlog(cursor));
+        live.or(replayed).unwrap_or(0)
     }
 
     /// Removes the waker of a handle.
@@ -311,11 +365,13 @@ impl Fanout {
     pub(super) fn unsubscribe(&self, id: SubscriptionId) {
         let mut state = self.lock();
         state.readers.remove(&id);
-        let Some((send_queue, cursor, undelivered)) = state.parts(id) else {
-            return;
-        };
-        let writer = send_queue.idle.remove(&id);
-        send_queue.unsubscribe(cursor, undelivered);
+        state.best_effort.remove(&id);
+        let writer = state
+            .parts(id)
+            .and_then(|(send_queue, cursor, undelivered)| {
+                send_queue.unsubscribe(cursor, undelivered);
+                send_queue.idle.remove(&id)
+            });
         state.forget(id);
         if state.cursors.is_empty()
             && let Some(undelivered) = &mut state.undelivered
@@ -344,12 +400,14 @@ impl Fanout {
             return Poll::Ready(taken);
         }
         let closed = state.closed;
+        // A sender can make room by shedding, once only best-effort subscriptions need a segment.
+        let can_shed = !state.best_effort.is_empty();
         let Some((send_queue, cursor, undelivered)) = state.parts(id) else {
             return Poll::Pending;
         };
         let messages = send_queue.take(cursor, limit, frames, undelivered);
         if messages > 0 {
-            if send_queue.release(undelivered) {
+            if send_queue.release(undelivered) || can_shed {
                 let wakers = std::mem::take(&mut state.senders);
                 drop(state);
                 wakers.into_values().for_each(Waker::wake);
@@ -415,15 +473,19 @@ impl Fanout {
 }
 
 impl FanoutState {
-    fn room(&self, capacity: Capacity) -> QueueStatus {
+    fn room(&mut self, capacity: Capacity) -> QueueStatus {
         if self.closed {
             QueueStatus::Closed
         } else if !self.online {
             QueueStatus::Offline
-        } else if self.is_full(capacity) {
-            QueueStatus::Full
-        } else {
+        } else if !self.is_full(capacity) {
             QueueStatus::Free
+        } else {
+            self.shed_best_effort();
+            match self.is_full(capacity) {
+                true => QueueStatus::Full,
+                false => QueueStatus::Free,
+            }
         }
     }
 
@@ -462,8 +524,10 @@ impl FanoutState {
         self.all.bytes() + undelivered + self.selected.totals().bytes
     }
 
-    fn is_empty(&self) -> bool {
-        self.all.messages() == 0 && self.selected.totals().messages == 0
+    /// Returns the number of messages that a live subscription has yet to take.
+    fn backlog(&self, cursor: &Cursor) -> u64 {
+        let send_queue = self.send_queue(cursor.selected);
+        send_queue.map_or(0, |send_queue| send_queue.backlog(cursor))
     }
 
     fn send_queue(&self, selected: Option<usize>) -> Option<&SendQueue> {
@@ -480,6 +544,7 @@ impl FanoutState {
             selected,
             segment: send_queue.unwrap_or(&mut self.all).subscribe(self.next),
             until: None,
+            is_best_effort: self.best_effort.contains(&id),
         };
         self.cursors.insert(id, cursor);
         self.next

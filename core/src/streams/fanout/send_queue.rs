@@ -46,6 +46,7 @@ pub(super) struct Cursor {
     pub(super) segment: u64,
     /// The number of the segment before which the subscription ends, if the consumer is leaving.
     pub(super) until: Option<u64>,
+    pub(super) is_best_effort: bool,
 }
 
 pub(super) struct SendQueue {
@@ -95,7 +96,7 @@ struct SealedSegment {
     preceding: u64,
     /// The number of subscriptions that have not taken the segment.
     pending_readers: usize,
-    /// Whether any subscription has taken the segment.
+    /// Whether any subscription has taken the segment, other than a best-effort one.
     taken: bool,
 }
 
@@ -488,7 +489,8 @@ impl SendQueue {
         let left = self.left(cursor);
         for segment in self.sealed.range_mut(left) {
             segment.pending_readers -= 1;
-            if !std::mem::replace(&mut segment.taken, true)
+            if !cursor.is_best_effort
+                && !std::mem::replace(&mut segment.taken, true)
                 && let Some(undelivered) = undelivered
             {
                 segment
@@ -508,6 +510,31 @@ impl SendQueue {
             self.used.clear();
         }
         messages
+    }
+
+    /// Lets the best-effort subscriptions with these `cursors` skip the oldest segments, as long as
+    /// no other subscription has yet to take them.
+    pub(super) fn shed(
+        &mut self,
+        cursors: &mut [(SubscriptionId, Cursor)],
+        undelivered: &mut Option<Undelivered>,
+    ) {
+        if cursors.len() == self.cursors {
+            self.seal();
+        }
+        while let Some(front) = self.sealed.front_mut() {
+            let first = self.first_sealed;
+            let is_pending = |it: &Cursor| it.segment == first && it.until != Some(first);
+            let pending = cursors.iter().filter(|(_, it)| is_pending(it));
+            if pending.count() != front.pending_readers {
+                return;
+            }
+            front.pending_readers = 0;
+            for (_, cursor) in cursors.iter_mut().filter(|(_, it)| is_pending(it)) {
+                cursor.segment += 1;
+            }
+            self.release(undelivered);
+        }
     }
 
     /// Releases the segments that no subscription needs, and returns whether there were any.

@@ -17,13 +17,17 @@ pub(crate) async fn tap(arguments: TapArguments) -> Result<bool, Failure> {
         tickets.present(observer)?;
         let stream = find(&observer.observe().await.streams, &arguments.stream)?;
         let streams = observer.network().streams();
-        let mut consumer = streams.consumer::<Json>().with_stream_id(stream);
+        let mut consumer = streams
+            .consumer::<Json>()
+            .with_stream_id(stream)
+            .best_effort();
         if let Some(validator) = &tickets.validator {
             consumer = consumer.require_ticket(validator.clone());
         }
         let start = arguments.last.map_or(Start::Now, Start::Last);
         let consumer = consumer.start(start).build();
         let consumer = consumer.map_err(|error| Failure::Impossible(error.to_string()))?;
+        eprintln!("note: a tap does not bring a producer online, and may miss messages");
         print_messages(observer, consumer, arguments.count).await
     });
     finish(tapped.await, true)
@@ -76,9 +80,6 @@ async fn print_messages(
                 }
                 Ok(Some(ConsumerEvent::Unsubscribed { peer, .. })) => {
                     eprintln!("unsubscribed from {}", peer.short());
-                }
-                Ok(Some(ConsumerEvent::Waiting { peer, max })) => {
-                    eprintln!("warning: waiting for {}, which has {max} consumers", peer.short());
                 }
                 Ok(Some(ConsumerEvent::Refused { peer, refusal })) => {
                     if refusals.get(&peer) != Some(&refusal) {

@@ -49,6 +49,7 @@ impl Peer {
             schema: Raw::schema(),
             consumer: ConsumerNumber(1),
             criteria: None,
+            is_best_effort: false,
         };
         Self {
             connection,

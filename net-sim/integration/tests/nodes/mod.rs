@@ -10,6 +10,7 @@ mod overloaded_calls;
 mod scripted_peer;
 mod slow_peers;
 mod stream_history;
+mod stream_losses;
 mod stream_sinks;
 mod stream_start;
 mod stream_topics;

@@ -35,6 +35,7 @@
 //! is lost.
 
 mod cost;
+mod invitations;
 mod positions;
 
 #[cfg(test)]
@@ -52,6 +53,7 @@ use smalti_base::value::DecodeError;
 use smalti_base::wire::CloseCode;
 use smalti_discovery::EntryVersion;
 
+use self::invitations::PendingInvitation;
 use super::history::Start;
 use super::message::UnsubscribeReason;
 use super::{Backoff, ProducerInstance, ProducerPosition, StartAt, SubscriptionRefusal};
@@ -131,6 +133,13 @@ pub enum Input {
     /// The local catalog entry has changed, so a producer that rejected this node may accept it
     /// now.
     LocalChanged,
+    /// A new producer waits for this consumer. The catalog must have been reported before.
+    Invited {
+        /// The producer.
+        peer: PeerId,
+        /// The producer's new run.
+        instance: ProducerInstance,
+    },
     /// The node of a producer has accepted the connection for an attempt.
     Connected(AttemptId),
     /// A producer is at capacity, and has put the consumer on its waiting list.
@@ -198,6 +207,8 @@ pub enum Output {
     Leave(AttemptId),
     /// Report the current cost of each producer with [`Input::Reviewed`].
     Review,
+    /// The consumer has subscribed to the producer that has invited it, or has declined.
+    Answer(PeerId),
     /// The [`State`] of the subscription to this producer has changed.
     Changed(PeerId),
     /// Report an event to the application.
@@ -372,6 +383,7 @@ pub struct ConsumerMachine {
     is_provisional: bool,
     /// The selected producers that have not answered yet, each with its [`ANSWER_TIMEOUT`].
     unanswered: BTreeMap<PeerId, Instant>,
+    invitations: BTreeMap<PeerId, PendingInvitation>,
     next_attempt: u64,
     closed: bool,
     outputs: VecDeque<Output>,
@@ -405,6 +417,7 @@ impl ConsumerMachine {
             better: None,
             is_provisional: false,
             unanswered: BTreeMap::new(),
+            invitations: BTreeMap::new(),
             next_attempt: 0,
             closed: false,
             outputs: VecDeque::new(),
@@ -684,6 +697,9 @@ impl ConsumerMachine {
         if self.producers.get(&peer).is_some_and(|it| it.failures == 0) {
             self.unanswered.insert(peer, now + ANSWER_TIMEOUT);
         }
+        if let Some(invitation) = self.invitations.get_mut(&peer) {
+            invitation.is_attempted = true;
+        }
         let attempt = AttemptId(self.next_attempt);
         self.next_attempt += 1;
         self.set_link(peer, Some(ProducerLink::Connecting(attempt)));
@@ -952,6 +968,13 @@ impl smalti_base::Machine for ConsumerMachine {
                     self.set_link(peer, Some(ProducerLink::Standby));
                 }
             }
+            Input::Invited { peer, instance } => {
+                let invitation = PendingInvitation {
+                    instance,
+                    is_attempted: false,
+                };
+                self.invitations.insert(peer, invitation);
+            }
             Input::Connected(attempt) => {
                 // A distant producer needs several round trips, but is not unresponsive.
                 let peer = self.attempts.get(&attempt);
@@ -1005,8 +1028,10 @@ impl smalti_base::Machine for ConsumerMachine {
         // The limit can be exceeded even without a new subscription, because a closing producer
         // counts again if the catalog lists it again.
         self.leave_surplus(now);
+        self.follow_invitations();
         self.fill(now);
         self.replace_provisional(now);
+        self.answer_invitations();
     }
 
     fn handle_timeout(&mut self, now: Instant) {
@@ -1039,6 +1064,7 @@ impl smalti_base::Machine for ConsumerMachine {
             self.outputs.push_back(Output::Review);
         }
         self.fill(now);
+        self.answer_invitations();
     }
 
     fn poll_timeout(&self) -> Option<(Instant, &'static str)> {

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use smalti_base::mutant;
 use smalti_base::wire::{Chunks, CloseCode};
 
+use super::interest::Invitation;
 use super::lag::Report;
 use super::segment::{SegmentError, has_messages, marker, parse_marker};
 use super::{Marker, SubscribeFrom};
@@ -39,7 +40,7 @@ const ENDED_MAX: usize = 256;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ChannelId(pub u64);
 
-/// A message from a consumer's node to the producer.
+/// A message from a consumer's node to the producer, or an invitation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
     /// Adds a consumer and its criteria to the subscription.
@@ -54,6 +55,9 @@ pub enum Request {
     Close(ChannelId),
     /// Reports the reads of a channel's consumer.
     Report(ChannelId, Report),
+    /// Invites the node's consumers. A new producer sends this as the only request of a stream that
+    /// it has opened, and the node answers by finishing the stream.
+    Invite(Box<Invitation>),
 }
 
 /// The kind of a [`Request`]. Only the latest request of each kind is sent for a channel.
@@ -67,20 +71,21 @@ enum RequestKind {
 }
 
 impl Request {
-    const fn key(&self) -> (ChannelId, RequestKind) {
-        match *self {
+    const fn key(&self) -> Option<(ChannelId, RequestKind)> {
+        Some(match *self {
             Self::Open(id, _) => (id, RequestKind::Open),
             Self::Pause(id) | Self::Resume(id) => (id, RequestKind::Flow),
             Self::Report(id, _) => (id, RequestKind::Report),
             Self::Leave(id) => (id, RequestKind::Leave),
             Self::Close(id) => (id, RequestKind::Close),
-        }
+            Self::Invite(_) => return None,
+        })
     }
 
-    /// Returns the channel that the request refers to.
+    /// Returns the channel that the request refers to. An invitation has none.
     #[must_use]
-    pub const fn channel(&self) -> ChannelId {
-        self.key().0
+    pub fn channel(&self) -> Option<ChannelId> {
+        self.key().map(|(id, _)| id)
     }
 }
 
@@ -151,7 +156,8 @@ impl Demultiplexer {
     }
 
     fn request(&mut self, request: Request) {
-        self.requests.insert(request.key(), request);
+        self.requests
+            .extend(request.key().map(|key| (key, request)));
     }
 
     /// Removes and returns the next request for the producer.
@@ -217,8 +223,8 @@ impl Demultiplexer {
                 && !mutant!(self, SlowChannelNotPaused)
             {
                 channel.is_paused = true;
-                let pause = Request::Pause(id);
-                self.requests.insert(pause.key(), pause);
+                self.requests
+                    .insert((id, RequestKind::Flow), Request::Pause(id));
             }
             channel.frames.push_back((frame.clone(), cost));
             channel.bytes += cost;
@@ -318,7 +324,9 @@ impl Multiplexer {
     /// # Errors
     /// Returns [`ChannelReused`] if the request opens a channel out of order.
     pub fn handle(&mut self, request: &Request) -> Result<(), ChannelReused> {
-        let id = request.channel();
+        let Some(id) = request.channel() else {
+            return Ok(());
+        };
         match (request, self.channels.get_mut(&id)) {
             (Request::Open(..), _) if Some(id) <= self.last_id => return Err(ChannelReused),
             (Request::Open(..), _) => {
@@ -335,7 +343,7 @@ impl Multiplexer {
             }
             (Request::Report(_, report), Some(channel)) => channel.report = *report,
             (Request::Leave(_), Some(channel)) => channel.is_leaving = true,
-            (_, None) => {}
+            (Request::Invite(_), _) | (_, None) => {}
         }
         Ok(())
     }

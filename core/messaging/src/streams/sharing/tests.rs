@@ -24,6 +24,7 @@ fn request() -> SubscribeFrom {
             schema: Digest::from_bytes([1; 32]),
             consumer: ConsumerNumber(0),
             criteria: None,
+            is_best_effort: false,
         },
         start_at: StartAt::Now,
         tickets: None,

@@ -10,6 +10,7 @@ enum ConsumerStep {
     Costs(Vec<u64>),
     Waitlist(usize),
     Local,
+    Invite(u8),
     Accept(usize, u64),
     Refuse(usize, bool),
     Lose(usize),
@@ -24,6 +25,7 @@ fn steps() -> impl Strategy<Value = Vec<ConsumerStep>> {
             ConsumerStep::Listed(producers.into_iter().map(|(n, (a, t))| (n, a, t)).collect())
         }),
         1 => Just(ConsumerStep::Local),
+        2 => (0..5u8).prop_map(ConsumerStep::Invite),
         1 => prop::collection::vec(0..9u64, 5).prop_map(ConsumerStep::Costs),
         1 => any::<usize>().prop_map(ConsumerStep::Waitlist),
         6 => (any::<usize>(), 0..100u64).prop_map(|(n, first)| ConsumerStep::Accept(n, first)),
@@ -78,6 +80,9 @@ proptest! {
                     machine.handle(now, input);
                 }
                 ConsumerStep::Local => machine.handle(now, Input::LocalChanged),
+                ConsumerStep::Invite(n) => {
+                    machine.handle(now, Input::Invited { peer: peer(n), instance: RUN });
+                }
                 ConsumerStep::Costs(costs) => {
                     let cost = |cost| Cost(vec![CostComponent::Exact(cost)]);
                     let costs = costs.into_iter().enumerate();
@@ -153,6 +158,9 @@ proptest! {
                     }
                     Output::Leave(attempt) => {
                         prop_assert!(reported.contains(&open[&attempt]));
+                    }
+                    Output::Answer(peer) => {
+                        prop_assert_ne!(machine.state(&peer), Some(State::Connecting));
                     }
                     Output::Review | Output::Changed(_) => {}
                     Output::Event(

@@ -1,0 +1,41 @@
+//! Subscriptions for which the producer never waits.
+//!
+//! A best-effort subscription has an ordinary cursor. If the queue is full, the subscription skips
+//! the segments that no other subscription needs, and its consumer reports the gap.
+
+use std::collections::BTreeMap;
+
+use smalti_messaging::streams::producer::SubscriptionId;
+
+use super::{Fanout, FanoutState};
+
+impl Fanout {
+    /// Marks a subscription as best effort, before it is added.
+    pub(in super::super) fn mark_best_effort(&self, id: SubscriptionId) {
+        self.lock().best_effort.insert(id);
+    }
+}
+
+impl FanoutState {
+    /// Releases the oldest segments of each send queue, as long as only best-effort subscriptions
+    /// have yet to take them.
+    pub(super) fn shed_best_effort(&mut self) {
+        let mut by_queue = BTreeMap::<_, Vec<_>>::new();
+        for id in &self.best_effort {
+            if let Some(cursor) = self.cursors.remove(id) {
+                let cursors = by_queue.entry(cursor.selected).or_default();
+                cursors.push((*id, cursor));
+            }
+        }
+        for (selected, mut cursors) in by_queue {
+            let send_queue = match selected {
+                None => Some(&mut self.all),
+                Some(number) => self.selected.get_mut(number),
+            };
+            if let Some(send_queue) = send_queue {
+                send_queue.shed(&mut cursors, &mut self.undelivered);
+            }
+            self.cursors.extend(cursors);
+        }
+    }
+}

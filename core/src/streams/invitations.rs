@@ -1,0 +1,259 @@
+//! Sends and answers the [invitations](smalti_messaging::streams::interest) of new producers.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::sync::{Arc, MutexGuard};
+
+use smalti_base::id::{PeerId, StreamId};
+use smalti_base::sync::IgnorePoison;
+use smalti_base::wire::PeerAddr;
+use smalti_discovery::Catalog;
+use smalti_messaging::streams::interest::{
+    ConsumedStreams, ConsumerWait, Invitation, WAIT_MAX, WaitInput, WaitOutput, is_consumed,
+};
+use smalti_messaging::streams::sharing::Request;
+use smalti_messaging::streams::{ConsumerNumber, ProducerInstance};
+use tokio::sync::mpsc;
+
+use super::handle::{Streams, Subscriptions};
+use super::subscription::Event;
+use crate::connections::LinkError;
+use crate::connections::link::Link;
+use crate::runtime::oneshot;
+use crate::task::Tasks;
+use crate::task::driver::{MachineHost, drive};
+use crate::tickets::Gate;
+
+/// The node's consumers for which a new producer waits.
+#[derive(Default)]
+pub(super) struct ConsumerRegistry {
+    consumers: BTreeMap<StreamId, BTreeMap<ConsumerNumber, RegisteredConsumer>>,
+    listed: ConsumedStreams,
+}
+
+#[derive(Clone)]
+pub(super) struct RegisteredConsumer {
+    pub(super) events: mpsc::Sender<Event>,
+    /// The gate that validates the tickets of producers.
+    pub(super) gate: Option<Gate>,
+}
+
+impl Streams {
+    fn consumer_registry(&self) -> MutexGuard<'_, ConsumerRegistry> {
+        self.0.consumer_registry.lock().ignore_poison()
+    }
+
+    pub(super) fn register_consumer(
+        &self,
+        stream: StreamId,
+        number: ConsumerNumber,
+        consumer: RegisteredConsumer,
+    ) {
+        let mut registry = self.consumer_registry();
+        let consumers = registry.consumers.entry(stream).or_default();
+        consumers.insert(number, consumer);
+        if !registry.listed.contains(&stream) {
+            self.list_consumed_streams(&mut registry);
+        }
+    }
+
+    pub(super) fn unregister_consumer(&self, stream: StreamId, number: ConsumerNumber) {
+        let mut registry = self.consumer_registry();
+        if let Some(consumers) = registry.consumers.get_mut(&stream) {
+            consumers.remove(&number);
+            if consumers.is_empty() {
+                registry.consumers.remove(&stream);
+            }
+        }
+    }
+
+    fn list_consumed_streams(&self, registry: &mut ConsumerRegistry) {
+        if let Some(change) = registry.listed.update(&registry.consumers)
+            && let Err(error) = self.0.discovery.change(change)
+        {
+            // The consumers still work, but new producers do not wait for them.
+            tracing::debug!(%error, "failed to list the consumed streams");
+        }
+    }
+
+    /// Answers an invitation from another node by finishing its link.
+    pub(super) async fn serve_invitation(&self, link: Link<Subscriptions>, invitation: Invitation) {
+        let peer = link.peer();
+        let (mut sender, _receiver) = link.split();
+        let answering = async {
+            self.await_entry(peer, &invitation).await;
+            self.await_consumers(peer, &invitation).await;
+            sender.finish();
+            // The connection must stay open until the answer has arrived.
+            let _ = sender.stopped().await;
+        };
+        let tasks = self.tasks();
+        crate::select! {
+            () = self.0.shutdown.cancelled() => {},
+            _ = tasks.timeout(WAIT_MAX, "answer an invitation", answering) => {},
+        }
+    }
+
+    /// Waits until the catalog has the producer's entry, which the consumers' predicates require.
+    async fn await_entry(&self, peer: PeerId, invitation: &Invitation) {
+        let discovery = &self.0.discovery;
+        let has_entry = |catalog: &Catalog| {
+            let entry = catalog.get(&peer);
+            entry.is_some_and(|entry| entry.streams().contains_key(&invitation.stream))
+        };
+        let mut catalog = discovery.catalog_watch();
+        let syncing = async {
+            // Gossip can take longer than the producer waits. It continues if the sync fails.
+            let addresses = invitation.address.addresses.iter().copied();
+            let _ = discovery.sync_with(PeerAddr::new(peer, addresses)).await;
+            std::future::pending().await
+        };
+        crate::select! {
+            _ = catalog.wait_for(has_entry) => {},
+            () = syncing => {},
+        }
+    }
+
+    /// Waits until each consumer of this node has subscribed to `peer` or has declined.
+    async fn await_consumers(&self, peer: PeerId, invitation: &Invitation) {
+        let consumers = {
+            let mut registry = self.consumer_registry();
+            let consumers = registry.consumers.get(&invitation.stream).cloned();
+            if consumers.is_none() && registry.listed.contains(&invitation.stream) {
+                self.list_consumed_streams(&mut registry);
+            }
+            consumers.unwrap_or_default()
+        };
+        let mut answers = Vec::new();
+        for consumer in consumers.into_values() {
+            // A consumer would decline a producer whose tickets it has not validated yet.
+            if let Some(gate) = &consumer.gate {
+                gate.authorize(&peer, invitation.tickets).await;
+            }
+            let (answer, answered) = oneshot::channel();
+            let event = Event::Invited {
+                peer,
+                instance: invitation.instance,
+                answer,
+            };
+            // Both operations fail only if the consumer has ended.
+            let _ = consumer.events.send(event).await;
+            answers.push(answered);
+        }
+        for answered in answers {
+            let _ = answered.await;
+        }
+    }
+
+    /// Returns a future that completes when the new run `instance` of a producer may send.
+    pub(super) async fn wait_for_consumers(self, stream: StreamId, instance: ProducerInstance) {
+        let tasks = self.tasks().child();
+        let (inputs, queue) = mpsc::unbounded_channel();
+        let invitation = Invitation {
+            stream,
+            instance,
+            address: self.0.discovery.me().address(),
+            tickets: self.0.discovery.ticket_version(),
+        };
+        let watching = self.watch_consumers(stream, inputs.clone());
+        let driver = WaitDriver {
+            streams: self.clone(),
+            tasks: tasks.clone(),
+            invitation: Arc::new(invitation),
+            inputs,
+            has_ended: false,
+        };
+        let wait = ConsumerWait::new(tasks.runtime().now());
+        crate::select! {
+            () = drive(&tasks, wait, driver, queue) => {},
+            () = watching => {},
+        }
+    }
+
+    /// Reports the nodes that consume `stream`, and the suspected nodes, until the node stops.
+    async fn watch_consumers(&self, stream: StreamId, inputs: mpsc::UnboundedSender<WaitInput>) {
+        let connections = &self.0.connections;
+        let mut watch = self.0.discovery.catalog_watch();
+        let mut suspects = connections.liveness().subscribe();
+        loop {
+            let now = self.tasks().runtime().now();
+            let catalog = watch.current();
+            let listed = catalog.peers().filter(|entry| is_consumed(entry, &stream));
+            let listed = listed.map(|entry| *entry.id());
+            let running = listed.filter(|peer| !connections.is_stale(&catalog, now, peer));
+            // The consumers of this node do not have to be listed.
+            let nodes = running.chain([self.0.discovery.local_id()]).collect();
+            let is_synced = catalog.is_synced();
+            // The receiver lives as long as this future.
+            let _ = inputs.send(WaitInput::Suspects(suspects.borrow_and_update().clone()));
+            let _ = inputs.send(WaitInput::Catalog { nodes, is_synced });
+            let has_changed = crate::select! {
+                changed = watch.changed() => changed.is_ok(),
+                changed = suspects.changed() => changed.is_ok(),
+            };
+            if !has_changed {
+                return;
+            }
+        }
+    }
+
+    async fn invite(&self, peer: PeerId, invitation: &Invitation) -> Result<(), LinkError> {
+        if peer == self.0.discovery.local_id() {
+            self.await_consumers(peer, invitation).await;
+            return Ok(());
+        }
+        let link = self.0.connections.open::<Subscriptions>(peer).await?;
+        let (mut sender, mut receiver) = link.split();
+        let request = Request::Invite(Box::new(invitation.clone()));
+        sender.send(&request).await?;
+        receiver.recv().await.map(drop)
+    }
+}
+
+struct WaitDriver {
+    streams: Streams,
+    /// The tasks of the invitations.
+    tasks: Tasks,
+    invitation: Arc<Invitation>,
+    inputs: mpsc::UnboundedSender<WaitInput>,
+    has_ended: bool,
+}
+
+impl MachineHost for WaitDriver {
+    type Machine = ConsumerWait;
+    type Event = WaitInput;
+
+    fn input(&mut self, input: WaitInput) -> Option<WaitInput> {
+        Some(input)
+    }
+
+    fn carry_out(&mut self, output: WaitOutput) {
+        let WaitOutput::Invite(peer) = output else {
+            self.has_ended = true;
+            return;
+        };
+        let streams = self.streams.clone();
+        let invitation = self.invitation.clone();
+        let inputs = self.inputs.clone();
+        self.tasks.spawn("invite consumers", async move {
+            // Sending fails only if the wait has ended.
+            let _ = inputs.send(match streams.invite(peer, &invitation).await {
+                Ok(()) => WaitInput::Answered(peer),
+                Err(_) => WaitInput::Failed(peer),
+            });
+        });
+    }
+
+    fn end_turn(&mut self, _: &ConsumerWait) -> ControlFlow<()> {
+        match self.has_ended {
+            true => ControlFlow::Break(()),
+            false => ControlFlow::Continue(()),
+        }
+    }
+}
+
+impl Drop for WaitDriver {
+    fn drop(&mut self) {
+        self.tasks.cancel();
+    }
+}

@@ -1,0 +1,223 @@
+//! Tests that new producers, taps and `close` lose no messages without a fault.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::SinkExt;
+use futures_util::future::{join, join3};
+use smalti_core::streams::{Consumer, Producer, TrySendError};
+use smalti_core::{ErrorKind, Network};
+use smalti_sim::faults::LinkFaults;
+use smalti_sim::{AppResult, Simulation, sleep, timeout};
+
+use crate::log::warnings;
+
+const SECOND: Duration = Duration::from_secs(1);
+const MILLISECOND: Duration = Duration::from_millis(1);
+/// The number of messages of an export, which exceeds all buffers.
+const EXPORT_LEN: u32 = 1_500;
+
+fn simulation() -> Simulation {
+    Simulation::new(1)
+        .with_production_settings()
+        .without_tokio_timers()
+        .duration(600 * SECOND)
+}
+
+/// Runs `test` on a single node, and returns the warnings.
+fn on_node(test: impl AsyncFn(Network) -> AppResult + Copy + 'static) -> String {
+    let simulation = simulation().host("node", move |node| async move { test(node).await });
+    warnings(|| drop(simulation.run().expect("the test passes")))
+}
+
+async fn export(producer: &Producer<Bytes>) {
+    for _ in 0..EXPORT_LEN {
+        let sent = producer.send(Bytes::from(vec![1; 10_000])).await;
+        sent.expect("the producer is open");
+    }
+}
+
+/// Reads until no message arrives for 20 s, and returns the number of messages.
+async fn read(consumer: &mut Consumer<Bytes>, cost: Duration) -> u32 {
+    let mut count = 0;
+    while timeout(20 * SECOND, consumer.recv()).await.is_some() {
+        count += 1;
+        sleep(cost).await;
+    }
+    count
+}
+
+#[test]
+fn each_new_producer_waits_for_all_consumers_and_not_for_those_that_decline() {
+    const PRODUCERS: u64 = 8;
+    let receive = async |node: Network| {
+        let mut consumers = [node.streams().consume::<u64>(), node.streams().consume()];
+        for message in 0..PRODUCERS {
+            for consumer in &mut consumers {
+                assert_eq!(consumer.recv().await, Some(message));
+            }
+        }
+        Ok(())
+    };
+    let simulation = simulation()
+        .host("near", receive)
+        .host("far", receive)
+        .service("declining", async |node| {
+            let builder = node.streams().consumer::<u64>();
+            let _consumer = builder.require(|_| false).build()?;
+            std::future::pending().await
+        })
+        .service("former", async |node| {
+            drop(node.streams().consume::<u64>());
+            std::future::pending().await
+        })
+        .host("job", async |node| {
+            sleep(5 * SECOND).await;
+            for message in 0..PRODUCERS {
+                let start = node.clock().now();
+                let mut producer = node.streams().produce::<u64>();
+                producer.feed(message).await?;
+                let waited = node.clock().now().since(start);
+                assert!(waited < 3 * SECOND / 2, "{waited:?}");
+                producer.close().await?;
+            }
+            Ok(())
+        })
+        .script(async |control| {
+            control.links(LinkFaults::constant(2 * MILLISECOND));
+            control.path("far", "job", LinkFaults::constant(100 * MILLISECOND));
+        });
+    simulation.run().expect("all messages arrive");
+}
+
+#[test]
+fn a_crashed_consumer_delays_a_new_producer_once_but_not_try_send() {
+    let consume = async |node: Network| {
+        let _consumer = node.streams().consume::<u64>();
+        std::future::pending().await
+    };
+    let simulation = simulation()
+        .service("running", consume)
+        .service("crashed", consume)
+        .host("job", async |node| {
+            sleep(6 * SECOND).await;
+            let start = node.clock().now();
+            let producer = node.streams().produce::<u64>();
+            producer.when().online().await?;
+            producer.try_send(0)?;
+            assert!(!producer.when().settled().is_condition_met());
+            producer.send_many([1, 2]).await?;
+            producer.send(3).await?;
+            assert!(producer.when().settled().is_condition_met());
+            assert_eq!(node.clock().now().since(start).as_secs(), 2);
+            Ok(())
+        })
+        .script(async |control| {
+            control.sleep(5 * SECOND).await;
+            control.crash("crashed");
+        });
+    simulation.run().expect("the wait ends");
+}
+
+#[test]
+fn a_fast_and_a_stalled_tap_do_not_change_the_stream() {
+    let log = on_node(async |node| {
+        let streams = node.streams();
+        let mut producer = streams.producer().with_max_consumers(2).build()?;
+        let tap = || streams.consumer::<Bytes>().best_effort().build();
+        let mut fast = tap()?;
+        let mut stalled = tap()?;
+        sleep(SECOND).await;
+        assert_eq!(producer.stats().len(), 2);
+        let sent = producer.try_send(Bytes::new());
+        assert!(matches!(sent, Err(TrySendError::Offline(_))));
+
+        let mut worker = streams.consume::<Bytes>();
+        let exporting = async {
+            let start = node.clock().now();
+            export(&producer).await;
+            producer.close().await.expect("a tap does not fail `close`");
+            node.clock().now().since(start)
+        };
+        let working = read(&mut worker, 5 * MILLISECOND);
+        let tapping = read(&mut fast, Duration::ZERO);
+        let (elapsed, worked, tapped) = join3(exporting, working, tapping).await;
+        assert_eq!([worked, tapped], [EXPORT_LEN; 2]);
+        assert!(elapsed < EXPORT_LEN * 5 * MILLISECOND, "{elapsed:?}");
+        assert!(read(&mut stalled, Duration::ZERO).await < EXPORT_LEN);
+        Ok(())
+    });
+    assert_eq!(log, "");
+}
+
+#[test]
+fn the_drop_of_a_slow_consumer_names_the_remedies() {
+    let log = on_node(async |node| {
+        let _stalled = node.streams().consume::<Bytes>();
+        let mut fast = node.streams().consume::<Bytes>();
+        let producer = node.streams().produce();
+        join(export(&producer), read(&mut fast, Duration::ZERO)).await;
+        Ok(())
+    });
+    assert!(log.contains("disconnected a slow consumer"), "{log}");
+}
+
+/// Returns a producer whose queue holds a whole export.
+fn deep_producer(node: &Network) -> Producer<Bytes> {
+    let builder = node.streams().producer().with_buffer_size(10_000);
+    builder.build().expect("the stream is new")
+}
+
+#[test]
+fn close_waits_for_a_steady_consumer() {
+    let log = on_node(async |node| {
+        let mut consumer = node.streams().consume::<Bytes>();
+        let mut producer = deep_producer(&node);
+        export(&producer).await;
+        let (closed, count) = join(producer.close(), read(&mut consumer, 20 * MILLISECOND)).await;
+        closed?;
+        assert_eq!(count, EXPORT_LEN);
+        Ok(())
+    });
+    assert_eq!(log, "");
+}
+
+#[test]
+fn close_reports_the_messages_of_a_stalled_consumer() {
+    on_node(async |node| {
+        let _stalled = node.streams().consume::<Bytes>();
+        let mut producer = deep_producer(&node);
+        export(&producer).await;
+        let error = producer.close().await.expect_err("messages are discarded");
+        assert_eq!(error.kind(), ErrorKind::TimedOut);
+        assert!(error.to_string().contains("up to 1500 messages"), "{error}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_drop_and_a_shutdown_log_the_discarded_messages_after_five_seconds() {
+    let dropped = on_node(async |node| {
+        let _stalled = node.streams().consume::<Bytes>();
+        export(&deep_producer(&node)).await;
+        sleep(6 * SECOND).await;
+        Ok(())
+    });
+    assert!(dropped.contains("messages=1500"), "{dropped}");
+
+    let simulation = simulation()
+        .service("stalled", async |node| {
+            let _stalled = node.streams().consume::<Bytes>();
+            std::future::pending().await
+        })
+        .host("job", async |node| {
+            let mut producer = deep_producer(&node);
+            export(&producer).await;
+            let start = node.clock().now();
+            let (closed, ()) = join(producer.close(), node.shutdown()).await;
+            assert!(closed.is_err() && node.clock().now().since(start) < 8 * SECOND);
+            Ok(())
+        });
+    let shut_down = warnings(|| drop(simulation.run().expect("the shutdown ends")));
+    assert!(shut_down.contains("messages=1500"), "{shut_down}");
+}
