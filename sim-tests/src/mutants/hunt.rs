@@ -61,6 +61,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::DownloadSpaceUnchecked
         | Mutant::RestoreSpaceUnchecked
         | Mutant::FailedNodeNotAvoided
+        | Mutant::EarlyAttemptRestricts
         | Mutant::SessionOutlivesTtl
         | Mutant::ReceivedMessagesRequestedAgain
         | Mutant::SoleSlowConsumerDropped

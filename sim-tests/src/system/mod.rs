@@ -40,7 +40,7 @@ use smalti_sim::{AppResult, Deployment, NodeIndex, Replica, Simulation};
 use self::operations::DeploymentOperations;
 use self::run::{SystemRun, server_index};
 use self::setup::SystemSetup;
-use self::workloads::{Feature, bursts, intrusion, ownership, space};
+use self::workloads::{Feature, bursts, intrusion, outages, ownership, space};
 use crate::values::seed_hash_order;
 use crate::{Nodes, Options, Outcome, Scenario};
 
@@ -119,6 +119,7 @@ pub(crate) fn can_detect(seed: u64, mutant: Mutant) -> bool {
         Mutant::ReceivedMessagesRequestedAgain => Feature::Streams,
         Mutant::SoleSlowConsumerDropped => Feature::Bursts,
         Mutant::FailedNodeNotAvoided => Feature::Workers,
+        Mutant::EarlyAttemptRestricts => Feature::Outage,
         _ => return true,
     };
     setup.features.contains(&required)
@@ -139,6 +140,7 @@ fn simulation(run: &SystemRun) -> Simulation {
                 intrusion::COVERAGE,
                 space::COVERAGE,
                 bursts::COVERAGE,
+                outages::COVERAGE,
             ]
             .concat(),
         )

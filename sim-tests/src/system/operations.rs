@@ -272,8 +272,9 @@ pub(super) async fn run_operator(run: &SystemRun, network: &Network) -> Infallib
         if run.has_operator.get() && run.roll(10) == 0 {
             let is_allowed = |command: &OperatorCommand| {
                 // The other workloads abandon a new group that cannot be created (W2).
+                let opens_late = |it: &Feature| matches!(it, Feature::Workers | Feature::Outage);
                 let needs_creation = run.dynamic.is_creation_blocked.get()
-                    && run.setup.features.contains(&Feature::Workers);
+                    && run.setup.features.iter().any(opens_late);
                 command.2 == Operation::Delete
                     || (command.2 == Operation::Create && needs_creation)
                     || (may_be_needed && is_justified(run))

@@ -97,10 +97,21 @@ impl SystemSetup {
             features.retain(|it| *it == Feature::Streams);
             features.push(Feature::Bursts);
         }
+        let has_outage = !is_expensive
+            && !has_burst
+            && chance(&mut Streams::new(seed).stream("outage"), 120_000);
+        if has_outage {
+            features.retain(|it| *it == Feature::Streams);
+            features.push(Feature::Outage);
+        }
+        // Bulk traffic saturates the links, which delays subscriptions like a fault.
+        if has_outage || (features.contains(&Feature::Streams) && !is_expensive && !has_burst) {
+            features.push(Feature::FirstMessages);
+        }
         let (has_zones, lists_servers) = (chance(rng, 200_000), chance(rng, 400_000));
         let replicas = replicas.unwrap_or(match has_zones {
             // Full disks for minutes and large values are expensive to simulate.
-            _ if is_expensive || has_burst => pick(rng, &[3, 3, 4]),
+            _ if is_expensive || has_burst || has_outage => pick(rng, &[3, 3, 4]),
             true => pick(rng, &[3, 4, 6, 7, 7]),
             false => pick(rng, &[3, 3, 3, 3, 4, 5]),
         });

@@ -11,6 +11,8 @@
 //! 2. A message avoids the nodes at which it has failed, while another node is active.
 //! 3. A message whose deliveries were lost is suspect, and a node holds one such message at a time.
 //!
+//! Rules 2 and 3 consider a failure only once the message has used half of its attempts.
+//!
 //! After its last delivery, a message frees its key and runs the same cycle as a dead letter.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -517,15 +519,19 @@ impl ConsumerGroup {
         let node = session.and_then(|it| self.active[message.queue as usize].get(&it));
         let placement = &mut message.placement;
         placement.is_retry = true;
+        // Liveness: a brief outage fails the whole backlog, which would then wait for the nodes
+        // with the fewest workers. The last attempt always follows a late one, so it is protected.
+        let is_late = message.attempts.saturating_mul(2) >= self.max_deliveries
+            || mutant!(config, EarlyAttemptRestricts);
         // Liveness: a message that crashes its node would otherwise use up the attempts of other
         // messages. Most crashes have other causes, and must not make the redelivery serial.
         let has_one_left = message.attempts.saturating_add(1) >= self.max_deliveries;
         let tolerated = u32::from(!has_one_left && !mutant!(config, FirstLossIsSuspect));
         placement.is_suspect =
-            message.lost > tolerated && !mutant!(config, SuspectsDeliveredTogether);
+            is_late && message.lost > tolerated && !mutant!(config, SuspectsDeliveredTogether);
         // A node that has crashed once and returns must be able to continue with its messages.
         let has_failed = !matches!(end, DeliveryEnd::Lost(_)) || placement.is_suspect;
-        let is_avoided = has_failed && !mutant!(config, FailedNodeNotAvoided);
+        let is_avoided = is_late && has_failed && !mutant!(config, FailedNodeNotAvoided);
         placement.failed_at.extend(node.filter(|_| is_avoided));
         let is_last =
             message.attempts >= self.max_deliveries || matches!(end, DeliveryEnd::Rejected(_));

@@ -59,6 +59,13 @@ impl TestLog {
         self.control(LogControl::Join(None, settings)).unwrap();
     }
 
+    fn set_max_deliveries(&mut self, deliveries: u32) {
+        self.configure(ConsumerSettings {
+            max_deliveries: Some(deliveries),
+            ..ConsumerSettings::default()
+        });
+    }
+
     fn control(&mut self, control: LogControl) -> Result<u64, LogRefusal> {
         let command = (GROUP.to_owned(), control);
         self.state
@@ -173,9 +180,24 @@ impl TestLog {
             .unwrap();
     }
 
+    /// Fails all deliverable messages once, and waits for a backoff of up to 2 s.
+    fn fail_all(&mut self, worker: TestWorker) {
+        for delivery in self.recv(worker, 9) {
+            self.retry(delivery);
+        }
+        self.run(2 * SECOND);
+    }
+
     fn crash(&mut self, node: usize) {
         let (config, peer) = (self.config.clone(), PeerId::from_bytes([9; 32]));
         self.nodes[node] = WorkerClient::new(config, peer, self.now.as_nanos() + (7 << 40));
+    }
+
+    /// Like [`crash`](Self::crash), but the node retains its id.
+    fn restart(&mut self, node: u8) {
+        let peer = PeerId::from_bytes([node; 32]);
+        let first_id = self.now.as_nanos() + (7 << 40);
+        self.nodes[usize::from(node)] = WorkerClient::new(self.config.clone(), peer, first_id);
     }
 
     fn status(&self) -> ConsumerStatus {
@@ -274,11 +296,7 @@ fn a_dropped_consumer_returns_its_deliveries_and_counts_them() {
 
 /// A node with four workers crashes whenever it holds message 2.
 fn only_the_message_that_crashes_workers_dies(mut log: TestLog) {
-    let max_deliveries = Some(3);
-    log.configure(ConsumerSettings {
-        max_deliveries,
-        ..ConsumerSettings::default()
-    });
+    log.set_max_deliveries(3);
     log.join(1);
     log.append("....");
     for _ in 0..3 {
@@ -342,6 +360,7 @@ fn a_message_avoids_the_node_at_which_it_has_failed(mut log: TestLog) {
         ack_timeout,
         ..ConsumerSettings::default()
     });
+    log.set_max_deliveries(2);
     let (sick, healthy) = (log.join(0), log.join(1));
     log.nodes[1].request(healthy.1, 1);
     log.append("..");
@@ -358,13 +377,61 @@ fn a_message_avoids_the_node_at_which_it_has_failed(mut log: TestLog) {
     }
 }
 
+/// The healthy node is busy, so the sick one receives every attempt that the rules permit.
+#[test]
+fn one_sick_node_causes_no_dead_letter_with_any_number_of_attempts() {
+    // Each bit selects whether an attempt ends with a crash or with a retry.
+    let patterns = [0, u32::MAX, 0b01, 0b10, 0b1_0000];
+    for (max_deliveries, crashes) in [2, 3, 4, 5, 10]
+        .into_iter()
+        .flat_map(|max| patterns.map(|it| (max, it)))
+    {
+        let mut log = TestLog::new(None);
+        log.configure(ConsumerSettings {
+            ack_timeout: Some(1_000 * SECOND),
+            max_deliveries: Some(max_deliveries),
+            ..ConsumerSettings::default()
+        });
+        let healthy = log.join(1);
+        log.append("..");
+        log.recv(healthy, 1);
+        let mut sick = log.join(0);
+        while let [delivery] = log.recv(sick, 1)[..] {
+            if crashes & (1 << (delivery.attempt - 1)) == 0 {
+                let retry = LogControl::Retry(delivery.claimed, Some(Duration::ZERO));
+                log.control(retry).unwrap();
+            } else {
+                log.restart(0);
+                log.run(13 * SECOND);
+                sick = log.join(0);
+            }
+        }
+        let case = format!("{max_deliveries} attempts, crashes {crashes:#b}");
+        assert_eq!(log.status().dead_letters, 0, "{case}");
+        assert_eq!(log.recv(healthy, 1).len(), 1, "{case}");
+    }
+}
+
+fn only_late_failures_make_a_message_avoid_its_node(mut log: TestLog) {
+    let (worker, busy) = (log.join(0), log.join(1));
+    log.append("..");
+    log.recv(busy, 1);
+    let mut attempts = 0;
+    while let [delivery] = log.recv(worker, 1)[..] {
+        attempts = delivery.attempt;
+        let retry = LogControl::Retry(delivery.claimed, Some(Duration::ZERO));
+        log.control(retry).unwrap();
+    }
+    assert_eq!(attempts, 5, "an early retry avoids no node");
+}
+
 #[test]
 fn a_message_returns_to_its_node_if_no_other_node_can_take_it() {
     let stops: [fn(&mut TestLog, TestWorker); 3] = [
         |log, other| log.nodes[1].cancel(log.now, other.1),
         |log, _| log.crash(1),
         |log, other| {
-            log.run(SECOND);
+            log.run(2 * SECOND);
             let delivery = log.recv(other, 1)[0];
             log.retry(delivery);
         },
@@ -372,7 +439,9 @@ fn a_message_returns_to_its_node_if_no_other_node_can_take_it() {
     for stop in stops {
         let mut log = TestLog::new(None);
         let (worker, other) = (log.join(0), log.join(1));
+        log.set_max_deliveries(4);
         log.append(".");
+        log.fail_all(worker);
         let delivery = log.recv(worker, 1)[0];
         assert_eq!(log.offsets(other, 1), []);
         log.retry(delivery);
@@ -393,7 +462,11 @@ fn a_retry_precedes_new_messages(mut log: TestLog) {
 }
 
 fn only_a_second_loss_makes_the_redelivery_serial(mut log: TestLog) {
+    log.set_max_deliveries(6);
     log.append("....");
+    let failing = log.join(0);
+    log.fail_all(failing);
+    log.fail_all(failing);
     for expected in [4, 4, 1] {
         let worker = log.join(0);
         let received = log.recv(worker, 4).len() + log.recv(worker, 4).len();
@@ -403,14 +476,27 @@ fn only_a_second_loss_makes_the_redelivery_serial(mut log: TestLog) {
     }
 }
 
+fn only_late_losses_make_the_redelivery_serial(mut log: TestLog) {
+    log.append("....");
+    for expected in [4, 4, 4, 4, 4, 1] {
+        let worker = log.join(0);
+        let received = log.recv(worker, 4).len();
+        assert_eq!(received, expected, "early crashes are tolerated");
+        log.crash(0);
+        log.run(13 * SECOND);
+    }
+}
+
 #[test]
 fn a_restarted_node_receives_the_messages_of_its_crash() {
     let mut log = TestLog::new(None);
     let (worker, busy) = (log.join(0), log.join(1));
+    log.set_max_deliveries(4);
     log.append("....");
     log.recv(busy, 1);
+    log.fail_all(worker);
     log.recv(worker, 3);
-    log.nodes[0] = WorkerClient::new(log.config.clone(), PeerId::from_bytes([0; 32]), 7 << 40);
+    log.restart(0);
     log.run(13 * SECOND);
     let worker = log.join(0);
     assert_eq!(log.recv(worker, 9).len(), 3);
@@ -561,10 +647,12 @@ fn the_copy_of_the_largest_message_fits_into_a_command(mut log: TestLog) {
 #[test]
 fn a_node_holds_one_suspect_message_of_all_consumer_groups() {
     let mut log = TestLog::new(None);
-    let join = (
-        "others".to_owned(),
-        LogControl::Join(None, ConsumerSettings::default()),
-    );
+    let settings = ConsumerSettings {
+        max_deliveries: Some(4),
+        ..ConsumerSettings::default()
+    };
+    log.configure(settings);
+    let join = ("others".to_owned(), LogControl::Join(None, settings));
     log.state
         .control(&log.config, join, context(&log.effects))
         .unwrap();
@@ -691,7 +779,7 @@ fn a_producer_expires_with_its_messages(mut log: TestLog) {
     assert_eq!(Vec::from_iter(log.state.producers()), [("retained", 1)]);
 }
 
-const RULES: [MutantTest<TestLog>; 18] = [
+const RULES: [MutantTest<TestLog>; 20] = [
     (
         Mutant::LapsedDeliveryKept,
         a_lapsed_delivery_returns_once_it_is_dropped,
@@ -756,6 +844,16 @@ const RULES: [MutantTest<TestLog>; 18] = [
         Mutant::FailedNodeNotAvoided,
         a_message_avoids_the_node_at_which_it_has_failed,
         "the retry waits for another node",
+    ),
+    (
+        Mutant::EarlyAttemptRestricts,
+        only_late_failures_make_a_message_avoid_its_node,
+        "an early retry avoids no node",
+    ),
+    (
+        Mutant::EarlyAttemptRestricts,
+        only_late_losses_make_the_redelivery_serial,
+        "early crashes are tolerated",
     ),
     (
         Mutant::KeyOrderIgnored,

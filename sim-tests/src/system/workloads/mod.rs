@@ -6,12 +6,14 @@ mod calls;
 mod cells;
 mod clients;
 mod dynamic;
+mod first_messages;
 pub(super) mod intrusion;
 mod jobs;
 mod leases;
 mod log;
 mod machine;
 mod map;
+pub(super) mod outages;
 pub(super) mod ownership;
 mod queues;
 pub(super) mod space;
@@ -51,6 +53,10 @@ pub(super) enum Feature {
     Workers,
     /// Saturates the links for minutes, and is therefore not in [`Self::ALL`].
     Bursts,
+    /// Runs for a minute on faultless links, and is therefore not in [`Self::ALL`].
+    Outage,
+    /// Needs faultless links, and is therefore not in [`Self::ALL`].
+    FirstMessages,
 }
 
 impl Feature {
@@ -94,6 +100,10 @@ impl Feature {
             Self::Workers => simulation.workload(workers::WorkerWorkload::new(run)),
             Self::Cells => simulation.workload(cells::CellWorkload::new(run)),
             Self::Bursts => simulation.workload(bursts::BurstWorkload::new(run)),
+            Self::Outage => simulation.workload(outages::OutageWorkload::new(run)),
+            Self::FirstMessages => {
+                simulation.workload(first_messages::FirstMessageWorkload::new(run))
+            }
             Self::Space => simulation.workload(space::SpaceWorkload::new(run)),
         }
     }

@@ -185,7 +185,8 @@ impl WorkerWorkload {
         let job = &mut self.jobs.borrow_mut()[delivery.message];
         // Another worker can receive the message before this one has the reply.
         if job.attempts == delivery.attempt {
-            job.failed_at.extend(job.holder.take());
+            let is_late = 2 * job.attempts >= ATTEMPTS_MAX;
+            job.failed_at.extend(job.holder.take().filter(|_| is_late));
             job.due = self.run.elapsed() + delay.unwrap_or_default();
             job.is_finished = delay.is_none() || job.attempts == ATTEMPTS_MAX;
         }
