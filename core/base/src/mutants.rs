@@ -268,6 +268,7 @@ mutants! {
         "a late consumer joins the send queue only after it has replayed the whole history",
     AlternativeNotIndexed: "criteria are indexed under each of their alternatives",
     SlowChannelNotPaused: "a consumer that does not read is paused before it blocks its node",
+    KnownConsumersNotAwaited: "a new producer waits for the consumers in its catalog",
     SoleSlowConsumerDropped: "a slow consumer is dropped only if another one is starved",
     BatchAppliedInPart: "all operations of a batch are applied",
     StateNotPublished: "local reads include a write once it has returned",

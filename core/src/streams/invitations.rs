@@ -145,7 +145,7 @@ impl Streams {
         }
     }
 
-    /// Returns a future that completes when the new run `instance` of a producer may send.
+    /// Waits until the new run `instance` of a producer may send.
     pub(super) async fn wait_for_consumers(self, stream: StreamId, instance: ProducerInstance) {
         let tasks = self.tasks().child();
         let (inputs, queue) = mpsc::unbounded_channel();

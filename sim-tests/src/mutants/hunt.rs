@@ -64,6 +64,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::EarlyAttemptRestricts
         | Mutant::SessionOutlivesTtl
         | Mutant::ReceivedMessagesRequestedAgain
+        | Mutant::KnownConsumersNotAwaited
         | Mutant::SoleSlowConsumerDropped
         | Mutant::BatchAppliedInPart
         | Mutant::StateNotPublished

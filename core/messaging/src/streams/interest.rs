@@ -10,10 +10,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use smalti_base::Machine;
 use smalti_base::id::{PeerId, StreamId};
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::PeerAddr;
+use smalti_base::{Machine, mutant};
 use smalti_discovery::{EntryVersion, LocalChange, PeerEntry};
 
 use super::ProducerInstance;
@@ -174,7 +174,9 @@ impl Machine for ConsumerWait {
             // A node behind a NAT may be reachable once it has connected to this one.
             WaitInput::Failed(peer) => self.retries.push_back((now + RETRY_DELAY, peer)),
         }
-        if self.is_synced && self.awaited.is_subset(&self.suspects) {
+        // Safety: the first messages would otherwise reach only the fastest consumers.
+        let has_all_answers = self.is_synced && self.awaited.is_subset(&self.suspects);
+        if has_all_answers || mutant!(KnownConsumersNotAwaited) {
             self.end();
         }
     }

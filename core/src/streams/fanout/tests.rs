@@ -95,7 +95,7 @@ fn unreferenced_blocks_are_reused() {
     };
     let held = send(1);
     // The extra allocations prevent the allocator from returning the same memory by chance.
-    let (mut addresses, mut others) = (std::collections::BTreeSet::new(), Vec::new());
+    let (mut addresses, mut others) = (BTreeSet::new(), Vec::new());
     for _ in 0..1_000 {
         addresses.insert(send(2).as_ptr());
         others.push(Vec::<u8>::with_capacity(BLOCK_LEN));

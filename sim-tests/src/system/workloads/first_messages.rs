@@ -141,7 +141,13 @@ impl FirstMessageWorkload {
         let mut consumers = Vec::new();
         for stream in STREAMS {
             let first = self.run.roll(hosts.len() as u64) as usize;
-            for (rank, host) in hosts.iter().cycle().skip(first).take(hosts.len()).enumerate() {
+            for (rank, host) in hosts
+                .iter()
+                .cycle()
+                .skip(first)
+                .take(hosts.len())
+                .enumerate()
+            {
                 let count = self.run.roll(3).max(u64::from(rank < 2));
                 consumers.extend((0..count).map(|_| ModelConsumer {
                     host: host.clone(),
