@@ -63,6 +63,9 @@ impl Streams {
             consumers.remove(&number);
             if consumers.is_empty() {
                 registry.consumers.remove(&stream);
+                if registry.listed.lacks_any(&registry.consumers) {
+                    self.list_consumed_streams(&mut registry);
+                }
             }
         }
     }

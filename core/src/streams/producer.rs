@@ -344,7 +344,7 @@ impl<D: Datum> Sink<D> for Producer<D> {
     /// Closes this handle, and waits until all sent messages have left the queue. Other handles can
     /// still send.
     ///
-    /// Closing the last handle ends the producer, and waits until its connections have accepted all
+    /// Closing the last handle ends the producer, and waits until the consumers' buffers have all
     /// messages. The wait lasts as long as the consumers make progress, and does not include
     /// best-effort consumers. If other handles exist, a lagging consumer delays this call until it
     /// is disconnected.

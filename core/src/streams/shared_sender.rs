@@ -217,6 +217,11 @@ impl SendChannel {
         self.end(CloseCode::STREAM_ENDED);
     }
 
+    /// See [`Multiplexer::finish`].
+    pub(super) fn finish(&self) {
+        self.shared.update(None, |it| it.finish(self.id));
+    }
+
     /// Ends the channel, unless it has already ended. See [`Multiplexer::end`].
     pub(super) fn end(&self, code: CloseCode) {
         self.shared

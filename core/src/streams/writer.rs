@@ -88,9 +88,18 @@ pub(super) async fn serve(subscription: AcceptedSubscription) {
             _ = subscription.events.send(Event::Leave(id)) => channel.ended().await,
         }
     };
+    let writing = async {
+        match write(&subscription, channel).await {
+            // Safety: the transport can hold minutes of messages, which a shutdown would discard
+            // after `close` has returned. The subscription therefore lasts until they have arrived.
+            CloseCode::STREAM_ENDED => channel.finish(),
+            code => channel.end(code),
+        }
+        std::future::pending().await
+    };
     crate::select! {
         () = ended => {},
-        code = write(&subscription, channel) => channel.end(code),
+        () = writing => {},
     }
     let _ = subscription.events.send(Event::Ended(id)).await;
 }

@@ -63,6 +63,12 @@ impl ConsumedStreams {
         self.listed.contains(stream)
     }
 
+    /// Returns whether one of the `consumed` streams is not listed.
+    #[must_use]
+    pub fn lacks_any<T>(&self, consumed: &BTreeMap<StreamId, T>) -> bool {
+        consumed.keys().any(|stream| !self.contains(stream))
+    }
+
     /// Lists as many of the `consumed` streams as fit, and no others. Streams that are already
     /// listed take precedence. Returns the change of the catalog entry, if there is one.
     pub fn update<T>(&mut self, consumed: &BTreeMap<StreamId, T>) -> Option<LocalChange> {
@@ -270,6 +276,7 @@ mod tests {
         consumed.insert(id(0), ());
         assert!(streams.update(&consumed).is_none());
         consumed.remove(&id(7));
+        assert!(streams.lacks_any(&consumed));
         assert!(streams.update(&consumed).is_some());
         assert!(streams.contains(&id(0)) && !streams.contains(&id(7)));
     }

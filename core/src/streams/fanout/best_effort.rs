@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 
 use smalti_messaging::streams::producer::SubscriptionId;
 
+use super::super::capacity::{BYTES_MAX, Capacity};
+use super::send_queue::SendQueue;
 use super::{Fanout, FanoutState};
 
 impl Fanout {
@@ -19,7 +21,9 @@ impl Fanout {
 impl FanoutState {
     /// Releases the oldest segments of each send queue, as long as only best-effort subscriptions
     /// have yet to take them.
-    pub(super) fn shed_best_effort(&mut self) {
+    ///
+    /// A short queue is spared, because its consumer may keep up while another queue is full.
+    pub(super) fn shed_best_effort(&mut self, capacity: Capacity) {
         let mut by_queue = BTreeMap::<_, Vec<_>>::new();
         for id in &self.best_effort {
             if let Some(cursor) = self.cursors.remove(id) {
@@ -27,12 +31,17 @@ impl FanoutState {
                 cursors.push((*id, cursor));
             }
         }
+        // Below half of the shared limit, the other consumers can always make room.
+        let queues = by_queue.keys().filter_map(|it| self.send_queue(*it));
+        let is_large = queues.map(SendQueue::bytes).sum::<usize>() >= BYTES_MAX / 2;
         for (selected, mut cursors) in by_queue {
             let send_queue = match selected {
                 None => Some(&mut self.all),
                 Some(number) => self.selected.get_mut(number),
             };
-            if let Some(send_queue) = send_queue {
+            if let Some(send_queue) =
+                send_queue.filter(|it| is_large || capacity.is_long(it.messages()))
+            {
                 send_queue.shed(&mut cursors, &mut self.undelivered);
             }
             self.cursors.extend(cursors);

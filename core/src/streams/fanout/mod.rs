@@ -481,7 +481,7 @@ impl FanoutState {
         } else if !self.is_full(capacity) {
             QueueStatus::Free
         } else {
-            self.shed_best_effort();
+            self.shed_best_effort(capacity);
             match self.is_full(capacity) {
                 true => QueueStatus::Full,
                 false => QueueStatus::Free,

@@ -5,8 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::SinkExt;
 use futures_util::future::{join, join3};
+use serde::{Deserialize, Serialize};
 use smalti_core::streams::{Consumer, Producer, TrySendError};
-use smalti_core::{ErrorKind, Network};
+use smalti_core::{Criteria, ErrorKind, Network};
 use smalti_sim::faults::LinkFaults;
 use smalti_sim::{AppResult, Simulation, sleep, timeout};
 
@@ -16,6 +17,12 @@ const SECOND: Duration = Duration::from_secs(1);
 const MILLISECOND: Duration = Duration::from_millis(1);
 /// The number of messages of an export, which exceeds all buffers.
 const EXPORT_LEN: u32 = 1_500;
+
+#[derive(Serialize, Deserialize)]
+struct Flagged {
+    is_urgent: bool,
+    text: String,
+}
 
 fn simulation() -> Simulation {
     Simulation::new(1)
@@ -180,6 +187,73 @@ fn close_waits_for_a_steady_consumer() {
         Ok(())
     });
     assert_eq!(log, "");
+}
+
+#[test]
+fn close_waits_for_the_messages_in_the_buffers_of_the_transport() {
+    const BATCHES: u32 = 2;
+    const BATCH_LEN: u32 = 250;
+    let receive = |cost| {
+        move |node: Network| async move {
+            let count = read(&mut node.streams().consume(), cost).await;
+            assert_eq!(count, BATCHES * BATCH_LEN);
+            Ok(())
+        }
+    };
+    let simulation = simulation()
+        .host("fast", receive(Duration::ZERO))
+        .host("slow", receive(100 * MILLISECOND))
+        .host("job", async |node| {
+            sleep(5 * SECOND).await;
+            for _ in 0..BATCHES {
+                let mut producer = node.streams().produce();
+                let batch = (0..BATCH_LEN).map(|_| Bytes::from(vec![1; 1_000]));
+                producer.send_many(batch).await?;
+                producer.close().await?;
+            }
+            node.shutdown().await;
+            Ok(())
+        })
+        .script(async |control| {
+            let mut link = LinkFaults::constant(2 * MILLISECOND);
+            link.bandwidth = Some(20_000);
+            control.path("job", "slow", link);
+        });
+    simulation.run().expect("all messages arrive");
+}
+
+#[test]
+fn a_tap_keeps_up_while_the_queue_of_other_criteria_is_full() {
+    on_node(async |node| {
+        let streams = node.streams();
+        let criteria = Criteria::field("is_urgent").is(true);
+        let mut worker = streams
+            .consumer::<Flagged>()
+            .with_criteria(criteria)
+            .build()?;
+        let mut tap = streams.consumer::<Flagged>().best_effort().build()?;
+        let producer = streams.producer::<Flagged>().with_buffer_size(8).build()?;
+        sleep(SECOND).await;
+        let sending = producer.send_many((0..500).map(|_| Flagged {
+            is_urgent: true,
+            text: "x".repeat(10_000),
+        }));
+        let working = async {
+            for _ in 0..500 {
+                worker.recv().await;
+                sleep(MILLISECOND).await;
+            }
+        };
+        let tapping = timeout(20 * SECOND, async {
+            for _ in 0..400 {
+                tap.recv().await;
+            }
+        });
+        let (sent, (), tapped) = join3(sending, working, tapping).await;
+        sent?;
+        assert!(tapped.is_some(), "the tap has missed most messages");
+        Ok(())
+    });
 }
 
 #[test]

@@ -269,6 +269,8 @@ impl Demultiplexer {
 pub struct ChannelState {
     is_paused: bool,
     is_writing: bool,
+    /// Whether the last frame has been queued.
+    is_finished: bool,
     /// Whether the consumer is unsubscribing gracefully.
     pub is_leaving: bool,
     /// A counter that increases whenever bytes are written.
@@ -375,7 +377,7 @@ impl Multiplexer {
 
     /// Queues complete frames for a channel, unless the channel has ended.
     pub fn push(&mut self, id: ChannelId, chunks: impl IntoIterator<Item = Bytes>) {
-        if let Some(channel) = self.channels.get_mut(&id) {
+        if let Some(channel) = self.channels.get_mut(&id).filter(|it| !it.is_finished) {
             channel.is_writing = true;
             self.queued.entry(id).or_default().extend(chunks);
         }
@@ -388,12 +390,25 @@ impl Multiplexer {
         }
     }
 
-    /// Ends a channel. Its queued frames are discarded unless `code` is
-    /// [`STREAM_ENDED`](CloseCode::STREAM_ENDED).
-    pub fn end(&mut self, id: ChannelId, code: CloseCode) {
-        if self.channels.remove(&id).is_none() {
-            return;
+    /// Queues the clean end of a channel, which stays open until its consumer has received all
+    /// frames and closes it.
+    pub fn finish(&mut self, id: ChannelId) {
+        if let Some(channel) = self.channels.get_mut(&id)
+            && !std::mem::replace(&mut channel.is_finished, true)
+        {
+            self.queue_end(id, CloseCode::STREAM_ENDED);
         }
+    }
+
+    /// Ends a channel. Its queued frames are discarded, unless it is [finished](Self::finish) or
+    /// `code` is [`STREAM_ENDED`](CloseCode::STREAM_ENDED).
+    pub fn end(&mut self, id: ChannelId, code: CloseCode) {
+        if self.channels.remove(&id).is_some_and(|it| !it.is_finished) {
+            self.queue_end(id, code);
+        }
+    }
+
+    fn queue_end(&mut self, id: ChannelId, code: CloseCode) {
         let queued = self.queued.entry(id).or_default();
         if code == CloseCode::STREAM_ENDED {
             self.finished.insert(id);
